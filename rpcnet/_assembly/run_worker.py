@@ -1,4 +1,4 @@
-"""The main program of a worker process: ``python -m rpcnet._assembly.run_worker APP SOCKET LOG CLAIMS [INSPECTION]``.
+"""The main program of a worker process: ``python -m rpcnet._assembly.run_worker APP SOCKET LOG CLAIMS INSPECTION``.
 
 The rules of this file:
 
@@ -24,7 +24,14 @@ from typing import Any
 from rpcnet._assembly.worker_process import WorkerProcessAssembly, services_of_pool
 from rpcnet._handlers.processes.claims import ClaimHolder
 from rpcnet._handlers.processes.logs import printable, send_log
-from rpcnet._handlers.processes.process_socket import Message, ProcessSocket, message_of
+from rpcnet._handlers.processes.process_socket import (
+    OLDEST_NODE_VERSION,
+    OTHER_VERSION,
+    SOCKET_VERSION,
+    Message,
+    ProcessSocket,
+    message_of,
+)
 from rpcnet._handlers.serving_loop import run_serving
 from rpcnet._services.application import (
     ApplicationConfigError,
@@ -51,10 +58,10 @@ def main(arguments: Sequence[str]) -> int:
         os.set_inheritable(descriptor, False)  # noqa: FBT003 - positional only
     sock, log_socket = (ProcessSocket(socket.socket(fileno=each), waits=True) for each in descriptors[:2])
     settings = _receive_settings(sock)
-    if settings is None:
+    if settings is None or not _agree_on_version(sock, settings):
         return 1
     sys.path[:] = settings["path"]
-    configure_logs(settings["rpc"].get("log_metadata", ()))  # the node may have started before an upgrade
+    configure_logs(settings["rpc"]["log_metadata"])
     send_log(log_socket, settings["log_levels"])
     sys.breakpointhook = _skip_breakpoint
     try:
@@ -71,6 +78,16 @@ def main(arguments: Sequence[str]) -> int:
     return 1
 
 
+def _agree_on_version(sock: ProcessSocket, settings: Mapping[str, Any]) -> bool:
+    """Return whether this process can serve its node, which may have started before an upgrade of rpcnet."""
+    if not OLDEST_NODE_VERSION <= settings["version"] <= SOCKET_VERSION:
+        sock.tell(Message.FAILED, (True, OTHER_VERSION))
+        return False
+    if settings["version"] > 1:
+        sock.tell(Message.VERSION, SOCKET_VERSION)
+    return True
+
+
 def _early_middleware(settings: Mapping[str, Any]) -> list[object]:
     """Import the middleware that can decide about the event loop. A single name may rely on the factory having run."""
     lists = [settings[key] for key in ("middleware", "client_middleware") if isinstance(settings[key], list)]
@@ -83,7 +100,7 @@ async def _serve(
     services = await services_of_pool(app, found, settings["arguments"])
     assembly = WorkerProcessAssembly(services, settings, sock, ClaimHolder(descriptors[0]))
     start_default_log()
-    await assembly.run(*descriptors[1:2])
+    await assembly.run(descriptors[1])
 
 
 def _disregard_signals() -> None:
@@ -109,6 +126,7 @@ def _receive_settings(sock: ProcessSocket) -> Mapping[str, Any] | None:
     while (frames := sock.receive(waits=True)) is not None:
         if frames:
             settings: dict[str, Any] = message_of(frames[0])[1]
+            settings.setdefault("version", int("prefer_zone" in settings["rpc"]))  # 0.4.0 added that setting
             settings["arguments"] = Hidden(settings["arguments"])
             settings["node"]["security"] = Hidden(settings["node"].get("security"))
             return settings

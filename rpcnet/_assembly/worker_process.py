@@ -135,12 +135,10 @@ class WorkerProcessAssembly:
         self._server = ProcessServer(sock, claims, self._table, config, self._take, wear=wear)
         self._metrics, self._metrics_wanted = AppMetrics(self._client_middleware), trio.Semaphore(0)
         self._describer = JsonDescriber(self._table.definitions, sock)
-        self._node_fetches_json: bool = settings.get("fetches_json", False)
-        self._node_passes_log = "access_log" in settings["rpc"]  # an older node would take the offer for a record
         self._serving = trio.CancelScope()
         self._crash: Exception | None = None
 
-    async def run(self, inspection: int | None = None) -> None:
+    async def run(self, inspection: int) -> None:
         """Enter the services, serve until the node says so or is gone, and leave them."""
         self._health.thread = enter_run()
         logged_as.set(self._name)
@@ -150,8 +148,7 @@ class WorkerProcessAssembly:
         lifetimes = ServiceLifetimes(self._services, self._table)
         entered = lifetimes.entered(self._on_crash, lambda: self._exit_timeout, trio.sleep_forever)
         async with self._open_client() as client, entered:
-            if self._node_passes_log:
-                offer_own_log(self._socket)
+            offer_own_log(self._socket)
             self._socket.tell(Message.ENTERED, list(map(self._describe, self._services)))
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._join_node, client)
@@ -167,7 +164,7 @@ class WorkerProcessAssembly:
     def _describe(self, service: object) -> Described:
         definition = definition_of(service)
         places = {name: place_of(service, method) for name, method in definition.methods.items()}
-        return {**describe(definition, node_fetches_json=self._node_fetches_json), "places": places}
+        return {**describe(definition, node_fetches_json=True), "places": places}
 
     def _count_client(self) -> dict[str, Any]:
         return attrs.asdict(self._node.client.statistics())

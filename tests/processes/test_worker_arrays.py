@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import array
+import re
 import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
 from _array_app import Numbers
-from _pools import config, needs_workers
+from _pools import command, config, connected, needs_workers
 
 import rpcnet
 
@@ -51,3 +53,26 @@ async def test_a_node_without_numpy_can_read_the_arguments(monkeypatch):
         for values in (VALUES[:3], VALUES):
             assert await connection.stub(Numbers).echo("shop", values, memoryview(b"")) == (values.tobytes(), b"")
     assert seen == [("shop", (3,)), ("shop", (len(VALUES),))]
+
+
+def memory(field, pids):
+    texts = [Path(f"/proc/{pid}/status").read_text("utf-8") for pid in pids]
+    return sum(int(re.search(rf"{field}:\s+(\d+)", text)[1]) for text in texts) * 1024
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.slow
+@pytest.mark.parametrize("direction", ["argument", "result"])
+async def test_an_array_of_100_mb_takes_at_most_220_mb_in_the_node_and_its_process(direction, tmp_path):
+    values = np.arange(12_500_000, dtype=float)
+    run = command("-m", "rpcnet", "run", "_array_app:Numbers", "--workers", "1", directory=tmp_path)
+    async with run as (node, output), connected(node, output) as connection:
+        stub = connection.stub(Numbers, metadata={"odd": "length"})
+        pids = node.pid, await stub.pid()
+        before = memory("VmRSS", pids)
+        if direction == "argument":
+            assert await stub.total(values) == values.sum()
+        else:
+            assert np.array_equal(await stub.count_to(len(values)), values)
+        taken = memory("VmHWM", pids) - before
+        assert values.nbytes < taken <= 220e6

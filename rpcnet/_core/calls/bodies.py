@@ -24,7 +24,7 @@ import attrs
 import cbor2
 
 from rpcnet._core.codec.cbor import reader
-from rpcnet._core.codec.typed_arrays import Parts, ReceivedParts
+from rpcnet._core.codec.typed_arrays import Parts, ReceivedParts, drop_start
 from rpcnet._services.keys import KeyRule
 from rpcnet.errors import Hop, InvalidArgument, ProtocolError, ResourceExhausted, StatusError, error_for_status
 from rpcnet.service import Shape
@@ -203,7 +203,7 @@ def split_metadata(body: bytes | bytearray | ReceivedParts) -> tuple[bytes, byte
     if isinstance(body, ReceivedParts):
         body = body.joined()
     if isinstance(body, bytearray):  # a long one, which is not copied
-        del body[:end]
+        drop_start(body, end)
         return metadata, cast(bytes, body)
     return metadata, body[end:]
 

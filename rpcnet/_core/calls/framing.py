@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import enum
 import struct
+from collections.abc import Callable
 from typing import NamedTuple
 
 from rpcnet._core.codec.typed_arrays import LongBody, ReceivedParts, fill, own_body
@@ -153,8 +154,18 @@ class _Assembly:
     def add(self, data: bytes) -> None:
         self._parts.append(data)
         self._parts_bytes += len(data)
-        if self._parts_bytes >= _MAX_PARTS_BYTES:
+        if self._body is not None or self._parts_bytes >= _MAX_PARTS_BYTES:
             self._copy_parts()
+
+    def room(self) -> memoryview:
+        """Allocate the whole body, and return the part of it that is missing."""
+        if self._body is None:
+            self._body = LongBody(self._size)
+        self._copy_parts()
+        return memoryview(self._body)[self._filled :]
+
+    def advance(self, count: int) -> None:
+        self._filled += count
 
     def finish(self) -> ReceivedParts | LongBody:
         """Return the complete body."""
@@ -165,13 +176,15 @@ class _Assembly:
 
     def _copy_parts(self) -> None:
         needed = self._filled + self._parts_bytes
-        room = min(self._size, 2 * needed)  # so that what is there moves rarely
         if self._body is None:
-            self._body = LongBody(room)
-        elif needed > len(self._body):
-            self._body += bytes(room - len(self._body))
-        self._filled = fill(self._body, self._filled, self._parts)
-        self._parts, self._parts_bytes = [], 0
+            self._body = LongBody(min(self._size, 2 * needed))
+        if needed <= len(self._body):
+            fill(self._body, self._filled, self._parts)
+        else:  # appending writes each byte once, and a block of this size grows without being copied
+            del self._body[self._filled :]
+            for part in self._parts:
+                self._body += part
+        self._parts, self._parts_bytes, self._filled = [], 0, needed
 
 
 class FrameReader:
@@ -218,6 +231,19 @@ class FrameReader:
         elif self._long is not None:
             return self._extend(self._long, data)
         return self._cut(data)
+
+    def feed_in_place(self, read_into: Callable[[memoryview], int]) -> list[Frame] | None:
+        """Let a function write the next bytes of a long body. Only for a trusted peer: this allocates all of the body.
+
+        Returns:
+            The frame, if it is complete now. None if no long body has begun, or the function had no bytes.
+        """
+        if self._long is None or not (count := read_into(self._long.room())):
+            return None
+        self._long.advance(count)
+        self._missing -= count
+        self.buffered_bytes += count
+        return self._extend(self._long, b"")
 
     def _extend(self, body: _Assembly, data: bytes) -> list[Frame]:
         """Add the next bytes of a long body."""

@@ -233,7 +233,8 @@ _CUT = 0x5250_434E
 _LONG_BYTES = 64 << 10
 _MAX_HEADS = 4096
 """How many values are searched for long strings. Later ones are decoded as usual, which copies them."""
-_ALIGNMENT = 8
+ALIGNMENT = 8
+"""An array whose address is not a multiple of this would have to be copied."""
 _ONE_ELEMENT = 0x81
 _LONG_HEADS = {0x5A: 5, 0x5B: 9}
 """How many bytes come before a long string, by the first of them."""
@@ -322,6 +323,10 @@ class ReceivedParts:
         """See :func:`for_reading`."""
         return ReceivedParts(self._parts) if self._joined is None else self._joined.for_reading()
 
+    def for_sending(self) -> Parts:
+        """See :func:`for_sending`."""
+        return Parts(self._parts if self._joined is None else [self._joined])
+
     @property
     def is_one_string(self) -> bool:
         """Whether :meth:`only_string` can decode the message."""
@@ -350,6 +355,24 @@ def for_reading(body: bytes) -> bytes:
     """
     message: object = body
     return cast(bytes, message.for_reading()) if isinstance(message, (LongBody, ReceivedParts)) else body
+
+
+def for_sending(body: bytes) -> bytes:
+    """Return a message that has arrived and is never decoded in place, so that it can be passed on without a copy."""
+    message: object = body
+    if isinstance(message, ReceivedParts):
+        return cast(bytes, message.for_sending())
+    return cast(bytes, Parts([message])) if isinstance(message, LongBody) else body
+
+
+def drop_start(body: bytearray, count: int) -> None:
+    """Remove the first bytes of a long message in place. The rest begins at an aligned address again."""
+    odd = count % ALIGNMENT
+    del body[: count - odd]  # this only moves the start of the bytearray
+    if odd:
+        with memoryview(body) as memory:
+            memory[:-odd] = memory[odd:]
+        del body[-odd:]
 
 
 def _string_start(first: bytes | memoryview, size: int) -> int:
@@ -396,7 +419,7 @@ def _cut_out(body: bytearray, *, buffers: bool) -> tuple[bytes, list[bytes | sli
         if major == _BYTES and length >= _LONG_BYTES and end + length <= len(body):
             parts += body[start:at], _head(len(found))
             if is_array_next:
-                aligned = end & -_ALIGNMENT  # the heads before the string make room for that
+                aligned = end & -ALIGNMENT  # the heads before the string make room for that
                 view[aligned : aligned + length] = view[end : end + length]
                 found.append(slice(aligned, aligned + length))
             else:

@@ -37,6 +37,7 @@ import trio
 
 from rpcnet._core.calls.calls import status_error_of
 from rpcnet._core.calls.framing import CALL_WITH_METADATA, ITEM, RESULT, Frame, FrameKind
+from rpcnet._core.codec.typed_arrays import for_sending
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.loaded import LoadedStatistics
@@ -49,7 +50,7 @@ from .described import Described
 from .inspection import Inspector
 from .launching import Launch
 from .logs import log_received
-from .process_socket import RUN_TIME_UNIT, CallHeader, Message, ProcessSocket, message_of
+from .process_socket import OTHER_VERSION, RUN_TIME_UNIT, SOCKET_VERSION, CallHeader, Message, ProcessSocket, message_of
 
 log = logging.getLogger("rpcnet.node")
 _CALL_IDS = 1 << 32
@@ -103,7 +104,7 @@ class WorkerProcess:
         self._process: trio.Process | None = None
         self._socket: ProcessSocket
         self._claims: ClaimIssuer
-        self._n_taken_back = self._last_keyed = self._plain_calls = self._without_thread = 0
+        self._n_taken_back = self._last_keyed = self._plain_calls = self._without_thread = self._version = 0
         self._progress = (0, False)
         """At the last check: how many calls it had started, and whether others waited."""
         self._metrics_arrived: trio.Event | None = None
@@ -245,7 +246,7 @@ class WorkerProcess:
             try:
                 if self.failure:  # it was killed while it was spawned
                     return
-                self.tell(Message.START, settings)
+                self.tell(Message.START, {**settings, "version": SOCKET_VERSION})
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._socket.keep_sending)
                     nursery.start_soon(self._receive, self._socket)
@@ -453,7 +454,7 @@ class WorkerProcess:
                 if frame.b and (call := self._origins[call_id][1]).arrived_at is not None:
                     call.started_at = trio.current_time() - frame.b * RUN_TIME_UNIT
                 self._forget(call_id)
-                stream.succeed(bytes(frame.body))
+                stream.succeed(for_sending(frame.body))
             else:
                 error = status_error_of(frame)
                 self._forget(call_id)
@@ -462,6 +463,11 @@ class WorkerProcess:
     def _take_message(self, message: Message, argument: Any) -> None:
         if message is Message.LOG:
             log_received(argument)
+        elif message is Message.VERSION:
+            self._version = argument
+        elif self._version < SOCKET_VERSION:
+            self._on_message(self, Message.FAILED, (True, OTHER_VERSION))
+            self._tell_to_stop()
         elif message is Message.TRACE:
             call_id, trace_id = argument
             if call_id in self._origins:
@@ -478,17 +484,16 @@ class WorkerProcess:
         else:
             self._on_message(self, message, argument)
 
-    def _take_counters(
+    def _take_counters(  # noqa: PLR0917 - the fields of a message
         self,
         waiting: Mapping[str, int],
         batches: Mapping[str, Any],
         owners: Sequence[int],
         loaded: Mapping[str, Any],
-        client: ClientCounts | None = None,
-        *more: int,
+        client: ClientCounts,
+        without_thread: int,
     ) -> None:
-        self._without_thread = more[0] if more else 0
-        self.client = client or {}
+        self.client, self._without_thread = client, without_thread
         self.loaded = {name: LoadedStatistics(*counts) for name, counts in loaded.items()}
         for call_id in self._batch_owners:  # the time to stop only begins when nobody waits for its batch
             if self.cancelled.pop(call_id, None) is not None:

@@ -8,6 +8,9 @@ The rules of this file:
 * Streams have credit as on a QUIC connection, which bounds what both sides buffer.
 * A STATE frame is a message about the process itself: a :class:`Message` and its argument.
 * The field ``b`` of a call has the slot of its key in the upper half, and its threshold for spill-over in the lower.
+* A long body is sent from the memory that it is in, and received into memory that is allocated once.
+* After an upgrade of rpcnet, a running node starts newer worker processes. They serve a node of the previous release,
+  and only use what its ``SOCKET_VERSION`` has. A node refuses older worker processes.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ import marshal
 import socket
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple, Self
 
 import cbor2
@@ -24,11 +28,15 @@ import trio
 
 from rpcnet._core.calls.flow import GrowthBudget
 from rpcnet._core.calls.framing import Frame, FrameKind, FrameReader, encode_head
-from rpcnet._core.codec.typed_arrays import strings_of
+from rpcnet._core.codec.typed_arrays import ALIGNMENT, Parts, for_sending
 from rpcnet._net.host_loop import HostLoop, host_loop
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._util.hidden import Hidden
 
+SOCKET_VERSION = 2
+"""Increase it once for each release that changes the messages. Version 1 is that of rpcnet 0.4.0."""
+OLDEST_NODE_VERSION = 1
+OTHER_VERSION = "has a version of rpcnet that does not work with that of its node; restart the node"
 _READ_BYTES = 120 << 10  # the C library maps larger blocks one by one
 _JOIN_BYTES = 64 << 10
 _DONT_WAIT: int = getattr(socket, "MSG_DONTWAIT", 0)  # Windows only imports this file
@@ -72,9 +80,11 @@ class Message(enum.IntEnum):
     TRACE = 14
     """To a node with an access log: the id of a call, and that of its trace."""
     TIMEOUT = 15
-    """To a node that enforces timeouts: the id of a call whose handler starts now, and its seconds."""
+    """To the node: the id of a call whose handler starts now, and its seconds."""
     DESCRIBE_JSON = 20
     """To the worker process: a service and a style. To the node: the same, and the description or an error's name."""
+    VERSION = 21
+    """To a node of version 2 or later, before anything else: the ``SOCKET_VERSION`` of the worker process."""
 
 
 class CallHeader(NamedTuple):
@@ -98,6 +108,7 @@ class CallHeader(NamedTuple):
         ``marshal`` is several times as fast as cbor2, but refuses or garbles subclasses of the fields' types.
         """
         encoded = marshal.dumps(tuple(self))
+        encoded += bytes(-(4 + len(encoded)) % ALIGNMENT)  # so that the arguments after it need not be moved
         return len(encoded).to_bytes(4) + encoded
 
     @classmethod
@@ -129,7 +140,7 @@ class ProcessSocket:
         sock.setblocking(waits)
         self._socket = sock
         self._reader = FrameReader(_MAX_FRAME_BYTES)
-        self._output: deque[bytes | memoryview] = deque()
+        self._output: deque[bytes | bytearray | memoryview] = deque()
         self._sender = trio.lowlevel.ParkingLot()
         self._host: HostLoop | None = None
         """The asyncio loop around Trio, whose callbacks cost less than waking the sending task."""
@@ -172,7 +183,8 @@ class ProcessSocket:
     def send(self, kind: int, call_id: int, a: int = 0, b: int = 0, body: bytes = b"", *, prefix: bytes = b"") -> None:
         """Send a frame now, whose body begins with the prefix."""
         self._queue(encode_head(kind, call_id, a, b, len(prefix) + len(body)) + prefix)
-        for part in strings_of(body):
+        message: bytes | Parts = body if type(body) is bytes else for_sending(body)
+        for part in message.content[0] if isinstance(message, Parts) else (message,):
             self._queue(part)
         self.write_out()
 
@@ -189,7 +201,7 @@ class ProcessSocket:
                 self._host.call_soon(self.write_out)
         self._queue(data)
 
-    def _queue(self, data: bytes) -> None:
+    def _queue(self, data: bytes | bytearray | memoryview) -> None:
         self._output.append(data)
         self.unsent_bytes += len(data)
 
@@ -236,8 +248,13 @@ class ProcessSocket:
         Raises:
             ProtocolError: the other side has written something else.
         """
+        flags = 0 if waits else _DONT_WAIT
         try:
-            data = self._socket.recv(_READ_BYTES, 0 if waits else _DONT_WAIT)
+            if self._reader.buffered_bytes:
+                frames = self._reader.feed_in_place(partial(self._socket.recv_into, flags=flags))
+                if frames is not None:
+                    return frames
+            data = self._socket.recv(_READ_BYTES, flags)
         except BlockingIOError:
             return None
         except OSError:

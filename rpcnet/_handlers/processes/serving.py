@@ -164,21 +164,20 @@ class ProcessServer:
         self._calls: dict[int, IncomingCall] = {}
         self._idle = trio.lowlevel.ParkingLot()
         self._count_client: Callable[[], ClientCounts] = dict
-        self._client: ClientCounts | None = None
-        """As last reported; None for a node of an earlier version, which does not expect them."""
-        self._counts_threads = False
+        self._client: ClientCounts = {}
+        """As last reported."""
         self._active: ActiveCalls | None = None
 
-    async def run(self, inspection: int | None = None, count_client: Callable[[], ClientCounts] = dict) -> None:
+    async def run(self, inspection: int, count_client: Callable[[], ClientCounts]) -> None:
         """Serve until the node closes the socket, or until cancelled; then end the handlers.
 
         Args:
-            inspection: the descriptor of the socket of ``inspection.py``; a node of an earlier version passes none.
+            inspection: the descriptor of the socket of ``inspection.py``.
             count_client: returns the counters of the calls that this process makes.
         """
         self._count_client = count_client
-        if inspection is not None:
-            answer_in_thread(inspection, partial(self._inspect, LocalCalls(self._table, self._queue.waiting)))
+        self._table.timeouts.tell_node = lambda call: self._socket.tell(Message.TIMEOUT, (call.call_id, call.timeout))
+        answer_in_thread(inspection, partial(self._inspect, LocalCalls(self._table, self._queue.waiting)))
         self._wear.check_start()
         self._table.loaded.on_load = self._wear.note_load
         async with trio.open_nursery() as nursery:
@@ -212,7 +211,7 @@ class ProcessServer:
     async def _watch_client(self) -> None:
         while True:
             await trio.sleep(_CLIENT_INTERVAL)
-            if self._idle and self._client not in (None, self._count_client()):
+            if self._idle and self._client != self._count_client():
                 self._send_counters()
 
     async def _report_counters(self) -> None:
@@ -233,14 +232,10 @@ class ProcessServer:
         owners = [call.call_id for batcher in batchers.values() for call in batcher.owners]
         waiting = self._table.waiting_calls(())  # the node counts the queue
         loaded = {name: attrs.astuple(each) for name, each in self._table.loaded.statistics().items()}
-        counters: list[object] = [waiting, batches, owners, loaded]
-        if self._client is not None:
-            self._client = self._count_client()
-            counters.append(self._client)
-        if self._counts_threads:  # those in middleware, and those that have stepped aside
-            plain = [each for each in self._table.suspended if each.handler.definition.kind is Kind.THREAD]
-            counters.append(max(len(plain) - self._table.threads.usage()[1], 0))
-        self._socket.tell(Message.COUNTERS, counters)
+        self._client = self._count_client()
+        plain = [each for each in self._table.suspended if each.handler.definition.kind is Kind.THREAD]
+        without_thread = max(len(plain) - self._table.threads.usage()[1], 0)  # in middleware, or stepped aside
+        self._socket.tell(Message.COUNTERS, [waiting, batches, owners, loaded, self._client, without_thread])
         if self._table.loaded.on_thrashing is not None:
             self._socket.tell(Message.ROOM, {cache.name: cache.room_seconds() for cache in self._table.loaded.caches})
 
@@ -284,12 +279,7 @@ class ProcessServer:
             _take_for_stream(cast("CallStream", call.stream), frame)
 
     def _take_message(self, message: Message, argument: Any) -> None:
-        if message is Message.NODE_RUNS and argument.get("counts_clients"):
-            self._client, self._counts_threads = {}, argument.get("counts_threads", False)
-        if message is Message.NODE_RUNS and argument.get("enforces_timeouts"):
-            tell = partial(self._socket.tell, Message.TIMEOUT)
-            self._table.timeouts.tell_node = lambda call: tell((call.call_id, call.timeout))
-        if message is Message.NODE_RUNS and argument.get("moves_keys") and self._table.loaded:
+        if message is Message.NODE_RUNS and argument["moves_keys"] and self._table.loaded:
             self._table.loaded.on_thrashing = self._report_thrashing
             self._send_counters()
         self._on_message(message, argument)
