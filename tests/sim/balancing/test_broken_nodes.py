@@ -333,7 +333,7 @@ def test_a_key_stays_through_two_seconds_of_silence_and_a_strict_one_for_longer(
         assert {node for number, node in nodes.items() if number < 20} == {"n1"}
         assert not is_connected or (nodes[29] == "n1") == (strategy is not None)
 
-    play(scenario, config=rpcnet.NodeConfig(detector=rpcnet.DetectorConfig(probe_interval=10)))
+    play(scenario, config=rpcnet.NodeConfig(detector=rpcnet.DetectorConfig(probe_interval=10, pause_tolerance=10)))
 
 
 def test_a_failed_call_with_a_strict_key_is_not_retried_without_its_state():
@@ -382,7 +382,7 @@ def test_an_ejected_node_is_tried_before_a_call_is_refused(limit):
 
 def test_a_degraded_node_is_better_than_a_broken_one():
     async def scenario(site):
-        client = await site.connect()
+        client = site.nodes[0].node.client
         await outcomes(client.stub(Disk).read, 20)
         site.cluster.set_lag(site.nodes[1], 1.2)
         with trio.fail_after(30):
