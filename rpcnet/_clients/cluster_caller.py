@@ -320,12 +320,10 @@ class ClusterCaller(HedgingCaller):
     def is_job(self, target: Target) -> bool:
         return self.waiting.is_job(target)
 
-    def slots(self, target: Target) -> int:
-        if not self.waiting.is_job(target):
-            return 0
-        nodes = self.workers_of(target)
-        rooms = [each.room for node in nodes if isinstance(each := self.waiting.reach(target, node), RemoteSlots)]
-        return sum(rooms) * len(nodes) // max(len(rooms), 1)
+    def connections(self, target: Target) -> list[ClientSession | None] | None:
+        if target.node is not None or target.keys.are_used:
+            return None
+        return [self._endpoint.session(node.address, node.name) for node in self.workers_of(target)]
 
     def _place(self, attempt: Attempt[NodeInfo], peer: NodeInfo) -> NodeInfo | None:
         target, waiting = attempt.target, self.waiting

@@ -5,12 +5,16 @@ The rules of this file:
 * Items with a running call and items with an unread result are at most ``concurrency`` together.
 * Without ``concurrency``, that limit follows the slots of a farm. Results that only wait for an earlier item then count
   towards ``MAX_AHEAD_BYTES`` instead. Once the next result is ready, all count again, so a slow reader stops new calls.
+* An item counts with its request and its result, from ``add`` to ``take``. Beyond twice the slots, another one is only
+  added below ``MAX_BYTES``. A request is dropped when its call ends.
+* A call's timeout runs while it waits for a slot. So under a timeout, only calls that end early let others wait.
 * The reader decodes a result when it takes it.
 * The first error ends everything: no result follows it. With ``return_errors``, an :class:`RpcNetError` is a result.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Sized
 from contextlib import suppress
@@ -24,7 +28,7 @@ from rpcnet.errors import RpcNetError
 
 from .captured import CallInTask
 from .nursery import check_concurrency
-from .scatter_farm import Farm
+from .scatter_farm import Farm, Supply
 from .targets import Peer, Target
 
 _T = TypeVar("_T")
@@ -32,7 +36,9 @@ MIN_WINDOW, MAX_WINDOW = 64, 65_536
 """The range of the default window, which is twice the slots: a call is already waiting whenever a slot becomes free."""
 MAX_AHEAD_BYTES = 64 << 20
 """The memory for finished items that wait for an earlier one."""
-_SLOT_BYTES = 1024
+MAX_BYTES = 64 << 20
+"""The memory for the other items, unless the slots need more."""
+_SLOT_BYTES, _LARGE_BYTES = 1024, 64 << 10
 
 
 @attrs.define(eq=False)
@@ -58,7 +64,11 @@ class Slot:
     position: int = 0
     """The number of items before it."""
     size: int = 0
-    """What it counts towards ``MAX_AHEAD_BYTES``."""
+    """The bytes for which it counts."""
+    is_ahead: bool = False
+    """Whether it has finished before an earlier item, which is read first."""
+    begun: float = -math.inf
+    """When its call began, if that has a timeout and has not failed."""
 
     def watch(self, target: Target, peer: Peer) -> tuple[Target, Callable[[BaseException | None], None]]:
         """Note the peer if an attempt on it succeeds; see ``Target.on_attempt``."""
@@ -90,7 +100,13 @@ class ScatterWindow:
         self.farm: Farm = Farm()
         self._limit, self._follows_farm = concurrency or MIN_WINDOW, concurrency is None
         self.max_limit: int = concurrency or MAX_WINDOW
-        self._held = self._ahead = self._ahead_bytes = 0
+        self._held = self._ahead = self._ahead_bytes = self._bytes = self._running = 0
+        self._usual_size = _SLOT_BYTES
+        """What another item is expected to take: the largest of the latest sizes."""
+        self._timeout: float | None = None
+        self._now: Callable[[], float] = float
+        self._may_wait = 0
+        """How many calls may wait for a slot in spite of their timeout."""
         self._is_ordered = ordered
         self._returns_errors = return_errors
         self._slots: deque[Slot] = deque()  # the next to be read comes first; unless ordered, only finished ones
@@ -108,11 +124,30 @@ class ScatterWindow:
     @property
     def room(self) -> int:
         """How many more items may be added."""
-        if not (self.farm.slots and self._follows_farm):
+        supply = self.farm.supply
+        if not self._follows_farm or (supply is not None and not supply.slots):
             return self._limit - self._held
-        runs_ahead = self._ahead_bytes < MAX_AHEAD_BYTES and not self.is_ready
-        limit = min(max(self._limit, 2 * self.farm.slots), self.max_limit)
-        return limit - self._held + (self._ahead if runs_ahead else 0)
+        supply = supply or Supply(slots=1, sure_slots=1)
+        runs_ahead = supply.room and self._ahead_bytes < MAX_AHEAD_BYTES and not self.is_ready
+        held = self._held - (self._ahead if runs_ahead else 0)
+        # The request of a function, or of a call with middleware, is only seen when it waits for a slot.
+        size = max(self._usual_size, supply.request_bytes)
+        used = max(self._bytes - (self._ahead_bytes if runs_ahead else 0), self._running * supply.request_bytes)
+        room = min(max(self._limit, 2 * supply.room), self.max_limit) - held
+        room = min(room, max(2 * supply.slots - held, (MAX_BYTES - used) // size))
+        if self._timeout is None:
+            return room
+        return min(room, self.farm.slots_in_time(supply, size, self._timeout) + self._may_wait - self._running)
+
+    def expect_method(self, timeout: float | None, now: Callable[[], float]) -> None:
+        """Note that each item is one call, with a timeout on this clock. Its slots are not known yet."""
+        if self._follows_farm:
+            self.farm.supply, self._timeout, self._now = None, timeout, now
+
+    def is_large(self, slot: Slot) -> bool:
+        """Return whether an item may use up more ``room`` than one. This works in any thread."""
+        counts_bytes = self._follows_farm and ((supply := self.farm.supply) is None or supply.slots > 0)
+        return counts_bytes and _running_bytes(slot) > _LARGE_BYTES
 
     def count_items(self) -> None:
         """Tell the farm how many items there are. Call it where they are iterated, because a length may block too."""
@@ -125,6 +160,11 @@ class ScatterWindow:
         slot.position = self.farm.taken
         self.farm.taken += 1
         self._held += 1
+        self._running += 1
+        if self._follows_farm and ((supply := self.farm.supply) is None or supply.slots):
+            self._resize(slot, _running_bytes(slot))
+            if self._timeout is not None:
+                slot.begun = self._now()
         if self._is_ordered and not self.has_failed:
             self._slots.append(slot)
 
@@ -132,19 +172,33 @@ class ScatterWindow:
         """Store the result of an item, and return whether it is the next to be read, or has made room."""
         if self.has_failed or slot.is_done:
             return False
-        slot.result, slot.decode, slot.is_done = result, decode, True
+        slot.result, slot.decode, slot.is_done, slot.request = result, decode, True, b""
+        self._running -= 1
         if not self._is_ordered:
             self._slots.append(slot)
-        elif self.farm.slots and self._follows_farm and self._slots[0] is not slot:
-            slot.size = _SLOT_BYTES + 2 * estimated_bytes(slot.item) + estimated_bytes(result)  # with its request
-            self._ahead += 1
-            self._ahead_bytes += slot.size
-            return True
-        return self._slots[0] is slot
+        supply = self.farm.supply
+        if not self._follows_farm or (supply is not None and not supply.slots):
+            return self._slots[0] is slot
+        if self._timeout is not None and supply is not None:
+            # One waiting call for each slot doubles the time of a call. More are only of use for very short ones.
+            is_early = self._now() - slot.begun < self._timeout / (4 if self._may_wait < supply.slots else 20)
+            self._may_wait = min(max(self._may_wait + (1 if is_early else -1), 0), max(MIN_WINDOW, 2 * supply.room))
+        if self._slots[0] is not slot:
+            self._resize(slot, estimated_bytes(slot.item) + estimated_bytes(result))
+            if self._is_ordered:
+                slot.is_ahead = True
+                self._ahead += 1
+                self._ahead_bytes += slot.size
+        return True
+
+    def _resize(self, slot: Slot, size: int) -> None:
+        size += _SLOT_BYTES
+        self._bytes += size - slot.size
+        slot.size, self._usual_size = size, max(size, self._usual_size * 15 // 16)
 
     def fail(self, slot: Slot, error: Exception) -> None:
         """Store the error of an item, as its result or as the end of everything."""
-        slot.error = None
+        slot.error, slot.begun = None, -math.inf
         if self.is_result(error):
             slot.peer = None
             self.finish(slot, as_result(error))
@@ -166,7 +220,8 @@ class ScatterWindow:
             return None
         slot = slots.popleft()
         self._held -= 1
-        if slot.size:
+        self._bytes -= slot.size
+        if slot.is_ahead:
             self._ahead -= 1
             self._ahead_bytes -= slot.size
         if slot.decode is not None:
@@ -197,6 +252,11 @@ class ScatterWindow:
     def is_result(self, error: BaseException) -> bool:
         """Return whether the reader gets the error of an item in place of its result."""
         return self._returns_errors and isinstance(error, RpcNetError)
+
+
+def _running_bytes(slot: Slot) -> int:
+    """Estimate the memory of an item and its request."""
+    return 2 * ((0 if callable(slot.request) else len(slot.request)) or estimated_bytes(slot.item))
 
 
 def _with_position(error: Exception, slot: Slot) -> Exception:

@@ -385,7 +385,7 @@ class WaitingCalls:
             outcomes.append(outcome)
             woken.set()
 
-        call = QueuedCall(order, deadline, self._now(), wake)
+        call = QueuedCall(order, deadline, self._now(), wake, size=len(body))
         group.is_patient, group.is_nested = is_patient, is_nested
         try:
             group.backlog.add(call, preferred)

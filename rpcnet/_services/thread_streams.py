@@ -163,6 +163,7 @@ async def values_from_thread(
     limiter: trio.CapacityLimiter | None = None,
     may_abandon: bool = False,
     wanted: Callable[[], int] = lambda: 1,
+    is_large: Callable[[Any], bool] = lambda _: False,
     on_error: Callable[[Exception], object] = lambda _: None,
     around: Around | None = None,
 ) -> AsyncGenerator[AsyncIterator[Any], None]:
@@ -178,13 +179,14 @@ async def values_from_thread(
         may_abandon: whether the block ends without the thread if the current value takes long. The thread then drops
             that value. It does not count towards ``limiter``.
         wanted: without ``encode``, returns how many values to compute when the reader requests one.
+        is_large: returns whether a value ends those early.
         on_error: sees an error of the function or its iterator first, in the thread.
         around: surrounds the function and its iterator, in the thread.
 
     Raises:
         TypeError: the function returns something else.
     """
-    values: _ValuesFromThread[Any] = _ValuesFromThread(encode, wanted, on_error, around or nullcontext)
+    values: _ValuesFromThread[Any] = _ValuesFromThread(encode, wanted, is_large, on_error, around or nullcontext)
     failure: BaseException | None = None
     try:
         async with trio.open_nursery() as nursery:
@@ -215,12 +217,13 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
         self,
         encode: Callable[[Any], bytes] | None,
         wanted: Callable[[], int],
+        is_large: Callable[[Any], bool],
         on_error: Callable[[Exception], object],
         around: Around,
     ) -> None:
         self._on_error, self._around = on_error, around
         self._encode = encode
-        self._wanted = wanted
+        self._wanted, self._is_large = wanted, is_large
         self._n_wanted = 0
         self._values: deque[Any] = deque()
         # Each is changed in one thread only.
@@ -347,7 +350,7 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
     def _add(self, portal: Portal, value: object) -> None:
         if self._encode is None:
             self._n_wanted -= 1
-            must_wait = self._n_wanted <= 0
+            must_wait = self._n_wanted <= 0 or self._is_large(value)
         else:
             value = self._encode(value)
             self._added += len(value) + _OVERHEAD

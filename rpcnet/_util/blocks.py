@@ -39,7 +39,7 @@ class AsyncOnlyStream(AsyncOnly):
         def __aiter__(self) -> NoReturn:
             raise TypeError(f"enter this block first, then iterate over the result: write `{self._usage}`")
 
-        __anext__ = __aiter__
+        __anext__ = __iter__ = __aiter__
 
 
 class Block(AsyncOnlyStream, AbstractAsyncContextManager[T_co]):

@@ -15,10 +15,13 @@ from typing import Any
 _CHARS_PER_PART = 64
 _SAMPLE, _MAX_DEPTH = 200, 16
 _SHARED = type, ModuleType, FunctionType
+_FLAT = frozenset({type(None), bool, int, float, str, bytes})
 
 
 def estimated_bytes(value: object) -> int:
     """Estimate the memory that a value keeps alive, from a sample of the objects at each depth."""
+    if type(value) in _FLAT:
+        return sys.getsizeof(value)
     level, weight, total, seen = [value], 1.0, 0.0, set[int]()
     for _ in range(_MAX_DEPTH):
         if len(level) > _SAMPLE:

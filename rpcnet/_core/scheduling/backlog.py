@@ -100,6 +100,8 @@ class QueuedCall:
     wake: Callable[[Grant | float | None], None]
     """Gets its worker, the expected wait if it is refused, or None if it has to look for workers again."""
     number: int = 0
+    size: int = 0
+    """The bytes of its arguments."""
 
     def __lt__(self, other: QueuedCall) -> bool:
         """Return whether it is older."""
@@ -143,6 +145,8 @@ class RemoteSlots:
         self.cost: float = 0.0
         """These three are as in the latest offer."""
         self.in_flight: int = 0
+        self.request_bytes: int = 0
+        """The size of the latest call that has got an offer."""
         self.backlogs: dict[Backlog, NodeInfo] = {}
         """Those that wait for offers."""
         self._told = Demand(0)
@@ -176,6 +180,7 @@ class RemoteSlots:
                 backlog.on_worker(node)
             else:
                 self.in_flight += 1
+                self.request_bytes = backlog.oldest().size
                 left -= 1
                 backlog.grant(Grant(node, self))
         if left:

@@ -292,6 +292,11 @@ class Session(ABC):
             self._link is not None and self._link.buffered_bytes > 0
         )
 
+    @property
+    def unsent_bytes(self) -> int:
+        """The output that is not acknowledged; a long message counts in full until all of it is passed to QUIC."""
+        return max(self.link.buffered_bytes, self._long.size)
+
     def _report_all_sent(self) -> None:
         if not self._all_sent.is_set() and (self._closed is not None or not self.has_unsent):
             self._all_sent.set()

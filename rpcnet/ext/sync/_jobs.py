@@ -203,6 +203,9 @@ class Job:
         mailbox: wakes the thread; by default a new one.
     """
 
+    on_end: Callable[[], object] | None = None
+    """Called in either thread when it has an outcome, before the waiting one is woken."""
+
     def __init__(self, bridge: ThreadBridge, name: str, until: float, mailbox: Mailbox | None = None) -> None:
         self.bridge = bridge
         self.name = name
@@ -288,6 +291,8 @@ class Job:
 
     def _end(self) -> None:
         self.is_over = True
+        if self.on_end is not None:
+            self.on_end()
         self.mailbox.put(None)
 
     def _timeout(self) -> CallTimeout:
@@ -355,6 +360,7 @@ class BridgedTask(Job):
 
     def start(self) -> None:
         self.start_task(self._function)
+        del self._function  # it holds the arguments
 
 
 def closed_error() -> Unavailable:

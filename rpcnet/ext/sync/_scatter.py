@@ -11,16 +11,17 @@ The rules of this file:
 from __future__ import annotations
 
 import math
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, Generic, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypeVar, overload
 
 import attrs
 
 from rpcnet._clients.captured import prepare_call
 from rpcnet._clients.scatter_function import ScatteredFunction, check_no_retry, is_function
-from rpcnet._clients.scatter_window import LatestResult, ScatterWindow, Slot
+from rpcnet._clients.scatter_window import MIN_WINDOW, LatestResult, ScatterWindow, Slot
 from rpcnet._clients.stubs import RemoteMethod
 from rpcnet._core.balancing.resilience import RetryPolicy
 from rpcnet.errors import ConfigError, RpcNetError
@@ -29,7 +30,7 @@ from rpcnet.service import Shape
 
 from ._calls import UnaryCall
 from ._clients import Method
-from ._jobs import BridgedTask, Job, Mailbox, ThreadBridge, new_mailbox
+from ._jobs import BridgedTask, Job, Mailbox, ThreadBridge, new_mailbox, now
 from ._scatter_threads import FunctionCall, FunctionThreads
 
 _T = TypeVar("_T")
@@ -53,13 +54,18 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         return_errors: bool,
     ) -> None:
         self._window = window = ScatterWindow(items, concurrency, ordered=ordered, return_errors=return_errors)
-        if not isinstance(method, Method):
+        if isinstance(method, Method):
+            window.expect_method(method.timeout, now)
+        else:
             window.max_limit = concurrency or _MAX_THREADS
         self._called = method if isinstance(method, Method) else FunctionThreads(method, window.farm, window.max_limit)
         self._args, self._kwargs = fixed.args, fixed.keywords
         self._items: Iterator[_T] | None = iter(items)
         self._mailbox: Mailbox = new_mailbox()
-        self._jobs: dict[Slot, Job] = {}  # those whose outcome the window does not have yet, the oldest first
+        self._jobs: OrderedDict[int, tuple[Slot, Job]] = OrderedDict()
+        """Those whose outcome the window does not have yet, by position."""
+        self._ended: set[int] = set()
+        """The positions of those that are over. Other threads add them."""
 
     def __repr__(self) -> str:
         """Return the name of the method or function."""
@@ -74,6 +80,8 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
             RpcNetError: a call has failed, and errors are not returned as results. No results follow.
         """
         try:
+            if self._ended and isinstance(self._called, Method) and self._called.timeout is not None:
+                self._collect_ended()  # only calls that have ended make room then
             self._start_calls()
             while self._jobs and not self._window.is_ready:
                 self._wait()
@@ -92,6 +100,13 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         self._window.farm.on_change = partial(self._mailbox.put, None)
         self._window.count_items()
         self._start_calls()
+        while self._window.farm.supply is None and self._items is not None and self._is_held_back():
+            next(iter(self._jobs.values()))[1].wait()
+        self._start_calls()
+
+    def _is_held_back(self) -> bool:
+        """Return whether the first calls wait for the workers to answer; they run while the block does other work."""
+        return 0 < len(self._jobs) < MIN_WINDOW and not self._ended
 
     def _start_calls(self) -> None:
         while self._items is not None and self._window.room > 0:
@@ -115,37 +130,50 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
             self._window.raise_error()
 
     def _submit(self, slot: Slot, job: Job) -> None:
-        self._jobs[slot] = job
+        position = self._window.farm.taken
+        self._jobs[position], job.on_end = (slot, job), partial(self._ended.add, position)
         self._window.add(slot)
         job.bridge.submit(job)
 
     def _job_for(self, slot: Slot, bridge: ThreadBridge, remote: RemoteMethod, until: float) -> Job:
         if callable(request := prepare_call(remote, (*self._args, slot.item), self._kwargs, item_may_change=True)):
             return BridgedTask(bridge, remote.name, until, partial(request, slot.watch), self._mailbox)
+        slot.request = request
         return UnaryCall(bridge, remote, request, until, self._mailbox)
 
     def _wait(self) -> None:
-        """Collect the calls that have ended, or wait for news. An error that ends everything skips its turn."""
+        """Collect the calls that have ended, or wait for news."""
         while not self._mailbox.empty():
             self._mailbox.get_nowait()
-        ended = [(slot, job) for slot, job in self._jobs.items() if job.is_over]
-        for slot, job in ended:
-            if job.error is None or self._window.is_result(job.error):
-                self._collect(slot, job)
-            elif self._window.is_ready:
-                return
-            else:
-                self._raise(slot, job)
-        if not ended and (self._items is None or self._window.room <= 0):
-            first = next(iter(self._jobs.values()))
+        position, (_, first) = next(iter(self._jobs.items()))
+        if first.is_over:  # Ctrl-C may have interrupted its end
+            self._ended.add(position)
+        if self._ended:
+            self._collect_ended()
+        elif self._items is None or self._window.room <= 0:
             first.bridge.check()
             first.wait()  # the mailbox is shared, and this job has the earliest deadline
+
+    def _collect_ended(self) -> None:
+        """Pass outcomes to the window. An error that ends everything skips its turn."""
+        for position in sorted(self._ended):
+            if position in self._jobs:
+                slot, job = self._jobs[position]
+                if job.error is None or self._window.is_result(job.error):
+                    self._collect(slot, job)
+                elif self._window.is_ready:
+                    return
+                else:
+                    self._raise(slot, job)
+            self._ended.discard(position)
 
     def _collect(self, slot: Slot, job: Job) -> None:
         if isinstance(job, UnaryCall):
             slot.peer = job.peer
+        if job.error is not None:
+            slot.begun = -math.inf
         self._window.finish(slot, job.value, lambda _: job.result())
-        del self._jobs[slot]  # last, so that Ctrl-C loses no result
+        del self._jobs[slot.position]  # last, so that Ctrl-C loses no result
 
     def _raise(self, slot: Slot, job: Job) -> None:
         try:
@@ -165,7 +193,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         self._items = None
         self._window.abort()
         while self._jobs:
-            _, job = self._jobs.popitem()
+            _, (_, job) = self._jobs.popitem()
             if not job.is_over:
                 job.cancel()
             job.error = None
@@ -187,6 +215,15 @@ class _Scatter(Generic[_T, _R]):
 
     def __exit__(self, *error: object) -> None:
         self._results._leave()  # noqa: SLF001 - as above
+
+    if not TYPE_CHECKING:  # type checkers find this mistake themselves
+
+        def __iter__(self) -> NoReturn:
+            raise TypeError(
+                "enter this block first, then iterate over the result: write `with scatter(...) as results:`"
+            )
+
+        __next__ = __iter__
 
 
 @overload
