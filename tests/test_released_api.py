@@ -7,10 +7,14 @@ import io
 import re
 import subprocess
 import tarfile
+import tomllib
+from contextlib import suppress
+from importlib import metadata
 from pathlib import Path
 
 import griffe
 import pytest
+from packaging.requirements import Requirement
 
 import rpcnet.testing
 
@@ -45,16 +49,33 @@ COMPATIBLE = {
 """Changes that are reported but affect no program: the new default means the same, unless a new setting is used."""
 
 
-def unpack_release(release: str, folder: Path) -> None:
-    """Write the package of a release to a folder, or skip the test if this copy has no history of it."""
+def unpack_release(release: str, folder: Path, *, will_run: bool = True) -> None:
+    """Write the package of a release to a folder.
+
+    Skips the test if this copy has no history of it, or if it is to run and does not support an installed package.
+    """
+    command = ["git", "-C", ROOT, "archive", release, "rpcnet", "pyproject.toml"]
     try:
-        found = subprocess.run(["git", "-C", ROOT, "archive", release, "rpcnet"], capture_output=True, check=False)
+        found = subprocess.run(command, capture_output=True, check=False)
     except FileNotFoundError:
         pytest.skip("cannot compare with a release: git is not installed")
     if found.returncode:
         pytest.skip(f"cannot compare with a release: this copy does not contain commit {release}")
     with tarfile.open(fileobj=io.BytesIO(found.stdout)) as archive:
-        archive.extractall(folder, filter="data")
+        project = tomllib.load(archive.extractfile("pyproject.toml"))["project"]
+        archive.extractall(folder, [each for each in archive if each.name != "pyproject.toml"], filter="data")
+    for needed in map(Requirement, project["dependencies"] if will_run else ()):
+        with suppress(metadata.PackageNotFoundError):  # the test then fails if it needs the package
+            if not needed.specifier.contains(installed := metadata.version(needed.name), prereleases=True):
+                pytest.skip(f"release {release} needs {needed}, but {installed} is installed")
+
+
+def test_a_release_only_runs_within_the_bounds_of_its_dependencies(tmp_path, monkeypatch):
+    unpack_release("567a3fd3", tmp_path)
+    version = metadata.version
+    monkeypatch.setattr(metadata, "version", lambda name: "1.10.0" if name == "aioquic" else version(name))
+    with pytest.raises(pytest.skip.Exception, match=r"needs aioquic.*1\.10\.0 is installed"):
+        unpack_release("567a3fd3", tmp_path)
 
 
 def is_field(member: griffe.Object | griffe.Alias) -> bool:
@@ -105,7 +126,7 @@ def incompatible_changes(old: griffe.Module, new: griffe.Module) -> set[str]:
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_all_released_names_and_parameters_still_exist(release, tmp_path):
-    unpack_release(release, tmp_path)
+    unpack_release(release, tmp_path, will_run=False)
     assert incompatible_changes(read_package(tmp_path), read_package(ROOT)) - COMPATIBLE == DELIBERATE.get(
         release, set()
     )
