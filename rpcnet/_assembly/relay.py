@@ -10,6 +10,7 @@ import trio
 
 from rpcnet._net.environment import current_environment
 from rpcnet._net.http import HttpListener
+from rpcnet._net.relay.marks import can_mark
 from rpcnet._net.relay.server import Relay, RelayLimits
 from rpcnet._net.security.identity import Security, default_name
 from rpcnet._net.seeds.seeds import Seed
@@ -37,6 +38,8 @@ async def open_relay(
     checked = check_seeds(seeds)
     security = security or Security.default()
     security.check_bind(bind)
+    if not can_mark():
+        log.warning("nodes on this machine take the relay's clients for local administrators: set NodeConfig.admins")
     relay = Relay(security, default_name(security, "relay", current_environment().rng()), limits)
     try:
         with closing(await HttpListener.open("--bind", bind)) as listener:

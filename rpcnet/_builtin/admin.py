@@ -28,6 +28,8 @@ from rpcnet._core.membership.load_gossip import FULL
 from rpcnet._handlers.call_listing import MAX_CALLS, CallListing
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.environment import current_environment
+from rpcnet._net.relay.marks import may_be_relayed
+from rpcnet._net.udp.udp import RealEnvironment
 from rpcnet._version import __version__
 from rpcnet.call import current_call
 from rpcnet.errors import (
@@ -294,6 +296,8 @@ class AdminService(Admin):
         if not may_change(peer.name, peer.address, admins=admins, bound=_own_address(self._endpoint().address)):
             rule = "callers on the node's own machine" if admins is None else "the names in NodeConfig.admins"
             raise PermissionDenied(f"{call.method} is for {rule}, not for {peer.name} at {peer.address}")
+        if admins is None and isinstance(current_environment(), RealEnvironment) and may_be_relayed(peer.address):
+            raise PermissionDenied(f"{call.method} is not for clients of a relay, unless NodeConfig.admins has them")
         if call.node.membership.local.state is NodeState.LEFT and not even_if_left:
             raise FailedPrecondition("the node has left its cluster; start a new one to rejoin")
         with _refusals():

@@ -50,6 +50,7 @@ from .frames import (
     TunnelError,
     encode_frame,
 )
+from .marks import mark
 from .members import VerifiedMembers
 from .proof import CHALLENGE_BYTES, TunnelKeys, challenge_of, name_in
 from .tunnel import Tunnel
@@ -209,18 +210,22 @@ class Relay:
         holder = holder_of(self.security, name, chain[0])
         self.counters.clients += 1
         self._clients_by_name[holder] += 1
+        ports, marks = contextlib.ExitStack(), contextlib.ExitStack()
         try:
             self._check_limits(holder)
             port = cast("UdpPort", await RealEnvironment().bind(self.members.bind))
-        except ConfigError as error:
+            ports.callback(port.close)
+            mark(port.local_address, marks)
+        except (ConfigError, OSError) as error:
             self._note_refusal(host, "full", error)
             tunnel.close(CLOSE_FULL)
         else:
-            with contextlib.closing(port):
-                self.counters.connections["accepted"] += 1
-                tunnel.write_message(tunnel.keys.prove(self.security, self.name))
-                await _Forwarder(self, tunnel, port).run(host, name, chain)
+            self.counters.connections["accepted"] += 1
+            tunnel.write_message(tunnel.keys.prove(self.security, self.name))
+            await _Forwarder(self, tunnel, port).run(host, name, chain)
         finally:
+            ports.close()
+            marks.close()
             self.counters.clients -= 1
             self._clients_by_name[holder] -= 1
             if not self._clients_by_name[holder]:

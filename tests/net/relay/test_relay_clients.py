@@ -6,6 +6,7 @@ import contextlib
 import os
 import random
 import socket
+import sys
 
 import pytest
 import trio
@@ -17,6 +18,7 @@ from _relayed import (
     SECURITY,
     STRANGER,
     Echo,
+    bound,
     connect_cluster,
     dial,
     eventually,
@@ -32,7 +34,7 @@ import rpcnet
 import rpcnet.testing
 from _machine import needs_ipv6
 from rpcnet._net.addresses import parse_address
-from rpcnet._net.relay import members, server
+from rpcnet._net.relay import marks, members, server
 from rpcnet._net.relay import port as port_module
 
 QUICK = rpcnet.RpcConfig(connect_timeout=0.3, silence_timeout=0.3)
@@ -333,3 +335,35 @@ def test_a_simulation_opens_no_socket_for_a_relay():
                 pass
 
     rpcnet.testing.run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs abstract Unix sockets")
+@pytest.mark.parametrize("admins", [None, ("*",)])
+async def test_clients_of_a_relay_on_the_machine_of_a_node_are_not_local_administrators(admins):
+    async with (
+        node("one", config=rpcnet.NodeConfig(admins=admins)) as one,
+        relay_of(one) as (_, url),
+        connect_cluster(url) as relayed,
+        connect_cluster(one.address) as local,
+    ):
+        await local.stub(rpcnet.Admin, node="one").change_tags({"by": "local"}, [])
+        with contextlib.nullcontext() if admins else pytest.raises(rpcnet.PermissionDenied, match="relay"):
+            await relayed.stub(rpcnet.Admin, node="one").change_tags({"by": "relayed"}, [])
+        assert one.membership.local.tags["by"] == ("relayed" if admins else "local")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs abstract Unix sockets")
+async def test_a_caller_whose_port_is_closed_may_have_been_relayed():
+    with udp_socket() as port:
+        address = (await bound(port)).decode()
+        assert not marks.may_be_relayed(address)
+    assert marks.may_be_relayed(address)
+
+
+@pytest.mark.slow
+async def test_a_relay_that_cannot_mark_its_ports_warns_and_serves(monkeypatch, caplog):
+    monkeypatch.setattr(marks, "_unix_socket", lambda _: None)
+    async with node("one") as one, relay_of(one) as (_, url), connect_cluster(url) as client:
+        assert await client.stub(Echo).echo(b"") == ("one", b"")
+    assert "set NodeConfig.admins" in caplog.text
