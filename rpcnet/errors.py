@@ -223,6 +223,10 @@ class Internal(StatusError):
 
     status = Status.INTERNAL
 
+    def __str__(self) -> str:
+        """Also name the node whose log has the call id."""
+        return super().__str__() + (f" (on {self.hops[0].node})" if self.call_id and len(self.hops) == 1 else "")
+
 
 class Unavailable(StatusError):
     """The node is unreachable or draining, or the connection was lost during the call.

@@ -24,6 +24,7 @@ from weakref import WeakSet
 
 import attrs
 
+from ._services.batched import batching_of
 from ._services.binding import by_position
 from ._services.decorators import awaitable, hidden_functions
 from ._services.definitions import (
@@ -251,7 +252,12 @@ def service(cls: _C, /) -> _C: ...
 
 @overload
 def service(
-    *, name: str | None = None, version: int = 1, asyncio: bool | None = None, enter: bool | None = None
+    *,
+    name: str | None = None,
+    version: int = 1,
+    asyncio: bool | None = None,
+    enter: bool | None = None,
+    concurrency: int | None = None,
 ) -> Callable[[_C], _C]: ...
 
 
@@ -263,6 +269,7 @@ def service(
     version: int = 1,
     asyncio: bool | None = None,
     enter: bool | None = None,
+    concurrency: int | None = None,
 ) -> Any:
     """Declare a class, a protocol or an abstract class as the contract of a service.
 
@@ -277,17 +284,21 @@ def service(
             then run in asyncio tasks. Callers see no difference. By default as in the base class, and otherwise False.
         enter: whether the node enters a service object that is a context manager. By default as in the base class, and
             otherwise it does, unless the object only has ``__enter__`` and the application seems to call that itself.
+        concurrency: how many calls of all its methods together may run concurrently in each process. Further calls
+            wait at their callers until some node can start them. By default as in the base class, and otherwise
+            unlimited. Periodic methods do not count, and batched ones are not allowed.
 
     Raises:
         ConfigError: a name, a signature or an annotation is not supported; the message names the class, method,
             parameter and rule.
     """
-    if cls is None:
-        return functools.partial(_declare, name=name, version=version, asyncio=asyncio, enter=enter)
-    return _declare(cls, name=name, version=version, asyncio=asyncio, enter=enter)
+    declare = functools.partial(
+        _declare, name=name, version=version, asyncio=asyncio, enter=enter, concurrency=concurrency
+    )
+    return declare if cls is None else declare(cls)
 
 
-def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: Any) -> type:
+def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: Any, concurrency: Any) -> type:
     if not isinstance(cls, type):
         raise ConfigError(f"service: {cls!r} is not a class")
     chosen = cls.__name__ if name is None else name
@@ -308,6 +319,8 @@ def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: A
         raise ConfigError(f"service {cls.__name__}: no method is marked with @rpcnet.rpc")
     names = names_in(cls)
     methods = {method: define(cls, chosen, method, *marked[method], names) for method in sorted(marked)}
+    concurrency = getattr(getattr(cls, _DEFINITION, None), "concurrency", None) if concurrency is None else concurrency
+    methods = _sharing_slots(cls, methods, concurrency)
     for method, definition in methods.items():
         member, _ = marked[method]
         if written(member) is member:  # an override without @rpc is called like the method that it overrides
@@ -320,9 +333,29 @@ def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: A
     if asyncio:
         methods = _under_asyncio(cls, methods)
         asyncio_services.add(cls)
-    declared = ServiceDefinition(chosen, version, types.MappingProxyType(methods), cls, asyncio, enter, periodic)
+    declared = ServiceDefinition(
+        chosen, version, types.MappingProxyType(methods), cls, asyncio, enter, periodic, concurrency=concurrency
+    )
     setattr(cls, _DEFINITION, declared)
     return cls
+
+
+def _sharing_slots(cls: type, methods: dict[str, MethodDefinition], slots: int | None) -> dict[str, MethodDefinition]:
+    if slots is None:
+        return methods
+    check_whole(f"service {cls.__name__}: concurrency", slots, 1, _MAX_CONCURRENCY)
+    if not methods:
+        raise ConfigError(f"service {cls.__name__}: concurrency has no effect, because periodic methods take no slot")
+    for name in methods:
+        if batching_of(written(getattr(cls, name))) is not None:
+            raise ConfigError(
+                f"{cls.__name__}.{name}: the service's concurrency cannot be combined with @batched, which runs one "
+                "batch at a time; move the method to another service"
+            )
+    return {
+        name: attrs.evolve(method, concurrency=min(method.concurrency or slots, slots), service_concurrency=slots)
+        for name, method in methods.items()
+    }
 
 
 def _under_asyncio(cls: type, methods: dict[str, MethodDefinition]) -> dict[str, MethodDefinition]:
@@ -420,6 +453,7 @@ def _served_by(cls: type, definition: ServiceDefinition) -> ServiceDefinition:
                 method = attrs.evolve(method, kind=Kind.ASYNC)  # noqa: PLW2901 - as it would be without the flag
             _awaited(cls, name, asyncio=marks[0].asyncio if marks else method.kind is Kind.ASYNCIO)
         methods[name] = check_override(cls, contract, method, marks) if owners else method
+    methods = _sharing_slots(cls, methods, definition.concurrency)
     if definition.asyncio:
         methods = _under_asyncio(cls, methods)
     periodic = periodic_methods(cls, definition.name, methods, asyncio=definition.asyncio)

@@ -11,6 +11,8 @@ The rules of this file:
 
 from __future__ import annotations
 
+import faulthandler
+import io
 import logging
 import os
 import signal
@@ -53,6 +55,7 @@ log = logging.getLogger("rpcnet.node")
 def main(arguments: Sequence[str]) -> int:
     """Serve an application until the node says so, and return the exit code."""
     _disregard_signals()
+    _prepare_for_crash()
     app, descriptors = arguments[0], list(map(int, arguments[1:]))
     for descriptor in descriptors:
         os.set_inheritable(descriptor, False)  # noqa: FBT003 - positional only
@@ -108,6 +111,14 @@ def _disregard_signals() -> None:
         raise NotImplementedError
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         handle_except_in_forks(number, lambda *_: detach_closed_terminal())  # subprocesses would inherit SIG_IGN
+
+
+def _prepare_for_crash() -> None:
+    """Make a crash leave its stack and the earlier output, also in a file or a pipe."""
+    if sys.stderr is not None:
+        faulthandler.enable()
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)
 
 
 def _skip_breakpoint(*args: Any, **kwargs: Any) -> None:

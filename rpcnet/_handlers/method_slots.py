@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from functools import cache
 from typing import NamedTuple
 
 import attrs
@@ -42,7 +43,7 @@ class Usage(NamedTuple):
     threads: int
     """The calls that have a thread in those, or wait for one."""
     aside: int = 0
-    """The calls of the method that use none of their slots: in other processes, or queued for a key."""
+    """The calls that use none of their slots, such as those queued for a key, less the slots that must stay empty."""
     vacant: int | None = None
     """The processes without a call, if each call has one of its own."""
 
@@ -58,6 +59,8 @@ class MethodSlots:
     usage: Callable[[], tuple[int, int, int, int | None]]
     """Returns the fields of :class:`Usage`."""
     running: int = 0
+    service: ServiceSlots | None = None
+    """Those that it shares with the other methods of its service. They all have one scheduler then."""
     scheduler: SlotScheduler[IncomingCall, ServerSession] = attrs.field(factory=SlotScheduler)
     policy: QueuePolicy = attrs.field(factory=lambda: QueuePolicy(1))
     """Refuses the held calls that would be late."""
@@ -87,12 +90,44 @@ class MethodSlots:
             room = left
         if self.concurrency is not None:
             room = min(room, self.concurrency * processes + aside - self.running)
+            if self.service is not None:
+                room = min(room, self.service.allowed())
         for limit in self.limits:
             room = min(room, limit.most - limit.running)
         return room if vacant is None else min(room, vacant)
 
-    def capacity(self, room: int) -> Capacity:
-        """Return the input of the scheduler; see :meth:`free`."""
+    def own_capacity(self, room: int) -> Capacity:
+        """Return what is left for this method; see :meth:`free`."""
         processes, _, aside, _ = self.usage()
         allowed = math.inf if self.concurrency is None else self.concurrency * processes + aside - self.running
         return Capacity(self._size(processes), self.free(room), allowed)
+
+    def capacity(self, room: int) -> Capacity:
+        """Return the input of the scheduler."""
+        return self.own_capacity(room) if self.service is None else self.service.capacity(room)
+
+    def held_calls(self) -> Collection[IncomingCall]:
+        """Return the held calls, without those of the other methods of its service."""
+        held, service = self.scheduler.held, self.service
+        return held if service is None else [call for call in held if service.methods[call.number] is self]
+
+
+@attrs.define(eq=False)
+class ServiceSlots:
+    """The slots of a service with ``concurrency``."""
+
+    concurrency: int
+    usage: Callable[[], tuple[int, int, int, int | None]]
+    """Returns the fields of :class:`Usage`, for all its methods together."""
+    methods: dict[int, MethodSlots] = attrs.field(factory=dict)
+    """By number."""
+
+    def allowed(self) -> int:
+        """Return how many calls could start now as far as ``concurrency`` is concerned."""
+        processes, _, aside, _ = self.usage()
+        return self.concurrency * processes + aside - sum([each.running for each in self.methods.values()])
+
+    def capacity(self, room: int) -> Capacity:
+        """Return the input of the scheduler."""
+        allowed, of_method = self.allowed(), cache(lambda number: self.methods[number].own_capacity(room))
+        return Capacity(self.concurrency * self.usage()[0], min(room, allowed), allowed, of_method)

@@ -10,6 +10,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable
 from contextvars import Context
@@ -32,7 +33,9 @@ from .handlers import Handler
 from .method_slots import MethodSlots
 from .shedding import DRAINING, too_late
 
+log = logging.getLogger("rpcnet.rpc")
 _FIRST_INTERVAL, _LONGEST_INTERVAL = 0.05, 0.5
+_LINGERS_AFTER, _WARNING_INTERVAL = 2.0, 60.0
 
 
 @attrs.frozen
@@ -77,6 +80,9 @@ class SlotKeeper:
         self._timer: DeadlineTimer | None = None
         self._due, self._interval = math.inf, _FIRST_INTERVAL
         self._is_draining = False
+        self._cancelled: dict[tuple[int, float | None], str] = {}
+        """The jobs that were cancelled at the last check, by identity and start, with their methods."""
+        self._check_at = -math.inf
 
     def _room(self) -> int:
         """Return how many more handlers may suspend, after the calls that wait for that."""
@@ -89,7 +95,7 @@ class SlotKeeper:
         """Return whether a call goes on; otherwise it has been held or answered."""
         binding, call.binding, scheduler = call.binding, BOUND, slots.scheduler
         if binding is Binding.GRANTED:
-            scheduler.on_started()
+            scheduler.on_started(call.number)
             return True
         capacity, session = slots.capacity(self._room()), cast(ServerSession, call.session)
         if binding is Binding.LOOSE and len(call.body) <= self._config.lane_limit_bytes:
@@ -101,9 +107,9 @@ class SlotKeeper:
             if binding is Binding.LOOSE and not scheduler.settle(session, call.number):
                 binding = BOUND
             if binding is BOUND and verdict is Verdict.HOLD:
-                scheduler.on_overtaken()
+                scheduler.on_overtaken(call.number)
         if binding is BOUND and verdict is Verdict.START and capacity.free <= 0:
-            self._on_overtaken()
+            self._on_overtaken(call)
         if verdict is Verdict.RETURN:
             self.give_back(call)
         elif verdict is Verdict.HOLD:
@@ -122,7 +128,7 @@ class SlotKeeper:
                     continue
                 self.forget(call)
             elif handler is not None and not handler.is_builtin:
-                self._on_overtaken()
+                self._on_overtaken(call)
             call.binding = Binding.QUEUED
             waiting.append(call)
 
@@ -131,7 +137,7 @@ class SlotKeeper:
         binding, call.binding, handler = call.binding, BOUND, self._table.get(call.number)
         if handler is not None and handler.slots in self.contended:
             if binding is Binding.GRANTED:
-                handler.slots.scheduler.on_started()
+                handler.slots.scheduler.on_started(call.number)
             elif binding is Binding.LOOSE:
                 handler.slots.scheduler.settle(cast(ServerSession, call.session), call.number)
             self._watch(handler.slots)
@@ -141,9 +147,9 @@ class SlotKeeper:
         call.scope = call.arrived_at = None  # it is not measured
         self._refuse(call, Returned())
 
-    def _on_overtaken(self) -> None:
+    def _on_overtaken(self, call: IncomingCall) -> None:
         for slots in self.contended:
-            slots.scheduler.on_overtaken(slots.capacity(self._room()))
+            slots.scheduler.on_overtaken(call.number, slots.capacity(self._room()))
 
     def _hold(self, call: IncomingCall, slots: MethodSlots) -> None:
         now, most = self._now(), self._config.max_waiting_calls
@@ -159,7 +165,7 @@ class SlotKeeper:
         self._end_held(call, slots, ResourceExhausted(why, never_ran=True))
 
     def _end_held(self, call: IncomingCall, slots: MethodSlots, error: StatusError | None) -> None:
-        held, call.scope = slots.scheduler.held.pop(call), None
+        held, call.scope = slots.scheduler.release(call), None
         if error is None:
             self._drop(call)
         elif held.is_loose:
@@ -173,8 +179,8 @@ class SlotKeeper:
         running = [
             (one.call.number, one.suspended_at or now) for one in self._table.suspended if one.handler.slots is slots
         ]
-        slots.policy.servers = max(slots.capacity(0).slots, 1)
-        for call, wait in slots.policy.review(slots.scheduler.held, running, now).items():
+        slots.policy.servers = max(slots.own_capacity(0).slots, 1)
+        for call, wait in slots.policy.review(slots.held_calls(), running, now).items():
             self._shed(call, slots, too_late("a slot (concurrency)", wait, call.deadline - now))
 
     def hand_back(self, stays: Callable[[IncomingCall], bool]) -> None:
@@ -253,6 +259,24 @@ class SlotKeeper:
             self._perform(slots, slots.scheduler.expire(slots.capacity(self._room()), now), now)
         self._due = now + self._interval if self.contended else math.inf
         self._interval = min(1.25 * self._interval, _LONGEST_INTERVAL)
+        if now >= self._check_at:
+            self._warn_of_cancelled_jobs(now)
+
+    def _warn_of_cancelled_jobs(self, now: float) -> None:
+        wanted = {slots.scheduler for slots in self.contended if slots.concurrency is not None}
+        before, self._check_at = self._cancelled, now + _LINGERS_AFTER
+        self._cancelled = {
+            (id(one), one.suspended_at): one.handler.definition.full_name
+            for one in self._table.suspended
+            if one.call.is_cancelled and one.handler.slots is not None and one.handler.slots.scheduler in wanted
+        }
+        if methods := sorted({method for job, method in self._cancelled.items() if job in before}):
+            self._check_at = now + _WARNING_INTERVAL
+            log.warning(
+                "calls wait for the slot of a cancelled handler of %s that still runs: a plain def cannot be "
+                "interrupted, and only a worker process is killed, after --kill-after",
+                ", ".join(methods),
+            )
 
 
 def _is_allowed(session: ServerSession, number: int, handler: Handler) -> bool:

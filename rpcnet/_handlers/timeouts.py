@@ -22,6 +22,7 @@ import trio
 
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.udp.deadline_timer import DeadlineTimer
+from rpcnet._util.context import logged_as
 from rpcnet.errors import DeadlineExceeded
 
 from .handlers import Invoke
@@ -91,5 +92,5 @@ class HandlerTimeouts:
 
 def timeout_error(running: RunningCall) -> DeadlineExceeded:
     """Return the answer to a call whose timeout has passed."""
-    name = running.handler.definition.full_name
-    return DeadlineExceeded(f"{name} did not end within its limit, @rpc(timeout={running.call.timeout:g})")
+    name, node = running.handler.definition.full_name, running.context.get(logged_as)
+    return DeadlineExceeded(f"{name} did not end within its limit, @rpc(timeout={running.call.timeout:g}) (on {node})")

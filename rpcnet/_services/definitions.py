@@ -152,6 +152,8 @@ class MethodDefinition:
     """When its node calls it; None unless it is periodic."""
     concurrency: int | None = attrs.field(default=None, kw_only=True)
     """How many of its calls may run concurrently in one process. Like the kind, it is not a part of the contract."""
+    service_concurrency: int | None = attrs.field(default=None, kw_only=True)
+    """The same for all methods of its service together. :attr:`concurrency` is then at most this."""
     timeout: float | None = attrs.field(default=None, kw_only=True)
     """Seconds that its handler may run; not a part of the contract either."""
 
@@ -196,6 +198,8 @@ class ServiceDefinition:
     """Whether the node enters its objects as context managers; None to guess."""
     periodic: Mapping[str, MethodDefinition] = attrs.field(factory=dict, hash=False)
     """The periodic methods by name, sorted. They are not a part of the contract."""
+    concurrency: int | None = attrs.field(default=None, kw_only=True)
+    """How many calls of its methods may run concurrently in one process; not a part of the contract either."""
 
     @property
     def is_builtin(self) -> bool:

@@ -12,13 +12,15 @@ The rules of this file:
 * A bound call that has to wait overtakes the waiting callers. So one of them may send a call when the next one ends.
 * Room is the slots, plus the short calls that they finish in two round trips. A prefetched call that does not start
   soon is returned after all, and its method is measured again.
+* A method may have fewer slots than those that it shares. Its calls beyond that keep no other method waiting.
 """
 
 from __future__ import annotations
 
 import enum
 import math
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 import attrs
@@ -61,6 +63,25 @@ class Capacity(NamedTuple):
     """How many could start now; negative if some wait for a thread."""
     allowed: float = math.inf
     """How many could start as far as ``concurrency`` is concerned."""
+    of_method: Callable[[int], Capacity] | None = None
+    """Returns the same for one method, if the methods that share these slots also have limits of their own."""
+
+    def spare(self, method: int, *claims: Counter[int], is_bound: bool = False) -> float:
+        """Return how many calls of a method could start after some others, which are counted by method."""
+        shared = left = self.allowed if is_bound else self.free
+        if self.of_method is None:
+            return shared - sum(map(Counter.total, claims))
+        own_left = math.inf
+        for each, count in ({method: 0} | sum(claims, Counter[int]())).items():
+            own = self.of_method(each).allowed if is_bound else self.of_method(each).free
+            left -= min(count, max(own, 0)) if own < shared else count
+            if each == method:
+                own_left = own - count
+        return min(left, own_left)
+
+    def slots_of(self, method: int) -> int:
+        """Return how many calls of one method can run concurrently."""
+        return self.slots if self.of_method is None else self.of_method(method).slots
 
 
 class Verdict(enum.Enum):
@@ -111,7 +132,7 @@ def _horizon(caller: Caller) -> float:
 
 
 class SlotScheduler(Generic[C, P]):
-    """The slots of one method, or of the methods that share threads. :meth:`advance` follows every change."""
+    """The slots of one method, or of the methods that share some. :meth:`advance` follows every change."""
 
     def __init__(self) -> None:
         self.held: OrderedDict[C, _Held] = OrderedDict()
@@ -120,20 +141,18 @@ class SlotScheduler(Generic[C, P]):
         self._turns: OrderedDict[_Waiter[P], None] = OrderedDict()
         """The waiters that can use another offer, the next first."""
         self._unanswered: dict[_Waiter[P], int] = {}
-        self._offered = self._starting = 0
+        self._promised = self._offered, self._held, self._starting = Counter[int](), Counter[int](), Counter[int]()
+        """By method."""
         self._costs: dict[int, tuple[float, int]] = {}
         """The moving average of each method, and its number of samples."""
         self._ended_at = -math.inf
-        self._is_overtaken = False
+        self._overtaken_by: int | None = None
+        """The method of a bound call that has overtaken the waiting callers."""
 
     @property
     def is_contended(self) -> bool:
         """Whether anybody waits. If not, a call that finds a free slot need not ask."""
-        return bool(self._waiters or self.held or self._starting)
-
-    @property
-    def _promised(self) -> int:
-        return self._offered + self._starting + len(self.held)
+        return bool(self._waiters or self.held or self._starting.total())
 
     def backlogs(self) -> list[tuple[int, int]]:
         """Return the method and the number of the calls that each caller has reported."""
@@ -147,20 +166,29 @@ class SlotScheduler(Generic[C, P]):
         if offer is not None and offer.binds:
             return self.on_bound_call(call, method, capacity)
         if offer is None and (
-            self._turns or capacity.free + self._prefetch(caller, method, capacity, now) <= self._promised
+            self._turns or capacity.spare(method, *self._promised) + self._prefetch(caller, method, capacity, now) <= 0
         ):
             return Verdict.RETURN
-        if not self.held and capacity.free > self._starting:
+        if not self._held[method] and capacity.spare(method, self._starting, self._held) > 0:
             return Verdict.START
-        self.held[call] = _Held(method, now + 2 * _SHORT * _horizon(caller))
-        return Verdict.HOLD
+        return self._hold(call, _Held(method, now + 2 * _SHORT * _horizon(caller)))
 
     def on_bound_call(self, call: C, method: int, capacity: Capacity) -> Verdict:
         """Decide about a call that stays at this node."""
-        if capacity.allowed > self._starting + len(self.held):
+        if capacity.spare(method, self._starting, self._held, is_bound=True) > 0:
             return Verdict.START
-        self.held[call] = _Held(method)
+        return self._hold(call, _Held(method))
+
+    def _hold(self, call: C, held: _Held) -> Verdict:
+        self.held[call] = held
+        self._held[held.method] += 1
         return Verdict.HOLD
+
+    def release(self, call: C) -> _Held:
+        """Stop holding a call."""
+        held = self.held.pop(call)
+        self._held[held.method] -= 1
+        return held
 
     def settle(self, caller: P, method: int) -> _Reservation | None:
         """Use up the oldest offer to a caller, if there is one, because its call has arrived."""
@@ -171,14 +199,14 @@ class SlotScheduler(Generic[C, P]):
         self._take_back(waiter, 1)
         return offer
 
-    def on_overtaken(self, capacity: Capacity | None = None) -> None:
+    def on_overtaken(self, method: int, capacity: Capacity | None = None) -> None:
         """Record that a bound call waits for these slots or, with their capacity, for something that they may share."""
-        if self._turns and (capacity is None or capacity.allowed > self._promised):
-            self._is_overtaken = True
+        if self._turns and (capacity is None or capacity.allowed > sum(map(Counter.total, self._promised))):
+            self._overtaken_by = method
 
-    def on_started(self) -> None:
+    def on_started(self, method: int) -> None:
         """Record that a call of ``Actions.start`` counts in the capacity, or has ended."""
-        self._starting -= 1
+        self._starting[method] -= 1
 
     def record(self, method: int, seconds: float, now: float) -> None:
         """Record the duration of a call with a result. Errors do not count, or a broken node would prefetch most."""
@@ -212,7 +240,7 @@ class SlotScheduler(Generic[C, P]):
     def _take_back(self, waiter: _Waiter[P], count: int) -> None:
         for _ in range(min(count, len(waiter.offers))):
             waiter.offers.popleft()
-            self._offered -= 1
+            self._offered[waiter.method] -= 1
         if len(waiter.offers) < waiter.demand.wanted:
             self._turns[waiter] = None
             return
@@ -235,39 +263,60 @@ class SlotScheduler(Generic[C, P]):
                 self._turns.pop(waiter, None)
         stuck = [call for call, held in self.held.items() if held.returns_at <= now]
         for call in stuck:
-            self._costs.pop(self.held.pop(call).method, None)
+            self._costs.pop(self.release(call).method, None)
         return attrs.evolve(self.advance(capacity, now), give_back=stuck)
 
     def advance(self, capacity: Capacity, now: float, *, has_ended: bool = False) -> Actions[C, P]:
         """Give free slots to held calls, and offer the rest; ``has_ended`` says that a call has just ended."""
         actions: Actions[C, P] = Actions()
-        while self.held:
-            is_loose = next(iter(self.held.values())).is_loose
-            if (capacity.free if is_loose else capacity.allowed) <= self._starting:
-                break
-            actions.start.append(self.held.popitem(last=False)[0])
-            self._starting += 1
+        while (call := self._next_to_start(capacity)) is not None:
+            actions.start.append(call)
+            self._starting[self.release(call).method] += 1
         counts, self._unanswered = self._unanswered, {}
-        while self._turns:
-            waiter = next(iter(self._turns))
-            binds = capacity.free > self._promised or (has_ended and self._is_overtaken)
-            if (
-                not binds
-                and capacity.free + self._prefetch(waiter.caller, waiter.method, capacity, now) <= self._promised
-            ):
-                break
-            self._reserve(waiter, _Reservation(now + OFFER_TIMEOUT + 2 * _horizon(waiter.caller), binds))
+        while (waiter := self._make_offer(capacity, now, has_ended=has_ended)) is not None:
             counts[waiter] = counts.get(waiter, 0) + 1
         for waiter, count in counts.items():
-            room = capacity.slots + self._prefetch(waiter.caller, waiter.method, capacity, now)
-            offer = Offer(count, capacity.slots, room, self._cost(waiter.method, default=0.0))
+            slots = capacity.slots_of(waiter.method)
+            room = slots + self._prefetch(waiter.caller, waiter.method, capacity, now)
+            offer = Offer(count, slots, room, self._cost(waiter.method, default=0.0))
             actions.offers.append((waiter.caller, waiter.method, offer))
         return actions
 
+    def _next_to_start(self, capacity: Capacity) -> C | None:
+        """Return the oldest held call that has a slot."""
+        blocked: dict[int, int] = {}
+        for call, held in self.held.items():
+            if held.method not in blocked:
+                if capacity.spare(held.method, self._starting, is_bound=not held.is_loose) > 0:
+                    return call
+                blocked[held.method] = self._held[held.method]
+                if capacity.of_method is None or sum(blocked.values()) == len(self.held):
+                    break
+        return None
+
+    def _make_offer(self, capacity: Capacity, now: float, *, has_ended: bool) -> _Waiter[P] | None:
+        """Reserve room for the next waiter that can use some, and return it."""
+        for waiter in self._turns:
+            spare = capacity.spare(waiter.method, *self._promised)
+            binds = spare > 0 or (has_ended and self._was_overtaken(waiter.method, capacity))
+            if binds or spare + self._prefetch(waiter.caller, waiter.method, capacity, now) > 0:
+                self._reserve(waiter, _Reservation(now + OFFER_TIMEOUT + 2 * _horizon(waiter.caller), binds))
+                return waiter
+            if capacity.of_method is None:
+                break
+        return None
+
+    def _was_overtaken(self, method: int, capacity: Capacity) -> bool:
+        """Return whether a bound call has taken a turn that a method could have used."""
+        if self._overtaken_by in (None, method) or capacity.of_method is None:
+            return self._overtaken_by is not None
+        return capacity.of_method(method).allowed > self._offered[method] + self._held[method]
+
     def _reserve(self, waiter: _Waiter[P], offer: _Reservation) -> None:
         waiter.offers.append(offer)
-        self._offered += 1
-        self._is_overtaken &= not offer.binds
+        self._offered[waiter.method] += 1
+        if offer.binds:
+            self._overtaken_by = None
         del self._turns[waiter]
         if len(waiter.offers) < waiter.demand.wanted:
             self._turns[waiter] = None
@@ -277,5 +326,5 @@ class SlotScheduler(Generic[C, P]):
         horizon, cost = _horizon(caller), self._cost(method, default=math.inf)
         if max(cost, now - self._ended_at) >= _SHORT * horizon:
             return 0
-        work = capacity.slots * horizon
+        work = capacity.slots_of(method) * horizon
         return MAX_OFFERS if work > cost * MAX_OFFERS else int(work and work / cost)

@@ -33,6 +33,7 @@ def describe(definition: ServiceDefinition, *, node_fetches_json: bool = False) 
         "hashes": dict(contract_of(definition).hashes),
         "allow": allow,
         "concurrency": {name: method.concurrency for name, method in definition.methods.items()},
+        "service_concurrency": definition.concurrency,
         "json": json,
         "periodic": {name: _fields(each.schedule) for name, each in definition.periodic.items() if each.schedule},
     }
@@ -55,6 +56,7 @@ def definition_from(described: Described) -> ServiceDefinition:
             parameters=parameters,
             allow=None if allow is None else Selector.parse(allow),
             concurrency=described.get("concurrency", {}).get(name),
+            service_concurrency=described.get("service_concurrency"),
         )
     schedules = described.get("periodic", {}).items()
     periodic = {name: periodic_definition(described["name"], name, Schedule(*fields)) for name, fields in schedules}
@@ -89,6 +91,7 @@ def _methods(services: Iterable[Described]) -> dict[str, object]:
             method["idempotent"],
             method.get("key"),
             service.get("concurrency", {}).get(name),
+            service.get("service_concurrency"),
         )
         for place, service in enumerate(services)
         for name, method in service["methods"].items()

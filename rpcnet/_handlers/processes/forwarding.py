@@ -89,11 +89,15 @@ class Forwarder:
         self._owner = owner
         self._config = pool.config.rpc
         self.place, self.n_processes = place, pool.settings.workers
-        self._route = Route(method.service_name, number, method.concurrency, place == "thread", timeouts.start)
+        self._route = Route(method.service_name, number, method, place == "thread", timeouts.start)
 
     def usage(self) -> Usage:
         """Return the state of the processes."""
         return self.pool.usage(self._route)
+
+    def service_usage(self) -> Usage:
+        """Return their state for the slots of the method's service."""
+        return self.pool.usage(self._route, of_service=True)
 
     def invoking(self, capture: Capture[T]) -> Invoke[T]:
         """Return a function that passes a call on in a task."""
@@ -124,12 +128,12 @@ class Forwarder:
                 return None if self._method.shape.streams_results else EncodedResult(body)
 
     def _send_now(self, call: IncomingCall) -> _Attempt | None:
-        process = self.pool.choose_now(self._route, call.affinity)
+        process = self.pool.choose_now(self._route, call)
         return None if process is None else self._send_to(process, call)
 
     async def _send(self, call: IncomingCall) -> _Attempt:
         call.started_at = None
-        process = await self.pool.choose(self._route, call.affinity)
+        process = await self.pool.choose(self._route, call)
         call.started_at = trio.current_time()
         attempt = self._send_to(process, call)
         if attempt is None:

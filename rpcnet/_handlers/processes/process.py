@@ -41,7 +41,8 @@ from rpcnet._core.codec.typed_arrays import for_sending
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.loaded import LoadedStatistics
-from rpcnet.errors import ProtocolError, RpcNetError, Unavailable
+from rpcnet.errors import ProtocolError, RpcNetError, StatusError, Unavailable
+from rpcnet.service import MethodDefinition
 
 from .app_metrics import Family
 from .claims import ClaimIssuer
@@ -69,9 +70,17 @@ class Route(NamedTuple):
     service: str
     number: int
     """In their table."""
-    concurrency: int | None
+    method: MethodDefinition
     uses_threads: bool
     start_timeout: Callable[[IncomingCall, float], None]
+
+
+class Job(NamedTuple):
+    """A call of a method with ``concurrency`` in a worker process."""
+
+    route: Route
+    call: IncomingCall
+    sent_at: float
 
 
 class State(enum.Enum):
@@ -91,16 +100,28 @@ class WorkerProcess:
         index: the number of the worker process in its pool.
         window: bytes of results that a stream may buffer here.
         on_message: takes the messages about the process.
+        on_job_end: takes a job that it has answered or died with, and the error.
     """
 
-    calls_of: Counter[int]
-    """How many calls of each method it has not answered, by number."""
+    jobs: dict[int, Job]
+    """Those that it has not answered, by id."""
+    jobs_of: Counter[int | str]
+    """How many they are, by the number of their method and by the name of their service."""
+    least_time_left: float | None = None
+    """The fewest seconds that any of its jobs has had until its deadline; None if it has had no job."""
+    lost: Sequence[Route] = ()
+    """The methods of the calls with which it has ended."""
 
     def __init__(
-        self, app: str, index: int, window: int, on_message: Callable[[WorkerProcess, Message, Any], None]
+        self,
+        app: str,
+        index: int,
+        window: int,
+        on_message: Callable[[WorkerProcess, Message, Any], None],
+        on_job_end: Callable[[WorkerProcess, Job, StatusError | None], None],
     ) -> None:
         self.app, self.index = app, index
-        self._window, self._on_message = window, on_message
+        self._window, self._on_message, self._on_job_end = window, on_message, on_job_end
         self._process: trio.Process | None = None
         self._socket: ProcessSocket
         self._claims: ClaimIssuer
@@ -111,7 +132,7 @@ class WorkerProcess:
         self._origins: dict[int, tuple[Route, IncomingCall]] = {}
         """The method and the incoming call, by id."""
         self._waiting_inside: Mapping[str, int] = {}
-        self.inspector, self.calls_of = Inspector(), Counter[int]()
+        self.inspector, self.jobs, self.jobs_of = Inspector(), {}, Counter()
         self.state = State.STARTING
         self.calls: dict[int, CallStream] = {}
         """The calls that it has not answered, by id."""
@@ -261,7 +282,7 @@ class WorkerProcess:
                 with contextlib.suppress(ProtocolError):
                     log_socket.receive_rest(self._take)
                     self._socket.receive_rest(self._take)
-                self._end(code)
+                self._end(code, settings["name"])
 
     async def _spawn(self, launch: Launch, stack: contextlib.ExitStack) -> tuple[trio.Process, ProcessSocket]:
         with contextlib.ExitStack() as inherited:
@@ -304,18 +325,17 @@ class WorkerProcess:
             with contextlib.suppress(OSError):  # nothing is left of it
                 os.killpg(self._process.pid, signal.SIGKILL)
 
-    def _end(self, code: int) -> None:
+    def _end(self, code: int, node: object) -> None:
         self.state = State.ENDED
         self.failure = self.failure or _cause_of_exit(code)
         self.take_back()
         self._take_metrics(None)
         cause = self.failure.partition(":")[0]  # the rest can be a traceback, which is only for the log
-        for stream in self.calls.values():
-            stream.fail(Unavailable(f"{self} {cause}"))
-        self.calls.clear()
-        self._origins.clear()
-        self.calls_of.clear()
-        self.cancelled.clear()
+        self.lost = [route for route, _ in self._origins.values()]
+        for call_id, stream in list(self.calls.items()):
+            error = Unavailable(f"{self} {cause} (on {node})")
+            self._end_call(call_id, error)
+            stream.fail(error)
 
     async def fetch_metrics(self) -> None:
         """Ask for :attr:`metrics`, unless that has been done, and wait for the answer. A checkpoint."""
@@ -356,9 +376,15 @@ class WorkerProcess:
         self._socket.send(CALL_WITH_METADATA, call_id, route.number, key, call.body, prefix=header(claim).encode())
         stream = self.calls[call_id] = self._socket.open_stream(call_id, credit=0, window=self._window)
         self._origins[call_id] = route, call
-        self.calls_of[route.number] += 1
+        if route.method.concurrency is not None:
+            self._add_job(call_id, Job(route, call, trio.current_time()))
         self._plain_calls += route.uses_threads
         return stream
+
+    def _add_job(self, call_id: int, job: Job) -> None:
+        self.jobs[call_id] = job
+        self.jobs_of.update((job.route.number, job.route.service))
+        self.least_time_left = min(self.least_time_left or math.inf, job.call.deadline - job.sent_at)
 
     @property
     def busy_threads(self) -> int:
@@ -433,9 +459,15 @@ class WorkerProcess:
     def _forget(self, call_id: int) -> CallStream | None:
         self.cancelled.pop(call_id, None)
         if (origin := self._origins.pop(call_id, None)) is not None:
-            self.calls_of[origin[0].number] -= 1
             self._plain_calls -= origin[0].uses_threads
+        if (job := self.jobs.pop(call_id, None)) is not None:
+            self.jobs_of.subtract((job.route.number, job.route.service))
         return self.calls.pop(call_id, None)
+
+    def _end_call(self, call_id: int, error: StatusError | None) -> None:
+        if call_id in self.jobs:
+            self._on_job_end(self, self.jobs[call_id], error)
+        self._forget(call_id)
 
     def _take(self, frames: list[Frame]) -> None:
         for frame in frames:
@@ -453,11 +485,11 @@ class WorkerProcess:
             elif kind == RESULT:
                 if frame.b and (call := self._origins[call_id][1]).arrived_at is not None:
                     call.started_at = trio.current_time() - frame.b * RUN_TIME_UNIT
-                self._forget(call_id)
+                self._end_call(call_id, None)
                 stream.succeed(for_sending(frame.body))
             else:
                 error = status_error_of(frame)
-                self._forget(call_id)
+                self._end_call(call_id, error)
                 stream.fail(error)
 
     def _take_message(self, message: Message, argument: Any) -> None:

@@ -4,21 +4,24 @@ The rules of this file:
 
 * The first process that has entered its services defines the methods that the node serves. Callers keep them for as
   long as they are connected, so a later process with other methods counts as one that could not start.
-* A process that ends is restarted, after a pause that doubles while processes end soon after their start.
+* A process that ends is restarted, after a pause that doubles while processes end soon after their start. If
+  it had a job, the input is the likely reason, and there is no pause.
 * If no process can start, the node does not start. Later, it crashes when all have failed to start several times.
 * On a reload, a process is only stopped when its successor is ready. It then finishes its calls, however long they
   take, unless its successor is replaced too.
 * A process whose cancelled handler does not end is replaced at once. Its other calls have ``drain_timeout`` to finish.
 * A call goes to the process with the fewest calls. One that starts none of its waiting calls is stalled: it gets no
   more, and those that wait go to others.
-* A slot belongs to a process: a call waits here for one that is below the ``concurrency`` of its method. With no more
-  ``max_running_handlers`` than processes, it waits for one without any call.
+* A job waits here for a process with a slot; see ``jobs.py``. With no more ``max_running_handlers`` than processes, a
+  call waits for one without any other.
 * A call with a key goes to the first process in the key's order that is not crowded. It bears with a short stall,
   because what it needs is in that process. ``placement.py`` changes the order for keys that evict each other.
 * After a second a stalled process is frozen, and does not count as ready. If none is left, the waiting calls go back to
   their callers, once, if another node is ready. Calls that come later have chosen this node although it is not ready.
 * A process that is frozen for ``kill_after`` is killed if that fails no call. Otherwise it is replaced as on a reload,
   like one that is worn out. That waits until its predecessor has ended, so that it fails no call either.
+* Such a process is *spent*, and gets no further job, if its jobs have the time to wait for the successor. Once it is
+  idle, it stops without waiting for its turn, unless it is the last one.
 """
 
 from __future__ import annotations
@@ -39,12 +42,13 @@ import trio
 from trio.lowlevel import ParkingLot, enable_ki_protection
 
 from rpcnet._core.balancing.affinity import first_uncrowded, process_order
-from rpcnet._core.calls.bodies import Affinity
+from rpcnet._core.scheduling.messages import PATIENT_AFTER
 from rpcnet._handlers.method_slots import Usage
 from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT
+from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.keys import NEVER
 from rpcnet.config import NodeConfig
-from rpcnet.errors import ConfigError, NodeCrashed, RpcNetError, Unavailable
+from rpcnet.errors import ConfigError, NodeCrashed, RpcNetError, StatusError, Unavailable
 from rpcnet.processes import ProcessPool, ProcessStatistics
 from rpcnet.service import ServiceDefinition
 
@@ -52,11 +56,12 @@ from . import reaper
 from .app_metrics import COLLECT_TIMEOUT, Family, Part, merged
 from .counters import Batches, ClientCounts, Loaded, total, total_client, total_loaded, without_waiting
 from .described import Described, changes, use_descriptions
+from .jobs import PoolJobs
 from .json_descriptions import JsonDescriptions
 from .launching import Launcher
 from .logs import log_levels
 from .placement import Placement
-from .process import Route, State, WorkerProcess, spawn
+from .process import Job, Route, State, WorkerProcess, spawn
 from .process_socket import Message
 
 log = logging.getLogger("rpcnet.node")
@@ -84,11 +89,17 @@ class _Slot:
     """In a row."""
     restarts: int = 0
     pause: float = 0.0
+    start_seconds: float = 0.0
+    """How long the last start has taken."""
     is_stale: bool = False
 
     @property
     def is_serving(self) -> bool:
         return self.current is not None and self.current.state is State.READY
+
+    @property
+    def was_recycled(self) -> bool:
+        return self.current is not None and self.current.has_stopped_on_request and not self.failed_starts
 
 
 class PoolSupervisor:
@@ -130,7 +141,7 @@ class PoolSupervisor:
         self._placement = Placement(settings.workers)
         self._room_since: dict[WorkerProcess, dict[str, float]] = {}
         self._processes: list[WorkerProcess] = []
-        self._json = JsonDescriptions(self._processes)
+        self._json, self._jobs = JsonDescriptions(self._processes), PoolJobs(self._processes)
         self._services: Sequence[Described] | None = None
         self._ready: dict[str, bool] = {}
         self._node: Mapping[str, object] | None = None
@@ -304,21 +315,32 @@ class PoolSupervisor:
         while not (self._is_closing or self._draining.is_set()):
             slot.is_stale = False
             slot.starts += 1
-            slot.restarts += slot.starts > 1 and not slot.is_serving
-            process = WorkerProcess(self.settings.app, slot.index, self.config.rpc.stream_window_bytes, self._take)
+            slot.restarts += slot.starts > 1 and not (slot.is_serving or slot.was_recycled)
+            process = WorkerProcess(
+                self.settings.app, slot.index, self.config.rpc.stream_window_bytes, self._take, self._on_job_end
+            )
             self._processes.append(process)
             nursery.start_soon(self._run, process, reap)
             await self._fill(slot, process)
             await self._until(lambda: slot.is_stale or not slot.is_serving)
             if not slot.is_serving:
-                since = process.ready_since
-                is_stable = since is not None and trio.current_time() - since >= _STABLE_AFTER
-                slot.pause = 0.0 if is_stable else min(max(2 * slot.pause, _FIRST_PAUSE), _LONGEST_PAUSE)
-                await trio.sleep(slot.pause)
+                await self._wait_before_restart(slot, process)
+
+    async def _wait_before_restart(self, slot: _Slot, process: WorkerProcess) -> None:
+        if process.needs_successor and not process.calls:  # so that its memory is free
+            await self._until(lambda: process not in self._processes)
+        since = process.ready_since
+        is_stable = since is not None and trio.current_time() - since >= _STABLE_AFTER
+        had_job = bool(process.jobs) or any(route.method.concurrency for route in process.lost)
+        is_excused = is_stable or had_job or slot.was_recycled
+        slot.pause = 0.0 if is_excused else min(max(2 * slot.pause, _FIRST_PAUSE), _LONGEST_PAUSE)
+        await trio.sleep(slot.pause)
 
     async def _fill(self, slot: _Slot, process: WorkerProcess) -> None:
         """Wait for the start of a process, and let it replace the current one of its slot."""
+        begun = trio.current_time()
         await self._until(lambda: process.state is not State.STARTING)
+        slot.start_seconds = trio.current_time() - begun
         slot.finished_starts += 1
         self._changes.unpark_all()
         if process.ready_since is not None:
@@ -371,7 +393,8 @@ class PoolSupervisor:
             self._note_change()
         if process.ready_since is not None and not process.has_stopped_on_request:
             self._logged_failure = ""
-            log.error("%s %s", process, process.failure)
+            methods = ", ".join(sorted({route.method.full_name for route in process.lost}))
+            log.error("%s %s%s", process, process.failure, methods and f"; it was running {methods}")
 
     def _take(self, process: WorkerProcess, message: Message, argument: Any) -> None:
         if process.failure:
@@ -431,6 +454,22 @@ class PoolSupervisor:
                 return slot
         return None
 
+    def _is_spent(self, process: WorkerProcess) -> bool:
+        if not process.needs_successor or process.least_time_left is None or self._draining.is_set():
+            return False
+        slot = self._slots[process.index]
+        if any(each.failed_starts for each in self._slots) or (slot.previous is not None and slot.previous.calls):
+            return False  # its successor may never come
+        patience = min(process.least_time_left, self.config.rpc.queue_timeout or math.inf)
+        return patience > PATIENT_AFTER + 2 * slot.start_seconds
+
+    def _can_stop_early(self, process: WorkerProcess) -> bool:
+        if process.calls or not self._is_spent(process):
+            return False
+        others = [each for each in self._processes if each is not process]
+        has_successor = any(each.index == process.index for each in others)
+        return not has_successor and any(_state_of(each) == "ready" and not each.not_ready for each in others)
+
     @enable_ki_protection
     async def _replace_on_request(self) -> None:
         """Replace one process at a time, so that there is memory for its successor."""
@@ -469,14 +508,14 @@ class PoolSupervisor:
 
     # --- calls
 
-    def usage(self, route: Route) -> Usage:
-        """Return the state of the processes, for the slots of a method."""
+    def usage(self, route: Route, *, of_service: bool = False) -> Usage:
+        """Return the state of the processes, for the slots of a method or of its service."""
         takers, threads, aside, vacant = self._takers(route.service), 0, 0, 0
         for process in takers:
             threads, vacant = threads + process.busy_threads, vacant + (not process.calls)
-        if route.concurrency is not None:
-            aside = sum([each.calls_of[route.number] for each in self._processes])
-            aside -= sum([min(each.calls_of[route.number], route.concurrency) for each in takers])
+        if slots := route.method.service_concurrency if of_service else route.method.concurrency:
+            fresh = [each for each in takers if not self._is_spent(each)]
+            aside = self._jobs.places(route, fresh, of_service=of_service) - slots * len(takers)
         return Usage(len(takers), threads, aside, vacant - self._waiting.total() if self._is_exclusive else None)
 
     def _takers(self, service: str) -> list[WorkerProcess]:
@@ -485,20 +524,25 @@ class PoolSupervisor:
         running = [each for each in ready if each.stalled_since is None] or ready
         return [each for each in running if service not in each.not_ready] or running
 
-    async def choose(self, route: Route, affinity: Affinity | None = None) -> WorkerProcess:
+    async def choose(self, route: Route, call: IncomingCall) -> WorkerProcess:
         """Return the process for a call. A checkpoint only if it has to wait for one.
 
         Raises:
             Unavailable: none became ready in time.
         """
-        if process := self.choose_now(route, affinity):
+        if process := self.choose_now(route, call):
             return process
+        if (retry := self._jobs.retry_of(route, call)) and (
+            process := await self._wait_for_untried(route, call, retry)
+        ):
+            return self._count_call(process)
         process = await self._wait_for_process(route)
-        return self.choose_now(route, affinity) or process
+        return self.choose_now(route, call) or self._count_call(process)
 
-    def choose_now(self, route: Route, affinity: Affinity | None = None) -> WorkerProcess | None:
+    def choose_now(self, route: Route, call: IncomingCall) -> WorkerProcess | None:
         """Return the process for a call; None if none is ready."""
-        process = (affinity and self._owner(route.service, *affinity)) or self._least_busy(route)
+        owner = call.affinity and self._owner(route.service, *call.affinity)
+        process = owner or self._least_busy(route, self._jobs.retry_of(route, call))
         return None if process is None else self._count_call(process)
 
     def _owner(self, service: str, key_slot: int, spill_over: int) -> WorkerProcess | None:
@@ -540,6 +584,26 @@ class PoolSupervisor:
             self._idle.unpark()
         return process
 
+    def _on_job_end(self, process: WorkerProcess, job: Job, error: StatusError | None) -> None:
+        self._jobs.on_end(process, job, error)
+        if self._waiting.total():
+            self._changes.unpark_all()
+
+    async def _wait_for_untried(self, route: Route, call: IncomingCall, retry: int) -> WorkerProcess | None:
+        """Wait for a process in which a job has not failed, for at most half of its time."""
+        seconds = min(call.deadline - trio.current_time(), self.config.rpc.queue_timeout or math.inf)
+
+        def is_over() -> bool:
+            return bool(self._least_busy(route, retry)) or self._draining.is_set() or not self._takers(route.service)
+
+        self._waiting[route.service] += 1
+        try:
+            with self._jobs.waiting(route, retry), trio.move_on_after(max(seconds / 2, 0)):
+                await self._until(is_over)
+        finally:
+            self._waiting[route.service] -= 1
+        return self._least_busy(route, retry)
+
     async def _wait_for_process(self, route: Route) -> WorkerProcess:
         timeout = self.config.rpc.queue_timeout
         self._waiting[route.service] += 1
@@ -555,12 +619,12 @@ class PoolSupervisor:
         finally:
             self._waiting[route.service] -= 1
 
-    def _least_busy(self, route: Route) -> WorkerProcess | None:
+    def _least_busy(self, route: Route, retry: int | None = None) -> WorkerProcess | None:
         ready = self._takers(route.service)
         if self._is_exclusive:
             ready = [process for process in ready if not process.calls]
-        elif route.concurrency is not None:
-            ready = [process for process in ready if process.calls_of[route.number] < route.concurrency]
+        if route.method.concurrency is not None:
+            ready = self._jobs.choose(route, [each for each in ready if not self._is_spent(each)], retry)
         return min(ready, key=lambda each: (len(each.calls), self._last_call.get(each, 0)), default=None)
 
     @enable_ki_protection
@@ -574,13 +638,15 @@ class PoolSupervisor:
                 if process.calls or process.stalled_since is not None or process.is_frozen:
                     self._check_stall(process, now)
                     self._check_cancelled(process, now)
+                if self._can_stop_early(process):
+                    self._retire(process)
                 if process.state is State.STOPPING and not process.calls:
                     self._stop(process)
                 if now >= process.kill_at:
                     process.kill(f"was killed, because it did not stop within {self.config.drain_timeout:g} s")
             if self._waiting.total():
                 self._changes.unpark_all()
-            if calls == self._calls and not any(map(_needs_watching, self._processes)):
+            elif calls == self._calls and not any(map(_needs_watching, self._processes)):
                 await self._idle.park()
 
     def _check_stall(self, process: WorkerProcess, now: float) -> None:

@@ -241,7 +241,7 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="slot given twice",
         file="rpcnet/_core/scheduling/slots.py",
-        text="if capacity.allowed > self._starting + len(self.held):",
+        text="if capacity.spare(method, self._starting, self._held, is_bound=True) > 0:",
         replacement="if capacity.allowed > len(self.held):",
         why="a new call takes the slot of a held one that is about to start",
         workload="slots",
@@ -249,7 +249,7 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="slot of a cancelled call lost",
         file="rpcnet/_handlers/slot_keeper.py",
-        text="                handler.slots.scheduler.on_started()",
+        text="                handler.slots.scheduler.on_started(call.number)",
         replacement="                pass",
         why="a call that ends between getting a slot and starting keeps it forever",
         workload="slots",
@@ -281,7 +281,7 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="returned call stays held",
         file="rpcnet/_core/scheduling/slots.py",
-        text="self._costs.pop(self.held.pop(call).method, None)",
+        text="self._costs.pop(self.release(call).method, None)",
         replacement="self._costs.pop(self.held[call].method, None)",
         why="a prefetched call runs on two nodes",
         workload="slots",

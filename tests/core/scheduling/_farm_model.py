@@ -124,7 +124,7 @@ class Worker(Process):
 
     def perform(self, actions):
         for job in actions.start:
-            self.scheduler.on_started()
+            self.scheduler.on_started(0)
             self.start(job)
         for job in actions.give_back:
             self.give_back(job)

@@ -41,22 +41,22 @@ def test_bound_calls_and_waiting_callers_take_turns():
     started = []
     for _ in range(8):
         actions = scheduler.advance(FREE, 0, has_ended=True)
-        scheduler.on_started()
+        scheduler.on_started(0)
         started += actions.start
         if offered(actions):
             assert scheduler.on_loose_call("loose", caller, 0, FULL, 0) is Verdict.HOLD
         if started[-1] == "bound":
             scheduler.on_bound_call("bound", 0, FULL)
-            scheduler.on_overtaken()
+            scheduler.on_overtaken(0)
     assert started.count("loose") >= 2
     assert started.count("bound") >= 4
 
 
 def test_a_queue_for_threads_earns_no_offer_beyond_the_concurrency():
     scheduler, caller = with_waiters(1)
-    scheduler.on_overtaken(FULL)
+    scheduler.on_overtaken(0, FULL)
     assert not offered(scheduler.advance(FULL, 0, has_ended=True))
-    scheduler.on_overtaken(without_threads := Capacity(1, -3, 1))
+    scheduler.on_overtaken(0, without_threads := Capacity(1, -3, 1))
     assert offered(scheduler.advance(without_threads, 0, has_ended=True)) == [caller]
 
 
@@ -209,3 +209,27 @@ def test_hello_announces_slots_and_a_reader_ignores_an_unknown_form(unknown):
 def test_invalid_limits_are_rejected(changes, message):
     with pytest.raises(ConfigError, match=message):
         LoadLimit(**changes)
+
+
+def shared(free, narrow):
+    """Return the capacity of three shared slots, of which method 0 may use one."""
+    return Capacity(3, free, free, [Capacity(1, narrow, narrow), Capacity(3, free, free)].__getitem__)
+
+
+def test_held_calls_of_a_method_at_its_own_limit_let_others_pass():
+    scheduler = SlotScheduler()
+    for call, method in [("narrow 1", 0), ("narrow 2", 0), ("wide", 1)]:
+        assert scheduler.on_bound_call(call, method, shared(0, 0)) is Verdict.HOLD
+    assert scheduler.advance(shared(1, 0), 0).start == ["wide"]
+    scheduler.on_started(1)
+    assert scheduler.on_bound_call("new", 1, shared(1, 0)) is Verdict.START
+    assert scheduler.advance(shared(3, 1), 0).start == ["narrow 1"]
+
+
+def test_a_caller_gets_no_offer_beyond_the_limit_of_its_method():
+    scheduler, narrow = with_waiters(1)
+    scheduler.on_demand(wide := Link(None, None, 0.001), 1, Demand(8), 0)
+    assert [offer[:2] for *_, offer in scheduler.advance(shared(3, 1), 0).offers] == [(1, 1), (2, 3)]
+    for method, caller in [(1, wide), (0, narrow)]:
+        scheduler.on_overtaken(method)
+        assert offered(scheduler.advance(shared(3, 1), 0, has_ended=True)) == [caller]

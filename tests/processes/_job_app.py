@@ -1,0 +1,69 @@
+"""Jobs that hold, break and crash their worker process."""
+
+import ctypes
+import os
+import signal
+import time
+
+from _worker_apps import folder
+
+import rpcnet
+
+
+@rpcnet.service(concurrency=1)
+class Lab:
+    is_broken = False
+
+    def __init__(self):
+        assert not (folder() / "no start").exists()
+        while (folder() / "slow start").exists():
+            time.sleep(0.01)
+
+    @rpcnet.rpc
+    def hold(self, name: str) -> int:
+        (folder() / name).touch()
+        while not (folder() / "go").exists():
+            time.sleep(0.01)
+        return os.getpid()
+
+    @rpcnet.rpc
+    def hold_gil(self) -> None:
+        import fcntl  # noqa: PLC0415 - not on Windows
+
+        with (folder() / "lock").open() as lock:
+            (folder() / "holds").touch()
+            ctypes.PyDLL(None).flock(lock.fileno(), fcntl.LOCK_EX)
+
+    @rpcnet.rpc
+    def crash(self) -> None:
+        import resource  # noqa: PLC0415 - as above
+
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        print("last words")
+        signal.raise_signal(signal.SIGSEGV)
+
+    @rpcnet.rpc
+    def lose_device(self) -> int:
+        self.is_broken = True
+        return os.getpid()
+
+    @rpcnet.rpc(idempotent=True)
+    def predict(self, item: int) -> int:
+        if self.is_broken:
+            raise RuntimeError("no device")
+        time.sleep(0.03)
+        return os.getpid()
+
+
+@rpcnet.service
+class Desk:
+    @rpcnet.rpc
+    async def pid(self) -> int:
+        return os.getpid()
+
+    @rpcnet.rpc(concurrency=1)
+    async def job(self) -> int:
+        return os.getpid()
+
+
+APP = [Lab, Desk]

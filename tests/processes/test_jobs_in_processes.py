@@ -1,0 +1,170 @@
+"""A bad process or input costs only itself, with real worker processes."""
+
+import os
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+import trio
+from _job_app import Desk, Lab
+from _pools import command, config, connected, gil_held, needs_workers, pids, serving, sign, until
+from _worker_apps import folder
+
+import rpcnet
+from rpcnet._handlers.processes import supervisor
+from test_released_api import unpack_release
+
+pytestmark = [needs_workers, pytest.mark.slow]
+
+
+def lab(workers, **options):
+    return serving(rpcnet.ProcessPool("_job_app:APP", workers=workers, **options), config=config(queue_timeout=None))
+
+
+def without_retries(node):
+    return rpcnet.ClusterClient(node, retry=rpcnet.RetryPolicy(max_attempts=1)).stub(Lab)
+
+
+async def until_waiting(node, count):
+    await until(lambda: node.statistics().waiting_calls["Lab"] == count)
+
+
+async def crash(stub):
+    with pytest.raises(rpcnet.Unavailable, match="SIGSEGV"):
+        await stub.crash()
+
+
+async def test_a_crash_harms_no_job_of_another_method_and_delays_no_restart(monkeypatch):
+    for name in ("_FIRST_PAUSE", "_LONGEST_PAUSE", "_STABLE_AFTER"):
+        monkeypatch.setattr(supervisor, name, 1000)
+    async with lab(2) as (node, _):
+        stub, first = node.stub(Lab), pids(node)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(stub.hold, "a")
+            await sign("a")
+            [idle] = [each.pid for each in node.statistics().processes if not each.calls]
+            assert await node.stub(Desk).job() == await node.stub(Desk).job() == idle
+            nursery.start_soon(stub.hold, "b")
+            await sign("b")
+            nursery.start_soon(crash, stub)
+            await until_waiting(node, 1)
+            (folder() / "go").touch()
+        await until(lambda: set(pids(node)) - {None, *first})
+
+
+async def test_a_broken_process_loses_no_job_and_still_serves_other_methods():
+    failures = Counter()
+
+    async def job(item):
+        try:
+            return await stub.predict(item)
+        except rpcnet.Internal:
+            failures[item] += 1
+            return await stub.predict(item)
+
+    async with lab(2) as (node, _):
+        stub = without_retries(node)
+        broken = await stub.lose_device()
+        async with trio.open_nursery() as nursery, rpcnet.scatter(job, range(40)) as results:
+            assert {pid async for pid in results} == set(pids(node)) - {broken}
+            assert 1 <= len(failures) <= 10
+            for name in "ab":
+                nursery.start_soon(stub.hold, name)
+                await sign(name)
+            (folder() / "go").touch()
+
+
+async def test_a_retry_waits_for_an_untried_process_without_a_slot_and_not_for_a_cancelled_job():
+    async def fail():
+        with pytest.raises(rpcnet.Internal, match=r"\(on front\)"):
+            await stub.predict(1)
+
+    async with lab(2, kill_after=1000) as (node, _):
+        stub = without_retries(node)
+        async with trio.open_nursery() as retries, trio.open_nursery() as holding:
+            holding.start_soon(stub.hold, "a")
+            await sign("a")
+            idle = await stub.lose_device()
+            await fail()
+            retries.start_soon(fail)
+            await until_waiting(node, 1)
+            assert await stub.lose_device() == idle
+            assert node.statistics().waiting_calls["Lab"] == 1
+            holding.cancel_scope.cancel()
+        (folder() / "go").touch()
+
+
+async def test_a_process_gets_no_job_beyond_max_calls():
+    async with lab(2, max_calls=1) as (node, _), rpcnet.scatter(node.stub(Lab).predict, range(5)) as results:
+        assert len({pid async for pid in results}) == 5
+        assert not any(each.restarts for each in node.statistics().processes)
+
+
+@pytest.mark.parametrize(("obstacle", "seconds"), [("no start", None), ("slow start", 10)])
+async def test_a_worn_process_goes_on_if_its_jobs_cannot_wait_for_the_successor(obstacle, seconds):
+    async with lab(1, max_calls=1) as (node, _):
+        (folder() / obstacle).touch()
+        assert len({await node.stub(Lab, timeout=seconds).predict(item) for item in range(3)}) == 1
+
+
+async def test_the_successor_of_a_frozen_process_adds_no_slot():
+    async with lab(1, kill_after=1) as (node, _), trio.open_nursery() as nursery:
+        [first] = pids(node)
+        with gil_held():
+            nursery.start_soon(node.stub(Lab).hold_gil)
+            await sign("holds")
+            while await node.stub(Desk).pid() == first:
+                pass
+            nursery.start_soon(node.stub(Lab).predict, 1)
+            await until_waiting(node, 1)
+            await node.stub(Desk).job()
+            assert node.statistics().waiting_calls["Lab"] == 1
+
+
+RELEASED_CLIENT = """
+import sys, rpcnet
+from rpcnet.ext.sync import connect_cluster, scatter
+
+@rpcnet.service
+class Lab:
+    @rpcnet.rpc
+    def hold(self, name: str) -> int: ...
+    @rpcnet.rpc(idempotent=True)
+    def predict(self, item: int) -> int: ...
+
+assert rpcnet.__file__.startswith(sys.argv[2])
+with connect_cluster([sys.argv[1]], config=rpcnet.RpcConfig(connect_timeout=60)) as cluster:
+    lab = cluster.stub(Lab)
+    with scatter(lambda n: lab.predict(n) if n % 2 else lab.hold(str(n)), range(6)) as results:
+        assert len(list(results)) == 6
+"""
+
+
+async def test_a_released_client_waits_for_the_slot_of_a_service(tmp_path_factory):
+    unpack_release("cb6e9977", release := tmp_path_factory.mktemp("release"))
+
+    async def run_client():
+        arguments = [sys.executable, "-c", RELEASED_CLIENT, node.address, release]
+        await trio.run_process(
+            arguments, cwd=release, env={**os.environ, "RPCNET_ENGINE": "aioquic"}, stdin=subprocess.DEVNULL
+        )
+
+    async with lab(1) as (node, _), trio.open_nursery() as nursery:
+        nursery.start_soon(node.stub(Lab).hold, "first")
+        await sign("first")
+        nursery.start_soon(run_client)
+        await until_waiting(node, 6)
+        assert [each.calls for each in node.statistics().processes] == [1]
+        (folder() / "go").touch()
+
+
+async def test_a_crash_leaves_its_node_method_stack_and_output(tmp_path, monkeypatch):
+    monkeypatch.delenv("PYTHONFAULTHANDLER", raising=False)
+    arguments = ["-m", "rpcnet", "run", "_job_app:Lab", "--workers", "1", "--name", "rack7"]
+    async with command(*arguments, directory=tmp_path) as (process, output), connected(process, output) as connection:
+        with pytest.raises(rpcnet.Unavailable, match=r"SIGSEGV \(on rack7\)"):
+            await connection.stub(Lab).crash()
+        await until(lambda: "SIGSEGV; it was running Lab.crash" in output())
+        assert " in crash\n" in output()
+        assert "last words" in output()
