@@ -39,6 +39,7 @@ from rpcnet._types.annotations import (
     union_tags,
 )
 from rpcnet._types.core_schemas import CoreSchema
+from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet.service import MethodDefinition, Parameter, ServiceDefinition
 
@@ -223,7 +224,8 @@ class _Describer:
             return {"type": "string", "format": "password"}
         match described.form:
             case Form.CUSTOM:
-                return inner(root_of(described))
+                form = CUSTOM_TYPES[described.type].json
+                return inner(root_of(described) if form is None else form.annotation)
             case Form.CLASS | Form.ENUM:
                 return self._named(described, is_input=is_input and described.form is Form.CLASS)
             case Form.LITERAL:

@@ -41,7 +41,7 @@ from rpcnet._core.codec.collisions import MAX_COLLISIONS, Colliding, check_eleme
 from rpcnet._core.codec.durations import duration_text, read_duration
 from rpcnet._core.schemas.schema import ABSENT, MethodSchema, TypeSchema, every_type
 from rpcnet._core.schemas.wire_forms import Side, show
-from rpcnet._types.arrays import ELEMENTS, is_array
+from rpcnet._types.arrays import ELEMENTS, is_array, python_number
 from rpcnet._types.fields import UNSET_KEY
 
 from .invalid import InvalidInput
@@ -106,11 +106,15 @@ def plain(value: Any, *, keeps_floats: bool = True) -> Any:
             return base64.b64encode(bytes(value)).decode()
         case float() if not math.isfinite(value):
             return _NOT_FINITE.get(str(value), "NaN") if keeps_floats else None
+        case None | int() | float() | str():
+            return value
         case list() | tuple():
             return [plain(each, keeps_floats=keeps_floats) for each in value]
         case dict():
             return {_key_text(plain(key)): plain(each, keeps_floats=keeps_floats) for key, each in value.items()}
         case _:
+            if (number := python_number(value)) is not value:
+                return plain(number, keeps_floats=keeps_floats)
             return _plain_array(value, keeps_floats=keeps_floats) if is_array(value) else value
 
 
@@ -118,7 +122,7 @@ def _plain_array(value: Any, *, keeps_floats: bool) -> Any:
     with contextlib.suppress(AttributeError):  # an array.array has no such types
         if value.dtype.kind in "cmM":  # complex numbers, durations and dates
             value = value.astype(str)
-        elif sys.modules["numpy"].isfinite(value).all():
+        elif value.dtype.kind in "biuf" and sys.modules["numpy"].isfinite(value).all():
             return value.tolist()
     return plain(value.tolist(), keeps_floats=keeps_floats)
 
@@ -145,6 +149,7 @@ class Values:
             elements of float arrays are rounded. Objects in results have exactly the described fields.
         classes: the other ways in which classes may be written, by their names.
         has_bare_unions: whether the members of unions are shown without their names.
+        frames: converts an encoded frame to plain data, by the format of its class.
     """
 
     def __init__(
@@ -154,7 +159,9 @@ class Values:
         for_programs: bool = False,
         classes: Mapping[str, JsonClass] | None = None,
         has_bare_unions: bool = False,
+        frames: Mapping[str, Callable[[Any], Any]] | None = None,
     ) -> None:
+        self._frames = frames or {}
         self._classes = classes or {}
         self._has_bare_unions = has_bare_unions
         self._side = Side("server", method)
@@ -480,6 +487,8 @@ class Values:
                     _key_text(self.to_json(key, key_type)): self.to_json(item, value_type)
                     for key, item in value.items()
                 }
+            case "class" if kind.format in self._frames:
+                return plain(self._frames[kind.format](value))
             case "class":
                 return self._class_to_json(value, kind)
             case "union":
@@ -515,6 +524,7 @@ class Values:
 _ANY = TypeSchema("any")
 _JSON_TYPES = {type(None): "null", bool: "a boolean", str: "a string", list: "a list", dict: "an object"}
 _MANY_VALUES = 10_000
+_MAX_PADDING = 32
 _NOT_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 _ELEMENT = re.compile(r"NaT|-?[0-9]+(-[0-9]+){0,2}([T ][0-9:.]+)?|\(?[-+.0-9aefin]*j?\)?")
 """An element of an array that is text: a date or time without a zone, or a complex number."""
@@ -629,12 +639,16 @@ def _array(value: Any, kind: TypeSchema, *, rounds: bool) -> Any:
         raise InvalidInput("an array needs numpy: pip install numpy") from None
     try:
         typed = numpy.array(value, object)
+        text = next((name for name in ("object", "str", "bytes") if name in kind.elements), None)
+        if text is not None and {str}.issuperset(map(type, typed.flat)):
+            return typed if text == "object" else _padded(numpy, typed, text)
         numbers = [_element(one) for one in typed.flat]
         usual = numpy.array(numbers).dtype.name
     except (ValueError, TypeError, OverflowError, RuntimeError):
         raise _wrong_type(value, kind) from None
-    elements = sorted(kind.elements or ("int64", "uint64", "float64"), key=lambda name: -numpy.dtype(name).itemsize)
-    for element in (usual, *elements) if usual in (kind.elements or ELEMENTS) else elements:
+    numeric = [name for name in kind.elements or ("int64", "uint64", "float64") if name in ELEMENTS]
+    elements = sorted(numeric, key=lambda name: -numpy.dtype(name).itemsize)
+    for element in (usual, *elements) if usual in (numeric if kind.elements else ELEMENTS) else elements:
         errors = numpy.errstate(all="raise", under="ignore")
         with contextlib.suppress(ValueError, TypeError, ArithmeticError, Warning), errors:
             found = numpy.array(numbers, element)
@@ -642,6 +656,18 @@ def _array(value: Any, kind: TypeSchema, *, rounds: bool) -> Any:
             if is_rounded or found.dtype.kind in "mM" or found.tolist() == numbers or all(map(_holds, found, numbers)):
                 return found.reshape(typed.shape)
     raise InvalidInput(f"expected {show(kind)}, got elements that it cannot hold")
+
+
+def _padded(numpy: Any, texts: Any, element: str) -> Any:
+    """Return an array in which each string takes as much memory as the longest one."""
+    strings = [one if element == "str" else _bytes(one, TypeSchema("bytes")) for one in texts.flat]
+    lengths = [len(one) + 1 for one in strings]
+    if max(lengths, default=0) * len(lengths) > _MAX_PADDING * sum(lengths):
+        raise InvalidInput(f"its longest string may be {_MAX_PADDING} times as long as the average")
+    found = numpy.array(strings, element)
+    if found.tolist() != strings:
+        raise InvalidInput("an array cannot hold a string that ends with a zero")
+    return found.reshape(texts.shape)
 
 
 def _element(value: Any) -> Any:

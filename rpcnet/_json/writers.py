@@ -37,6 +37,7 @@ from rpcnet._types.annotations import (
     shared_types,
     union_tags,
 )
+from rpcnet._types.arrays import python_number
 from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.fields import is_default
 from rpcnet._types.models import is_typed_dict
@@ -113,6 +114,8 @@ class Writers:
             case Form.CLASS:
                 return self._class(described)
             case Form.CUSTOM:
+                if (form := CUSTOM_TYPES[described.type].json) is not None:
+                    return form.write
                 encode, write = CUSTOM_TYPES[described.type].encode, self._of(described.arguments[0])
                 return lambda value: write(encode(value))
             case Form.UNION:
@@ -133,7 +136,8 @@ class Writers:
             found = by_class.get(type(value))
             found = found or next((by_class[base] for base in type(value).__mro__ if base in by_class), None)
             if found is None:
-                return _unvalidated(described, value)
+                number = python_number(value)
+                return _unvalidated(described, value) if number is value else write(number)
             tag, write_member = found
             return write_member(value) if tag is None else [tag, write_member(value)]
 

@@ -24,7 +24,7 @@ import attrs
 from rpcnet._types.annotations import Form, describe, is_stream, show, strip, union_members
 from rpcnet._types.arrays import read_array_type
 from rpcnet._types.constraints import is_field_info
-from rpcnet._types.custom_types import sent_as
+from rpcnet._types.custom_types import is_library_type, sent_as
 from rpcnet._types.fields import Unsupported
 from rpcnet._util.checks import check_whole
 from rpcnet._util.introspection import signature_of
@@ -247,7 +247,8 @@ def item_annotations(hints: Mapping[str, Any], method: str) -> dict[str, Any]:
 
 def _is_array_class(annotation: Any) -> bool:
     """Return whether an annotation is an array, or a registered class that is like one, such as a tensor."""
-    return read_array_type(annotation) is not None or (hasattr(annotation, "ndim") and sent_as(annotation) is not None)
+    is_like_one = hasattr(annotation, "ndim") and not is_library_type(annotation)
+    return read_array_type(annotation) is not None or (is_like_one and sent_as(annotation) is not None)
 
 
 def _without_exceptions(item: Any) -> Any:

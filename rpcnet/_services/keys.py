@@ -29,6 +29,7 @@ from rpcnet._types.annotations import (
     union_tags,
     wire_types,
 )
+from rpcnet._types.arrays import python_number
 from rpcnet._types.fields import Unsupported
 from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet._util.checks import is_whole_number
@@ -90,7 +91,7 @@ def key_text(value: object) -> str | None:
     """Return the text of a key; None for None, and for a value that cannot be a key."""
     if type(value) is str:
         return value
-    match value:
+    match value := python_number(value):
         case enum.Enum():
             return key_text(value.value)
         case str():

@@ -40,9 +40,9 @@ import attrs
 from rpcnet.errors import ConfigError
 
 from .aliases import MAX_NESTING, QUALIFIERS, filled, is_alias, nesting, unspecified, without_alias
-from .arrays import TypedArray, read_array_type
+from .arrays import TypedArray, data_advice, read_array_type
 from .constraints import Constraint, with_constraints
-from .custom_types import CUSTOM_TYPES, sent_as
+from .custom_types import CUSTOM_TYPES, is_library_type, sent_as
 from .delegation import (
     OPAQUE,
     delegated,
@@ -50,6 +50,7 @@ from .delegation import (
     has_own_schema,
     is_opaque_class,
     serializes_field,
+    serializes_types,
     without_opaque,
 )
 from .fields import Field, Unsupported, read_fields, type_hints
@@ -136,7 +137,7 @@ class Form(enum.Enum):
     CLASS = "class"
     """An attrs class, a dataclass, or one of the classes in ``_types/models.py``."""
     CUSTOM = "custom"
-    """A class from ``register_type``. Its one argument is the annotation that it is sent as."""
+    """A class of ``custom_types.py``. Its one argument is the annotation that it is sent as."""
     LIST = "list"
     """A list, or any sequence that is sent as one."""
     SET = "set"
@@ -210,7 +211,6 @@ _LITERAL_TYPES = (*PLAIN_TYPES, enum.Enum)
 _INSTEAD = {
     "re.Pattern": "write str, and compile it in the handler if you trust the caller: a pattern can take endless time",
     "torch.Tensor": "import it from rpcnet.ext.torch",
-    "pyarrow.lib.Table": "import it from rpcnet.ext.arrow",
 }
 """What to write for classes that FastAPI accepts."""
 
@@ -339,7 +339,8 @@ def _describe_class(cls: type) -> Annotation:
         return Annotation(Form.CLASS, cls)
     raise Unsupported(
         "the only classes that can be sent are attrs classes, dataclasses, enums, named tuples, typed dicts, "
-        "msgspec structs, pydantic models, paths, IP addresses, URLs, arrays and those of register_type" + _instead(cls)
+        "msgspec structs, pydantic models, paths, IP addresses, URLs, arrays, frames and those of register_type"
+        f"{_instead(cls)}{data_advice(cls)}"
     )
 
 
@@ -646,7 +647,7 @@ def _adapted(owner: Annotation, field: Field) -> Field:
     """Return a field of a typed dict or a pydantic class as it is sent; unchanged if it cannot be."""
     is_dict = is_typed_dict(owner.type)
     if not is_dict and _has_converter(field.annotation):
-        return field
+        return delegated(owner.type, field) if _has_own_conversion(owner, field) else _with_released_unions(field)
     try:
         rest = without_opaque(field.annotation, _is_opaque)
     except Unsupported:
@@ -655,10 +656,38 @@ def _adapted(owner: Annotation, field: Field) -> Field:
         if rest is OPAQUE and is_dict and field.is_optional:
             rest = type(None)
         if rest is not OPAQUE and rest is not field.annotation and (is_dict or _has_converter(rest)):
-            return attrs.evolve(field, annotation=rest, declared=field.annotation)
+            return _with_released_unions(attrs.evolve(field, annotation=rest, declared=field.annotation))
         if is_dict or (rest is OPAQUE and not field.is_optional):
             return field
     return delegated(owner.type, field)
+
+
+def _is_recent(part: Annotation) -> bool:
+    """Return whether a type was not supported up to 0.4.0, so that programs may have their own ways to send it."""
+    return is_library_type(part.type) or (part.form is Form.ARRAY and part.arguments[0].has_text)
+
+
+def _has_own_conversion(owner: Annotation, field: Field) -> bool:
+    found = [
+        part for _, _, part in _walk("", field.annotation, {}, lambda one: not _is_pydantic(one), with_extra=False)
+    ]
+    recent = [part.type for part in found if _is_recent(part)]
+    hints = (hint for part in found if part.form is Form.CLASS for hint in written_hints(part.type).values())
+    return bool(recent) and serializes_types(owner.type, field.name, recent, list(hints))
+
+
+def _with_released_unions(field: Field) -> Field:
+    """Return a field without the frames in its unions, as up to 0.4.0, if they change how other members are sent."""
+
+    def tagged(annotation: Any) -> int:
+        found = (part for _, _, part in _walk("", annotation, {}, lambda _: False) if part.form is Form.UNION)
+        return sum(not is_library_type(member) for part in found for member in union_tags(part.arguments))
+
+    with contextlib.suppress(ConfigError, Unsupported):
+        rest = without_opaque(field.annotation, is_library_type)
+        if rest not in (field.annotation, OPAQUE, type(None)) and tagged(rest) < tagged(field.annotation):
+            return attrs.evolve(field, annotation=rest, declared=field.declared or field.annotation)
+    return field
 
 
 def _with_known_members(field: Field) -> Field:
@@ -668,8 +697,9 @@ def _with_known_members(field: Field) -> Field:
     except Unsupported:
         return field
     if rest is field.annotation or rest is OPAQUE or rest is type(None):
-        return field
-    return attrs.evolve(field, annotation=rest, declared=field.declared or field.annotation, is_partial=True)
+        return _with_released_unions(field)
+    known = attrs.evolve(field, annotation=rest, declared=field.declared or field.annotation, is_partial=True)
+    return _with_released_unions(known)
 
 
 def _is_nominal(owner: Annotation, field: Field) -> bool:
@@ -825,7 +855,7 @@ def _may_travel(cls: type, field: Field) -> bool:
 
 
 def is_basic(annotation: Any) -> bool:
-    """Return whether an annotation is supported without adapted fields, ``Iterable`` and members that look alike.
+    """Return whether an annotation is supported without frames, adapted fields, ``Iterable`` and similar members.
 
     Released versions support only these, so programs may have registered the others, or rely on their not being sent.
     """
@@ -833,7 +863,7 @@ def is_basic(annotation: Any) -> bool:
         for _, written, part in _walk("", annotation, {}, with_extra=False):
             members = part.arguments if part.form is Form.UNION else ()
             names = [getattr(describe(member).type, "__name__", "") for member in union_tags(members)]
-            if is_stream(written) or shared_types(members) or len(set(names)) < len(names):
+            if _is_recent(part) or is_stream(written) or shared_types(members) or len(set(names)) < len(names):
                 return False
             if part.form is Form.CLASS and any(one.declared is not None for one in fields_of(part).values()):
                 return False

@@ -1,4 +1,4 @@
-"""Arrays of numbers: ``numpy.ndarray``, and ``array.array`` from the standard library.
+"""Arrays of numbers and text: ``numpy.ndarray``, and ``array.array`` from the standard library.
 
 The rules of this file:
 
@@ -6,12 +6,13 @@ The rules of this file:
   imported it, and no peer can cause an import.
 * A packed array refers to the memory of the original, unless that is not contiguous.
 * An array that arrives uses the memory in which it was received, if that can be modified.
-* Elements keep their type and byte order. Types without numbers, such as text and objects, are rejected.
+* Elements keep their type and byte order. Objects other than ``str`` are rejected.
 """
 
 from __future__ import annotations
 
 import array
+import re
 import sys
 import types
 import typing
@@ -34,6 +35,11 @@ ELEMENTS = {
     "timedelta64": "i8",
 }
 """For each type of element: the kind and size of the numbers that are sent for it."""
+TEXT_ELEMENTS = {"str": "u4", "bytes": "u1", "object": "u1", "string": "u1"}
+"""The same for text. The first two have a width, as in ``str[5]``; the others are UTF-8, each followed by ``_END``."""
+ALL_ELEMENTS = ELEMENTS | TEXT_ELEMENTS
+_END = b"\xff"
+_WITH_WIDTH = re.compile(r"(?:str|bytes)\[([1-9][0-9]{0,6})\]")
 
 _IS_LITTLE = sys.byteorder == "little"
 
@@ -46,7 +52,7 @@ def _element_of(typecode: str) -> str:
 
 _TYPECODES = {_element_of(code): code for code in "QqLlIiHhBbfd"}
 """The type code of ``array.array`` for each type of element that it supports."""
-_ADVICE = "; only numbers, bool, datetime64 and timedelta64 can be sent"
+_ADVICE = "; only numbers, bool, datetime64, timedelta64 and text can be sent"
 
 
 @attrs.frozen
@@ -54,7 +60,7 @@ class TypedArray:
     """An array as it is sent."""
 
     element: str
-    """One of ``ELEMENTS``; datetime64 and timedelta64 with their unit, as in ``datetime64[ns]``."""
+    """One of ``ALL_ELEMENTS``; datetime64 and timedelta64 with their unit, as in ``datetime64[ns]``."""
     data: bytes | bytearray | memoryview = attrs.field(eq=False, repr=False)
     """The memory of the elements."""
     shape: tuple[int, ...]
@@ -80,6 +86,11 @@ class ArrayType:
     """The accepted types of elements; empty if all are."""
     shape: tuple[int | None, ...] | None = None
     """The size of each dimension, None for any size; None if the annotation does not specify the dimensions."""
+
+    @property
+    def has_text(self) -> bool:
+        """Whether it names one of the ``TEXT_ELEMENTS``."""
+        return any(name in TEXT_ELEMENTS for name in self.elements)
 
     def check(self, element: str, shape: tuple[int, ...]) -> None:
         """Check an array.
@@ -158,7 +169,7 @@ def _elements_of(numpy: Any, dtype: Any) -> tuple[str, ...]:
         if not names:
             raise Unsupported(f"arrays of {cls.__name__} cannot be sent{_ADVICE}")
         found |= dict.fromkeys(names)
-    return tuple(name for name in ELEMENTS if name in found)
+    return tuple(name for name in ALL_ELEMENTS if name in found)
 
 
 def _kinds_of(scalar: Any, depth: int = MAX_NESTING) -> list[Any]:
@@ -172,8 +183,8 @@ def _kinds_of(scalar: Any, depth: int = MAX_NESTING) -> list[Any]:
 
 
 def _names_of(numpy: Any, cls: type) -> Iterator[str]:
-    for name in ELEMENTS:
-        if issubclass(numpy.dtype(name).type, cls):
+    for name in ALL_ELEMENTS:
+        if name != "string" and issubclass(numpy.dtype(name).type, cls):
             yield name
     if cls in (numpy.longlong, numpy.ulonglong):  # where they are not the same class as int64 and uint64
         yield numpy.dtype(cls).name
@@ -186,6 +197,26 @@ def is_array(value: object) -> bool:
     """Return whether a value is one of the supported arrays."""
     numpy = sys.modules.get("numpy")
     return isinstance(value, array.array) or (numpy is not None and isinstance(value, numpy.ndarray))
+
+
+def python_number(value: Any) -> Any:
+    """Return the bool, int or float that equals one of numpy's; any other value as it is."""
+    numpy = sys.modules.get("numpy")
+    is_number = numpy is not None and isinstance(value, numpy.generic) and value.dtype.kind in "biuf"
+    return value.item() if is_number and value.itemsize <= 8 and type(value) is value.dtype.type else value
+
+
+def data_advice(cls: type) -> str:
+    """Return what to do about a frame, a sparse matrix or a model in the wrong place; empty for other classes."""
+    if hasattr(cls, "tocsr"):
+        return "; annotate its class, such as csr_array, and convert with csr_array(value) or value.toarray()"
+    if cls.__name__ == "LazyFrame":
+        return "; send the DataFrame from collect()"
+    if hasattr(cls, "columns") and hasattr(cls, "shape"):
+        return "; a frame or a table needs its class in the annotation"
+    if hasattr(cls, "fit") or hasattr(cls, "get_params"):
+        return "; send a model's parameters or its path, or bytes in a format without code, such as ONNX"
+    return ""
 
 
 def pack_array(value: Any) -> TypedArray:
@@ -204,14 +235,42 @@ def pack_array(value: Any) -> TypedArray:
         raise ValueError(
             f"expected ndarray, got its subclass {name}, whose own data would be lost; convert it to an ndarray"
         )
-    element = value.dtype.name
-    code = ELEMENTS.get(element.partition("[")[0])
-    if code is None:
-        raise ValueError(f"an array of {element} cannot be sent{_ADVICE}")
+    element = _name_of(value.dtype)
     by_column = value.flags.f_contiguous and not value.flags.c_contiguous
     flat = (value.T if by_column else numpy.ascontiguousarray(value)).reshape(-1)
     is_little = value.dtype.str[0] != ">"
-    return TypedArray(element, flat.view(numpy.uint8).data, value.shape, by_column=by_column, is_little=is_little)
+    data = _joined_text(flat.tolist()) if element in ("object", "string") else flat.view(numpy.uint8).data
+    return TypedArray(element, data, value.shape, by_column=by_column, is_little=is_little)
+
+
+def _name_of(dtype: Any) -> str:
+    name: str = dtype.name
+    if dtype.kind in "US":
+        name = f"str[{dtype.itemsize // 4}]" if dtype.kind == "U" else f"bytes[{dtype.itemsize}]"
+    elif dtype.kind == "T" and dtype == type(dtype)():  # without a missing value
+        name = "string"
+    if name.partition("[")[0] not in ELEMENTS and name not in ("object", "string") and not _WITH_WIDTH.fullmatch(name):
+        raise ValueError(f"an array of {name} cannot be sent{_ADVICE}")
+    return name
+
+
+def _joined_text(texts: list[Any]) -> bytes:
+    if not {str}.issuperset(map(type, texts)):
+        raise ValueError(f"an array of object cannot be sent unless all are str{_ADVICE}")
+    return _END.join([*map(str.encode, texts), b""])
+
+
+def count_texts(element: str, numbers: TypedArray) -> int:
+    """Return how many strings some numbers stand for.
+
+    Raises:
+        ValueError: they are not text with this type of element.
+    """
+    if (found := _WITH_WIDTH.fullmatch(element)) and not numbers.shape[0] % int(found[1]):
+        return numbers.shape[0] // int(found[1])
+    if element in ("object", "string") and bytes(numbers.data[-1:]) in (b"", _END):
+        return bytes(numbers.data).count(_END)
+    raise ValueError("not a typed array with the name of its elements")
 
 
 def make_array(cls: type | None, typed: TypedArray) -> Any:
@@ -229,13 +288,28 @@ def make_array(cls: type | None, typed: TypedArray) -> Any:
     numpy = sys.modules.get("numpy")
     if numpy is None:
         raise ValueError("got an array, which needs numpy: install and import it")
-    dtype = numpy.dtype(typed.element).newbyteorder("<" if typed.is_little else ">")
+    if typed.element in ("object", "string"):
+        if typed.element == "string" and numpy.__version__.startswith("1."):
+            raise ValueError("got an array of StringDType, which needs numpy 2")
+        texts = list(map(bytes.decode, bytes(typed.data).split(_END)[:-1]))
+        found = numpy.array(texts, "O" if typed.element == "object" else "T")
+    else:
+        found = _from_memory(numpy, typed)
+    return found.reshape(typed.shape, order="F" if typed.by_column else "C")
+
+
+def _from_memory(numpy: Any, typed: TypedArray) -> Any:
+    order, (name, _, width) = "<" if typed.is_little else ">", typed.element.partition("[")
+    dtype = numpy.dtype((name, int(width[:-1])) if name in TEXT_ELEMENTS else typed.element)
+    dtype = dtype if typed.is_little is _IS_LITTLE else dtype.newbyteorder(order)
     found = numpy.frombuffer(typed.data, dtype) if len(typed.data) else numpy.empty(0, dtype)
     if not found.flags.writeable or not found.flags.aligned:
         found = found.copy()
     if typed.element == "bool":  # a peer may send other numbers than 0 and 1
         numpy.not_equal(found.view(numpy.uint8), 0, out=found)
-    return found.reshape(typed.shape, order="F" if typed.by_column else "C")
+    if name == "str" and found.view(f"{order}u4").max(initial=0) > sys.maxunicode:
+        raise ValueError("its text is not Unicode")
+    return found
 
 
 def make_or_keep_array(typed: TypedArray) -> Any:

@@ -1,7 +1,13 @@
-"""The classes that the application converts itself; ``register_type`` in ``registration.py`` adds them."""
+"""The classes that are converted to a supported type and back.
+
+``register_type`` in ``registration.py`` adds those of the application. Frames, tables and sparse matrices have
+conversions in ``_frames``, each of which is imported when an annotation first names its class.
+"""
 
 from __future__ import annotations
 
+import importlib
+import sys
 import typing
 from collections.abc import Callable
 from typing import Any
@@ -9,6 +15,25 @@ from typing import Any
 import attrs
 
 from .constraints import with_constraints
+from .fields import Unsupported
+
+_SPARSE = [f"{form}_{kind}" for form in ("csr", "csc", "coo") for kind in ("array", "matrix")]
+_LIBRARIES = {
+    "pandas": ("pandas_frames", ["DataFrame", "Series"]),
+    "polars": ("polars_frames", ["DataFrame", "Series"]),
+    "pyarrow": ("arrow_tables", ["Table"]),
+    "scipy.sparse": ("sparse_matrices", _SPARSE),
+}
+"""For each library: its module in ``_frames``, and its classes."""
+WITH_JSON_FORM = ("pandas.DataFrame", "pandas.Series", "polars.DataFrame", "polars.Series")
+
+
+@attrs.frozen
+class JsonForm:
+    """How JSON shows the objects of a class whose encoding is not readable. ``decode`` accepts this form too."""
+
+    annotation: Any
+    write: Callable[[Any], Any]
 
 
 @attrs.frozen
@@ -21,10 +46,44 @@ class CustomType:
     decode: Callable[[Any], Any]
     is_secret: bool = False
     """Whether its values must not appear in schemas and error messages."""
+    json: JsonForm | None = None
+    copy: Callable[[Any], Any] | None = None
+    """Quickly copies an object that a thread encodes later."""
+    library_name: str = ""
+    """The full name of the class, such as ``pandas.Series``, if the conversion is one of ``_frames``."""
 
 
 CUSTOM_TYPES: dict[Any, CustomType] = {}
-"""By class. An entry never changes, because contracts and codecs are cached."""
+"""By class. Codecs keep the entry with which they were compiled."""
+
+
+def library_type(name: str) -> CustomType:
+    """Return rpcnet's own conversion of a class such as ``pandas.Series``.
+
+    Raises:
+        Unsupported: a package is missing or too old.
+    """
+    library, _, short = name.rpartition(".")
+    try:
+        found: CustomType = importlib.import_module(f"rpcnet._frames.{_LIBRARIES[library][0]}").TYPES[short]
+    except (ImportError, AttributeError) as error:
+        extra = library.partition(".")[0].removeprefix("py")
+        raise Unsupported(f"it needs the packages of rpcnet's extra '{extra}' ({error})") from None
+    return attrs.evolve(found, library_name=name)
+
+
+def _library_name(cls: type) -> str:
+    for library, (_, names) in _LIBRARIES.items():
+        if cls.__name__ in names and getattr(sys.modules.get(library), cls.__name__, None) is cls:
+            return f"{library}.{cls.__name__}"
+    return ""
+
+
+def is_library_type(annotation: Any) -> bool:
+    """Return whether an annotation is a class that ``_frames`` converts, because the application does not."""
+    if not isinstance(annotation, type):
+        return False
+    return bool(CUSTOM_TYPES[annotation].library_name if annotation in CUSTOM_TYPES else _library_name(annotation))
 
 
 def sent_as(annotation: Any) -> Any | None:
@@ -36,6 +95,8 @@ def sent_as(annotation: Any) -> Any | None:
         if cls not in CUSTOM_TYPES:
             CUSTOM_TYPES.setdefault(cls, _secret(cls))
         return next(iter(typing.get_args(annotation)), CUSTOM_TYPES[cls].sent_as)
+    if cls not in CUSTOM_TYPES and (name := _library_name(cls)):
+        CUSTOM_TYPES.setdefault(cls, library_type(name))
     custom = CUSTOM_TYPES.get(cls)
     return None if custom is None else custom.sent_as or type(None)
 

@@ -24,7 +24,7 @@ from typing import Annotated, Any
 
 import attrs
 
-from .aliases import QUALIFIERS, is_alias, without_alias
+from .aliases import QUALIFIERS, alias_value, is_alias, without_alias
 from .arrays import is_array
 from .core_schemas import CoreSchema, containers_in, schema_parts
 from .fields import Delegate, Field, Model
@@ -108,6 +108,20 @@ def serializes_field(cls: Any, name: str) -> bool:
     """Return whether a pydantic class may have its own way to write a field."""
     is_marked = has_serializer(cls.__pydantic_fields__[name].metadata)
     return is_marked or _has_field_serializer(cls, name) or bool(config_of(cls).get("json_encoders"))
+
+
+def serializes_types(cls: Any, name: str, kinds: list[type], hints: list[Any]) -> bool:
+    """Return whether a pydantic class writes some types in a field itself; ``hints`` are those of inner fields."""
+    hints = [cls.__pydantic_fields__[name].rebuild_annotation(), *hints]
+    is_encoded = any(kind in (config_of(cls).get("json_encoders") or ()) for kind in kinds)
+    return is_encoded or _has_field_serializer(cls, name) or any(map(_has_inner_serializer, hints))
+
+
+def _has_inner_serializer(annotation: Any, aliases: tuple[Any, ...] = ()) -> bool:
+    if is_alias(annotation) and annotation not in aliases:
+        return _has_inner_serializer(alias_value(annotation, include_extras=True), (*aliases, annotation))
+    inner = (_has_inner_serializer(one, aliases) for one in typing.get_args(annotation))
+    return has_serializer(getattr(annotation, "__metadata__", ())) or any(inner)
 
 
 def _has_field_serializer(cls: Any, name: str) -> bool:

@@ -5,6 +5,7 @@ The rules of this file:
 * Only an annotation selects a conversion. The name of the class is not sent, except as the tag of a union's member, and
   ``Any`` never uses a conversion.
 * A class that rpcnet converts completely cannot be registered. Others must be registered before a service uses them.
+* A registration replaces a conversion of ``_frames``, and one with the same contract from the same module.
 """
 
 from __future__ import annotations
@@ -16,19 +17,21 @@ import attrs
 
 from rpcnet.errors import ConfigError
 
-from .annotations import check_annotation, forget_annotations, is_basic, is_stream
+from .annotations import check_annotation, forget_annotations, is_basic, is_stream, show
 from .constraints import with_constraints
-from .custom_types import CUSTOM_TYPES, CustomType
+from .custom_types import CUSTOM_TYPES, CustomType, is_library_type
 
 T = TypeVar("T")
+_origins: dict[type, tuple[str, str | None, str | None]] = {}
+"""Tells a repeated registration from two libraries that disagree about a class."""
 
 
 def register_type(cls: type[T], *, sent_as: Any, encode: Callable[[T], Any], decode: Callable[[Any], T]) -> None:
     """Allow a class in the annotations of services, by converting its objects to a supported type and back.
 
     ``register_type(complex, sent_as=tuple[float, float], encode=lambda z: (z.real, z.imag), decode=lambda p:
-    complex(*p))``. Call it once in each program, before the services that use the class are declared. Contracts and
-    schemas only show ``sent_as``.
+    complex(*p))``. Call it before the services that use the class are declared. Contracts and schemas only show
+    ``sent_as``. It may be repeated with the same ``sent_as`` and functions of the same module, as in a notebook.
 
     If one of the functions raises, the value is rejected like one of a wrong type, with the message of the exception.
     They may run in any thread, and several times for one value.
@@ -40,7 +43,7 @@ def register_type(cls: type[T], *, sent_as: Any, encode: Callable[[T], Any], dec
         decode: returns the object for a value that matches ``sent_as``. The value comes from a peer, so check it.
 
     Raises:
-        ConfigError: an argument is wrong, the class is registered already, or it can be sent without a conversion.
+        ConfigError: an argument is wrong, the class has another registration, or it needs no conversion.
     """
     given: object = cls
     if not isinstance(given, type) or is_stream(cls):
@@ -48,11 +51,16 @@ def register_type(cls: type[T], *, sent_as: Any, encode: Callable[[T], Any], dec
     where = f"register_type({cls.__name__})"
     if not all(map(callable, (encode, decode))):
         raise ConfigError(f"{where}: encode and decode must be functions")
-    if cls in CUSTOM_TYPES:
-        raise ConfigError(f"{where}: the class is registered already")
-    if is_basic(cls):
+    origin = show(sent_as), getattr(encode, "__module__", None), getattr(decode, "__module__", None)
+    if _origins.get(cls, origin) != origin:
+        raise ConfigError(
+            f"{where}: the class is registered already, with another sent_as or the functions of another module; "
+            "in a notebook, restart the kernel"
+        )
+    if cls not in _origins and not is_library_type(cls) and is_basic(cls):
         raise ConfigError(f"{where}: the class can be sent without a conversion")
     check_annotation(sent_as, f"{where}: sent_as")
     checked = with_constraints(sent_as, where, converts=False, default=attrs.NOTHING)
     CUSTOM_TYPES[cls] = CustomType(sent_as if checked is None else checked, encode, decode)
+    _origins[cls] = origin
     forget_annotations()

@@ -17,10 +17,12 @@ import trio
 import rpcnet
 from rpcnet._clients.remote_methods import remote_method
 from rpcnet._core.schemas.contracts import described_service
-from rpcnet._core.schemas.schema import MethodSchema, TypeSchema
+from rpcnet._core.schemas.schema import MethodSchema, TypeSchema, every_type
 from rpcnet._json.arguments import arguments
 from rpcnet._json.descriptions import Unreadable, read_method, read_service
 from rpcnet._json.values import InvalidInput, Values, read_json
+from rpcnet._types.custom_types import WITH_JSON_FORM, library_type
+from rpcnet._types.fields import Unsupported
 from rpcnet._util.text import decode_text
 from rpcnet.service import Shape
 
@@ -56,6 +58,24 @@ async def _save(results: AsyncIterator[bytes], files: Transfer, target: Path, pr
             await rpcnet.save_file(target, rest, start=files.start, progress=progress)
     else:
         await rpcnet.save_file(target, results, start=files.start, sha256=files.sha256, progress=progress)
+
+
+def _frame_readers(method: MethodSchema) -> dict[str, Callable[[Any], Any]]:
+    """Return a function for each kind of frame in a method. A missing library is reported before the call."""
+    readers: dict[str, Callable[[Any], Any]] = {}
+    for name in (kind.format for kind in every_type(method) if kind.format in WITH_JSON_FORM):
+        try:
+            readers[name] = partial(_read_frame, library_type(name))
+        except Unsupported as error:
+            raise InvalidInput(f"{method.full_name} has a {name}: {error}") from None
+    return readers
+
+
+def _read_frame(custom: Any, sent: Any) -> Any:
+    try:
+        return custom.json.write(custom.decode(sent))
+    except Exception as error:  # noqa: BLE001 - the libraries raise many kinds
+        raise rpcnet.Internal(f"the node has sent a {custom.library_name} that cannot be read: {error}") from None
 
 
 @attrs.frozen(eq=False)
@@ -102,7 +122,7 @@ class DescribedMethod:
         except ValueError as error:
             raise Unreadable(str(error)) from None
         stub = stub_of(contract, metadata=metadata)
-        return cls(method, Values(method), vars(stub)[method.name])
+        return cls(method, Values(method, frames=_frame_readers(method)), vars(stub)[method.name])
 
     def arguments(self, words: Sequence[str], data: str | None) -> list[Any]:
         """Return the arguments of a call, ready to be sent.

@@ -14,7 +14,9 @@ import rpcnet
 
 pa = pytest.importorskip("pyarrow", reason="pyarrow is not installed; it is in the extra 'arrow'")
 
-from rpcnet.ext.arrow import Table, _decode, _encode, _inspection  # noqa: E402
+from rpcnet._frames import arrow_headers  # noqa: E402
+from rpcnet._frames.arrow_tables import decode_table, encode_table  # noqa: E402
+from rpcnet.ext.arrow import Table  # noqa: E402
 
 
 @rpcnet.service
@@ -114,14 +116,14 @@ async def test_the_sender_learns_which_column_cannot_be_joined(connection):
 
 
 def test_a_table_in_unaligned_memory_is_copied():
-    table = _decode(memoryview(b"\0" + stream_of(pa.table({"a": [1]})))[1:])
+    table = decode_table(memoryview(b"\0" + stream_of(pa.table({"a": [1]})))[1:])
     assert table["a"].chunk(0).buffers()[1].address % 8 == 0
 
 
 def with_shared_fields() -> bytes:
     """Return a schema whose hundred fields all refer to the one with a long name."""
     data = bytearray(messages_of(pa.table({"n" * 20_000: [1], **{f"c{index}": [1] for index in range(99)}}))[0])
-    header = _inspection._Table(bytes(data[8:]), int.from_bytes(data[8:12], "little")).required(2)
+    header = arrow_headers._Table(bytes(data[8:]), int.from_bytes(data[8:12], "little")).required(2)
     first, target = header._target(1) + 4, next(header.tables(1)).start
     struct.pack_into("<100I", data, 8 + first, *(target - first - 4 * index for index in range(100)))
     return bytes(data)
@@ -130,7 +132,7 @@ def with_shared_fields() -> bytes:
 def with_shared_dictionary() -> bytes:
     words = pa.array(["a"]).dictionary_encode()
     data = bytearray(messages_of(pa.table({"a": words, "b": words}))[0])
-    header = _inspection._Table(bytes(data[8:]), int.from_bytes(data[8:12], "little")).required(2)
+    header = arrow_headers._Table(bytes(data[8:]), int.from_bytes(data[8:12], "little")).required(2)
     struct.pack_into("<q", data, 8 + list(header.tables(1))[1].required(4)._position(0), 0)
     return bytes(data)
 
@@ -208,17 +210,41 @@ async def test_a_peer_cannot_choose_an_extension_type(connection):
 
 async def test_the_sender_learns_what_to_cast(connection):
     with pytest.raises(rpcnet.InvalidArgument, match="the Table cannot be sent: 'a' is a view"):
-        await connection.stub(Tables).echo([pa.table({"a": pa.array(["tea"], pa.string_view())})])
+        await connection.stub(Tables).echo([pa.table({"a": pa.array([[1]], pa.list_view(pa.int8()))})])
+
+
+async def test_views_of_text_and_bytes_arrive_as_views(connection):
+    words = pa.array(["tea", None, "a word that is not inline"], pa.string_view())
+    columns = {
+        "text": words,
+        "bytes": pa.array([b"a", b"\xff", None], pa.binary_view()),
+        "category": pa.DictionaryArray.from_arrays([2, 0, 0], words),
+        "nested": pa.StructArray.from_arrays([pa.LargeListArray.from_arrays([0, 1, 1, 3], words)], ["words"]),
+    }
+    tables = [pa.table(columns, metadata={"a": "b"}), pa.table(columns).slice(1), pa.table(columns).slice(0, 0)]
+    for sent, arrived in zip(tables, await connection.stub(Tables).echo(tables), strict=True):
+        assert arrived.equals(sent, check_metadata=True)
+
+
+async def test_a_table_without_rows_keeps_its_categories(connection):
+    tables = [mixed().slice(0, 0), pa.Table.from_batches([], mixed().schema)]
+    sliced, without_chunks = await connection.stub(Tables).echo(tables)
+    assert sliced["category"].chunk(0).dictionary.to_pylist() == ["tea", "milk"]
+    assert without_chunks.equals(tables[1])
+
+
+def test_a_slice_is_sent_without_the_rows_that_follow_it():
+    assert b"private" not in bytes(encode_table(pa.table({"a": ["public", "private"]}).slice(0, 1)))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_a_damaged_stream_is_rejected_or_can_be_used(seed):
-    rng, valid, accepted = Random(seed), bytes(_encode(mixed())), 0
+    rng, valid, accepted = Random(seed), bytes(encode_table(mixed())), 0
     for _ in range(500):
         data = bytearray(valid)
         data[rng.randrange(len(data))] = rng.choice([0, 1, 8, 127, 255, rng.randrange(256)])
         with suppress(ValueError, OSError, pa.ArrowException):
-            _encode(_decode(memoryview(data)))
+            encode_table(decode_table(memoryview(data)))
             accepted += 1
     assert 0 < accepted < 500

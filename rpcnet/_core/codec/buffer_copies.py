@@ -80,6 +80,8 @@ def shared_copy(buffer: Any) -> Any:
     if isinstance(buffer, memoryview):
         memory = buffer.cast("B") if buffer.c_contiguous else memoryview(buffer.tobytes())
         return _shaped(unchanging(memory), buffer)
+    if buffer.dtype.hasobject:  # its text is not in its own memory
+        return own_copy(buffer)
     packed = pack_array(buffer)
     flat = sys.modules["numpy"].frombuffer(unchanging(memoryview(packed.data)).toreadonly(), buffer.dtype)
     return flat.reshape(buffer.shape, order="F" if packed.by_column else "C")

@@ -34,6 +34,7 @@ from rpcnet._types.annotations import (
     union_tags,
     wire_types,
 )
+from rpcnet._types.arrays import python_number
 from rpcnet._types.constraints import constraints_of
 from rpcnet._types.fields import UNSET_KEY
 from rpcnet._types.models import same_classes
@@ -469,6 +470,8 @@ def _chooser(name: str, members: Mapping[Any, Conversion]) -> Callable[[Any], An
             for base in type(value).__mro__:
                 if base in exactly:
                     return exactly[base]
+        if (number := python_number(value)) is not value:
+            return choose(number)
         raise Mismatch.of(name, value)
 
     return choose

@@ -69,6 +69,8 @@ class OuterCopy:
         if is_tuple and len(value) <= _FEW_ELEMENTS:
             return tuple.__new__(kind, [self.of(inner, depth - 1) for inner in value])
         if kind not in _CONTAINERS:
+            if (custom := custom_type_of(value)) is not None and custom.copy is not None:
+                return _copy_or_keep(custom.copy, value)
             return _copy_or_keep(shared_copy, value) if _is_buffer(value) else value
         self._left -= len(value)
         made = value.copy()

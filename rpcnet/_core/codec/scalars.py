@@ -2,7 +2,8 @@
 
 The rules of this file:
 
-* Values are not coerced, except that an int is accepted as a float, as in the type system.
+* Values are not coerced, except that an int is accepted as a float, as in the type system. The numbers and bools of
+  numpy are sent as the equal builtins.
 * Nothing is lost. An instance of a builtin's subclass is sent as that builtin, for example an IntEnum as an int, but
   rejected if it has attributes of its own.
 * Dates, times, durations, Decimals, and the classes in ``text_types.py`` are sent as text, UUIDs as 16 bytes, and
@@ -31,7 +32,16 @@ from typing import Any, cast
 import attrs
 
 from rpcnet._types.annotations import PLAIN_TYPES, Annotation, sent_literal, show
-from rpcnet._types.arrays import EncodedArray, TypedArray, is_array, make_array, make_or_keep_array, pack_array
+from rpcnet._types.arrays import (
+    EncodedArray,
+    TypedArray,
+    data_advice,
+    is_array,
+    make_array,
+    make_or_keep_array,
+    pack_array,
+    python_number,
+)
 from rpcnet._types.constraints import Constraint
 from rpcnet._types.fields import UNSET_KEY
 from rpcnet._types.flags import bound_combinations
@@ -100,6 +110,8 @@ def _advice(expected: str, value: object) -> str:
     if expected in ("bytes", "bytearray", "memoryview"):
         return f"; pass {expected}(value)" if _is_buffer(value) else ""
     kind = type(value)
+    if advice := data_advice(kind):
+        return advice
     if kind.__module__ != "builtins" and kind is not ZonedText:
         for name, method in (("int", "__index__"), ("float", "__float__"), ("bool", "__bool__")):
             if expected == name and hasattr(kind, method):
@@ -146,6 +158,8 @@ def _plain(kind: type) -> Conversion:
     def pack(value: Any) -> Any:
         if isinstance(value, kind):
             return without_state(kind, value)
+        if type(value := python_number(value)) is kind:
+            return value
         raise Mismatch.of(name, value)
 
     def unpack(value: Any, _: Any) -> Any:
@@ -160,6 +174,7 @@ def _plain(kind: type) -> Conversion:
 
 def _int() -> Conversion:
     def pack(value: Any) -> Any:
+        value = python_number(value)
         if isinstance(value, int) and not isinstance(value, bool):
             return without_state(int, value)
         raise Mismatch.of("int", value)
@@ -171,7 +186,7 @@ def _float() -> Conversion:
     def convert(value: Any, _: Any = None) -> Any:
         if isinstance(value, float):
             return without_state(float, value)
-        if not isinstance(value, int) or isinstance(value, bool):
+        if not isinstance(value := python_number(value), (int, float)) or isinstance(value, bool):
             raise Mismatch.of("float", value)
         try:
             return float(value)
@@ -222,6 +237,7 @@ def array_conversion(described: Annotation) -> Conversion:
     def pack(value: Any) -> Any:
         if not isinstance(value, cls):
             advice = "; pass numpy.asarray(value)" if name == "ndarray" and value is not None else ""
+            advice = data_advice(type(value)) or advice
             raise Mismatch(Mismatch.of(name, value).problem.partition(";")[0] + advice)
         try:
             packed = pack_array(value)
@@ -414,7 +430,7 @@ def _other(make: Callable[[TypedArray], Any], value: Any, *, is_sent: bool) -> A
     if type(value) in (bytearray, memoryview):
         return _read_buffer(value)
     if not is_array(value) and type(value) is not EncodedArray:
-        raise Mismatch.of("plain data", value)
+        return _scalar(value, None, "plain data")
     return value
 
 
@@ -425,7 +441,7 @@ def _as_builtin(value: Any) -> Any:
 
 
 def _scalar(value: Any, _: Any = None, expected: str = "None, bool, int, float, str or bytes") -> Any:
-    if type(value) in _PLAIN:
+    if type(value) in _PLAIN or type(value := python_number(value)) in _PLAIN:
         return value
     if isinstance(value, (int, float, str, bytes)):
         return _as_builtin(value)
@@ -493,6 +509,7 @@ def literal_conversion(described: Annotation) -> Conversion:
         kinds = frozenset(kind for kind, _ in table)
 
         def convert(value: Any, _: Any = None) -> Any:
+            value = value if type(value) in kinds else python_number(value)
             if type(value) in kinds and (key := (type(value), value)) in table:
                 return table[key]
             raise Mismatch.of(show(described.type), value)

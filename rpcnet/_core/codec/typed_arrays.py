@@ -4,7 +4,7 @@ The rules of this file:
 
 * An array with one dimension is a byte string with the tag of its elements. Any other array is a pair of its dimensions
   and such a string, with the tag for the order of rows and columns.
-* RFC 8746 has no tags for bool, complex numbers, dates and durations. They are sent as the numbers in their memory, and
+* RFC 8746 has no tags for bool, complex numbers, dates, durations and text. They are sent as numbers, and
   the generic tag 27 adds the name of their type.
 * Long strings of bytes are not copied. A long message that is sent refers to them, as one of its :class:`Parts`; in one
   that arrives they stay where they are, and only the rest is decoded.
@@ -23,7 +23,7 @@ from typing import Any, cast, final
 import attrs
 import cbor2
 
-from rpcnet._types.arrays import ELEMENTS, TypedArray, is_array, pack_array
+from rpcnet._types.arrays import ALL_ELEMENTS, ELEMENTS, TEXT_ELEMENTS, TypedArray, count_texts, is_array, pack_array
 
 from .buffer_copies import unchanging
 from .ownership import owned_buffers
@@ -53,7 +53,7 @@ def _tag_of(code: str, *, is_little: bool) -> int:
 
 def tags_of(element: str) -> list[int]:
     """Return the tags for the numbers of a type of element, in both byte orders."""
-    code = ELEMENTS[element]
+    code = ALL_ELEMENTS[element]
     return list(dict.fromkeys(_tag_of(code, is_little=is_little) for is_little in (False, True)))
 
 
@@ -178,7 +178,7 @@ def _write_tags(encoder: cbor2.CBOREncoder, value: TypedArray) -> None:
         encoder.encode_length(_TAG, _BY_COLUMN if value.by_column else _BY_ROW)
         encoder.encode_length(_LIST, 2)
         encoder.encode(list(value.shape))
-    code = ELEMENTS[value.element.partition("[")[0]]
+    code = ALL_ELEMENTS[value.element.partition("[")[0]]
     if _NUMBERS[code] != value.element:
         encoder.encode_length(_TAG, _NAMED)
         encoder.encode_length(_LIST, 2)
@@ -199,6 +199,8 @@ def _read_numbers(code: str, is_little: bool, data: object, _: bool) -> TypedArr
 def _read_named(pair: object, _: bool) -> TypedArray:  # noqa: FBT001 - as above
     match pair:
         case [str() as name, TypedArray(shape=(count,)) as numbers]:
+            if _NUMBERS.get(TEXT_ELEMENTS.get(name.partition("[")[0], "")) == numbers.element:
+                return attrs.evolve(numbers, element=name, shape=(count_texts(name, numbers),))
             code = ELEMENTS.get(name.partition("[")[0], "")
             width = 2 if name.startswith("complex") else 1
             is_known = name in ELEMENTS or _UNIT.fullmatch(name) is not None

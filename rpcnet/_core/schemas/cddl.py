@@ -19,7 +19,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from rpcnet._core.codec.typed_arrays import tags_of
-from rpcnet._types.arrays import ELEMENTS
+from rpcnet._types.arrays import ALL_ELEMENTS
 
 from .scalar_types import SCALARS
 from .schema import (
@@ -118,7 +118,7 @@ class _Writer:
         if meaning not in self._names:
             single = found.elements[0] if len(found.elements) == 1 else ""
             self._names[meaning] = rule = self.fresh(f"{single}_array" if single else "array")
-            elements = " / ".join(dict.fromkeys(map(_elements, found.elements or ELEMENTS)))
+            elements = " / ".join(dict.fromkeys(map(_elements, found.elements or ALL_ELEMENTS)))
             if found.shape is not None and len(found.shape) == 1:
                 self._named.append(f"{rule} = {elements}")
             else:
@@ -203,7 +203,7 @@ def _elements(name: str) -> str:
     numbers = " / ".join(f"#6.{tag}(bstr)" for tag in tags_of(name))
     if name.startswith(("uint", "int", "float")):
         return numbers
-    has_unit = name in ("datetime64", "timedelta64")
+    has_unit = name in ("datetime64", "timedelta64", "str", "bytes")
     return f"#6.27([{'tstr' if has_unit else _value(name)}, {numbers}])"
 
 

@@ -43,7 +43,8 @@ from rpcnet._types.annotations import (
     union_tags,
     wire_types,
 )
-from rpcnet._types.arrays import ELEMENTS, ArrayType
+from rpcnet._types.arrays import ALL_ELEMENTS, ArrayType
+from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.fields import Field
 from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition
@@ -94,6 +95,7 @@ class TypeSchema:
 
     ``array`` means an array of numbers, which is not text; nodes that do not know it must not call the method.
     For unions, ``overlapping`` means that a dict or a list may fit several members, of which the first counts.
+    For classes, a name such as ``pandas.DataFrame`` says which library's objects it encodes.
     """
     elements: tuple[str, ...] = ()
     """For arrays: the accepted types of elements, such as ``float32``; empty if all are."""
@@ -111,7 +113,7 @@ class TypeSchema:
         if self.tags and len(self.tags) != len(self.items):
             raise ValueError(f"{len(self.items)} items with {len(self.tags)} tags")
         for element in self.elements:
-            if element not in ELEMENTS:
+            if element not in ALL_ELEMENTS:
                 raise ValueError(f"no element of arrays is called {element!r:.60}")
 
     @property
@@ -377,6 +379,8 @@ class _Describer:
                 return _describe_array(described.arguments[0])
             case Form.CLASS | Form.CUSTOM if described.form is Form.CUSTOM or is_root_model(described.type):
                 root = inner(root_of(described))
+                if described.form is Form.CUSTOM and (custom := CUSTOM_TYPES[described.type]).json is not None:
+                    return attrs.evolve(root, format=custom.library_name)
                 return attrs.evolve(root, secret=True) if is_secret(described) else root
             case Form.ENUM | Form.CLASS:
                 return TypeSchema(described.form.value, name=self._named(described))

@@ -17,6 +17,7 @@ import enum
 import functools
 import math
 import operator
+import sys
 import uuid
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -193,6 +194,9 @@ class Maker:
         )
 
         def build(element: str, shape: Sequence[int], seed: int) -> Any:
+            if element not in ELEMENTS:
+                texts = Random(seed).choices(["", "a", "two words"], k=math.prod(shape))
+                return sys.modules["numpy"].array(texts, element).reshape(shape)
             width = int(ELEMENTS[element.partition("[")[0]][1]) * (2 if element.startswith("complex") else 1)
             data = Random(seed).randbytes(width * math.prod(shape))
             return make_array(cls, TypedArray(element, data, tuple(shape)))

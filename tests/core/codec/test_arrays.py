@@ -21,10 +21,12 @@ from rpcnet._core.calls.framing import FrameKind, FrameReader, encode_frame
 from rpcnet._core.codec import typed_arrays
 from rpcnet._core.codec.bulky import is_bulky
 from rpcnet._core.codec.cbor import MessageSizer
+from rpcnet._core.codec.private_copies import copy_of_arguments
 from rpcnet._core.codec.typed_arrays import LongBody, Parts, ReceivedParts, for_reading, strings_of
 from rpcnet._core.schemas.cddl import to_cddl
 from rpcnet._core.schemas.compatibility import differences
 from rpcnet._core.schemas.schema import describe_method, read_description
+from rpcnet._services.keys import key_text
 from rpcnet._types.annotations import Forwarded, check_annotation, show
 from rpcnet._types.arrays import pack_array
 from rpcnet.errors import ConfigError, InvalidArgument, ResourceExhausted
@@ -60,6 +62,8 @@ elements = st.one_of(
     numpy_strategies.boolean_dtypes(),
     numpy_strategies.datetime64_dtypes(endianness="?"),
     numpy_strategies.timedelta64_dtypes(endianness="?"),
+    numpy_strategies.unicode_string_dtypes(endianness="="),
+    numpy_strategies.byte_string_dtypes(),
 )
 arrays = numpy_strategies.arrays(elements, numpy_strategies.array_shapes(min_dims=0, min_side=0, max_side=4))
 ANY_ARRAY = codec(np.ndarray, Any, result=np.ndarray)
@@ -296,7 +300,7 @@ def test_many_arrays_are_measured_while_they_are_packed() -> None:
         (array.array, array.array(CHARACTERS, "a"), "an array of characters cannot be sent; pass a str"),
         (np.ndarray, [1.0], "expected ndarray, got list; pass numpy.asarray(value)"),
         (np.ndarray, None, "expected ndarray, got None"),
-        (np.ndarray, np.array(["a"]), "an array of str32 cannot be sent; only numbers, bool"),
+        (np.ndarray, np.zeros(1, "i2,i2"), "an array of void32 cannot be sent; only numbers, bool"),
         (np.ndarray, np.array([None]), "an array of object cannot be sent"),
         (
             np.ndarray,
@@ -305,13 +309,54 @@ def test_many_arrays_are_measured_while_they_are_packed() -> None:
         ),
         (array.array, np.zeros(1), "expected array, got ndarray"),
         (Any, np.array([None]), "an array of object cannot be sent"),
-        (Any, [np.float32(1)], "expected plain data, got float32"),
+        (Any, [np.complex64(1)], "expected plain data, got complex64"),
+        (int, np.timedelta64(1, "ns"), "expected int, got timedelta64"),
+        (int, np.True_, "expected int, got bool"),
+        (int | None, np.float32(1), "expected int | None, got float"),
+        (bool, np.int8(1), "expected bool, got int"),
+        (Any, type("Model", (), {"fit": None})(), "send a model's parameters or its path"),
     ],
 )
 def test_an_array_that_does_not_match_is_rejected_at_the_sender(annotation: Any, value: Any, problem: str) -> None:
     with pytest.raises(InvalidArgument) as caught:
         codec(annotation).encode_arguments((value,), {})
     assert problem in str(caught.value)
+
+
+@pytest.mark.parametrize("dtype", [">U5", "O", *(["T"] if hasattr(np.dtypes, "StringDType") else [])])
+def test_an_array_of_text_arrives_with_its_dtype(dtype: str) -> None:
+    words = np.array([["tea", ""], ["\xff\0a", "\U0001f375"]], dtype)
+    for value in (words, words.T, words[:0], words[0, 0, ...]):
+        for found in ANY_ARRAY.decode_arguments(ANY_ARRAY.encode_arguments((value, value), {})):
+            np.testing.assert_array_equal(found, value, strict=True)
+
+
+def test_a_long_array_of_strings_is_captured() -> None:
+    words = np.full(140_000, "tea", object)
+    captured = copy_of_arguments(words)
+    words[0] = "milk"
+    assert captured[0] == "tea"
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (int, np.uint64(2**64 - 1), 2**64 - 1),
+        (bool, np.True_, True),
+        (list[float], [np.float32(0.1), np.int8(2)], [0.10000000149011612, 2.0]),
+        (list[int | float | bool], [np.int8(1), np.float16(1), np.True_], [1, 1.0, True]),
+        (Literal[1, 2], np.int64(2), 2),
+        (dict[int, set[Any]], {np.int64(1): {np.int8(2)}}, {1: {2}}),
+        (Any, {np.int64(1): [np.False_, np.float32(1)]}, {1: [False, 1.0]}),
+    ],
+)
+def test_a_number_of_numpy_arrives_as_the_equal_builtin(annotation: Any, value: Any, expected: Any) -> None:
+    one = codec(annotation)
+    assert repr(one.decode_arguments(one.encode_arguments((value,), {}))) == repr([expected])
+
+
+def test_a_number_of_numpy_is_the_same_key_as_the_builtin() -> None:
+    assert key_text(np.int64(7)) == key_text(7) == "7"
 
 
 def test_an_array_that_does_not_match_is_rejected_at_the_receiver() -> None:
@@ -329,8 +374,7 @@ def test_an_array_that_does_not_match_is_rejected_at_the_receiver() -> None:
 @pytest.mark.parametrize(
     ("annotation", "problem"),
     [
-        (array_of("str_"), "arrays of str_ cannot be sent; only numbers, bool, datetime64 and timedelta64"),
-        (array_of("object_"), "arrays of object_ cannot be sent"),
+        (array_of("void"), "arrays of void cannot be sent; only numbers, bool, datetime64, timedelta64 and text"),
         (array_of("longdouble"), "arrays of longdouble cannot be sent"),
         (array_of("int8", tuple[Literal[3, 4]]), "the size of a dimension must be int, or a Literal with one number"),
         (set[np.ndarray], "the elements of a set must be hashable"),
@@ -472,6 +516,12 @@ def test_the_schema_of_arrays_is_valid_cddl() -> None:
     "value",
     [
         cbor2.CBORTag(85, b"abc"),
+        cbor2.CBORTag(27, ["str[1]", cbor2.CBORTag(70, b"\0\0\x11\0")]),
+        cbor2.CBORTag(27, ["str[1]", cbor2.CBORTag(64, b"a\0\0\0")]),
+        cbor2.CBORTag(27, ["bytes[2]", cbor2.CBORTag(64, b"abc")]),
+        cbor2.CBORTag(27, ["bytes[0]", cbor2.CBORTag(64, b"")]),
+        cbor2.CBORTag(27, ["object", cbor2.CBORTag(64, b"12345678")]),
+        cbor2.CBORTag(27, ["object", cbor2.CBORTag(64, b"\xfe\xff")]),
         cbor2.CBORTag(85, [1.0]),
         cbor2.CBORTag(40, [[2, 2], cbor2.CBORTag(64, b"abc")]),
         cbor2.CBORTag(40, [[-1, -3], cbor2.CBORTag(64, b"abc")]),

@@ -17,9 +17,11 @@ from numpy.typing import NDArray
 
 import rpcnet
 from rpcnet._core.codec.method_codec import compile_method
+from rpcnet._core.codec.private_copies import OuterCopy
 from rpcnet._core.schemas.contracts import schema_hash
 from rpcnet._core.schemas.schema import describe_method
 from rpcnet._types.annotations import check_annotation
+from rpcnet._types.custom_types import CUSTOM_TYPES, CustomType, JsonForm
 from rpcnet.service import MethodDefinition, Parameter, Shape
 
 T = TypeVar("T")
@@ -192,3 +194,22 @@ def test_a_key_must_be_hashable_and_sent_as_a_scalar(key):
 def test_a_wrong_registration_is_rejected(cls, options, text):
     with pytest.raises(rpcnet.ConfigError, match=text):
         rpcnet.register_type(cls, **{"sent_as": int, "encode": int, "decode": int, **options})
+
+
+def test_a_notebook_cell_can_register_a_class_again_with_the_same_contract():
+    cls = type("Cell", (Wrapper,), {})
+    for factor in (1, 2):
+        rpcnet.register_type(cls, sent_as=int, encode=lambda value, by=factor: value.inner * by, decode=cls)
+        assert sent(cls, cls(3))[0] == 3 * factor
+    with pytest.raises(rpcnet.ConfigError, match="registered already, with another sent_as"):
+        rpcnet.register_type(cls, sent_as=str, encode=lambda value: value.inner, decode=cls)
+
+
+def test_a_frame_is_named_in_its_schema_and_copied_for_a_thread(monkeypatch):
+    cls = type("Frame", (Wrapper,), {})
+    options = {"json": JsonForm(str, str), "copy": lambda frame: cls(frame.inner), "library_name": "some.Frame"}
+    monkeypatch.setitem(CUSTOM_TYPES, cls, CustomType(int, id, cls, **options))
+    assert describe_method(method_of(cls))["result"]["format"] == "some.Frame"
+    (captured,) = OuterCopy().of([frame := cls(1)])
+    frame.inner = 2
+    assert captured.inner == 1

@@ -1,0 +1,74 @@
+"""What the frames of pandas and Polars share: errors that name a column, and the rows of their JSON."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime as dt
+import math
+from collections.abc import Iterator
+from typing import Any
+
+from .arrow_headers import MAX_FIELDS
+
+_EXACT_FLOATS = 1 << 53
+
+
+@contextlib.contextmanager
+def naming(place: str) -> Iterator[None]:
+    """Turn every failure into a ``ValueError`` that starts with a place, such as a column."""
+    try:
+        yield
+    except BaseException as error:
+        if not isinstance(error, Exception) and type(error).__name__ != "PanicException":  # that of Polars is none
+            raise
+        raise ValueError(f"{place}: {error}") from None
+
+
+def check_class(value: object, cls: type) -> None:
+    """Reject an object of a subclass."""
+    if type(value) is not cls:
+        raise TypeError(f"its subclass {type(value).__name__} would be lost; convert it, or use register_type")
+
+
+def json_cell(cell: Any) -> Any:
+    """Return a cell as plain data: a missing one as None, and what JSON lacks as text."""
+    if type(cell).__name__ in ("NAType", "NaTType") or (isinstance(cell, float) and math.isnan(cell)):
+        return None
+    if cell is None or isinstance(cell, (int, float, str, bytes)):
+        return cell
+    if isinstance(cell, dict):
+        return {str(key): json_cell(inner) for key, inner in cell.items()}
+    if isinstance(cell, (list, tuple, set, frozenset)) or getattr(cell, "ndim", 0) > 0:
+        return list(map(json_cell, cell))
+    if hasattr(cell, "isoformat"):
+        return cell.isoformat()
+    if isinstance(cell, dt.timedelta):
+        seconds, rest = divmod(abs(cell), dt.timedelta(seconds=1))
+        return f"{'-' * (cell.days < 0)}PT{seconds}.{rest.microseconds:06}S"
+    return json_cell(cell.item()) if hasattr(cell, "item") and cell.dtype.kind in "biuf" else str(cell)
+
+
+def columns_of(sent: Any) -> list[list[Any]]:
+    """Return the cells of each column in the JSON form of a frame."""
+    if "columns" not in sent or "data" not in sent:
+        raise ValueError("it needs 'columns', and its rows as 'data'")
+    count = len(sent["columns"])
+    if count > MAX_FIELDS or any(len(row) != count for row in sent["data"]):
+        raise ValueError(f"each row needs one value for each column, of which there may be {MAX_FIELDS}")
+    return [[row[position] for row in sent["data"]] for position in range(count)]
+
+
+def cells_of(sent: Any) -> Any:
+    """Return the cells in the JSON form of a series."""
+    if "data" not in sent:
+        raise ValueError("it needs its values as 'data'")
+    return sent["data"]
+
+
+def common_type(cells: list[Any]) -> type:
+    """Return the type that holds all cells from JSON exactly, apart from None: bool, int, float, str or object."""
+    kinds = set(map(type, cells)) - {type(None)}
+    largest = max((abs(cell) for cell in cells if type(cell) is int), default=0)
+    if kinds == {int, float} and largest <= _EXACT_FLOATS:
+        return float
+    return kinds.pop() if len(kinds) == 1 and kinds <= {bool, int, float, str} and largest < 1 << 63 else object

@@ -1,0 +1,406 @@
+"""The columns, axes and cells of pandas as plain data; docs/protocol.md has the grammar.
+
+The rules of this file:
+
+* What is packed arrives equal. Everything else is rejected by the sender.
+* Classes and dtypes are chosen here, and never looked up by a name from a peer. Nor is pandas' Arrow metadata read.
+* Unpacking takes memory in proportion to the message. Ranges and Arrow's nulls take no space, and are not expanded.
+* A peer can choose numbers whose hashes collide, so only text and short containers are hashed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime as dt
+import decimal
+import itertools
+import math
+import re
+import sys
+import uuid
+import zoneinfo
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+from pandas.api.extensions import ExtensionArray, ExtensionDtype
+from pandas.tseries.frequencies import to_offset
+
+from rpcnet._types.arrays import ELEMENTS, pack_array
+from rpcnet._types.delegation import MAX_HASHED
+from rpcnet._types.time_zones import key_of, zone_keys
+
+from .arrow_headers import FREE_VALUES
+from .arrow_tables import decode_table, encode_table, fields_in
+
+MAX_CELL_DEPTH = 32
+_MAX_INTEGER_BITS = 8192
+_FREQUENCY = re.compile(r"-?[0-9]{0,18}[A-Za-z]{1,4}(-[A-Z0-9]{1,4}){0,4}")
+_OFFSET = re.compile(r"UTC|[-+][0-9]{2}:[0-9]{2}")
+_MASKED = {"b": pd.arrays.BooleanArray, "f": pd.arrays.FloatingArray, **dict.fromkeys("iu", pd.arrays.IntegerArray)}
+_CONTAINERS = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
+_FROM_TEXT: dict[str, Any] = {
+    "date": dt.date.fromisoformat,
+    "Decimal": decimal.Decimal,
+    "UUID": uuid.UUID,
+    "complex": complex,
+}
+
+
+def is_numeric(dtype: Any) -> bool:
+    """Return whether the columns of a dtype are sent as they are."""
+    return isinstance(dtype, np.dtype) and dtype.name.partition("[")[0] in ELEMENTS
+
+
+# --- columns
+
+
+def pack_column(values: Any, depth: int = MAX_CELL_DEPTH) -> Any:
+    """Pack the values of a series, an index or an array of one dimension."""
+    dtype = values.dtype
+    if is_numeric(dtype):
+        return np.asarray(values)
+    if isinstance(dtype, np.dtypes.ObjectDType):
+        return _pack_objects(np.asarray(values), depth)
+    array = getattr(values, "array", values)
+    match type(dtype):
+        case pd.StringDtype:
+            storage = "python" if dtype.storage == "python" else "pyarrow"
+            return ["text", storage, pack_cell(dtype.na_value), *_pack_text(pa.array(array, pa.large_string()))]
+        case pd.CategoricalDtype:
+            _check_distinct(dtype.categories, is_known=True)
+            return ["category", array.codes, pack_axis(dtype.categories), bool(dtype.ordered)]
+        case pd.DatetimeTZDtype:
+            return ["zoned", np.asarray(array.tz_convert(None)), _pack_zone(dtype.tz)]
+        case pd.PeriodDtype:
+            return ["period", array.asi8, array.freqstr]
+        case pd.IntervalDtype:
+            return ["interval", pack_column(array.left), pack_column(array.right), array.closed]
+        case pd.ArrowDtype:
+            table = _with_known_zones(pa.table({"values": pa.array(array)})).combine_chunks()
+            return ["arrow", np.frombuffer(encode_table(table), np.uint8)]
+    if type(array) in _MASKED.values():
+        return ["masked", array.to_numpy(dtype.numpy_dtype, na_value=dtype.type(0)), array.isna()]
+    raise TypeError(f"the dtype {dtype} is not supported; convert it with astype()")
+
+
+def unpack_column(sent: Any) -> Any:
+    """Return an ndarray or an array of pandas."""
+    match sent:
+        case np.ndarray():
+            return _vector(sent, "biufcmM")
+        case ["objects", list(cells)]:
+            return np.fromiter(map(unpack_cell, cells), object, len(cells))
+        case ["text", "object" | "python" | "pyarrow" as storage, missing, lengths, data, mask]:
+            return _text_column(_unpack_text(lengths, data, mask), storage, unpack_cell(missing))
+        case ["masked", data, mask]:
+            return _masked(_vector(data, "biuf"), _vector(mask, "b"))
+        case ["category", codes, categories, bool(ordered)]:
+            labels = _check_distinct(unpack_axis(categories))
+            if not isinstance(labels, pd.MultiIndex) and labels.hasnans:
+                raise ValueError("a category is missing")
+            dtype = pd.CategoricalDtype._from_fastpath(labels, ordered)  # noqa: SLF001 - the constructor hashes them
+            return pd.Categorical.from_codes(_codes(codes, labels), dtype=dtype)
+        case ["zoned", instants, list(zone)]:
+            return pd.array(_vector(instants, "M"), copy=False).tz_localize(dt.UTC).tz_convert(_unpack_zone(zone))
+        case ["period", ordinals, str(frequency)] if _FREQUENCY.fullmatch(frequency):
+            return pd.arrays.PeriodArray(_vector(ordinals, "i"), dtype=pd.PeriodDtype(frequency))
+        case ["interval", left, right, str(closed)]:
+            return pd.arrays.IntervalArray.from_arrays(_ends(left), _ends(right), closed)
+        case ["arrow", stream]:
+            (column,) = _with_known_zones(decode_table(_vector(stream, "u").data.cast("B"))).columns
+            return pd.arrays.ArrowExtensionArray(column)
+    raise ValueError("its values are malformed")
+
+
+def _vector(sent: Any, kinds: str) -> Any:
+    if type(sent) is not np.ndarray or sent.ndim != 1 or sent.dtype.kind not in kinds:
+        raise ValueError("an array has the wrong type or shape")
+    return sent
+
+
+def _masked(data: Any, mask: Any) -> Any:
+    return _MASKED[data.dtype.kind](data, mask)
+
+
+def _codes(sent: Any, labels: Any) -> Any:
+    """Check positions among labels, which pandas uses without checking bounds."""
+    codes = _vector(sent, "i")
+    if len(codes) and not -1 <= codes.min() <= codes.max() < len(labels):
+        raise ValueError("a code has no label")
+    return codes
+
+
+def _ends(sent: Any) -> Any:
+    ends = unpack_column(sent)
+    if ends.dtype.kind not in "iufmM":
+        raise ValueError("the ends of intervals must be numbers or times")
+    return ends
+
+
+def _pack_objects(cells: Any, depth: int) -> list[Any]:
+    kinds = set(map(type, cells))
+    if str in kinds and len(kinds) <= 2 and kinds <= {str, float, type(None), type(pd.NA)}:
+        mask = pd.isna(cells)
+        if len(kinds) == 1 or set(map(type, cells[~mask])) == {str}:
+            missing = pack_cell(next(iter(cells[mask]), None))
+            return ["text", "object", missing, *_pack_text(pa.array(cells, pa.large_string(), mask=mask))]
+    return ["objects", [pack_cell(cell, depth) for cell in cells]]
+
+
+def _pack_text(text: Any) -> list[Any]:
+    """Return the lengths of strings, their UTF-8, and which are missing."""
+    text = text.combine_chunks() if isinstance(text, pa.ChunkedArray) else text
+    mask = None
+    if text.null_count:
+        mask, text = np.asarray(text.is_null()), text.fill_null("")
+    _, offsets, data = text.buffers()
+    ends = np.frombuffer(offsets, np.int64, len(text) + 1, 8 * text.offset) if len(text) else np.zeros(1, np.int64)
+    lengths = np.diff(ends)
+    smallest = np.min_scalar_type(lengths.max(initial=0))
+    return [lengths.astype(smallest), np.frombuffer(data or b"", np.uint8)[ends[0] : ends[-1]], mask]
+
+
+def _unpack_text(lengths: Any, data: Any, mask: Any) -> Any:
+    ends = np.zeros(len(_vector(lengths, "u")) + 1, np.int64)
+    np.cumsum(lengths, dtype=np.int64, out=ends[1:])
+    if ends[-1] != _vector(data, "u").nbytes or (mask is not None and len(_vector(mask, "b")) != len(lengths)):
+        raise ValueError("the lengths of its text are wrong")
+    present = None if mask is None else pa.py_buffer(np.packbits(~mask, bitorder="little"))
+    text = pa.Array.from_buffers(pa.large_string(), len(lengths), [present, pa.py_buffer(ends), pa.py_buffer(data)])
+    text.validate(full=True)
+    return text
+
+
+def _text_column(text: Any, storage: str, missing: Any) -> Any:
+    if not any(missing is one for one in (None, pd.NA, np.nan)):
+        raise ValueError("its missing value is malformed")
+    if storage == "object":
+        return np.where(np.asarray(text.is_null()), np.array(missing, object), np.asarray(text))
+    if missing is pd.NA:
+        return pd.StringDtype(storage).__from_arrow__(text)
+    is_old = pd.__version__.startswith("2.2.")  # which has the dtype "str" under another name
+    return (pd.StringDtype("pyarrow_numpy") if is_old else pd.StringDtype(storage, np.nan)).__from_arrow__(text)
+
+
+# --- time zones and frequencies
+
+
+def _pack_zone(zone: Any) -> list[Any] | None:
+    if zone is None:
+        return None
+    if (key := key_of(zone)) is not None:
+        return ["zoneinfo", key]
+    if type(zone).__module__.startswith("pytz") and zone.zone in zone_keys():
+        return ["pytz", zone.zone]
+    if (offset := zone.utcoffset(None)) is not None:
+        sent = ["offset", int(offset.total_seconds())]
+        if pd.DatetimeTZDtype(tz=_unpack_zone(sent)) == pd.DatetimeTZDtype(tz=zone):
+            return sent
+    raise TypeError(f"the time zone {zone!r:.80} is not supported; use tz_convert() with the name of a zone")
+
+
+def _unpack_zone(sent: Any) -> Any:
+    match sent:
+        case None:
+            return None
+        case ["offset", int(seconds)]:
+            return dt.timezone(dt.timedelta(seconds=seconds))
+        case ["zoneinfo" | "pytz" as library, str(key)] if key in zone_keys():
+            pytz = sys.modules.get("pytz")
+            return pytz.timezone(key) if pytz and library == "pytz" else zoneinfo.ZoneInfo(key)
+    raise ValueError(f"this machine lacks the time zone {sent!r:.80}; install or update the package tzdata")
+
+
+def _with_known_zones(table: Any) -> Any:
+    """Check the time zones of a column: pandas would open a file that one of them names."""
+    for field in fields_in(table.field(0)):
+        if (key := getattr(field.type, "tz", None)) and not _OFFSET.fullmatch(key):
+            _unpack_zone(["zoneinfo", key])
+    return table
+
+
+def _pack_frequency(labels: Any) -> str | None:
+    if not isinstance(labels, (pd.DatetimeIndex, pd.TimedeltaIndex)) or labels.freq is None:
+        return None
+    name: str = labels.freqstr
+    if not _FREQUENCY.fullmatch(name) or to_offset(name) != labels.freq:
+        raise TypeError(f"the custom frequency {name} is not supported; set freq to None")
+    return name
+
+
+def _set_frequency(labels: Any, name: str) -> None:
+    if not isinstance(labels, (pd.DatetimeIndex, pd.TimedeltaIndex)) or not _FREQUENCY.fullmatch(name):
+        raise ValueError("its frequency is malformed")
+    # The setter hashes the labels, or computes each of them again in Python.
+    (labels if hasattr(labels, "_freq") else labels.array)._freq = to_offset(name)  # noqa: SLF001
+    if labels.freq is None:
+        labels.freq = name
+
+
+# --- axes
+
+
+def pack_axis(labels: Any) -> list[Any]:
+    """Pack an index."""
+    if type(labels) is pd.RangeIndex:
+        return ["range", pack_cell(labels.name), labels.start, labels.stop, labels.step]
+    if type(labels) is pd.MultiIndex:
+        levels = [pack_axis(_check_distinct(level, is_known=True)) for level in labels.levels]
+        return ["levels", pack_cell(list(labels.names)), levels, list(map(np.asarray, labels.codes))]
+    if type(labels) is not getattr(pd, type(labels).__name__, None):
+        raise TypeError(f"a {type(labels).__name__} is not supported")
+    return ["labels", pack_cell(labels.name), pack_column(labels), _pack_frequency(labels)]
+
+
+def unpack_axis(sent: Any) -> Any:
+    """Return an index. If it is a range, the caller must check its length."""
+    match sent:
+        case ["range", name, int(start), int(stop), int(step)]:
+            return pd.RangeIndex(start, stop, step, name=unpack_cell(name))
+        case ["levels", ["list", *names], list(axes), list(codes)] if all(axis[0] != "levels" for axis in axes):
+            levels = [_check_distinct(unpack_axis(axis)) for axis in axes]
+            codes = list(itertools.starmap(_codes, zip(codes, levels, strict=True)))
+            if len(set(map(len, codes))) == 1:
+                return pd.MultiIndex(levels, codes, names=list(map(unpack_cell, names)), verify_integrity=False)
+        case ["labels", name, column, None | str() as frequency]:
+            values = unpack_column(column)
+            labels = pd.Index(values, dtype=values.dtype, name=unpack_cell(name), copy=False, tupleize_cols=False)
+            if frequency is not None:
+                _set_frequency(labels, frequency)
+            return labels
+    raise ValueError("its labels are malformed")
+
+
+def _check_distinct(labels: Any, *, is_known: bool = False) -> Any:
+    """Check categories or a level. With ``is_known``, only check that the receiver can tell that they are distinct."""
+    kind = getattr(labels.dtype, "pyarrow_dtype", None)
+    if kind is not None and (pa.types.is_nested(kind) or pa.types.is_dictionary(kind)):
+        raise TypeError(f"categories and levels cannot have the type {kind}")
+    if kind is not None and len(labels) > 8 * labels.array.nbytes + 1:
+        raise ValueError("its categories or levels repeat")
+    if type(labels) is pd.RangeIndex:
+        if len(labels) > FREE_VALUES:
+            raise ValueError(f"a range of categories or levels may have {FREE_VALUES} labels")
+    elif not (is_known and labels.dtype != object) and not _are_distinct(labels):
+        raise ValueError("its categories or levels repeat")
+    return labels
+
+
+def _are_distinct(labels: Any) -> bool:
+    if len(labels) <= MAX_HASHED or labels.inferred_type == "string":
+        return bool(labels.is_unique)
+    with contextlib.suppress(TypeError):
+        ordered = labels.dropna().sort_values()
+        return not (ordered[1:] == ordered[:-1]).any()
+    raise TypeError(f"more than {MAX_HASHED} categories or labels of a level must be sortable")
+
+
+# --- cells
+
+
+def pack_cell(cell: Any, depth: int = MAX_CELL_DEPTH) -> Any:
+    """Pack a label, a name, ``attrs``, or a value in a column of objects."""
+    kind = type(cell)
+    if kind is str:
+        cell.encode()  # the codec would not name the column of a lone surrogate
+    if cell is None or kind in (str, float, bool, bytes) or (kind is int and cell.bit_length() <= _MAX_INTEGER_BITS):
+        return cell
+    if depth <= 0:
+        raise ValueError(f"a value nests deeper than {MAX_CELL_DEPTH} levels")
+    if kind is dict:
+        return ["dict", *(pack_cell(one, depth - 1) for key in _hashable(cell) for one in (key, cell[key]))]
+    if kind in (list, tuple):
+        return [kind.__name__, *(pack_cell(one, depth - 1) for one in cell)]
+    if kind in (set, frozenset):
+        return [kind.__name__, *sorted((pack_cell(one, depth - 1) for one in _hashable(cell)), key=repr)]
+    if isinstance(cell, ExtensionArray) or (kind is np.ndarray and cell.ndim == 1 and cell.dtype == object):
+        return ["column", pack_column(cell, depth - 3)]
+    if kind is np.ndarray or isinstance(cell, np.generic):
+        pack_array(array := np.asarray(cell))  # as for text
+        return cell if kind is np.ndarray else ["numpy", array]
+    if isinstance(cell, (np.dtype, ExtensionDtype)):
+        return ["dtype", pack_column(np.empty(0, cell) if isinstance(cell, np.dtype) else pd.array([], cell))]
+    return _pack_scalar(cell)
+
+
+def _pack_scalar(cell: Any) -> list[Any]:
+    kind = type(cell)
+    if cell is pd.NA or cell is pd.NaT:
+        return ["NA" if cell is pd.NA else "NaT"]
+    if kind in (dt.date, decimal.Decimal, uuid.UUID, complex):
+        return [kind.__name__, str(cell)]
+    match kind:
+        case dt.datetime | dt.time:
+            sent = [kind.__name__, cell.isoformat(), _pack_zone(cell.tzinfo), cell.fold]
+            _unpack_scalar(sent)
+            return sent
+        case dt.timedelta:
+            return ["timedelta", cell // dt.timedelta.resolution]
+        case pd.Timestamp:
+            return ["Timestamp", np.asarray(cell.asm8), _pack_zone(cell.tz)]
+        case pd.Timedelta:
+            return ["Timedelta", np.asarray(cell.asm8)]
+        case pd.Period:
+            return ["Period", cell.ordinal, cell.freqstr]
+        case pd.Interval:
+            return ["Interval", pack_cell(cell.left), pack_cell(cell.right), cell.closed]
+    raise TypeError(f"a value of the type {kind.__name__} is {'too large' if kind is int else 'not supported'}")
+
+
+def unpack_cell(sent: Any) -> Any:
+    """Return the value that :func:`pack_cell` has packed."""
+    if type(sent) is not list:
+        return np.nan if type(sent) is float and math.isnan(sent) else sent  # containers compare NaN by identity
+    match sent:
+        case ["dict", *items]:
+            cells = list(map(unpack_cell, items))
+            return dict(zip(_hashable(cells[::2]), cells[1::2], strict=True))
+        case [str(name), *items] if name in _CONTAINERS:
+            cells = list(map(unpack_cell, items))
+            return _CONTAINERS[name](_hashable(cells) if name.endswith("set") else cells)
+        case ["column", column]:
+            return unpack_column(column)
+        case ["dtype", column]:
+            return unpack_column(column).dtype
+    return _unpack_scalar(sent)
+
+
+def _unpack_scalar(sent: list[Any]) -> Any:
+    match sent:
+        case [str(name), str(text)] if name in _FROM_TEXT:
+            return _FROM_TEXT[name](text)
+        case ["NA" | "NaT" as name]:
+            return pd.NA if name == "NA" else pd.NaT
+        case ["numpy", np.ndarray(ndim=0) as array]:
+            return array[()]
+        case ["datetime" | "time" as name, str(text), zone, int(fold)]:
+            return _in_zone((dt.time if name == "time" else dt.datetime).fromisoformat(text), _unpack_zone(zone), fold)
+        case ["timedelta", int(microseconds)]:
+            return dt.timedelta(microseconds=microseconds)
+        case ["Timestamp", np.ndarray(ndim=0, dtype=np.dtype(kind="M")) as instant, zone]:
+            return pd.Timestamp(instant[()]).tz_localize(dt.UTC).tz_convert(_unpack_zone(zone))
+        case ["Timedelta", np.ndarray(ndim=0, dtype=np.dtype(kind="m")) as duration]:
+            return pd.Timedelta(duration[()])
+        case ["Period", int(ordinal), str(frequency)] if _FREQUENCY.fullmatch(frequency):
+            return pd.Period(ordinal=ordinal, freq=frequency)
+        case ["Interval", left, right, str(closed)]:
+            return pd.Interval(unpack_cell(left), unpack_cell(right), closed)
+    raise ValueError("a value is malformed")
+
+
+def _in_zone(fixed: Any, zone: Any, fold: int) -> Any:
+    """Give a datetime or a time its zone, if that changes neither its clock time nor its offset."""
+    if type(fixed) is dt.datetime and hasattr(zone, "localize"):  # pytz has an object for each offset
+        zone = fixed.astimezone(zone).tzinfo
+    zoned = fixed.replace(tzinfo=zone, fold=fold)
+    if zoned.utcoffset() != fixed.utcoffset():
+        raise ValueError(f"the offset of a time contradicts this machine's rules for {zone}")
+    return zoned
+
+
+def _hashable(keys: Any) -> Any:
+    if len(keys) > MAX_HASHED and set(map(type, keys)) != {str}:
+        raise ValueError(f"a set or dict with more than {MAX_HASHED} keys must only have text as keys")
+    return keys

@@ -1,0 +1,192 @@
+"""The frames and series of pandas. Columns and axes are sent separately; see ``pandas_columns.py``."""
+
+from typing import Any, NotRequired, TypedDict
+
+import numpy as np
+import pandas as pd
+
+from rpcnet._types.custom_types import CustomType, JsonForm
+
+from .arrow_headers import FREE_VALUES, MAX_FIELDS
+from .common import cells_of, check_class, columns_of, common_type, json_cell, naming
+from .pandas_columns import is_numeric, pack_axis, pack_cell, pack_column, unpack_axis, unpack_cell, unpack_column
+
+_WIDE = 50
+"""More columns are joined by dtype, which takes a copy: pandas is slow with many separate ones, and warns above 100."""
+_Array = np.ndarray[Any, Any]
+
+
+class FrameRows(TypedDict):
+    """A data frame: the labels of its columns and rows, and the values of each row."""
+
+    columns: list[Any]
+    index: NotRequired[list[Any]]
+    data: list[list[Any]]
+
+
+class SeriesValues(TypedDict):
+    """A series: its name, its labels and its values."""
+
+    name: NotRequired[Any]
+    index: NotRequired[list[Any]]
+    data: list[Any]
+
+
+class PandasFrame(TypedDict, total=False):
+    """The fields of the JSON form, or else ``attrs``, both axes and the columns."""
+
+    columns: list[Any]
+    index: list[Any]
+    data: list[list[Any]]
+    pandas: tuple[Any, Any, Any, _Array | list[Any]]
+
+
+class PandasSeries(TypedDict, total=False):
+    """The fields of the JSON form, or else ``attrs``, the index, the name and the values."""
+
+    name: Any
+    index: list[Any]
+    data: list[Any]
+    pandas_series: tuple[Any, Any, Any, _Array | list[Any]]
+
+
+def _pack_head(value: Any, cls: type) -> tuple[Any, Any]:
+    check_class(value, cls)
+    if not value.flags.allows_duplicate_labels:
+        raise TypeError("its flags would be lost; use set_flags(allows_duplicate_labels=True)")
+    with naming("attrs"):
+        attributes = pack_cell(value.attrs)
+    with naming("the index"):
+        return attributes, pack_axis(value.index)
+
+
+def _unpack_head(attributes: Any, index: Any) -> tuple[Any, Any]:
+    with naming("attrs"):
+        if type(attributes := unpack_cell(attributes)) is not dict:
+            raise ValueError("it is not a dict")
+    with naming("the index"):
+        return attributes, unpack_axis(index)
+
+
+def _check_shape(rows: int, columns: int) -> None:
+    if columns > MAX_FIELDS:
+        raise ValueError(f"with more than {MAX_FIELDS} columns, it must have rows, and one dtype of numbers")
+    if rows > FREE_VALUES and not columns:
+        raise ValueError(f"without columns, it may have {FREE_VALUES} rows")
+
+
+def _encode_frame(frame: Any) -> PandasFrame:
+    head = _pack_head(frame, pd.DataFrame)
+    with naming("the labels of the columns"):
+        labels = pack_axis(frame.columns)
+    if len(frame) and frame.shape[1] > _WIDE and is_numeric(frame.dtypes.iloc[0]) and len(set(frame.dtypes)) == 1:
+        return {"pandas": (*head, labels, frame.to_numpy())}
+    _check_shape(*frame.shape)
+    columns = []
+    for label, column in frame.items():
+        with naming(f"column {label!r:.60}"):
+            columns.append(pack_column(column))
+    return {"pandas": (*head, labels, columns)}
+
+
+def _decode_frame(sent: PandasFrame) -> Any:
+    if "pandas" not in sent:
+        columns = list(map(_json_column, columns_of(sent)))
+        return _frame(columns, _json_index(sent), _json_labels(sent["columns"]))
+    (attributes, index), (_, _, axis, values) = _unpack_head(*sent["pandas"][:2]), sent["pandas"]
+    with naming("the labels of the columns"):
+        labels = unpack_axis(axis)
+    if isinstance(values, list) and len(values) == len(labels):
+        _check_shape(len(index), len(values))
+        frame = _frame([_column(one, labels, position) for position, one in enumerate(values)], index, labels)
+    elif isinstance(values, list) or not values.size or not is_numeric(values.dtype) or values.ndim != 2:
+        raise ValueError("its values do not match its labels")
+    else:
+        frame = pd.DataFrame(values, index, labels, copy=False)
+    frame.attrs = attributes
+    return frame
+
+
+def _column(sent: Any, labels: Any, position: int) -> Any:
+    try:
+        return unpack_column(sent)
+    except Exception as error:  # noqa: BLE001 - not `naming`, because a long label may repeat without taking space
+        raise ValueError(f"column {labels[position]!r:.60}: {error}") from None
+
+
+def _frame(columns: list[Any], index: Any, labels: Any) -> Any:
+    rows = pd.RangeIndex(len(index))  # with the real labels, pandas would align the columns
+    series = {position: _series(column, rows) for position, column in enumerate(columns)}
+    frame = pd.DataFrame(series, rows, copy=len(columns) > _WIDE)
+    frame.index, frame.columns = index, labels
+    return frame
+
+
+def _series(values: Any, index: Any, name: Any = None) -> Any:
+    if len(values) != len(index):
+        raise ValueError(f"it has {len(values)} values for {len(index)} labels")
+    series = pd.Series(values, dtype=object if values.dtype == object else None, name=name, copy=False)
+    series.index = index
+    return series
+
+
+def _encode_series(series: Any) -> PandasSeries:
+    head = _pack_head(series, pd.Series)
+    with naming(f"column {series.name!r:.60}"):
+        return {"pandas_series": (*head, pack_cell(series.name), pack_column(series))}
+
+
+def _decode_series(sent: PandasSeries) -> Any:
+    if "pandas_series" not in sent:
+        return _series(_json_column(cells_of(sent)), _json_index(sent), _json_label(sent.get("name")))
+    attributes, index, name, values = sent["pandas_series"]
+    (attributes, index), name = _unpack_head(attributes, index), unpack_cell(name)
+    series = _series(_column(values, [name], 0), index, name)
+    series.attrs = attributes
+    return series
+
+
+# --- JSON
+
+
+def _frame_json(frame: Any) -> FrameRows:
+    columns = [json_cell(column) for _, column in frame.items()]
+    rows = [[column[row] for column in columns] for row in range(len(frame))]
+    return {"columns": json_cell(frame.columns), "index": json_cell(frame.index), "data": rows}
+
+
+def _series_json(series: Any) -> SeriesValues:
+    return {"name": json_cell(series.name), "index": json_cell(series.index), "data": json_cell(series)}
+
+
+def _json_column(cells: list[Any]) -> Any:
+    kind = common_type(cells)
+    if kind is object:
+        return np.fromiter(cells, object, len(cells))
+    is_masked = kind in (int, bool) and None in cells  # pandas would round large ints to floats
+    return pd.array(cells, "Int64" if kind is int else "boolean") if is_masked else pd.Series(cells).values
+
+
+def _json_label(label: Any) -> Any:
+    if not isinstance(label, list):
+        hash(label)
+        return label
+    return tuple(map(_json_label, label))
+
+
+def _json_labels(labels: list[Any]) -> Any:
+    return pd.Index(_json_column(list(map(_json_label, labels))), tupleize_cols=False)
+
+
+def _json_index(sent: Any) -> Any:
+    return _json_labels(sent["index"]) if "index" in sent else pd.RangeIndex(len(sent["data"]))
+
+
+TYPES = {
+    "DataFrame": CustomType(
+        PandasFrame, _encode_frame, _decode_frame, json=JsonForm(FrameRows, _frame_json), copy=pd.DataFrame.copy
+    ),
+    "Series": CustomType(
+        PandasSeries, _encode_series, _decode_series, json=JsonForm(SeriesValues, _series_json), copy=pd.Series.copy
+    ),
+}

@@ -1,0 +1,140 @@
+"""The frames and series of Polars, which are sent as Arrow tables.
+
+Polars only gets the types and the metadata that it writes itself. It would expand others, such as a dictionary of long
+lists, far beyond the size of the message.
+"""
+
+import re
+from typing import Any, NotRequired, TypedDict
+
+import polars as pl
+import pyarrow as pa
+
+from rpcnet._types.custom_types import CustomType, JsonForm
+
+from .arrow_tables import decode_table, encode_table, fields_in
+from .common import cells_of, check_class, columns_of, common_type, json_cell, naming
+
+_KINDS = "null boolean integer floating decimal128 date32 time64 timestamp duration large_string large_binary"
+_IS_KNOWN = [getattr(pa.types, f"is_{kind}") for kind in (*_KINDS.split(), "large_list", "fixed_size_list", "struct")]
+_METADATA = re.compile(rb"_PL_(ENUM_VALUES|CATEGORICAL)[0-9]*")
+
+
+class TableRows(TypedDict):
+    """A data frame: the names of its columns, and the values of each row."""
+
+    columns: list[str]
+    data: list[list[Any]]
+
+
+class ColumnValues(TypedDict):
+    """A series: its name and its values."""
+
+    name: NotRequired[str]
+    data: list[Any]
+
+
+class PolarsFrame(TypedDict, total=False):
+    """The fields of the JSON form, or else a table."""
+
+    columns: list[str]
+    data: list[list[Any]]
+    polars: memoryview
+
+
+class PolarsSeries(TypedDict, total=False):
+    """The fields of the JSON form, or else a table with one column."""
+
+    name: str
+    data: list[Any]
+    polars_series: memoryview
+
+
+def _encode(frame: Any) -> memoryview:
+    if frame.height and not frame.width:
+        raise ValueError("it has rows, but no columns")
+    fields, columns = [], []
+    for series in frame:
+        with naming(f"column {series.name!r:.60}"):
+            single = None if series.dtype == pl.Object else series.to_frame().rechunk().to_arrow()
+            if single is None or _series(single.slice(0, 0)).dtype != series.dtype:
+                raise TypeError(f"the dtype {series.dtype} is not supported; convert it with cast()")
+        fields.append(single.field(0))
+        columns.append(single.column(0))
+    return encode_table(pa.table(columns, schema=pa.schema(fields)))
+
+
+def _decode(stream: memoryview) -> list[Any]:
+    table, columns = decode_table(stream).replace_schema_metadata(), []
+    for position, name in enumerate(table.column_names):
+        with naming(f"column {name!r:.60}"):
+            columns.append(_series(table.select([position])))
+    return columns
+
+
+def _series(single: Any) -> Any:
+    """Convert a table with one column."""
+    for field in fields_in(single.field(0)):
+        kind = field.type
+        if pa.types.is_dictionary(kind):
+            is_known = pa.types.is_large_string(kind.value_type)
+        else:
+            is_known = any(check(kind) for check in _IS_KNOWN)
+        if not is_known or not all(map(_METADATA.fullmatch, field.metadata or ())):
+            raise TypeError(f"the type {kind!s:.80} or its metadata is not supported; convert it with cast()")
+    return pl.from_arrow(single).to_series().alias(single.field(0).name)
+
+
+def _encode_frame(frame: Any) -> PolarsFrame:
+    check_class(frame, pl.DataFrame)
+    return {"polars": _encode(frame)}
+
+
+def _decode_frame(sent: PolarsFrame) -> Any:
+    columns = _decode(sent["polars"]) if "polars" in sent else list(map(_from_json, columns_of(sent), sent["columns"]))
+    by_name = {column.name: column for column in columns}  # from a list, Polars would rename a column without a name
+    if len(by_name) < len(columns):
+        raise ValueError("two columns have the same name")
+    return pl.DataFrame(by_name)
+
+
+def _encode_series(series: Any) -> PolarsSeries:
+    check_class(series, pl.Series)
+    return {"polars_series": _encode(series.to_frame())}
+
+
+def _decode_series(sent: PolarsSeries) -> Any:
+    if "polars_series" not in sent:
+        return _from_json(cells_of(sent), sent.get("name", ""))
+    (series,) = _decode(sent["polars_series"])
+    return series
+
+
+def _from_json(cells: list[Any], name: str) -> Any:
+    with naming(f"column {name!r:.60}"):
+        kind = common_type(cells)
+        if kind is object and any(cell is not None for cell in cells):
+            raise ValueError("in JSON, its values must be all numbers of 64 bits, all strings or all booleans")
+        return pl.Series(name, cells, pl.Null if kind is object else kind)
+
+
+def _series_json(series: Any) -> ColumnValues:
+    with naming(f"column {series.name!r:.60}"):
+        if series.dtype == pl.Datetime:  # Python's datetime has no nanoseconds
+            series = series.dt.to_string("%Y-%m-%dT%H:%M:%S%.f" + ("%:z" if series.dtype.time_zone else ""))
+        return {"name": series.name, "data": json_cell(series.to_list())}
+
+
+def _frame_json(frame: Any) -> TableRows:
+    columns = [_series_json(series)["data"] for series in frame]
+    return {"columns": frame.columns, "data": list(map(list, zip(*columns, strict=True)))}
+
+
+TYPES = {
+    "DataFrame": CustomType(
+        PolarsFrame, _encode_frame, _decode_frame, json=JsonForm(TableRows, _frame_json), copy=pl.DataFrame.clone
+    ),
+    "Series": CustomType(
+        PolarsSeries, _encode_series, _decode_series, json=JsonForm(ColumnValues, _series_json), copy=pl.Series.clone
+    ),
+}
