@@ -8,7 +8,7 @@ The rules of this file:
 * If the chosen node has no room, the strategy chooses among those that have, or the call waits (``waiting.py``).
 * ``caller.py`` makes the calls and decides when to retry.
 * A node that is ejected (``watch.py``), not ready, or was unreachable a moment ago is called only if there is no other.
-* A degraded node is better than those, and keeps its keys.
+* A degraded node is better than those, and keeps its keys. A suspected one keeps them for two seconds.
 * A handler also reaches the services of its own node while that drains, if no other node is left to try.
 * A node whose version of a method is incompatible with the caller's gets no calls of that method while it runs; see
   ``_core/balancing/versions.py``.
@@ -28,9 +28,9 @@ import trio
 from rpcnet._core.balancing.affinity import Owners, threshold_in
 from rpcnet._core.balancing.balancing import LeastConnections, LoadBalancingStrategy, WorkerView
 from rpcnet._core.balancing.breaker import CircuitBreaker
-from rpcnet._core.balancing.ejections import Tie
+from rpcnet._core.balancing.ejections import KEYS_STAY, Tie
 from rpcnet._core.balancing.hedging import HedgePolicy
-from rpcnet._core.balancing.resilience import RetryPolicy, RetryState
+from rpcnet._core.balancing.resilience import Prospect, RetryPolicy, RetryState
 from rpcnet._core.balancing.strategies import PreferZone
 from rpcnet._core.balancing.versions import Compatibility, count_arguments, explain
 from rpcnet._core.calls.bodies import MethodEntry, SlotKind
@@ -137,6 +137,7 @@ class ClusterCaller(HedgingCaller):
             candidates=self._askable,
             unsent=self.unsent,
             demand=host.demand,
+            on_overload=self.watch.on_overload,
         )
         self._with_slots, self._lane_limit = self.waiting.methods, host.endpoint.config.lane_limit_bytes
 
@@ -236,7 +237,12 @@ class ClusterCaller(HedgingCaller):
         return self.watch.usable(target, self._serving(target, body), self.tie_of(target, body))
 
     def _serving(self, target: Target, body: bytes) -> tuple[NodeInfo, ...]:
-        nodes = self.workers_of(target)
+        if target.keys.of(body) is None:
+            nodes = self.workers_of(target)
+        else:
+            nodes = self._registry.snapshot().key_owners(
+                target.name[0], target.where, self.pump.clock.current_time() - KEYS_STAY
+            )
         if self._compatibility.known:
             nodes = self.compatible(target, count_arguments(body), nodes)
         return nodes or self._matching(target, body)
@@ -371,8 +377,10 @@ class ClusterCaller(HedgingCaller):
         return self.choose_among(nodes) if nodes else None
 
     def _askable(
-        self, target: Target, body: bytes, avoided: tuple[str, ...], *, degraded: bool = False
+        self, target: Target, body: bytes, avoided: tuple[str, ...], *, degraded: bool = False, since: float = 0.0
     ) -> tuple[NodeInfo, ...]:
+        if avoided and self.is_job(target):
+            return self.watch.for_retry(target, self._reachable(self._serving(target, body)), avoided, since)
         nodes = self._with_degraded(target, body) if degraded else self._candidates(target, body)
         if self._endpoint.redialling.unreachable and target.node is None:
             nodes = self._reachable(nodes)
@@ -385,6 +393,8 @@ class ClusterCaller(HedgingCaller):
         if session.is_draining or (slots := session.slots_of(method)) is None:
             return
         self.waiting.learn(attempt.target, slots.rule)
+        if method.concurrency:
+            self.watch.places_of(attempt.target)
         left = attempt.deadline - self.pump.clock.current_time()
         if self.waiting.is_loose(attempt.target, slots.rule, left) and not self._take(attempt, attempt.peer, slots):
             raise Returned
@@ -403,6 +413,26 @@ class ClusterCaller(HedgingCaller):
     def _is_cut_job(self, target: Target, peer: NodeInfo, error: StatusError) -> bool:
         is_gone = isinstance(error, Unavailable) and self._endpoint.session(peer.address, peer.name) is None
         return is_gone and not error.never_ran and self.waiting.is_job(target)
+
+    def _prospect(self, request: Request, peer: NodeInfo, error: StatusError) -> Prospect:
+        target, tried = request.target, request.state.avoided
+        if error.never_ran or error.hops or not self.is_job(target):  # a deeper tier has made its own attempts
+            return super()._prospect(request, peer, error)
+        if isinstance(error, Unavailable):
+            return Prospect.JOB
+        has_untried = any(tried.count(node.id) < self._places_on(target, node) for node in self.workers_of(target))
+        return Prospect.JOB if has_untried and self._endpoint.config.outlier_detection else Prospect.NONE
+
+    def _places_on(self, target: Target, node: NodeInfo) -> int:
+        """Return in how many processes a node may run a job, at most. Only a method in worker processes takes keys."""
+        session = self._endpoint.session(node.address, node.name)
+        entry = None if session is None else session.methods.get(target.name)
+        return max(entry.slots.slots, 1) if entry is not None and entry.slots is not None and entry.takes_key else 1
+
+    def _give_up(self, request: Request, error: StatusError) -> None:
+        super()._give_up(request, error)
+        if self.is_job(request.target):
+            self.watch.forgive(request.target, request.state.avoided)
 
     async def _start_in_turn(
         self, request: Request, preferred: NodeInfo | None, *, only_jobs: bool = False

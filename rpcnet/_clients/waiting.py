@@ -7,6 +7,7 @@
   handler does so unless it has little time, is a part of another call, or has a ``LoadLimit`` that decides instead.
 * A job with large arguments is only sent on an offer. So is the retry of a job, which thus never goes to a dead node.
 * A retry waits for a node that it has not tried, unless the first attempt of a job has only lost its connection.
+  ``places.py`` chooses among those for a job, and bounds that wait.
 * If a farm was at work a moment ago, its jobs wait through an outage in which no worker can be reached. Those of
   a handler whose own node serves them do not: that node drains then, and takes them without offers.
 """
@@ -60,10 +61,13 @@ class Need(enum.Enum):
 
 
 class Candidates(Protocol):
-    """Returns the workers for a call, and only the avoided ones, given by id, if there is no other."""
+    """Returns the workers for a call, and only the avoided ones, given by id, if there is no other.
+
+    ``since`` is when the call began to wait.
+    """
 
     def __call__(
-        self, target: Target, body: bytes, avoided: tuple[str, ...], *, degraded: bool
+        self, target: Target, body: bytes, avoided: tuple[str, ...], *, degraded: bool, since: float = 0.0
     ) -> tuple[NodeInfo, ...]: ...
 
 
@@ -128,6 +132,7 @@ class WaitingCalls:
         candidates: returns the workers for a call.
         unsent: functions that return how many calls a batch has yet to make.
         demand: counts the calls that no worker does.
+        on_overload: is told when a call is refused a slot.
     """
 
     def __init__(
@@ -141,6 +146,7 @@ class WaitingCalls:
         candidates: Candidates,
         unsent: Mapping[Callable[[], int], Target],
         demand: UnseenDemand,
+        on_overload: Callable[[Target], None],
     ) -> None:
         self._endpoint, self._listeners, self.rng, self.limit = endpoint, listeners, rng, limit
         self._active, self._candidates, self._unsent = active, candidates, unsent
@@ -156,7 +162,7 @@ class WaitingCalls:
         """How many calls were refused."""
         self.is_exported = False
         """Whether the metrics of a node have the statistics of this client."""
-        self._demand = demand
+        self._demand, self._on_overload = demand, on_overload
         demand.sources.add(self)
 
     def by_service(self, *, reported: bool = False) -> dict[str, int]:
@@ -337,10 +343,23 @@ class WaitingCalls:
         if limit is not None and limit.max_wait < timeout:
             timeout, setting = limit.max_wait, "LoadLimit"
         with trio.move_on_at(min(trio.current_time() + max(timeout, _TIME_TO_ASK), request.deadline)):
-            return await self._wait(target, request.body, Need.SLOT, request, preferred)
+            while (grant := await self._wait(target, request.body, Need.SLOT, request, preferred)) is not None:
+                if self._still_holds(grant, request):
+                    break
+                self._pass_on(grant)
+            return grant
         if trio.current_time() >= request.deadline:
             return None
+        self._on_overload(target)
         raise self._refusal(f"{why} after {timeout:g} s ({setting})")
+
+    def _still_holds(self, grant: Grant, request: Request) -> bool:
+        """Return whether a new call may use its node: one offer wakes several, of which only one may be a trial."""
+        if request.state.avoided:
+            return True
+        return any(
+            node.id == grant.node.id for node in self._candidates(request.target, request.body, (), degraded=True)
+        )
 
     def _unused_room(self, request: Request, limit: LoadLimit) -> int:
         """Return how many calls may only be waiting for an offer to arrive, as those with large arguments do."""
@@ -358,7 +377,7 @@ class WaitingCalls:
         self, target: Target, body: bytes, need: Need, request: Request | None = None, preferred: NodeInfo | None = None
     ) -> Grant | None:
         order, deadline = (next_order(), inf) if request is None else (request.order, request.deadline)
-        avoided = () if request is None else request.state.avoided
+        avoided = () if request is None else tuple(sorted(request.state.avoided))
         is_patient = request is not None and self._is_patient(deadline)
         is_nested = request is not None and served_call.get() is not None
         key = (
@@ -373,7 +392,7 @@ class WaitingCalls:
         )
         if key not in self.groups:
             # A busy machine often stalls. If it offers a slot all the same, that is better than waiting.
-            usable = partial(self._candidates, target, body, avoided, degraded=need is Need.SLOT)
+            usable = partial(self._candidates, target, body, avoided, degraded=need is Need.SLOT, since=self._now())
             self._open(key, _Group(self, target.changed(on_attempt=None), need, usable))
         group, woken, outcomes = self.groups[key], trio.Event(), list[Grant | float | None]()
         if len(group.backlog) >= MAX_WAITING:
@@ -396,6 +415,7 @@ class WaitingCalls:
         except BaseException:
             group.backlog.remove(call)
             if outcomes and isinstance(outcomes[0], Grant):
+                self._claim(outcomes[0])
                 self._pass_on(outcomes[0])
             raise
         finally:
@@ -404,9 +424,11 @@ class WaitingCalls:
         if isinstance(outcome := outcomes[0], Grant):
             self._claim(outcome)
         elif outcome is not None:
+            self._on_overload(target)
             raise self._refusal(
-                f"the workers of {target.full_name} are overloaded: the call would wait {outcome:.2f} s for a slot, "
-                f"and has {deadline - self._now():.2f} s left"
+                f"the workers of {target.full_name} are overloaded: after about {outcome:.2f} s of waiting for a slot, "
+                f"the call may not end in the {deadline - self._now():.2f} s that it has left. A caller's timeout "
+                "includes that wait; @rpc(timeout=) limits only the handler"
             )
         return outcome
 
@@ -416,7 +438,6 @@ class WaitingCalls:
             del self._woken[grant.node.id]
 
     def _pass_on(self, grant: Grant) -> None:
-        self._claim(grant)
         if grant.slots is not None:
             grant.slots.release(declines=True)
         self.on_worker(grant.node)

@@ -2,8 +2,8 @@
 
 The rules of this file:
 
-* A call that never ran is no evidence, and neither is the duration of a call whose method declares ``concurrency``, or
-  of one during which this process has stalled.
+* A call that never ran is no evidence, and neither is the duration of one during which this process has stalled.
+* Jobs are judged by ``places.py``, and are never late. A lost connection says nothing about their node.
 * A stream, a large upload and a call with a key, whose owner may be loading its state, are never late.
 * An attempt that is late, or whose node is silent, is overdue; see ``hedging.py``.
 * The timer only ticks while an attempt can become overdue, and looks at the oldest attempts of each method.
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from itertools import islice
 from math import inf
 from random import Random
@@ -25,12 +26,13 @@ from rpcnet._core.balancing.capacity import Capacities
 from rpcnet._core.balancing.ejections import ALL_METHODS, Ejection, Ejections, Nodes, Reason, Tie
 from rpcnet._core.balancing.failing import Announcements
 from rpcnet._core.balancing.outliers import Outliers
+from rpcnet._core.balancing.places import Places
 from rpcnet._core.calls.framing import FrameKind
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.expiries import Expiry, withdraw
 from rpcnet._net.rpc.pending_call import PendingCall
 from rpcnet._util.bounded_dict import BoundedDict
-from rpcnet.errors import DeadlineExceeded, Internal, ResourceExhausted, StatusError, Unavailable
+from rpcnet.errors import DeadlineExceeded, Internal, ResourceExhausted, StatusError, Unauthenticated, Unavailable
 from rpcnet.events import NodeInfo
 from rpcnet.service import Shape
 
@@ -44,8 +46,10 @@ _STALL = 0.1
 _LARGE_BYTES = 1 << 20
 _LOG_INTERVAL = 45.0
 _BRIEF = 2.0
-"""A node that is slow or silent for fewer seconds is not logged."""
+"""A node that is slow, silent or pausing between jobs for fewer seconds is not logged."""
 _MAX_METHODS, _MAX_SETS, _MAX_SCANNED = 1024, 32, 256
+_OF_A_PLACE = (Internal, Unavailable, DeadlineExceeded, ResourceExhausted, Unauthenticated)
+"""The errors of a job that its node may have caused."""
 _EXPLANATIONS = {
     Reason.ERRORS: "it fails more calls than other nodes",
     Reason.REFUSALS: "it returns only errors where other nodes return results",
@@ -75,6 +79,10 @@ class _Method:
         """The sets of workers whose announcements are known, by identity."""
         self.running: dict[Attempt[NodeInfo], NodeInfo] = {}
         """The attempts that have not been judged, the oldest first."""
+        self.places: Places | None = None
+        """Set once it is known to declare ``concurrency``."""
+        self.workers: Callable[[], Nodes] = tuple
+        """Returns those of the job that has failed last."""
 
 
 class Watch:
@@ -116,8 +124,10 @@ class Watch:
         method = self._methods.get(target.name) or self._method(target)
         if id(nodes) not in method.read and not target.keys.are_used:  # one poison key can cause an announcement
             method.read[id(nodes)] = nodes
-            if len(nodes) > 1 and self._detects_outliers:
-                method.announcements.read(nodes, self._now(), is_repeatable=self._caller.is_repeatable(target))
+            is_repeatable = self._caller.is_repeatable(target)
+            # The trial of such a job costs nothing, but corrupt inputs of several callers could idle a healthy node.
+            if len(nodes) > 1 and self._detects_outliers and not (is_repeatable and method.places is not None):
+                method.announcements.read(nodes, self._now(), is_repeatable=is_repeatable)
                 self._tick_if_changed()
         return self.ejections.usable(method.name, nodes, tie) if self.ejections.current else nodes
 
@@ -143,6 +153,51 @@ class Watch:
         self._capacities = self._capacities or Capacities()
         return self._capacities.of(node_id, self._now())
 
+    def for_retry(self, target: Target, nodes: Nodes, tried: tuple[str, ...], waits_since: float) -> Nodes:
+        """Return the nodes for whose slots a failed job waits. Of all ejections, only a breaker's apply."""
+        method, nodes = self._method(target), self.ejections.usable(ALL_METHODS, nodes, Tie.STRICT_KEY)
+
+        def is_busy(node: NodeInfo) -> bool:
+            return any(other.id == node.id for other in method.running.values())
+
+        return self.places_of(target).for_retry(nodes, tried, waits_since, self._now(), is_busy)
+
+    # --- jobs
+
+    def places_of(self, target: Target) -> Places:
+        """Return what is known about the jobs of a method, and judge its calls as such from now on."""
+        method = self._method(target)
+        method.places = method.places or Places(method.name, self.ejections)
+        return method.places
+
+    def forgive(self, target: Target, tried: tuple[str, ...]) -> None:
+        """Record that a job has failed in all its attempts."""
+        self.places_of(target).forgive(tried)
+        self._review(self._method(target))
+
+    def _judge_job(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, error: StatusError) -> None:
+        places, now = self.places_of(attempt.target), self._now()
+        reason = Reason.ERRORS if isinstance(error, (Internal, Unavailable)) else Reason.REFUSALS
+        if isinstance(error, DeadlineExceeded):
+            reason, had_time = Reason.TIMEOUTS, now - attempt.begun > 2 * (places.job_seconds or 0.0)
+            if now >= attempt.deadline - _STALL and (self._has_stalled(attempt) or not had_time):
+                return
+        if self._endpoint.session(node.address, node.name) is not None:
+            method.workers = partial(self._caller.workers_of, attempt.target.changed(on_attempt=None, metadata=b""))
+            method.outliers.failed_job(node, now)
+            places.failed(node, reason, attempt.begun, now)
+
+    def _review(self, method: _Method) -> None:
+        if (due := self._review_places(method, self._now())) < self._due:
+            self._tick_at(due)
+        self._tick_if_changed()
+
+    def _review_places(self, method: _Method, now: float) -> float:
+        if method.places is None or not method.places.failing:
+            return inf
+        jobs = [(node, each.begun) for each, node in method.running.items() if each.leave_dial is None]
+        return method.places.review(method.workers(), jobs, now)
+
     # --- attempts
 
     def begin(self, attempt: Attempt[NodeInfo], node: NodeInfo) -> None:
@@ -166,8 +221,12 @@ class Watch:
                 method.outliers.succeeded_late(node, attempt.begun, now)
         elif error is None:
             method.outliers.succeeded(node, attempt.begun, now)
+            if method.places is not None and method.places.succeeded(node, attempt.begun, now):
+                self._review(method)
         else:
             self._judge_error(method, attempt, node, error)
+            if method.places is not None and (self.ejections.current or verdict_on(error) is not Verdict.UNKNOWN):
+                self._review(method)
         if self._breakers is not None:
             self._breakers.end(node, verdict_on(error), attempt.begun, now)
         if self._capacities is not None:
@@ -181,8 +240,11 @@ class Watch:
     def on_overload(self, target: Target) -> None:
         """Try the ejected nodes again, because the others have no room for a call."""
         if self.ejections.current:
-            self.ejections.reconsider(target.full_name, self._now())
-            self._tick_if_changed()
+            method = self._method(target)
+            self.ejections.reconsider(method.name, self._now())
+            if method.places is not None:
+                method.places.reconsider(self._now())
+            self._review(method)
 
     def overtaken(self, attempt: Attempt[NodeInfo]) -> None:
         """Count an attempt that has lost against its hedge as late. Otherwise a node that hangs would look idle."""
@@ -197,21 +259,23 @@ class Watch:
 
     def _judge_error(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, error: StatusError) -> None:
         if error.never_ran or verdict_on(error) is Verdict.UNKNOWN:
-            if isinstance(error, ResourceExhausted) and not error.is_local and not self._is_job(attempt, node):
+            if isinstance(error, ResourceExhausted) and not error.is_local:
                 self.on_overload(attempt.target)
+        elif isinstance(error, _OF_A_PLACE) and error.wire_fields is None and self._caller.is_job(attempt.target):
+            self._judge_job(method, attempt, node, error)
         elif isinstance(error, (Internal, Unavailable)):
             self._accuse(method, attempt, node, Reason.ERRORS)
         elif isinstance(error, DeadlineExceeded):
-            if (
-                not self._is_job(attempt, node)
-                and self._resumed_at <= attempt.begun
-                and self._now() < self._due + _STALL
-            ):
+            if not self._has_stalled(attempt):
                 self._accuse(method, attempt, node, Reason.TIMEOUTS)
-        elif error.wire_fields is None and attempt.target.keys.of(attempt.body) is None:
-            method.outliers.refused(node, attempt.begun, self._now())
         else:
-            method.outliers.succeeded(node, attempt.begun, self._now())
+            is_result = error.wire_fields is not None or attempt.target.keys.of(attempt.body) is not None
+            (method.outliers.succeeded if is_result else method.outliers.refused)(node, attempt.begun, self._now())
+            if method.places is not None:
+                method.places.succeeded(node, attempt.begun, self._now())
+
+    def _has_stalled(self, attempt: Attempt[NodeInfo]) -> bool:
+        return self._resumed_at > attempt.begun or self._now() >= self._due + _STALL
 
     def _accuse(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, reason: Reason) -> None:
         target = attempt.target
@@ -248,6 +312,7 @@ class Watch:
             pause = min(pause, self._find_late(method, now))
         if ejections.due() <= now:
             ejections.on_time(now)
+        pause = min([pause, *[self._review_places(method, now) - now for method in self._methods.values()]])
         self._tick_at(max(min(now + pause, ejections.due()), now + TICK))
         self._log(now)
         if ejections.has_changed:
@@ -307,7 +372,7 @@ class Watch:
         current = self.ejections.current
         self._log_at = {key: at for key, at in self._log_at.items() if key in current or at > now + _BRIEF}
         for key, each in current.items():
-            if now >= self._log_at.setdefault(key, now + _BRIEF * (each.reason in (Reason.SLOW, Reason.SILENT))):
+            if now >= self._log_at.setdefault(key, now + _BRIEF * (each.reason is Reason.SLOW or not each.is_timed)):
                 self._log_at[key] = now + _LOG_INTERVAL
                 what = "all methods" if each.method == ALL_METHODS else each.method
                 fields = {"peer": each.node.name, "method": each.method, "reason": each.reason.value}

@@ -1,6 +1,6 @@
 """The nodes that one client avoids, and their way back.
 
-``outliers.py``, ``failing.py``, ``breaker.py`` and silence all eject nodes into this one table.
+``outliers.py``, ``places.py``, ``failing.py``, ``breaker.py`` and silence all eject nodes into this one table.
 
 The rules of this file:
 
@@ -51,6 +51,9 @@ class Reason(enum.StrEnum):
     BREAKER = "breaker"
 
 
+_BROKEN = (Reason.ERRORS, Reason.REFUSALS, Reason.ANNOUNCED)
+
+
 class Tie(enum.IntEnum):
     """How firmly a call belongs to one node."""
 
@@ -81,6 +84,11 @@ class Ejection:
     """How many calls it may get now."""
     restored_at: float = math.inf
     """When it is restored unless a trial fails; infinity until one has begun."""
+
+    @property
+    def is_timed(self) -> bool:
+        """Whether the table grants its trials and ends it; otherwise the machine that has added it does."""
+        return self.pause != math.inf
 
 
 class Ejections:
@@ -126,7 +134,9 @@ class Ejections:
             if key[:2] in here and each.method in (method, ALL_METHODS) and each.breaks >= tie and not each.trials
         ]
         silent = {each.node.id for each in shut if each.reason is Reason.SILENT}
-        broken = {each.node.id for each in shut if each.reason in (Reason.ERRORS, Reason.REFUSALS, Reason.ANNOUNCED)}
+        broken = {
+            each.node.id for each in shut if each.reason in _BROKEN or (each.method == method and not each.is_timed)
+        }
         useless = broken | silent
         slow = list(dict.fromkeys([each.node.id for each in shut if each.node.id not in useless]))
         # A silent node may only be computing, so it is better than a broken one, which would fail a whole backlog.
@@ -145,23 +155,31 @@ class Ejections:
         """Record that a node gets a call, which is a trial if its pause is over."""
         for each in self._of(node, method):
             if each is not None and each.trials:
-                probation = min(max(2 * each.fails_after, _MIN_PROBATION), _MAX_PROBATION)
                 each.trials -= 1
-                each.restored_at = min(each.restored_at, now + probation)
-                each.due = min(now + each.pause, each.restored_at)
                 self._note_change()
+                if each.is_timed:
+                    probation = min(max(2 * each.fails_after, _MIN_PROBATION), _MAX_PROBATION)
+                    each.restored_at = min(each.restored_at, now + probation)
+                    each.due = min(now + each.pause, each.restored_at)
+
+    def set_trials(self, ejection: Ejection, trials: int) -> None:
+        """Say how many calls a node may get, if its ejection is not timed."""
+        if trials != ejection.trials:
+            ejection.trials = trials
+            self._note_change()
 
     def restore(self, ejection: Ejection, now: float) -> None:
         """End an ejection because the node has recovered."""
         self.remove(ejection)
         for each in self.current.values():
-            if each.method != ALL_METHODS and (each.method == ejection.method or each.node.id == ejection.node.id):
+            is_related = each.method == ejection.method or each.node.id == ejection.node.id
+            if is_related and each.is_timed and each.method != ALL_METHODS:
                 self._offer_trial(each, now)
 
     def reconsider(self, method: str, now: float, *, after: float = 0.0) -> None:
         """Try the nodes of a method again, because they may be healthy; only ``after`` this share of their pause."""
         for each in self.current.values():
-            if each.method == method and not each.trials and each.restored_at == math.inf:
+            if each.method == method and each.is_timed and not each.trials and each.restored_at == math.inf:
                 each.due = min(each.due, each.since + after * each.pause)
                 if each.due <= now:
                     self._offer_trial(each, now)

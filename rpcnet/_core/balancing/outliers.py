@@ -118,6 +118,10 @@ class Outliers:
         suspect.pause = min(2 * suspect.pause or first, longest)
         self._ejections.add(Ejection(node, self._method, reason, now, suspect.pause, is_repeatable, now - begun, tie))
 
+    def failed_job(self, node: NodeInfo, now: float) -> None:
+        """Record a failure that ``places.py`` judges."""
+        self._recent.append((node, now, None))
+
     def refused(self, node: NodeInfo, begun: float, now: float) -> None:
         """Count an attempt without a key, whose handler has raised a status that the request may have caused."""
         ejection = self._ejections.get(node, self._method)

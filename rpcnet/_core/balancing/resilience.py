@@ -7,6 +7,7 @@ The rules of this file:
 * ``Internal`` may be caused by the call. So it is retried once, and only while the method works on other nodes.
 * ``Unavailable`` from a deeper tier was already retried there. Once such retries have failed too, it is treated like
   ``Internal`` for a minute, so that they do not multiply along a chain of services.
+* A job is retried on every place that it has not tried, also after ``Internal``; see ``places.py``.
 * Waits are exponential with full jitter ("Exponential Backoff and Jitter", AWS Architecture Blog, 2015), so that
   callers that failed together do not return together.
 * While a call waits for workers, attempts on nodes that are down but not declared failed yet do not count: they send
@@ -128,6 +129,8 @@ class Prospect(enum.Enum):
     """The method works on other nodes."""
     GOOD = enum.auto()
     """The error is retried like that of a lost node."""
+    JOB = enum.auto()
+    """The same, for a job that has run. Slots bound such retries, so bad inputs must not use up the budget."""
 
 
 def is_doubtful(error: BaseException) -> bool:
@@ -212,7 +215,8 @@ class RetryState:
         if counted + self.hedges >= policy.max_attempts or policy.max_attempts == 1 or not is_useful:
             return None
         delay = rng.random() * policy.backoff(self.failures)
-        if now + delay >= deadline or not (is_uncounted or self._budget.withdraw()):
+        is_free = is_uncounted or (prospect is Prospect.JOB and policy.budget_burst > 0)
+        if now + delay >= deadline or not (is_free or self._budget.withdraw()):
             return None
         return delay
 

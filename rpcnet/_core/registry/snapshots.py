@@ -39,7 +39,18 @@ class RegistrySnapshot:
         since: when each node entered its state, by id, in Trio time.
     """
 
-    __slots__ = ("_by_id", "_by_name", "_by_service", "_changed", "_known", "_nodes", "_ready", "_selected", "_since")
+    __slots__ = (
+        "_by_id",
+        "_by_name",
+        "_by_service",
+        "_changed",
+        "_known",
+        "_nodes",
+        "_ready",
+        "_selected",
+        "_since",
+        "_suspects",
+    )
 
     def __init__(self, nodes: Iterable[NodeInfo] = (), since: Mapping[str, float] = MappingProxyType({})) -> None:
         self._known: Mapping[str, _Entry] = {node.id: (node, since.get(node.id)) for node in nodes}
@@ -49,8 +60,11 @@ class RegistrySnapshot:
         self._by_id: Mapping[str, NodeInfo] | None = None
         self._by_name: Mapping[str, NodeInfo] | None = None
         self._by_service: Mapping[str, tuple[NodeInfo, ...]] | None = None
+        self._suspects: list[tuple[str, float]] | None = None
         self._selected: BoundedDict[tuple[str | None, Selector], tuple[NodeInfo, ...]] = BoundedDict(_MAX_REMEMBERED)
-        self._ready: BoundedDict[tuple[str | None, Selector, bool], tuple[NodeInfo, ...]] | None = None
+        self._ready: BoundedDict[tuple[str | None, Selector, bool | tuple[str, ...]], tuple[NodeInfo, ...]] | None = (
+            None
+        )
 
     def __repr__(self) -> str:
         states = ", ".join(f"{node.name}={node.state.value}" for node in self.nodes)
@@ -143,6 +157,24 @@ class RegistrySnapshot:
             ready = ready_first(alive or nodes, service)
             found = self._ready[key] = ready if degraded else best_of(ready)
         return found
+
+    def key_owners(self, service: str, where: Selector, suspected_after: float) -> tuple[NodeInfo, ...]:
+        """Return the ready workers, with the degraded ones and those that were only suspected after a given time."""
+        ready = self.ready_workers(service, where, degraded=True)
+        if self._suspects is None:
+            self._suspects = [
+                (node.id, at) for node, at in self._entries() if node.state is NodeState.SUSPECT and at is not None
+            ]
+        trusted = tuple([node_id for node_id, at in self._suspects if at > suspected_after])
+        if not trusted or self._ready is None:
+            return ready
+        key = (service, where, trusted)
+        if key not in self._ready:
+            nodes = [
+                node for node in self.all_workers(service, where) if node.state is NodeState.ALIVE or node.id in trusted
+            ]
+            self._ready[key] = ready_first(tuple(nodes), service) or ready
+        return self._ready[key]
 
     def _select(self, service: str | None, where: Selector) -> tuple[NodeInfo, ...]:
         return best_of(self.all_workers(service, where))

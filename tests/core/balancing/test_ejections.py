@@ -275,3 +275,20 @@ def test_hedges_count_as_attempts():
     state.hedges = 2
     assert not state.has_attempts_left()
     assert state.on_failure(Unavailable("no"), idempotent=True, rng=Random(0), now=0) is None
+
+
+@pytest.mark.parametrize("burst", [0, 1])
+def test_the_retry_of_a_job_needs_no_budget_unless_there_is_none_at_all(burst):
+    policy = RetryPolicy(budget_burst=burst)
+    state = RetryState(policy, RetryBudget(policy))
+    delays = [
+        state.on_failure(Internal("no"), idempotent=True, rng=Random(0), now=0, prospect=Prospect.JOB) for _ in "123"
+    ]
+    assert [delay is not None for delay in delays] == [burst, burst, False]
+
+
+def test_failed_jobs_eject_nothing_here_but_show_that_the_method_fails_elsewhere(table, outliers):
+    for _ in range(10):
+        outliers.failed_job(B, 0)
+    assert not table.count
+    assert not outliers.works_elsewhere(A)

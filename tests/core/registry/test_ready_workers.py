@@ -32,3 +32,10 @@ def test_ready_workers_come_first_among_the_alive_ones(nodes: list[NodeInfo], se
     found = snapshot.ready_workers(service, Selector())
     assert "".join(each.name for each in found) == chosen
     assert snapshot.ready_workers(service, Selector()) is found
+
+
+def test_degraded_and_newly_suspected_workers_keep_their_keys() -> None:
+    nodes = (node("x"), node("y", stall=2.0), node("z", state=NodeState.SUSPECT))
+    snapshot = RegistrySnapshot(nodes, {"z": 5.0})
+    assert snapshot.key_owners("a", Selector(), 3.0) is snapshot.key_owners("a", Selector(), 4.0) == nodes
+    assert snapshot.key_owners("a", Selector(), 5.0) == nodes[:2]
