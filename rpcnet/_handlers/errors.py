@@ -12,6 +12,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Iterator
 from contextvars import copy_context
@@ -33,6 +34,11 @@ from rpcnet.errors import (
 )
 
 from .asyncio.hints import HINT, lacks_asyncio
+
+_WRONG_TYPE = re.compile(
+    r": (returned the wrong type: result(?:\.\w+|\[[^]]*\])*)(: expected [^;:]+?, got [A-Za-z_][\w.]*)?"
+)
+"""The path and the types in the codec's message about a result. Its other reasons may quote the value."""
 
 
 def note_failure() -> None:
@@ -99,10 +105,16 @@ def _status_of(error: StatusError, message: object) -> StatusError:
 
 def undeclared(error: BaseException, method: str, call_id: str) -> Internal:
     """Return the caller's error for an exception that the handler did not declare."""
-    hint = f": {HINT}" if lacks_asyncio(error) else ""
+    hint = f": {HINT}" if lacks_asyncio(error) else _wrong_type(sole_error(error), method)
     answer = Internal(f"{method} failed with {type(sole_error(error)).__name__}{hint}", call_id=call_id)
     answer.hops = _hops_behind(error)
     return answer
+
+
+def _wrong_type(error: BaseException, method: str) -> str:
+    text = str(error) if type(error) is TypeError else ""
+    found = text.startswith(method) and _WRONG_TYPE.match(text, len(method))
+    return f": it {''.join(found.groups(''))}" if found else ""
 
 
 def _hops_behind(error: BaseException) -> tuple[Hop, ...]:

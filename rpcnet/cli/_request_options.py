@@ -1,4 +1,4 @@
-"""The options for middleware, metadata and the access log."""
+"""The options for middleware, metadata, the access log and tracebacks."""
 
 from __future__ import annotations
 
@@ -46,10 +46,11 @@ class RequestOptions:
     log_metadata: tuple[str, ...] = attrs.field(converter=items_of)
     access_log: bool | None
     prefer_zone: str | None
+    tracebacks: bool | None
 
     def rpc(self) -> dict[str, Any]:
         """Return those that are fields of ``RpcConfig``, and were given."""
-        names = ("propagate_metadata", "log_metadata", "access_log", "prefer_zone")
+        names = ("propagate_metadata", "log_metadata", "access_log", "prefer_zone", "tracebacks")
         return {name: getattr(self, name) for name in names if getattr(self, name) not in (None, ())}
 
 
@@ -96,6 +97,15 @@ PreferZoneOption = Annotated[
         envvar="RPCNET_PREFER_ZONE",
         metavar="ZONE",
         help="Send calls to the workers with the tag zone=ZONE, unless they are full or lost.",
+    ),
+]
+TracebacksOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--tracebacks/--no-tracebacks",
+        envvar="RPCNET_TRACEBACKS",
+        show_default=False,
+        help="Send the tracebacks and stacks of handlers to callers that request them; they may reveal secrets.",
     ),
 ]
 AccessLogOption = Annotated[

@@ -58,6 +58,7 @@ from ._request_options import (
     PreferZoneOption,
     PropagateMetadataOption,
     RequestOptions,
+    TracebacksOption,
     check_middleware_sources,
 )
 from ._running import receive_signals
@@ -85,6 +86,7 @@ def run(
     propagate_metadata: PropagateMetadataOption = None,
     log_metadata: LogMetadataOption = None,
     access_log: AccessLogOption = None,
+    tracebacks: TracebacksOption = None,
     prefer_zone: PreferZoneOption = None,
     workers: WorkersOption = None,
     kill_after: KillAfterOption = None,
@@ -122,7 +124,9 @@ def run(
     limits = {"kill_after": kill_after, "max_calls": max_calls, "max_calls_jitter": max_calls_jitter}
     limits["max_memory_bytes"] = max_memory
     check_middleware_sources(context)
-    requests = RequestOptions(middleware, client_middleware, propagate_metadata, log_metadata, access_log, prefer_zone)
+    requests = RequestOptions(
+        middleware, client_middleware, propagate_metadata, log_metadata, access_log, prefer_zone, tracebacks
+    )
     in_table = options.config().rpc.log_metadata if "rpc.log_metadata" in keys_in(options.file) else ()
     configure_logs(requests.log_metadata or in_table)  # the application may log while it is imported
     imported = cache(partial(_load, context, application, source.at_start, workers, limits, requests=requests))

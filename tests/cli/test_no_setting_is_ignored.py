@@ -60,6 +60,7 @@ VALUES = {
     **dict.fromkeys(["middleware", "client_middleware"], f"{__name__}:passing"),
     **dict.fromkeys(["propagate_metadata", "log_metadata", "token_header"], "till"),
     "access_log": "true",
+    "tracebacks": "true",
     "cluster": "prod",
     "prefer_zone": "eu",
     "ca": "ca.pem",

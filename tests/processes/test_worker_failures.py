@@ -54,7 +54,7 @@ async def test_the_traceback_of_a_worker_that_fails_is_only_for_the_log(monkeypa
     start_call = WorkerProcess.start_call
     monkeypatch.setattr(WorkerProcess, "start_call", start_and_fail)
     async with serving(pool_of(1)) as (_, work), trio.open_nursery() as nursery:
-        with pytest.raises(rpcnet.Unavailable, match=r"\(pid \d+\) has failed$"):
+        with pytest.raises(rpcnet.Unavailable, match=r"\(pid \d+\) has failed \(on front\)$"):
             await work.wait("running")
         await until(lambda: "sesame" in caplog.text)
 
