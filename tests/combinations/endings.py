@@ -168,9 +168,9 @@ def over_limit(scene):
     scene.finish(others)
 
 
-def no_free_slot(scene):
+def no_free_slot(scene, other=None):
     """Calls wait for a slot of `concurrency`, which a handler keeps although its call has ended."""
-    stubborn, other = scene.hold(is_stubborn=True, interrupted_by="caller"), scene.hold()
+    stubborn, other = scene.hold(is_stubborn=True, interrupted_by="caller"), other or scene.hold()
     scene.interrupt(stubborn)
     scene.expect(stubborn, "GAVE_UP")
     leaving, waiting = scene.start(stops_at=0, interrupted_by="caller"), scene.start()
@@ -183,6 +183,11 @@ def no_free_slot(scene):
     scene.expect(waiting, "OK")
     scene.finish(other)
     assert not scene.ledger.find("start", leaving.group)
+
+
+def no_shared_slot(scene):
+    """The same with the `concurrency` of a service, whose other slots another method has."""
+    no_free_slot(scene, scene.hold_probes(LIMIT - 1))
 
 
 def queue_timeout(scene):
@@ -276,6 +281,7 @@ ENDINGS = {
         Ending(method_timeout, {"timeout": 0.1}),
         Ending(over_limit, {"workers": 2}),  # a single worker process would keep the limit itself
         Ending(no_free_slot, {"concurrency": 2}),
+        Ending(no_shared_slot, {"service_concurrency": LIMIT}),
         Ending(queue_timeout, {"has_short_queues": True}),
         Ending(drain),
         Ending(periodic_run, {"is_periodic": True}),

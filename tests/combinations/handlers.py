@@ -278,7 +278,7 @@ def service_name(handler_name, value_name):
 
 
 @functools.cache
-def service_class(name, allow=None, key=None, *, holds_values=False, **limits):
+def service_class(name, allow=None, key=None, *, holds_values=False, service_concurrency=None, **limits):
     """Return a service. The options apply to all methods but the probe."""
     handler_name, value_name = name.split("_with_")
     handler, kind = HANDLERS[handler_name], VALUES[value_name]
@@ -295,4 +295,6 @@ def service_class(name, allow=None, key=None, *, holds_values=False, **limits):
         members["held"] = loader(runtime)
     if handler.has_around:
         members["around"] = rpcnet.around_calls(_AROUND[handler.runtime])
-    return rpcnet.service(name=name, asyncio=handler.runtime == "asyncio")(type(name, (), members))
+    return rpcnet.service(name=name, asyncio=handler.runtime == "asyncio", concurrency=service_concurrency)(
+        type(name, (), members)
+    )

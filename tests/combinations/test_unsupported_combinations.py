@@ -59,6 +59,10 @@ ATTEMPTS = {
         lambda handler, **_: service_class(service_name(handler, "number"), concurrency=2),
         "concurrency cannot be combined with @batched",
     ),
+    "a service with concurrency has no batched method": (
+        lambda handler, **_: service_class(service_name(handler, "number"), service_concurrency=2),
+        "the service's concurrency cannot be combined with @batched",
+    ),
     "scatter has no streams": (scatter_over_a_stream, "requires a method without streams"),
 }
 """For each entry of the table: a function that tries it, and what the error must say."""
