@@ -265,7 +265,9 @@ class ClientAssembly:
     def _endpoint(
         self, port: DatagramPort, environment: Environment, security: Security, *, follows_cluster: bool
     ) -> Endpoint:
-        hello = attrs.evolve(hello_of(self.config), node_id=self._node[0], boot_id=self._node[1])
+        hello = attrs.evolve(
+            hello_of(self.config), node_id=self._node[0], boot_id=self._node[1], knows_notes=follows_cluster
+        )
         return Endpoint(
             port,
             environment=environment,

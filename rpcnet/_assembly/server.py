@@ -36,6 +36,7 @@ from rpcnet._net.environment import current_environment
 from rpcnet._net.ports import Environment
 from rpcnet._net.security.identity import Security, default_name, has_expired
 from rpcnet._tasks.bus import Bus
+from rpcnet._tasks.channels.snapshots import nodes_of
 from rpcnet._tasks.rpc_server import RpcServerTask
 from rpcnet._tasks.supervisor import NodeTask, Supervisor
 from rpcnet._util.app_context import AppContext, app_context
@@ -62,6 +63,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("rpcnet.node")
 _MIN_EXPIRY_INTERVAL, _MAX_EXPIRY_INTERVAL = 1.0, 10.0
+_HAND_BACK_INTERVAL = 0.5
+"""A drain also waits that long at first, to learn which other nodes stop at the same moment."""
+_BACKLOG_TIME = 1.0
+"""Seconds within which callers notice a drain, and send the calls that wait there."""
+_REFUSAL_TIME = 0.05
 _CONNECTIONS_PER_PROCESS = 32
 """A worker process has two to its node, and those of crashed ones stay until they are idle."""
 
@@ -400,12 +406,26 @@ class ServerAssembly:
     # --- draining and closing
 
     async def drain(self) -> None:
-        """Reject new calls, and wait until running calls have sent their answers; has no timeout of its own."""
+        """Reject new calls, and wait until the others have their answers; has no timeout of its own."""
+        backlogs_end = trio.current_time() + min(_BACKLOG_TIME, self.config.drain_timeout / 2)
+        self._hand_back(())
         with trio.move_on_after(self.config.leave_timeout):
             await self._begin_draining()
-        await self.endpoint.calls.wait_idle()
+        while self.endpoint.calls.active or (self.table.awaited and trio.current_time() < backlogs_end):
+            with trio.move_on_after(_HAND_BACK_INTERVAL):
+                await self.endpoint.calls.wait_idle()
+                if self.table.awaited:
+                    await trio.sleep_until(backlogs_end)
+            others = [node for node in nodes_of(self.bus) if node.name != self.name and node.is_usable]
+            self._hand_back(sorted({service for node in others for service in node.services}))
+        self.table.awaited.clear()
         await self.endpoint.wait_answered(self.config.leave_timeout)
         await trio.lowlevel.checkpoint()
+
+    def _hand_back(self, elsewhere: Sequence[str] | None) -> None:
+        self.table.hand_back(self.name, elsewhere)
+        for process in () if self._processes is None else self._processes.processes():
+            process.hand_back(elsewhere)
 
     async def _begin_draining(self) -> None:
         """Reject new calls, and notify the callers. A checkpoint."""
@@ -424,6 +444,9 @@ class ServerAssembly:
             began_at = self.begin_stop()
             with trio.move_on_at(began_at + self.config.drain_timeout):
                 await self.drain()
+            if self.endpoint.calls.active:  # so that callers learn which calls never ran
+                self._hand_back(None)
+                await trio.sleep(min(_REFUSAL_TIME, self.config.drain_timeout))
             self._drain_seconds = trio.current_time() - began_at
 
     async def goodbye(self) -> None:

@@ -183,7 +183,8 @@ class WorkerProcessAssembly:
             self._describer.take(*argument)
         elif message is Message.DRAIN:
             self._draining.set()
-            self._server.hand_back(self._name if argument else None)
+            if argument:  # a process that is only replaced finishes its calls
+                self._table.hand_back(self._name, None if argument is True else argument[0])  # True: socket version 1
         elif message is Message.METRICS:
             self._metrics_wanted.release()
         else:

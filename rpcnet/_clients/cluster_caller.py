@@ -406,6 +406,8 @@ class ClusterCaller(HedgingCaller):
             if isinstance(error, Returned):
                 if attempt.preferred is None and not self.waiting.has_backlog(target):
                     attempt.preferred = self._other_with_room(attempt, peer)
+                if attempt.preferred is None and self.waiting.is_draining(peer):
+                    attempt.preferred = peer  # as a last resort
                 return True
         is_gone = isinstance(error, Unavailable) and self._endpoint.session(peer.address, peer.name) is None
         return is_gone and error.never_ran and self.waiting.survives_outage(target, attempt.deadline)
@@ -444,7 +446,11 @@ class ClusterCaller(HedgingCaller):
         if request.deadline <= trio.current_time() or (only_jobs and not waiting.is_job(target)):
             return None
         grant = await waiting.wait_for_slot(request, preferred)
-        return None if grant is None else self._start_on(grant.node, request, grant.slots)
+        if grant is None:
+            return None
+        attempt = self._start_on(grant.node, request, grant.slots)
+        attempt.has_waited = True
+        return attempt
 
     # --- waiting for workers
 

@@ -10,6 +10,7 @@
   ``places.py`` chooses among those for a job, and bounds that wait.
 * If a farm was at work a moment ago, its jobs wait through an outage in which no worker can be reached. Those of
   a handler whose own node serves them do not: that node drains then, and takes them without offers.
+* If the last workers drain, the other calls that have waited for their slots are sent, and wait there.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.expiries import Expiry, withdraw
 from rpcnet._tasks.channels.subscriptions import Listeners
 from rpcnet._util.bounded_dict import BoundedDict
-from rpcnet._util.context import call_maker, served_call
+from rpcnet._util.context import call_depth, call_maker, served_call
 from rpcnet.errors import ResourceExhausted
 from rpcnet.events import NodeInfo
 
@@ -46,7 +47,7 @@ from .targets import Request, Target, next_order
 log = logging.getLogger("rpcnet.client")
 MAX_WAITING = 1_000_000
 OUTAGE_TIMEOUT = 120.0
-_MAX_METHODS = 1024
+_MAX_METHODS, _MAX_ASKED = 1024, 32
 _TIME_TO_ASK = 0.5
 """A shorter limit on waiting could end a call before the offer of an idle worker has arrived."""
 _CONCURRENCY, _SHARED = SlotKind.CONCURRENCY, SlotKind.SHARED  # looking up the member of an enum is slow
@@ -94,6 +95,8 @@ class _Group:
         self.backlog = Backlog(self, queue.rng, None if self.method is None else self.method.policy)
         self.timer: Expiry | None = None
         self.is_patient = self.is_nested = False
+        self.asked: BoundedDict[str, NodeInfo] = BoundedDict(_MAX_ASKED)
+        """Workers for whose slots it has waited, by id."""
 
     def close(self) -> None:
         """Free the arguments of the first call without the garbage collector."""
@@ -109,6 +112,8 @@ class _Group:
         reach = self._queue.reach(self.target, node)
         if reach is Reach.DIALLING and not self._queue.dial(node):
             return Reach.UNREACHABLE
+        if isinstance(reach, RemoteSlots):
+            self.asked[node.id] = node
         is_refusing = isinstance(reach, RemoteSlots) and reach.rule.kind is SlotKind.LIMIT and self._queue.limit is None
         return Reach.UNANNOUNCED if is_refusing else reach
 
@@ -213,6 +218,10 @@ class WaitingCalls:
         is_known = entry is not None and session.peer_hello is not None and session.peer_hello.knows_slots
         return Reach.UNLIMITED if is_known else Reach.UNANNOUNCED
 
+    def is_draining(self, node: NodeInfo) -> bool:
+        """Return whether a node is still connected, but takes no new calls."""
+        return self._endpoint.is_peer_draining(node.address, node.name)
+
     def dial(self, node: NodeInfo) -> bool:
         """Connect to a node in the background; return False if it is unreachable, or drains."""
         if node.id not in self._dials and self._endpoint.dial_soon(
@@ -255,7 +264,7 @@ class WaitingCalls:
         """Return whether a call with so many seconds until its deadline waits here for such slots, not at its node."""
         kind = rule.kind
         if kind is _SHARED:
-            waits = time_left > PATIENT_AFTER and self.limit is None and served_call.get() is None
+            waits = time_left > PATIENT_AFTER and self.limit is None and not (served_call.get() or call_depth.get())
         else:
             waits = kind is _CONCURRENCY or self.limit is not None
             if kind is _CONCURRENCY and served_call.get() is not None:
@@ -406,6 +415,8 @@ class WaitingCalls:
 
         call = QueuedCall(order, deadline, self._now(), wake, size=len(body))
         group.is_patient, group.is_nested = is_patient, is_nested
+        if preferred is not None:
+            group.asked[preferred.id] = preferred
         try:
             group.backlog.add(call, preferred)
             group.backlog.refuse_late(self._now())
@@ -479,4 +490,7 @@ class WaitingCalls:
         ):
             return
         elif backlog.is_stranded:
+            draining = [node for node in group.asked.values() if self.limit is None and self.is_draining(node)]
+            while draining and backlog:
+                backlog.grant(Grant(min(draining, key=self.in_flight)))
             backlog.release_all()

@@ -14,7 +14,7 @@ The rules of this file:
 * The handler may fill the same objects for each batch. So the outcome of every call is captured as the handler returns.
 * A call that is cancelled or has expired does not enter a batch. Neither does one that has waited for
   ``queue_timeout``. As with threads, there is no default for that, because each batch ends at some time.
-* A drain serves a short queue: two more batches, of one key. It hands back the other calls, which its end could cut.
+* A drain serves a short queue: two more batches, of one key. It hands back other calls that can go elsewhere.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from rpcnet._services.batched import Batching, split_results
 from rpcnet._services.binding import with_own_defaults
 from rpcnet._services.definitions import Kind, MethodDefinition
 from rpcnet._services.keys import key_text
-from rpcnet._util.context import served_call, serving_run
+from rpcnet._util.context import call_depth, served_call, serving_run
 from rpcnet._util.error_copies import copy_of_error
 from rpcnet._util.instruments import BatchTracer, served_span
 from rpcnet.config import RpcConfig
@@ -296,6 +296,7 @@ class Batcher:
         leader.woken = trio.Event()
         context = clean_context()
         context.run(served_call.set, batch)
+        context.run(call_depth.set, max([member.call.note.depth for member in batch.members], default=0))
         context.run(serving_run.set, serving_run.get())
         async with trio.open_nursery() as nursery:
             context.run(functools.partial(nursery.start_soon, name=self._method.full_name), self._serve, batch)

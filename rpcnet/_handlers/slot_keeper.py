@@ -5,7 +5,7 @@ The rules of this file:
 * A call is held or returned before its hooks begin. So a returned call leaves no trace in hooks, logs and metrics.
 * Slots become free when calls end. A timer, which only runs while somebody waits, notices all other causes, such as a
   worker process that has started.
-* A held call obeys its deadline, ``queue_timeout`` and ``max_waiting_calls``, and is handed back when the node drains.
+* A held call obeys its deadline, ``queue_timeout`` and ``max_waiting_calls``, and a drain may hand it back.
 """
 
 from __future__ import annotations
@@ -185,6 +185,8 @@ class SlotKeeper:
 
     def hand_back(self, stays: Callable[[IncomingCall], bool]) -> None:
         """Make no more offers, and hand back the held calls, because the node drains or stops."""
+        if not self._is_draining:
+            self._table.awaited = set(self.contended)
         self._is_draining = True
         for slots in self.contended:
             slots.scheduler.forget_callers()

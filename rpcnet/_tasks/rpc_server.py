@@ -17,7 +17,7 @@ from rpcnet._handlers.handlers import Handler
 from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._handlers.periodic_calls import PeriodicCalls
 from rpcnet._net.endpoint import Endpoint
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.server_session import Binding, IncomingCall
 from rpcnet.config import NodeConfig
 from rpcnet.errors import Unavailable
 from rpcnet.events import ClusterEvent, EventsDropped, NodeFailed, NodeLeft, NodeReplaced
@@ -96,7 +96,8 @@ class RpcServerTask:
         """Refuse new calls while the node drains. Those that it makes itself are parts of calls that are running."""
         if not self._endpoint.draining.is_set() or (handler is not None and handler.is_builtin):
             return
-        if call.session.peer_name != self._endpoint.name:
+        is_awaited = handler is not None and handler.slots in self._table.awaited and call.binding is Binding.BOUND
+        if not (is_awaited or call.binding is Binding.QUEUED or call.session.peer_name == self._endpoint.name):
             raise Unavailable("the node is draining")
 
     def _report_stall(self, seconds: float, handler: str) -> None:
@@ -119,10 +120,8 @@ class RpcServerTask:
 
     @enable_ki_protection
     async def _end_handlers(self, dispatcher: Dispatcher) -> None:
-        """Hand back the waiting calls when the node drains, and make sure that no handler delays this task's end."""
+        """Make sure that no handler delays this task's end."""
         try:
-            await self._endpoint.draining.wait()
-            dispatcher.calls.hand_back(self._endpoint.name)
             await trio.sleep_forever()
         finally:
             with trio.CancelScope(shield=True):

@@ -50,8 +50,11 @@ served_call: ContextVar[ServedCall | None] = ContextVar("rpcnet served call", de
 call_maker: ContextVar[Callable[[Any], Any] | None] = ContextVar("rpcnet call maker", default=None)
 """Creates the result of ``rpcnet.current_call()`` for a served call; the same for all calls of a node."""
 
+call_depth: ContextVar[int] = ContextVar("rpcnet depth", default=0)
+"""How many plain handlers, on any node, may be waiting for a call that is made now."""
+
 while_calling: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar("rpcnet wait", default=nullcontext)
-"""Returns the block in which the thread of a plain handler waits for a call, so that other handlers can run."""
+"""Returns the block in which the thread of a plain handler waits for a call, so that nested ones can run."""
 
 own_node: ContextVar[Any] = ContextVar("rpcnet own node", default=None)
 """The node or server whose services the current task or thread belongs to."""

@@ -209,7 +209,7 @@ async def test_calls_that_wait_for_a_load_leave_a_thread_for_others_and_then_obe
             await ask("cold")
         models.downloaded.set()
         await until(lambda: (len(models.computing), len(threads._returning)) == (2, 3))
-    assert (len(models.computing), threads.capacity.total_tokens) == (5, 2)
+    assert (len(models.computing), threads.usage()[1]) == (5, 0)
 
 
 async def test_a_thread_that_has_stepped_aside_with_a_lock_does_not_deadlock(monkeypatch):

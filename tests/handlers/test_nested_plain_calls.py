@@ -3,9 +3,11 @@
 import contextlib
 import contextvars
 import time
+from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from random import Random
 
 import pytest
 import trio
@@ -30,8 +32,10 @@ class Tree:
             with stub.depths(left - 1) as values:
                 return 1 + next(values)
         if how == "scatter":
-            with rpcnet.ext.sync.scatter(partial(stub.depth, how), [left - 1]) as values:
-                return 1 + next(values)
+            with rpcnet.ext.sync.scatter(partial(stub.depth, how), [0, left - 1], concurrency=1) as values:
+                return 1 + sum(values)
+        if how in ("job", "task", "batch"):
+            return 1 + getattr(stub, how)(left - 1)
         if how == "executor":
             with ThreadPoolExecutor() as pool:
                 futures = [pool.submit(contextvars.copy_context().run, stub.depth, how, n) for n in (0, left - 1)]
@@ -42,6 +46,19 @@ class Tree:
     @rpcnet.rpc
     def depths(self, left: int) -> Iterator[int]:
         yield self.depth("stream", left)
+
+    @rpcnet.rpc(concurrency=10)
+    def job(self, left: int) -> int:
+        return self.depth("call", left)
+
+    @rpcnet.rpc
+    async def task(self, left: int) -> int:
+        return await rpcnet.current_node().stub(Tree).depth("task", left)
+
+    @rpcnet.rpc
+    @rpcnet.batched(max_size=1)
+    async def batch(self, left: list[int]) -> list[int]:
+        return [await rpcnet.current_node().stub(Tree).depth("call", *left)]
 
     @rpcnet.rpc
     def ticks(self) -> Iterator[None]:
@@ -88,6 +105,16 @@ def test_recursive_calls_finish_under_a_default_scatter(has_workers):
             assert list(results) == [2] * 70
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("has_workers", [False, True])
+def test_nested_calls_of_every_kind_pass_a_full_queue(has_workers):
+    service = rpcnet.ProcessPool(f"{__name__}:Tree", workers=1) if has_workers else Tree()
+    with local_cluster(1, services=lambda _: [service], config=threads(2)) as cluster:
+        for how in ("job", "task", "batch", "detached"):
+            with rpcnet.ext.sync.scatter(partial(cluster.stub(Tree, timeout=25).depth, how), [2] * 4) as results:
+                assert list(results) == [2] * 4
+
+
 def test_every_way_to_wait_leaves_a_thread():
     with local_cluster(1, services=lambda _: [Tree()], config=threads(2)) as cluster:
         for how in ("call", "stream", "scatter", "executor", "detached"):
@@ -95,15 +122,13 @@ def test_every_way_to_wait_leaves_a_thread():
 
 
 @pytest.mark.parametrize(("max_threads", "seconds"), [(1, 16), (2, 8)])
-def test_max_threads_holds_after_the_wait_and_a_single_thread_is_not_shared(max_threads, seconds, monkeypatch):
-    monkeypatch.setattr(limiter, "_MAX_ASIDE", 3)  # beyond it, calls queue as usual
-
+def test_max_threads_holds_after_the_wait_and_a_single_thread_is_not_shared(max_threads, seconds):
     async def scenario(tree, stub, begun):
         async with trio.open_nursery() as nursery:
             for _ in range(8):
                 nursery.start_soon(stub.work_after_a_call)
         assert tree.most_working == max_threads
-        assert (trio.current_time() - begun >= seconds) == (max_threads == 1)
+        assert seconds <= trio.current_time() - begun < seconds + 1
 
     simulate(max_threads, scenario)
 
@@ -123,11 +148,12 @@ def test_recursion_beyond_the_limit_fails_with_its_cause(max_threads, most, monk
 
 
 @pytest.mark.slow
-def test_calls_of_other_nodes_wait_behind_a_slow_call_of_the_only_thread():
+@pytest.mark.parametrize("is_own", [False, True])
+def test_unrelated_calls_wait_behind_a_slow_call_of_the_only_thread(is_own):
     async def main(cluster):
         rpc = rpcnet.RpcConfig(max_threads=1, max_waiting_calls=100)  # with a short queue, calls wait at the node
-        await cluster.start(services=lambda _: [Tree()], config=rpcnet.NodeConfig(rpc=rpc))
-        [caller] = await cluster.start()
+        hosts = await cluster.start(services=lambda _: [Tree()], config=rpcnet.NodeConfig(rpc=rpc))
+        [caller] = hosts if is_own else await cluster.start()
         await trio.sleep(5)
         stub, begun = caller.node.stub(Tree), trio.current_time()
         async with trio.open_nursery() as nursery:
@@ -146,3 +172,63 @@ def test_a_nested_call_gets_a_thread_beside_streams():
         assert trio.current_time() - begun < 1
 
     simulate(2, scenario)
+
+
+@rpcnet.service
+class Route:
+    def __init__(self):
+        self.running, self.most = Counter(), 0
+
+    @rpcnet.rpc
+    def follow(self, nodes: list[str], seconds: float) -> int:
+        self.running[len(nodes)] += 1
+        self.most = max(self.most, self.running[len(nodes)])
+        try:
+            if not nodes:
+                return time.sleep(seconds) or 0
+            return 1 + rpcnet.ext.sync.current_node().stub(Route, node=nodes[0]).follow(nodes[1:], seconds)
+        finally:
+            self.running[len(nodes)] -= 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("seed", "seconds"), [(0, 0.1), (1, 0.5), (None, 0.5), (None, 35)])
+def test_random_cycles_and_straight_tiers_finish_and_no_tier_exceeds_max_threads(seed, seconds):
+    async def main(cluster):
+        async def follow(first, *rest):
+            assert await hosts[0].node.stub(Route, node=first).follow(list(rest), seconds) == 2
+
+        routes, rng = {}, Random(seed or 0)
+        hosts = await cluster.start(3, services=lambda name: [routes.setdefault(name, Route())], config=threads(2))
+        await cluster.converged()
+        begun = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            for _ in range(4 if seed is None else 20):
+                nursery.start_soon(follow, *(routes if seed is None else rng.choices(list(routes), k=3)))
+        assert max(route.most for route in routes.values()) == 2
+        assert trio.current_time() - begun < 2 * seconds + 10
+
+    run(main)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_pinned", [False, True])
+def test_a_nested_call_that_has_lost_its_depth_gets_a_thread_after_a_stall(is_pinned):
+    async def main(cluster):
+        served = trio.Event()
+
+        class Waiting(Tree):
+            async def pause(self, seconds=1):
+                await served.wait()
+
+        [host] = await cluster.start(services=lambda _: [Waiting()], config=threads(2))
+        stub, begun = host.node.stub(Tree, node=host.name if is_pinned else None), trio.current_time()
+        async with trio.open_nursery() as nursery:
+            for _ in range(6):
+                nursery.start_soon(stub.slow_call)
+            await trio.sleep(1)
+            await stub.depth("call", 0)
+            served.set()
+        assert 30 < trio.current_time() - begun < 32
+
+    run(main)

@@ -59,27 +59,6 @@ async def test_the_retry_of_a_crashing_job_spares_the_job_of_another_process(met
     assert (starts("healthy"), starts("poison")) == (1, 2)
 
 
-async def test_a_drain_hands_back_a_call_that_waits_inside_a_worker_process():
-    async with (
-        serving(pool(1), config=config(max_threads=1)) as (node, _),
-        rpcnet.connect(node.address, retry=rpcnet.RetryPolicy(max_attempts=1)) as connection,
-        trio.open_nursery() as nursery,
-    ):
-
-        async def drain_when_it_waits():
-            await until(lambda: node.statistics().waiting_calls["Farm"])
-            await node.drain()
-
-        nursery.start_soon(connection.stub(Farm).plain, "running")
-        await sign("running")
-        nursery.start_soon(drain_when_it_waits)
-        with pytest.raises(rpcnet.Unavailable) as caught:
-            await connection.stub(Farm).plain("waiting")
-        (folder() / "go").touch()
-    assert caught.value.never_ran
-    assert not (folder() / "waiting").exists()
-
-
 @rpcnet.service
 class Batches:
     @rpcnet.rpc
@@ -89,28 +68,28 @@ class Batches:
         return name
 
 
-async def test_a_drain_hands_back_a_later_batch_of_a_worker_process():
-    served, refused = [], []
-
-    async def call(name):
-        try:
-            served.append(await connection.stub(Batches).job(name))
-        except rpcnet.Unavailable as error:
-            refused.append(error.never_ran)
-            (folder() / "go").touch()
-
+@pytest.mark.parametrize(("service", "method", "moved"), [(Farm, "plain", 3), (Batches, "job", 1)])
+async def test_a_drain_hands_back_only_those_calls_in_a_worker_process_that_can_move(service, method, moved):
+    name = service.__name__
     async with (
-        serving(rpcnet.ProcessPool(f"{__name__}:Batches", workers=1)) as (node, _),
-        rpcnet.connect(node.address, retry=rpcnet.RetryPolicy(max_attempts=1)) as connection,
+        serving(rpcnet.ProcessPool(f"{__name__}:{name}", workers=1), config=config(max_threads=1)) as (node, _),
+        rpcnet.connect(node.address) as connection,
+        rpcnet.connect_cluster([node.address]) as client,
+        rpcnet.Node("other", bind="127.0.0.1:0", services=[service()]) as other,
         trio.open_nursery() as nursery,
     ):
-        nursery.start_soon(call, "running")
+        movable, fixed = getattr(client.stub(service, key=1), method), getattr(connection.stub(service), method)
+        nursery.start_soon(fixed, "running")
         await sign("running")
-        for name in "abc":
-            nursery.start_soon(call, name)
-        await until(lambda: node.statistics().waiting_calls["Batches"] == 3)
-        await node.drain()
-    assert (len(served), refused) == (3, [True])
+        for count, job in enumerate("abcd", 1):
+            nursery.start_soon(fixed if job == "d" else movable, job)
+            await until(lambda count=count: node.statistics().waiting_calls[name] == count)
+        await other.join([node.address])
+        await until(lambda: len(client.registry.snapshot().nodes) == 2)
+        nursery.start_soon(node.drain)
+        await until(lambda: node.statistics().waiting_calls[name] == 4 - moved)
+        (folder() / "go").touch()
+    assert [int((folder() / job).read_text()) == os.getpid() for job in "abcd"] == [moved == 3, moved == 3, True, False]
 
 
 @rpcnet.service

@@ -352,6 +352,8 @@ class Hello:
     """Whether the sender knows the key that lists the unset fields of a model."""
     knows_slots: bool = True
     """Whether the sender announces the slots of its methods, so that one without them takes every call."""
+    knows_notes: bool = True
+    """Whether the sender reads notes, and can send its own calls to another node unless their notes deny that."""
     services: tuple[ServiceEntry, ...] = ()
     """The services that the sender offers."""
 
@@ -376,6 +378,7 @@ def encode_hello(hello: Hello) -> bytes:
             "holds": hello.holds_calls,
             "unset": hello.knows_unset,
             "slots": hello.knows_slots,
+            "notes": hello.knows_notes,
             "services": services,
         }
     )
@@ -436,6 +439,7 @@ def _decode_hello(body: bytes) -> Hello:
                 holds_calls=more.get("holds") is True,
                 knows_unset=more.get("unset") is True,
                 knows_slots=more.get("slots") is True,
+                knows_notes=more.get("notes") is True,
                 services=_shared(tuple(_decode_service(entry) for entry in services)),
             )
     raise ProtocolError("HELLO frame: a field is missing, of the wrong type or out of range")

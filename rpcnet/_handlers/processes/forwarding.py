@@ -173,6 +173,7 @@ class Forwarder:
             session.peer_address,
             session.knows_unset,
             session.wants_tracebacks,
+            call.note[:],
         )
 
     async def _relay(self, call: IncomingCall, callee: CallStream) -> None:

@@ -111,6 +111,8 @@ class WorkerProcess:
     """The fewest seconds that any of its jobs has had until its deadline; None if it has had no job."""
     lost: Sequence[Route] = ()
     """The methods of the calls with which it has ended."""
+    _lendable = 0
+    """As last reported by its ``ThreadLimiter``."""
 
     def __init__(
         self,
@@ -386,10 +388,14 @@ class WorkerProcess:
         self.jobs_of.update((job.route.number, job.route.service))
         self.least_time_left = min(self.least_time_left or math.inf, job.call.deadline - job.sent_at)
 
-    @property
-    def busy_threads(self) -> int:
-        """The calls that count against its ``max_threads``, or wait for that."""
-        return max(self._plain_calls - self._without_thread, 0)
+    def busy_threads(self, route: Route) -> int:
+        """Return the calls that have a thread or wait for one, and that a call of a method could not pass."""
+        return max(self._plain_calls - self._without_thread - (self._lendable if route.method.concurrency else 0), 0)
+
+    def hand_back(self, elsewhere: Sequence[str] | None) -> None:
+        """Tell it that the node drains; see ``ActiveCalls.hand_back``."""
+        if self.has_entered:
+            self.tell(Message.DRAIN, [elsewhere])
 
     def cancel(self, stream: CallStream) -> None:
         """Cancel the handler of a call that has not ended."""
@@ -524,8 +530,9 @@ class WorkerProcess:
         loaded: Mapping[str, Any],
         client: ClientCounts,
         without_thread: int,
+        lendable: int,
     ) -> None:
-        self.client, self._without_thread = client, without_thread
+        self.client, self._without_thread, self._lendable = client, without_thread, lendable
         self.loaded = {name: LoadedStatistics(*counts) for name, counts in loaded.items()}
         for call_id in self._batch_owners:  # the time to stop only begins when nobody waits for its batch
             if self.cancelled.pop(call_id, None) is not None:

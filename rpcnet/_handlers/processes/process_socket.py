@@ -28,6 +28,7 @@ import trio
 
 from rpcnet._core.calls.flow import GrowthBudget
 from rpcnet._core.calls.framing import Frame, FrameKind, FrameReader, encode_head
+from rpcnet._core.calls.notes import UNKNOWN_DEPTH
 from rpcnet._core.codec.typed_arrays import ALIGNMENT, Parts, for_sending
 from rpcnet._net.host_loop import HostLoop, host_loop
 from rpcnet._net.rpc.call_stream import CallStream
@@ -101,6 +102,8 @@ class CallHeader(NamedTuple):
     peer_address: str
     knows_unset: bool
     wants_tracebacks: bool
+    note: tuple[int, bool] = (UNKNOWN_DEPTH, False)
+    """A node of version 1 sends none."""
 
     def encode(self) -> bytes:
         """Return its bytes, after their number.
@@ -114,7 +117,7 @@ class CallHeader(NamedTuple):
     @classmethod
     def decode(cls, encoded: bytes) -> CallHeader:
         """Read what the node has encoded."""
-        return cls._make(marshal.loads(encoded))  # noqa: S302 - from the node, which has started this process
+        return cls(*marshal.loads(encoded))  # noqa: S302 - from the node, which has started this process
 
 
 def _encode_hidden(encoder: cbor2.CBOREncoder, value: object) -> None:

@@ -23,7 +23,7 @@ import trio
 from rpcnet._core.calls.bodies import encode_error, split_metadata
 from rpcnet._core.calls.calls import status_error_of
 from rpcnet._core.calls.framing import CALL_WITH_METADATA, ITEM, RESULT, Frame, FrameKind
-from rpcnet._handlers.active_calls import ActiveCalls
+from rpcnet._core.calls.notes import Note
 from rpcnet._handlers.call_listing import LocalCalls
 from rpcnet._handlers.dispatch import Dispatcher
 from rpcnet._handlers.handler_table import HandlerTable
@@ -166,7 +166,6 @@ class ProcessServer:
         self._count_client: Callable[[], ClientCounts] = dict
         self._client: ClientCounts = {}
         """As last reported."""
-        self._active: ActiveCalls | None = None
 
     async def run(self, inspection: int, count_client: Callable[[], ClientCounts]) -> None:
         """Serve until the node closes the socket, or until cancelled; then end the handlers.
@@ -183,7 +182,6 @@ class ProcessServer:
         async with trio.open_nursery() as nursery:
             pump = _SocketPump(self._socket, self._take_all)
             dispatcher = self._dispatcher(nursery, pump)
-            self._active = dispatcher.calls
             try:
                 nursery.start_soon(self._socket.keep_sending)
                 nursery.start_soon(self._report_counters)
@@ -193,11 +191,6 @@ class ProcessServer:
                 with trio.CancelScope(shield=True):
                     await dispatcher.end()
                 self._send_counters()
-
-    def hand_back(self, draining_node: str | None) -> None:
-        """Refuse the waiting calls if the node of that name drains; a process that is only replaced finishes them."""
-        if draining_node is not None and self._active is not None:
-            self._active.hand_back(draining_node)
 
     def _inspect(self, local: LocalCalls, asked: list[tuple[int, str]], stacks: bool) -> list[object]:  # noqa: FBT001
         """Give calls the ids that the node shows, and return the details of each, or None. May run in a thread."""
@@ -235,7 +228,8 @@ class ProcessServer:
         self._client = self._count_client()
         plain = [each for each in self._table.suspended if each.handler.definition.kind is Kind.THREAD]
         without_thread = max(len(plain) - self._table.threads.usage()[1], 0)  # in middleware, or stepped aside
-        self._socket.tell(Message.COUNTERS, [waiting, batches, owners, loaded, self._client, without_thread])
+        lendable = self._table.threads.lendable
+        self._socket.tell(Message.COUNTERS, [waiting, batches, owners, loaded, self._client, without_thread, lendable])
         if self._table.loaded.on_thrashing is not None:
             self._socket.tell(Message.ROOM, {cache.name: cache.room_seconds() for cache in self._table.loaded.caches})
 
@@ -290,7 +284,7 @@ class ProcessServer:
         call = self._calls[frame.call_id] = IncomingCall(
             ForwardedSession(self, header), 0, frame.call_id, frame.a, body
         )
-        call.own_stream, call.metadata = True, header.metadata
+        call.own_stream, call.metadata, call.note = True, header.metadata, Note(*header.note)
         call.arrived_at = trio.current_time()
         call.deadline = header.deadline - time.monotonic() + call.arrived_at
         if frame.b & 0xFFFF != NEVER:

@@ -303,9 +303,6 @@ class PoolSupervisor:
     @enable_ki_protection
     async def _drain_with_node(self) -> None:
         await self._draining.wait()
-        for process in self._processes:
-            if process.has_entered:
-                process.tell(Message.DRAIN, argument=True)
         self._note_change()
 
     # --- the life of a process
@@ -512,7 +509,7 @@ class PoolSupervisor:
         """Return the state of the processes, for the slots of a method or of its service."""
         takers, threads, aside, vacant = self._takers(route.service), 0, 0, 0
         for process in takers:
-            threads, vacant = threads + process.busy_threads, vacant + (not process.calls)
+            threads, vacant = threads + process.busy_threads(route), vacant + (not process.calls)
         if slots := route.method.service_concurrency if of_service else route.method.concurrency:
             fresh = [each for each in takers if not self._is_spent(each)]
             aside = self._jobs.places(route, fresh, of_service=of_service) - slots * len(takers)

@@ -5,13 +5,15 @@ The rules of this file:
 * Calls get threads in the order of their arrival. ``QueuePolicy`` refuses those that would get one too late, and a
   ``ConcurrencyLimit`` those that would only slow down the running calls of their method.
 * The queue has no task of its own: it is reviewed when a thread becomes free, and by the calls that wait.
-* Handlers that wait for a loaded value or in a blocking client count as half of the threads at most. Further ones step
-  aside: they keep their thread, but do not count until they go on, ahead of the queue. The first ones stay, because
-  they may hold a lock. With ``@loaded(interleave=True)``, all step aside.
+* Handlers that wait for a loaded value count as half of the threads at most. Further ones step aside: they keep their
+  thread, but do not count until they go on, ahead of the queue. The first ones stay, because they may hold a lock. With
+  ``@loaded(interleave=True)``, all step aside.
+* A handler that waits in a blocking client counts for every call except deeper ones (``Note.depth``), for which it may
+  be waiting, also through other nodes. So the deepest call in a cluster always gets a thread.
+  Only with ``max_threads=1`` do handlers never overlap.
+* A call loses its depth if it passes through HTTP or a queue. So after a long stall, other methods count as deeper.
 * A unary handler ends at some time, but a stream may hold its thread forever, and so may a handler whose own call is in
   the queue. So without a ``queue_timeout``, a call only gives up while these two kinds hold all threads.
-* The only thread of ``max_threads=1`` never steps aside, and its call may just be slow. So only the node's own calls
-  give up behind it.
 """
 
 from __future__ import annotations
@@ -30,12 +32,13 @@ from outcome import Value
 from trio.lowlevel import ParkingLot
 
 from rpcnet._core.calls.concurrency_limit import ConcurrencyLimit
+from rpcnet._core.calls.notes import UNKNOWN_DEPTH
 from rpcnet._core.calls.queue_policy import GRACE, QueuePolicy
 from rpcnet._handlers.capture import Captured
 from rpcnet._handlers.handlers import Pending
 from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT, DRAINING, no_thread, overloaded, too_late, too_slow
 from rpcnet._net.rpc.server_session import IncomingCall
-from rpcnet._util.context import own_node, serving_run, while_calling
+from rpcnet._util.context import call_depth, own_node, serving_run, while_calling
 from rpcnet._util.threads import check_thread, run_from_thread, run_in_thread, uses_trio_threads
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ResourceExhausted
@@ -46,7 +49,7 @@ T = TypeVar("T")
 _LEAST_WAIT = 0.01
 _MAX_ASIDE = 1000
 _DEADLOCK_AFTER = 30.0
-"""Seconds without progress after which a handler that has stepped aside goes on, in case the others wait for it."""
+"""Seconds without progress after which a handler goes on above the limit, in case the others wait for it."""
 
 
 @attrs.define(eq=False)
@@ -60,6 +63,7 @@ class ThreadUse:
     waits_since: float | None
     call_identity: int
     """The ``id()`` of the call."""
+    depth: int
     ahead: int = 0
     """The calls of its method that were running when it began."""
     refusal: str | None = None
@@ -106,7 +110,7 @@ class ThreadLimiter:
     """Decides which calls get one of the ``max_threads`` threads."""
 
     def __init__(self, config: RpcConfig) -> None:
-        self.capacity = trio.CapacityLimiter(config.max_threads)
+        self.capacity = trio.CapacityLimiter(math.inf)
         """Counts the threads of streams, and those of a simulation."""
         self.queued: Sized | None = None
         """The calls of the server that have not been started; None if the event loop must never block for a handler."""
@@ -119,6 +123,8 @@ class ThreadLimiter:
         self._policy = QueuePolicy(config.max_threads)
         self._limits = defaultdict[int, ConcurrencyLimit](ConcurrencyLimit)
         self._waiting: OrderedDict[ThreadUse, None] = OrderedDict()
+        self._nested: dict[int, OrderedDict[ThreadUse, None]] = {}
+        """The waiting calls that have a depth, by that."""
         self._running: dict[ThreadUse, float] = {}
         self._aside: dict[ThreadUse, float] = {}
         """For how long each had run before it stepped aside."""
@@ -134,9 +140,22 @@ class ThreadLimiter:
         """The number of calls that wait for a thread."""
         return len(self._waiting)
 
+    @property
+    def lendable(self) -> int:
+        """How many of the calls in :meth:`usage` a nested one can pass, as a job at its caller may be."""
+        return len(self._calling) + len(self._waiting) if self._calling and self._config.max_threads > 1 else 0
+
     def usage(self) -> tuple[int, int, int, None]:
         """Return the fields of ``Usage`` for this process."""
-        return 1, len(self._running) + len(self._waiting) + len(self._returning), 0, None
+        used = len(self._running) + len(self._waiting) + len(self._returning)
+        if self._calling and (stalls_at := self._stuck_since() + _DEADLOCK_AFTER) <= trio.current_time():
+            # The calls that the handlers need may wait at their callers, so some more are let into the queue.
+            used += sum((use.waits_since or 0.0) >= stalls_at for use in self._waiting) - self.lendable
+        return 1, used, 0, None
+
+    def usage_for_jobs(self) -> tuple[int, int, int, None]:
+        """As :meth:`usage`, for a method with ``concurrency``."""
+        return 1, max(self.usage()[1] - self.lendable, 0), 0, None
 
     def hand_back(self, identities: Iterable[int]) -> None:
         """Refuse those of some calls, given by their ``id()``, that wait for a thread, because the node drains."""
@@ -165,19 +184,20 @@ class ThreadLimiter:
             ResourceExhausted: the call gets none.
         """
         now = trio.current_time()
-        use = ThreadUse(call.number, method, call.deadline, is_stream, now, id(call))
-        if len(self._running) < self._config.max_threads:
+        use = ThreadUse(call.number, method, call.deadline, is_stream, now, id(call), call.note.depth)
+        if self._has_room(use.depth):
             self._begin(use, now)
             self._note_free(now)
         else:
             try:
-                await self._wait(use, now, may_be_nested=self._config.max_threads > 1 or _is_from_own_node(call))
+                await self._wait(use, now, is_own=_is_from_own_node(call))
             except BaseException:
                 self.release(use)
                 raise
         if use.refusal is not None:
             raise overloaded(call, use.refusal)
         while_calling.set(partial(self._while_calling, use))
+        call_depth.set(use.depth + 1)
         return use
 
     async def run(self, call: IncomingCall, function: Callable[..., T], arguments: Sequence[object]) -> T:
@@ -210,12 +230,13 @@ class ThreadLimiter:
         if len(self._running) >= most or self.queued is None or not uses_trio_threads():
             return None
         now = trio.current_time()
-        use = ThreadUse(call.number, method, call.deadline, False, now, id(call))  # noqa: FBT003 - keywords are slower
+        use = ThreadUse(call.number, method, call.deadline, False, now, id(call), call.note.depth)  # noqa: FBT003 - keywords are slower
         self._begin(use, now)
         self._note_free(now)
         if use.refusal is not None:
             raise overloaded(call, use.refusal)
         while_calling.set(partial(self._while_calling, use))
+        call_depth.set(use.depth + 1)
         job = Job(call.number, function, arguments)
         try:
             n_short = self._threads.start(job, may_block=True)
@@ -279,28 +300,41 @@ class ThreadLimiter:
     async def _count_wait(self, use: ThreadUse, change: int, thread: int) -> None:
         check_thread(thread)
         use.open_waits += change
-        if use.open_waits:
-            if use in self._running:
-                self._calling.setdefault(use, trio.current_time())
-            self._move_callers_aside()
-            return
-        self._calling.pop(use, None)
-        try:
-            await self._wait_to_return(use)
-        finally:
-            self._return(use)
+        if not use.open_waits:
+            self._calling.pop(use, None)
+        elif use in self._running:
+            self._calling.setdefault(use, now := trio.current_time())
+            self._grant_free_threads(now)
 
-    def _move_callers_aside(self) -> None:
-        most = self._config.max_threads
-        # Changing places with a handler that returns needs no further thread.
-        while self._calling and most > 1 and (len(self._aside) < _MAX_ASIDE or self._returning):
-            if 2 * (self._blocked + len(self._calling) - 1) < most and not self._may_be_stuck():
-                return
-            self._step_aside(next(reversed(self._calling)))
+    def _has_room(self, depth: int) -> bool:
+        """Return whether a call of some depth can have a thread."""
+        most, used = self._config.max_threads, len(self._running)
+        if depth and 1 < most <= used and self._can_grow():
+            used -= self._waiting_for(depth)
+        return used < most
 
-    def _may_be_stuck(self) -> bool:
-        """Return whether streams and handlers that wait for calls hold all threads."""
-        return self._streams + sum(not use.is_stream for use in self._calling) >= self._config.max_threads
+    def _can_grow(self) -> bool:
+        return len(self._running) + len(self._aside) < self._config.max_threads + _MAX_ASIDE
+
+    def _waiting_for(self, depth: int) -> int:
+        """Return how many handlers may be waiting for a call of some depth."""
+        return sum(use.depth < depth or depth >= UNKNOWN_DEPTH for use in self._calling)
+
+    def _stuck_since(self) -> float:
+        """Return since when handlers wait for calls, and no other one can be expected to end; otherwise infinity."""
+        held = self._streams + self._blocked + sum(not use.is_stream for use in self._calling)
+        is_stuck = self._calling and held >= max(len(self._running), self._config.max_threads)
+        return max(self._released_at, *self._calling.values()) if is_stuck else math.inf
+
+    def _end_stall(self, stalled: ThreadUse, now: float) -> None:
+        """Treat the waiting calls of a method as nested, unless the handlers that wait are of that method."""
+        if not any(use.number == stalled.number for use in self._calling):
+            depth = 1 + max(use.depth for use in self._calling)
+            for use in [each for each in self._waiting if each.number == stalled.number and each.depth < depth]:
+                self._leave_nested(use)
+                use.depth = depth
+                self._nested.setdefault(depth, OrderedDict())[use] = None
+            self._grant_free_threads(now)
 
     def _step_aside(self, use: ThreadUse) -> None:
         self._calling.pop(use, None)
@@ -310,10 +344,9 @@ class ThreadLimiter:
         self._grant_free_threads(now)
 
     async def _wait_to_return(self, use: ThreadUse) -> None:
-        while use in self._aside and len(self._running) >= self._config.max_threads:
+        while use in self._aside and not self._has_room(use.depth):
             released_at = self._released_at
             returned = self._returning.setdefault(use, trio.Event())
-            self._move_callers_aside()
             with trio.move_on_after(_DEADLOCK_AFTER):
                 await returned.wait()
             if self._released_at == released_at:
@@ -330,7 +363,6 @@ class ThreadLimiter:
             self._returning.pop(use).set()
 
     def _count_aside(self, use: ThreadUse, change: int) -> None:
-        self.capacity.total_tokens += change
         if use.is_stream:
             self._streams -= change
         else:
@@ -360,21 +392,21 @@ class ThreadLimiter:
             limit.record(use.ahead, seconds, now, work=seconds, is_late=is_late, was_full=self._full_at > begun)
         self._review(now)
         self._grant_free_threads(now)
-        if self._calling:
-            self._move_callers_aside()
 
     def _grant_free_threads(self, now: float) -> None:
-        while self._returning and len(self._running) < self._config.max_threads:
-            self._return(next(iter(self._returning)))
-        while self._waiting and len(self._running) < self._config.max_threads:
-            first = next(iter(self._waiting))
+        if self._returning:
+            for use in tuple(self._returning):
+                if self._has_room(use.depth):
+                    self._return(use)
+        while self._waiting and self._has_room(deepest := max(self._nested, default=0)):
+            first = next(iter(self._waiting if self._has_room(0) else self._nested[deepest]))
             self._leave_queue(first, now)
             self._begin(first, now)
         self._note_free(now)
 
     def _note_free(self, now: float) -> None:
         if not self._waiting:
-            self._policy.on_empty(now, self._config.max_threads - len(self._running))
+            self._policy.on_empty(now, max(self._config.max_threads - len(self._running), 0))
 
     def _begin(self, use: ThreadUse, now: float) -> None:
         if use.is_stream:
@@ -389,17 +421,21 @@ class ThreadLimiter:
             limit.running += 1
         self._running[use] = now
 
-    async def _wait(self, use: ThreadUse, since: float, *, may_be_nested: bool) -> None:
+    async def _wait(self, use: ThreadUse, since: float, *, is_own: bool) -> None:
         use.lot = lot = ParkingLot()
         self._waiting[use] = None
         self._with_deadline += use.deadline != math.inf
-        self._move_callers_aside()
+        if use.depth:
+            self._nested.setdefault(use.depth, OrderedDict())[use] = None
         now, is_reviewed = since, False
         while True:
             is_reviewed = self._review(now) or is_reviewed
+            stalls_at = min(self._stuck_since(), now) + _DEADLOCK_AFTER
+            if now >= stalls_at and self._config.max_threads > 1:
+                self._end_stall(use, now)
             if use not in self._waiting:
                 return
-            timeout_at = self._check_timeout(use, since, now, may_be_nested=may_be_nested)
+            timeout_at = self._check_timeout(use, since, now, is_own=is_own)
             # Nothing else may happen before its deadline, so the call asks for reviews itself.
             review_at = now + max((use.deadline - now) / 2, _LEAST_WAIT)
             if use.deadline != math.inf and self._config.refuse_late_calls:
@@ -409,19 +445,22 @@ class ThreadLimiter:
                 elif now < grace_ends:
                     review_at = grace_ends
             if use in self._waiting:
-                with trio.move_on_at(min(timeout_at, review_at)):
+                with trio.move_on_at(
+                    min(timeout_at, review_at, stalls_at if now < stalls_at else now + _DEADLOCK_AFTER)
+                ):
                     await lot.park()
             now, is_reviewed = trio.current_time(), True
 
-    def _check_timeout(self, use: ThreadUse, since: float, now: float, *, may_be_nested: bool) -> float:
+    def _check_timeout(self, use: ThreadUse, since: float, now: float, *, is_own: bool) -> float:
         """Refuse a call that has waited too long; return when to check again."""
         timeout = self._config.queue_timeout
         if timeout is None:
             timeout = DEFAULT_QUEUE_TIMEOUT
+            cannot_pass = is_own if self._config.max_threads == 1 else not self._can_grow()
             if self._streams >= self._config.max_threads:
                 since = max(since, self._released_at)
-            elif may_be_nested and self._may_be_stuck():  # a retry does not wait again in a deadlock
-                since = max(self._released_at, *self._calling.values())
+            elif cannot_pass and self._waiting_for(use.depth):  # a retry does not wait again in a deadlock
+                since = min(self._stuck_since(), now)
             else:
                 since = now
         if now >= since + timeout:
@@ -433,13 +472,22 @@ class ThreadLimiter:
         """Refuse the calls that would be late, if it is time for that; return whether it was."""
         if not (self._with_deadline and self._config.refuse_late_calls) or now < self._policy.review_at:
             return False
+        depth = min([use.depth for use in self._calling], default=math.inf)
+        in_order = [use for use in self._waiting if use.depth <= depth]  # the others pass the queue
         running = [(use.number, begun) for use, begun in self._running.items()]
-        for use, wait in self._policy.review(self._waiting, running, now).items():
+        for use, wait in self._policy.review(in_order, running, now).items():
             use.refusal = f"{too_late('a thread', wait, use.deadline - now)}; {self}"
             self._leave_queue(use, now)
         return True
 
+    def _leave_nested(self, use: ThreadUse) -> None:
+        if use.depth:
+            del self._nested[use.depth][use]
+            if not self._nested[use.depth]:
+                del self._nested[use.depth]
+
     def _leave_queue(self, use: ThreadUse, now: float) -> None:
+        self._leave_nested(use)
         del self._waiting[use]
         self._with_deadline -= use.deadline != math.inf
         if use.lot is not None:

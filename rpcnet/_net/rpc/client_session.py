@@ -99,6 +99,7 @@ class ClientSession(Session):
         """The server's description of each method, by the names of its service and of itself."""
         self.slots: dict[int, RemoteSlots] = {}
         """The slots of the methods that have been called, by number."""
+        self.reads_notes: bool = False
         self._lanes: list[int] = []
         self._lane, self._max_calls = -1, 0
         self._next_lanes: Iterator[int] = iter(())
@@ -198,7 +199,7 @@ class ClientSession(Session):
         if len(self._calls) >= self._max_calls:
             await self._wait_for_room()
         if len(body) > self._lane_limit:
-            return await self._call_on_stream(kind, number, body, timeout_ms)
+            return await self._call_on_stream(kind, number, body, timeout_ms, even_draining=even_draining)
         self._check_open(even_draining=even_draining)
         waiter = PendingCall()
         self.send_call(waiter, kind, number, body, timeout_ms)
@@ -257,11 +258,14 @@ class ClientSession(Session):
         else:
             self.load_estimator.abandoned(self.peer_hello.node_id)
 
-    async def _call_on_stream(self, kind: FrameKind, number: int, body: bytes, timeout_ms: int) -> bytes:
+    async def _call_on_stream(
+        self, kind: FrameKind, number: int, body: bytes, timeout_ms: int, *, even_draining: bool
+    ) -> bytes:
         check_request(body, self.message_limit, self.peer_name)
         await self._request_bytes.take(len(body))
         try:
             await self._wait_to_send(len(body))
+            self._check_open(even_draining=even_draining)
             return await self._request(StreamKind.CALL, kind, number, timeout_ms, body)
         finally:
             self._request_bytes.release(len(body))
@@ -350,12 +354,12 @@ class ClientSession(Session):
         """
         if len(payload) > MAX_STATE_BYTES:
             raise ResourceExhausted(f"state of {len(payload)} bytes is above the limit of {MAX_STATE_BYTES}")
+        self._check_open()
         return bytes(await self._request(StreamKind.STATE, FrameKind.STATE, 0, 0, payload))
 
     async def _request(
         self, stream_kind: StreamKind, kind: FrameKind, number: int, timeout_ms: int, body: bytes
     ) -> bytes:
-        self._check_open()
         waiter = PendingCall()
         waiter.session, waiter.is_in_flight = self, True
         waiter.call_id = self._calls.begin(waiter)
@@ -439,7 +443,7 @@ class ClientSession(Session):
         self.message_limit: int = min(self._config.max_message_bytes, hello.max_message_bytes)
         self._request_bytes = ByteSemaphore(hello.max_request_bytes)
         self._lane_limit = min(self._lane_limit, self.message_limit)
-        self.methods, self.slots = methods_of(hello.services), {}
+        self.methods, self.slots, self.reads_notes = methods_of(hello.services), {}, hello.knows_notes
 
     def set_open(self) -> None:
         """Wake the callers that wait for the connection."""

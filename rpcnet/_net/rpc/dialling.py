@@ -251,6 +251,10 @@ class Dialler:
             session = self._open_session((address, name))
         return session if session is not None and not session.is_draining else None
 
+    def is_draining(self, address: str, name: str) -> bool:
+        """Return whether there is an open connection to an address, and its server drains."""
+        return (session := self._open_session((address, name))) is not None and session.is_draining
+
     def _open_session(self, key: DialKey) -> ClientSession | None:
         """Return the open connection to an address, even if the other side has dialled it."""
         session = self._current.get(key)

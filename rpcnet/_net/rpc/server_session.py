@@ -33,7 +33,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
-from functools import partial
+from functools import cached_property, partial
 from typing import Protocol
 
 import attrs
@@ -67,6 +67,7 @@ from rpcnet._core.calls.framing import (
     pack_head,
     unpack_head,
 )
+from rpcnet._core.calls.notes import Note, implied_note, split_note
 from rpcnet._core.scheduling.messages import MAX_OFFERS, Demand, Offer, decode_demand, encode_offer
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.endpoint import LinkClosed, QuicLink
@@ -153,6 +154,7 @@ class IncomingCall:
     size: int = 0
     """The bytes that it counts for, if it has its own stream."""
     metadata: bytes = b""
+    note: Note = Note(stays=True)
     affinity: Affinity | None = None
     """What the caller says about its key. It only chooses among worker processes, and is not checked."""
     deadline: float = math.inf
@@ -322,6 +324,10 @@ class ServerSession(Session):
         if self.reverse is not None:
             return self.reverse.has_called
         return self._lane_count > 0 and self.link.is_client
+
+    @cached_property
+    def _implied_note(self) -> Note:
+        return IncomingCall.note if self.peer_hello is None else implied_note(self.peer_hello)
 
     def send_goaway(self) -> None:
         """Tell the client that no new calls are accepted."""
@@ -516,6 +522,7 @@ class ServerSession(Session):
             if incoming.setdefault(call_id, call) is not call:
                 break
             free -= 1
+            call.note = self._implied_note
             if timeout_ms:
                 call.deadline = now + timeout_ms / 1000
             calls.append(call)
@@ -627,6 +634,7 @@ class ServerSession(Session):
             call.metadata, call.body = split_metadata(frame.body)
             if frame.kind == CALL_WITH_KEY:
                 call.affinity, call.metadata = split_key(call.metadata)
+        call.note, call.metadata = split_note(call.metadata, self._implied_note)
         call.is_early = self.began_early and self.link.is_early
         return call
 

@@ -269,7 +269,7 @@ def test_a_server_that_drains_answers_the_calls_that_wait_for_a_batch():
 
         async with serving(cluster, doubler()) as (server, stub), trio.open_nursery() as nursery:
             nursery.start_soon(drain_soon)
-            assert await outcomes(stub, range(7)) == [0, 2, 4, 6, 8, 10, 12]
+            assert await outcomes(stub, range(20)) == list(range(0, 40, 2))
 
     run(scenario)
 

@@ -145,19 +145,88 @@ async def test_only_a_client_with_a_load_limit_waits_for_method_limits(cluster):
 
 @pytest.mark.parametrize("limit", LIMITS)
 @simulated
-async def test_a_drain_hands_back_what_has_not_started(cluster, limit):
+async def test_a_drain_hands_back_what_has_not_started_in_time(cluster, limit):
     farm = await Farm.make(cluster, 1, limit=limit)
     (worker,) = farm.workers
     pinned = rpcnet.ClusterClient(farm.callers[0].node, retry=rpcnet.RetryPolicy(max_attempts=1)).stub(
         Jobs, node=worker.name
     )
+
+    async def expect_failure(job, never_ran):
+        with pytest.raises(rpcnet.Unavailable) as caught:
+            await pinned.once(job, 13)
+        assert caught.value.never_ran == never_ran
+
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(pinned.once, 0, 4)
-        nursery.start_soon(after, 2, cluster.stop, worker)
-        with trio.fail_after(3), pytest.raises(rpcnet.Unavailable) as caught:
-            await after(1, pinned.once, 1, 4)
-    assert caught.value.never_ran
+        nursery.start_soon(expect_failure, 0, False)
+        nursery.start_soon(after, 1, expect_failure, 1, True)
+        await after(2, cluster.stop, worker)
     assert farm.starts == {0: 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", LIMITS)
+@pytest.mark.parametrize("why", ["alone", "large", "client", "key", "all stop", "pinned", "where", "no retry"])
+@simulated
+async def test_a_drain_finishes_the_calls_that_can_go_nowhere_else(cluster, limit, why):
+    farm = await Farm.make(cluster, *[1] * (1 if why in ("alone", "large", "client", "key") else 2), limit=limit)
+    worker = next(iter(farm.workers))
+    await worker.node.update_tags({"first": "yes"})
+    await trio.sleep(3)
+    options = {"key": {"key": 1}, "pinned": {"node": worker.name}, "where": {"where": "first=yes"}}.get(why, {})
+    retry = rpcnet.RetryPolicy(max_attempts=1) if why == "no retry" else None
+    own = nullcontext(rpcnet.ClusterClient(farm.callers[0].node, retry=retry))
+    async with (
+        rpcnet.connect_cluster([worker.address], security=cluster.security) if why == "client" else own as client,
+        trio.open_nursery() as nursery,
+    ):
+        for job in range(8):  # with more time, calls wait at their caller, and jobs wait there for a successor
+            once = client.stub(Jobs, timeout=9 if job % 2 or limit == "concurrency" else None, **options).once
+            nursery.start_soon(once, job, 0.7, bytes(100_000 * (why == "large")))
+        await trio.sleep(0.3)
+        for leaving in farm.workers if why == "all stop" else [worker]:
+            nursery.start_soon(cluster.stop, leaving)
+    assert farm.starts == dict.fromkeys(range(8), 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", LIMITS)
+@simulated
+async def test_a_drain_hands_back_the_calls_that_another_node_can_take(cluster, limit):
+    farm = await Farm.make(cluster, 1, 1, limit=limit)
+    once = farm.client.stub(Jobs, key=1).once
+    name = await once(-1, 0)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(after, 1, cluster.stop, next(each for each in farm.workers if each.name == name))
+        await batch(once, [8.0] * 3)
+    assert farm.starts.total() == 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seconds", [0.005, 0.2])
+@simulated
+async def test_new_calls_do_not_prolong_a_drain_and_older_ones_succeed(cluster, seconds):
+    farm, failed = await Farm.make(cluster, 1, limit="max_running_handlers"), []
+    (worker,) = farm.workers
+
+    async def keep_calling():
+        with suppress(rpcnet.Unavailable, rpcnet.NoWorkers):
+            while True:
+                begun = trio.current_time()
+                await client.stub(Jobs).once(0, seconds)
+        failed.append(begun)
+
+    async with (
+        rpcnet.connect_cluster([worker.address], security=cluster.security) as client,
+        trio.open_nursery() as nursery,
+    ):
+        for _ in range(12):
+            nursery.start_soon(keep_calling)
+        await trio.sleep(0.5)
+        drained_at = trio.current_time()
+        with trio.fail_after(4):
+            await worker.node.drain()
+    assert min(failed) >= drained_at
 
 
 @pytest.mark.slow

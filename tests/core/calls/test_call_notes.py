@@ -1,0 +1,23 @@
+"""Notes before the metadata of a call."""
+
+import attrs
+import pytest
+
+from rpcnet._core.calls.bodies import Hello
+from rpcnet._core.calls.notes import UNKNOWN_DEPTH, Note, implied_note, split_note
+
+
+@pytest.mark.parametrize("metadata", [b"", b"\xa1aaab", b"\xff\0"])
+def test_a_note_is_split_from_whatever_follows(metadata):
+    assert split_note(metadata, Note(7)) == (Note(7), metadata)
+    assert split_note(b"\xff\0\2\1" + metadata, Note()) == (Note(2, stays=True), metadata)
+    assert split_note(Note(10**6).encode() + metadata, Note(stays=True)) == (Note(UNKNOWN_DEPTH, stays=True), metadata)
+
+
+def test_calls_of_earlier_versions_stay_and_only_those_of_nodes_with_slots_may_be_nested():
+    hello = Hello(protocol_min=1, protocol_max=1, library="", node_id="a", boot_id=1, max_calls=1, max_message_bytes=1)
+    assert implied_note(hello) == (0, False)
+    assert implied_note(old := attrs.evolve(hello, knows_notes=False)) == (UNKNOWN_DEPTH, True)
+    assert (
+        implied_note(attrs.evolve(old, knows_slots=False)) == implied_note(attrs.evolve(old, node_id="")) == (0, True)
+    )
