@@ -6,6 +6,7 @@
 import contextlib
 import dataclasses
 import time
+from collections import Counter
 from collections.abc import Callable
 
 from .caller_process import CALLERS
@@ -135,6 +136,22 @@ def deadline(scene):
             scene.finish(others)
             return
     raise AssertionError("no call has reached its handler in time")
+
+
+def late_call(scene):
+    """An idempotent call takes far longer than usual beside an idle node, and gets no second attempt."""
+    answered = Counter()
+
+    def both_are_known():
+        scene.expect(plan := scene.probe(LIMIT), "OK")
+        answered.update(start.pid for start in scene.ledger.find("start", plan.group))
+        return sum(count >= 2 * LIMIT for count in answered.values()) == 2
+
+    scene.stage.start_twin()
+    scene.wait_for("both nodes have answered", both_are_known, 0.02)
+    late = scene.hold_probes(1, timeout=3000)
+    time.sleep(0.5)  # no event shows that nothing happens
+    scene.finish(late)
 
 
 def method_timeout(scene):
@@ -278,6 +295,7 @@ ENDINGS = {
         Ending(cancelled_in_stream),
         Ending(cancelled_at_answer),
         Ending(deadline),
+        Ending(late_call),
         Ending(method_timeout, {"timeout": 0.1}),
         Ending(over_limit, {"workers": 2}),  # a single worker process would keep the limit itself
         Ending(no_free_slot, {"concurrency": 2}),

@@ -2,6 +2,7 @@
 
 import re
 from collections import Counter
+from itertools import pairwise
 
 from .caller_process import CALLERS
 from .plans import TOKEN
@@ -62,6 +63,12 @@ def calls_run_at_most_once(scene, call):
     assert not (call.answer.never_ran and call.starts), "the call has run despite never_ran"
 
 
+def attempts_run_one_at_a_time(scene, call):
+    for earlier, later in pairwise(call.starts):
+        has_ended = any(earlier.at < end.at < later.at for end in call.find("end"))
+        assert has_ended or earlier.pid in scene.stage.killed, "an attempt has begun beside another"
+
+
 def context_is_the_same_everywhere(scene, call):
     plan = call.plan
     for start in call.starts:
@@ -112,6 +119,7 @@ RULES_FOR_EACH_CALL = [
     values_arrive_as_they_were_handed_over,
     streams_end_only_if_their_sender_ends_them,
     calls_run_at_most_once,
+    attempts_run_one_at_a_time,
     context_is_the_same_everywhere,
     a_token_follows_only_its_own_call,
     errors_keep_their_cause_and_hide_their_traceback,

@@ -87,6 +87,11 @@ class NodeStage(Stage):
         self.start("relay", self.setup.engine, seed=self.address)
         return self.wait_for("the relay is ready", lambda: self.ledger.find("relaying"))[0].url
 
+    def start_twin(self):
+        """Start a second node. The counters of the first no longer cover all calls then."""
+        self.state = "ended"
+        self.start("node", self.setup.engine, setup=dataclasses.asdict(self.setup) | {"twin_of": self.address})
+
     def report(self):
         """Return the node's counters."""
         ticket = next(self.numbers)

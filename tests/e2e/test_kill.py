@@ -88,7 +88,7 @@ async def test_a_worker_killed_under_load_loses_no_idempotent_call(started: Proc
             }
     assert load.answers == {number: number * number for number in range(1, load.begun + 1)}
     assert director.client.statistics().failures == 0
-    assert director.client.statistics().retries + director.client.statistics().hedges >= counts["w2"].failed > 0
+    assert director.client.statistics().retries >= counts["w2"].failed > 0
     assert all(counts[name].done > 0 for name in workers)
     assert all(each.active == 0 for each in counts.values())
 

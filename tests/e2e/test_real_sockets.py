@@ -78,9 +78,9 @@ async def test_five_hundred_concurrent_calls_each_get_their_own_result(cluster: 
             async with trio.open_nursery() as nursery:
                 for number in range(500):
                     nursery.start_soon(call, number)
-            counts, hedges = node.client.statistics().per_node, node.client.statistics().hedges
+            counts = node.client.statistics().per_node
     assert answers == {number: number * number for number in range(500)}
-    assert 500 <= sum(each.done for each in counts.values()) <= 500 + hedges  # on a busy machine, a call may be late
+    assert sum(each.done for each in counts.values()) == 500
     assert all(each.active == 0 and each.done > 0 for each in counts.values())
 
 

@@ -386,8 +386,9 @@ def test_a_degraded_node_is_better_than_a_broken_one():
         await outcomes(client.stub(Disk).read, 20)
         site.cluster.set_lag(site.nodes[1], 1.2)
         with trio.fail_after(30):
-            while not client.registry.get("n1").is_degraded:
-                await trio.sleep(0.5)
+            async with client.events(rpcnet.NodeUpdated) as updates:
+                while not client.registry.get("n1").is_degraded:
+                    await anext(updates)
         site.cluster.set_lag(site.nodes[1], 0)
         site.disks["n0"].is_full = True
         assert await outcomes(client.stub(Disk).read, 20) == {"n1": 20}
