@@ -7,6 +7,7 @@ The rules of this file:
 
 * A field whose input code of the application can see becomes JSON data again, and pydantic validates all of it at once.
 * A value that pydantic would not read back from JSON, such as bytes or an array, is given as an object.
+* Validators may rely on objects, which they get from stubs; see ``text_inputs.py``.
 * A validator outside pydantic's classes gets objects from stubs, and may rely on that. So it runs on both forms.
 * The types of values are checked as strictly as by the ordinary codec, and have the same limits.
 """
@@ -43,6 +44,7 @@ from rpcnet._types.input_keys import copied_data
 from rpcnet._types.pydantic_classes import class_parts, encoders_of, validates_by_name
 from rpcnet._types.pydantic_kinds import has_validator, is_root_model
 from rpcnet._types.rows import is_row_class
+from rpcnet._types.validator_runs import checked_result
 
 from .libraries import (
     adapter_of,
@@ -53,7 +55,7 @@ from .libraries import (
     written_fields,
 )
 from .readers import PydanticReader
-from .validator_runs import checked_result
+from .text_inputs import Text, filled, read_in_both_forms
 
 _Convert = Callable[[Any], Any]
 _warn_once = functools.lru_cache(maxsize=1024)(logging.getLogger("rpcnet.rpc").warning)
@@ -87,6 +89,14 @@ def _fields_seen_as_input(described: Annotation) -> frozenset[str]:
     return frozenset(name for name in fields_of(described) if schema.shows_input_of(name))
 
 
+def _fields_for_objects(described: Annotation) -> set[str]:
+    """Return the fields whose classes may come as objects: no second validator could miss their dicts."""
+    if not has_validator(described.type) or sum(map(gets_input, class_parts(described.type))) > 1:
+        return set()
+    fields = fields_of(described).items()
+    return {name for name, one in fields if any(part.form is Form.CLASS for part in parts(one.annotation))}
+
+
 class _ModelConversions(Conversions):
     """Lets pydantic create its classes from JSON data."""
 
@@ -95,7 +105,7 @@ class _ModelConversions(Conversions):
         self._adapter = functools.cache(lambda described: adapter_of(described.type))
         self._converters = functools.cache(self._field_converters)
         self._reader = functools.cache(_reader)
-        self._seen = functools.cache(_fields_seen_as_input)
+        self._seen, self._inner = functools.cache(_fields_seen_as_input), functools.cache(_fields_for_objects)
 
     def _make(self, described: Annotation) -> Conversion:
         usual = super()._make(described)
@@ -103,13 +113,19 @@ class _ModelConversions(Conversions):
         def unpack(packed: Any, _: Any) -> Any:
             if not (seen := self._seen(described)) or not _is_object(packed, described):
                 return usual.unpack(packed, None)
-            data = self._object(packed, described, seen)
-            try:
-                return self._reader(described).read(data)
-            except Mismatch as mismatch:
-                raise Mismatch(f"{described.type.__name__} rejects it: {mismatch.problem}", mismatch.path) from None
+            return self._validated(packed, described, seen)
 
         return Conversion(usual.exact, usual.pack, unpack) if described.form is Form.CLASS else usual
+
+    def _validated(self, packed: Any, described: Annotation, seen: frozenset[str]) -> Any:
+        inner = seen & self._inner(described)
+        data = self._object(copied_data(packed) if inner else packed, described, seen)
+        try:
+            return read_in_both_forms(self._reader(described).read, data)
+        except Mismatch as mismatch:
+            if not inner or not _needs_object(mismatch.__cause__):
+                raise Mismatch(f"{described.type.__name__} rejects it: {mismatch.problem}", mismatch.path) from None
+        return self._validated(packed, described, seen - inner)
 
     def _value(self, annotation: Any, packed: Any) -> Any:
         return self.of(annotation).unpack(packed, None)
@@ -126,7 +142,7 @@ class _ModelConversions(Conversions):
             for member, tag in tags.items():
                 if kind is list and len(packed) == 2 and packed[0] == tag:
                     data = self._data(member, packed[1])
-                    return [tag, data] if type(data) in (dict, list, str, int) else data
+                    return [tag, data] if type(data) in (dict, list, str, int, Text) else data
         elif form is Form.UNION and kind in (dict, list) and (member := members_by_wire(arguments).get(kind)):
             return self._data(member, packed)
         elif form is Form.DICT and kind is dict:
@@ -159,7 +175,7 @@ class _ModelConversions(Conversions):
             with contextlib.suppress(Exception):  # pydantic does not know the type, or reads it in another way
                 read = self._adapter(described).validate_python(data)
                 if type(read) is type(value) and read == value:
-                    return data
+                    return Text(data, value)
         return value
 
     def _object(self, packed: Any, described: Annotation, seen: frozenset[str] | None) -> Any:
@@ -213,7 +229,7 @@ class InputConversions(_ModelConversions):
                 return made
             sent, data = self._as_object(strip(annotation), copied_data(packed)), self._as_data(annotation, packed)
             try:
-                return checked_result(reader.read(data), made, sent)
+                return checked_result(reader.read(filled(data, {})), made, sent)
             except Mismatch as mismatch:
                 if not _needs_object(mismatch.__cause__):
                     raise

@@ -12,7 +12,6 @@ The rules of this file:
 from __future__ import annotations
 
 import collections
-import contextlib
 import enum
 import functools
 import types
@@ -33,16 +32,17 @@ from rpcnet._types.annotations import (
     union_tags,
 )
 from rpcnet._types.core_schemas import CoreSchema, containers_in, schema_parts
-from rpcnet._types.input_keys import LOOKUP_ERRORS, InputKeys, copied_data, has_ambiguous_keys, input_keys
+from rpcnet._types.input_keys import copied_data, has_ambiguous_keys, input_keys
 from rpcnet._types.iterables import with_lists
 from rpcnet._types.models import explain, is_typed_dict
 from rpcnet._types.pydantic_kinds import is_root_model
+from rpcnet._types.spellings import Spellings
 from rpcnet._types.union_work import TOO_DEEP, with_shared_limit, with_work_limit
+from rpcnet._types.validator_runs import differing_paths
 
 from .layouts import Layout, layout_of
 from .libraries import adapter_of, pydantic
 from .styles import Style
-from .validator_runs import absent_paths, changed_paths, derived_paths, differing_paths
 
 
 class _Create(enum.Enum):
@@ -250,7 +250,6 @@ class PydanticReader:
         )
 
 
-_TWO_SPELLINGS = "validators use some fields by name and change others by alias; they must keep to one spelling"
 _UNIONS = {"union", "tagged-union"}
 _HOLDING: dict[type, tuple[Form, ...]] = {
     dict: (Form.CLASS, Form.DICT),
@@ -283,89 +282,21 @@ class _Validator:
         self._by_alias = not (is_converted and has_ambiguous_keys(found))
         self.is_limited = validate != adapter.validator.validate_python
         self._validate = functools.partial(validate, strict=False) if is_converted else validate
+        self._is_lazy = any(part["type"] == "generator" for part in found)
         self._keys, self._is_converted = input_keys(CoreSchema(adapter.core_schema)), is_converted
 
     def __call__(self, data: Any) -> Any:
         try:
             if self._keys is None:
                 return self._validate(data, by_alias=self._by_alias, by_name=True)
-            return self._in_each_spelling(self._keys, data)
+            return Spellings(self._keys, self._completely, data, is_by_name=self._is_converted).validated()
         except ValueError as error:
             place, problem = explain(error)
             raise Mismatch(problem, place) from None
 
-    def _in_each_spelling(self, keys: InputKeys, data: Any) -> Any:
-        """Validate with aliases, and with names if the class takes those too or a validator needs them."""
-
-        def excuse(error: Exception, *, by_alias: bool) -> None:
-            validate = functools.partial(self._validate, by_alias=by_alias, by_name=not by_alias)
-            keys.excuse(error, validate, data, is_by_name=self._is_converted)
-
-        aliased, named = (keys.renamed(data, is_by_name=self._is_converted, keeps_names=one) for one in (False, True))
-        takes_names = aliased != named
-        try:
-            made = self._validate(copied_data(aliased))
-        except Exception as error:
-            if not takes_names and (not isinstance(error, LOOKUP_ERRORS) or aliased == data):
-                raise
-            excuse(error, by_alias=True)
-            named, options = (named, {}) if takes_names else (data, {"by_alias": self._by_alias, "by_name": True})
-            if self._is_changed_by_alias(keys, data, named, error):
-                raise Mismatch(_TWO_SPELLINGS) from None
-            return self._validate(named, **options)
-        if not takes_names:
-            return made
-        try:
-            with_names = self._validate(copied_data(named))
-        except Exception as error:  # noqa: BLE001 - validators are code of the application
-            excuse(error, by_alias=False)
-            return made
-        return self._checked(keys, data, made, with_names)
-
-    def _checked(self, keys: InputKeys, data: Any, with_aliases: Any, with_names: Any) -> Any:
-        """Return the result of the run in which validators have found their keys."""
-
-        def explained(paths: set[Any], result: Any, **options: Any) -> set[Any]:
-            """Return where a run with both keys agrees with a result, so the other one has only missed a key."""
-            with contextlib.suppress(Exception):  # validators may refuse a second key
-                return paths and paths - differing_paths(result, self._with_both_keys(keys, data, **options))
-            return set()
-
-        if not (differing := differing_paths(with_names, with_aliases)):
-            return with_aliases
-        sent = data if self._is_converted else keys.by_names(data)
-        by_name, by_alias = changed_paths(with_names, with_aliases, sent), changed_paths(with_aliases, with_names, sent)
-        derived = derived_paths(with_names, with_aliases, sent)
-        by_name -= explained(by_name, with_aliases, by_alias=False, by_name=True, extra="allow")
-        by_name |= explained(derived, with_names, by_alias=True, by_name=True, extra="allow")
-        # A field with an alias is left out, because its name could stand in for what a validator has removed.
-        overwritten = {path for path in differing - derived if keys.aliased_names.isdisjoint(path[-1:])}
-        by_name |= explained(overwritten, with_names, by_alias=True, by_name=False, extra="ignore")
-        if by_name and by_alias - by_name:
-            raise Mismatch(_TWO_SPELLINGS)
-        return with_names if by_name else with_aliases
-
-    def _is_changed_by_alias(self, keys: InputKeys, data: Any, named: Any, missed: Exception) -> bool:
-        """Return whether one validator removes or overwrites an alias, although another one has missed a name."""
-        try:
-            with_aliases = self._with_both_keys(keys, data, by_alias=True, by_name=False, extra="ignore")
-            with_names = self._trial(copied_data(named), by_alias=self._by_alias, by_name=True, extra="ignore")
-        except Exception:  # noqa: BLE001 - validators may refuse a second key, or return only names
-            return False
-        changed = changed_paths(with_aliases, with_names, data if self._is_converted else keys.by_names(data))
-        absent = absent_paths(with_aliases, with_names)
-        # An object that has lost even the field that was looked up is made of a new dict with only names.
-        rebuilt = {path[:-1] for path in absent if path[-1:] == missed.args}
-        return any(path not in absent or path[:-1] not in rebuilt for path in changed)
-
-    def _with_both_keys(self, keys: InputKeys, data: Any, **options: Any) -> Any:
-        both = keys.renamed(copied_data(data), is_by_name=self._is_converted, keeps_names=False, repeats=True)
-        return self._trial(both, **options)
-
-    def _trial(self, data: Any, **options: Any) -> Any:
-        if pydantic().VERSION.startswith("2.11."):
-            del options["extra"]
-        return self._validate(data, **options)
+    def _completely(self, data: Any, **options: Any) -> Any:
+        made = self._validate(data, **options)
+        return with_lists(made) if self._is_lazy else made
 
 
 def _check_collisions(hashes: list[int], form: Form) -> None:

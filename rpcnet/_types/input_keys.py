@@ -1,7 +1,7 @@
 """Gives data the keys under which the validators of a pydantic class expect its fields.
 
 rpcnet accepts a field by its name. pydantic can be told to do the same, but a validator that looks for the alias then
-misses the field, and its check is skipped. So names become aliases first.
+misses the field, and its check is skipped. So ``spellings.py`` needs the data with either kind of key.
 
 The rules of this file:
 
@@ -34,11 +34,6 @@ from .core_schemas import (
     wrapped_schema,
 )
 
-LOOKUP_ERRORS = (KeyError, TypeError, AttributeError)
-"""What a validator may raise if it only knows the other spelling of a key."""
-_KEY_ERRORS = {"missing", "extra_forbidden", "unexpected_keyword_argument"}
-"""The errors of pydantic that are about keys rather than values."""
-
 
 def input_keys(schema: CoreSchema) -> InputKeys | None:
     """Return what renames the data for a schema; None if no code of the application could see an alias."""
@@ -63,6 +58,7 @@ class InputKeys:
         self._schema = schema
         parses_text = any(part["type"] == "json" for part in schema_parts(schema.root))
         self._kinds = {dict, list, tuple, *((str, bytes) if parses_text else ())}
+        self.takes_names = any(part.get("config", {}).get("validate_by_name") for part in schema_parts(schema.root))
         self._shapes: dict[int, list[_Shape]] = {}
 
     @functools.cached_property
@@ -71,34 +67,31 @@ class InputKeys:
         fields = (item for part in schema_parts(self._schema.root) for item in field_schemas(part).items())
         return {name for name, field in fields if any(path != [name] for path in input_paths(name, field))}
 
-    def excuse(self, error: Exception, validate: Callable[[Any], Any], data: Any, *, is_by_name: bool) -> None:
-        """Raise an error, unless a validator has only missed the other spelling: it accepts data with both."""
-        if not isinstance(error, LOOKUP_ERRORS) and not _error_types(error) <= {"value_error", "assertion_error"}:
-            raise error
-        try:
-            validate(self.renamed(copied_data(data), is_by_name=is_by_name, keeps_names=False, repeats=True))
-        except Exception as again:
-            if not _error_types(again) <= _KEY_ERRORS:
-                raise
-
-    def renamed(self, data: Any, *, is_by_name: bool, keeps_names: bool, repeats: bool = False) -> Any:
+    def renamed(self, data: Any, *, is_by_name: bool, keeps_names: bool) -> Any:
         """Return data that pydantic reads with the settings of its classes.
 
         Args:
             data: may have objects, which stay as they are.
             is_by_name: whether the name of a field means that field, even if it is the alias of another one.
-            keeps_names: whether a name stays if its class accepts it.
-            repeats: whether the old keys stay beside the new ones.
+            keeps_names: whether a name stays if pydantic can be told to read it.
 
         Raises:
             ValueError: two values would get the same key.
         """
         rename = functools.partial(_Shape.rename, is_by_name=is_by_name, keeps_names=keeps_names)
-        return self._with_keys(data, rename, is_by_name=is_by_name, repeats=repeats)
+        return self._with_keys(data, rename, is_by_name=is_by_name, repeats=False)
 
     def by_names(self, data: Any) -> Any:
         """Return data with each field under its name, as in the validated objects."""
         return self._with_keys(data, _Shape.by_names, is_by_name=False, repeats=False)
+
+    def with_both(self, data: Any, watch: Callable[[str, list[str]], str], *, adds_aliases: bool) -> Any:
+        """Return a copy with aliases or names added. ``watch`` replaces each old key, given the names of its fields."""
+        replace = functools.partial(_Shape.watched, watch=watch, names=adds_aliases)
+        add: Any = functools.partial(_Shape.rename, is_by_name=False, keeps_names=False)
+        watched = self._with_keys(data, replace, is_by_name=False, repeats=False)
+        both = self._with_keys(watched, add if adds_aliases else _Shape.by_names, is_by_name=False, repeats=True)
+        return copied_data(both)
 
     def _with_keys(self, data: Any, rename: Callable[[_Shape, Any], Any], *, is_by_name: bool, repeats: bool) -> Any:
         kinds = self._kinds
@@ -172,18 +165,15 @@ class _Shape:
         self._targets = {name: own[0] for name, own in paths.items() if own[0] != [name]}
         from_end = [name for name, path in self._targets.items() if type(path[-1]) is int and path[-1] < 0]
         self._targets |= {name: self._targets.pop(name) for name in from_end}  # last, when their lists are complete
-        self._accepted = {
-            name
-            for name in self._targets.keys() - self._aliases
-            if config.get("validate_by_name") or [name] in list(self.fields[name].get("validation_alias", ()))
-        }
+        self._accepted = {name for name, path in self._targets.items() if path[0] not in paths} - self._aliases
         if config.get("validate_by_alias") is False:
             self._targets = {
                 key: [name] for name, own in paths.items() for key, *rest in own if not rest and key not in paths
             }
             self._aliases = set()
         elif owner.get("custom_init"):
-            parameters, self._accepted = signature_of(owner["cls"].__init__).parameters, set()
+            parameters = signature_of(owner["cls"].__init__).parameters
+            self._accepted = self._accepted if config.get("validate_by_name") else set()  # it validates by itself
             self._targets = {name: path for name, path in self._targets.items() if name not in parameters}
 
     def fit(self, data: Mapping[Any, Any]) -> tuple[bool, int, int]:
@@ -192,6 +182,13 @@ class _Shape:
             return True, len(data) if self.others and self.others["type"] == "any" else 0, len(data)
         may_be_valid = all(_allows(field, self._keys[name], data) for name, field in self.fields.items())
         return may_be_valid, len(self._known.intersection(data)), len(data.keys() - self._targets.keys())
+
+    def watched(self, data: dict[Any, Any], *, watch: Callable[..., str], names: bool) -> dict[Any, Any]:
+        fields: dict[str, list[str]] = {}
+        for name, keys in self._keys.items():
+            for key in (self._targets.keys() & {name}) - self._aliases if names else keys - self.fields.keys():
+                fields.setdefault(key, []).append(name)
+        return {watch(key, fields[key]) if key in fields else key: value for key, value in data.items()}
 
     def by_names(self, data: dict[Any, Any]) -> dict[Any, Any]:
         found = {key: value for key, value in data.items() if key not in self._aliases}
@@ -221,12 +218,6 @@ def copied_data(data: Any) -> Any:
     if type(data) is list:
         return data.copy() if {dict, list}.isdisjoint(map(type, data)) else list(map(copied_data, data))
     return data
-
-
-def _error_types(error: Any) -> set[str]:
-    if isinstance(error, importlib.import_module("pydantic_core").ValidationError):
-        return {one["type"] for one in error.errors(include_url=False, include_input=False)}
-    return {type(error).__name__}
 
 
 def _around(field: Schema, path: Sequence[Any]) -> Schema:

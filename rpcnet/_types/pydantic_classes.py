@@ -4,7 +4,7 @@ The rules of this file:
 
 * Fields are sent by name, with the values that the object has. Where pydantic takes other input than it stores
   (``Base64Bytes``, ``Json``), the value is encoded again for the validator.
-* Validators that see the input get the keys that the class takes; see ``input_keys.py``.
+* Validators that see the input may know names or aliases; see ``spellings.py``.
 * pydantic does not validate defaults, so a field that has its default is not given to the validator.
 * A field of a model that was never set stays unset. It is sent only if the receiver could not know its value: a factory
   created it, or it was modified.
@@ -19,7 +19,6 @@ import functools
 import importlib
 import logging
 import sys
-import types
 import typing
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
@@ -32,10 +31,12 @@ from rpcnet._util.introspection import own_annotations
 
 from .core_schemas import CoreSchema, gets_input, is_foreign_validator, schema_parts
 from .fields import EXTRA_KEY, UNSET_KEY, Field, Model, Unsupported, empty_object, is_default
-from .input_keys import LOOKUP_ERRORS, InputKeys, has_ambiguous_keys, input_keys
+from .input_keys import InputKeys, copied_data, has_ambiguous_keys, input_keys
 from .iterables import with_limited_lists, with_lists
-from .pydantic_kinds import config_of, has_validator
+from .pydantic_kinds import has_validator
+from .spellings import Spellings
 from .union_work import with_work_limit
+from .validator_runs import ABSENT, differences, outcome
 
 logger = logging.getLogger("rpcnet.rpc")
 
@@ -58,7 +59,6 @@ def read_pydantic_model(cls: Any, as_json: Sequence[str] = ()) -> Model:
     if not cls.__pydantic_complete__ and not cls.model_rebuild(raise_errors=False):
         raise Unsupported(f"{cls.__name__} names something that is not defined at module level")
     _reject_imports(cls)
-    _warn_of_checks_by_name(cls)
     models = _Models(cls, as_json)
     schema = cls.__pydantic_core_schema__
     if not as_json and _version() < (2, 13) and has_iterators(cls) and CoreSchema(schema).may_hide(schema):
@@ -122,7 +122,6 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
     pydantic = importlib.import_module("pydantic")
     pydantic.dataclasses.rebuild_dataclass(cls, raise_errors=False)
     _reject_imports(cls)
-    _warn_of_checks_by_name(cls)
     arguments, new = importlib.import_module("pydantic_core").ArgsKwargs, empty_object(cls)
     infos, fields = cls.__pydantic_fields__, plain.fields
     encoders = encoders_of(cls, as_json)
@@ -131,7 +130,8 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
     has_code = bool(encoders) or is_lazy or _has_code(cls)
 
     def as_arguments(given: _Fields, **options: Any) -> Any:
-        return validator_of(cls)(arguments((), given), **options)
+        validator_of(cls)(arguments((), given), self_instance=(made := new()), **options)
+        return made
 
     by_name = validates_by_name()
     validate = _named_validator(cls, as_arguments, by_alias=by_alias) if by_name else as_arguments
@@ -142,8 +142,7 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
             for name, value in _adapted(found, encoders).items()
             if (argument := fields[name].argument) is not None and not is_default(found[name], fields[name].default)
         }
-        made = new()
-        validate(given, self_instance=made)
+        made = validate(given)
         for name, value in found.items():
             if fields[name].argument is None and not (has_code and hasattr(made, name)):
                 object.__setattr__(made, name, value)
@@ -303,26 +302,17 @@ def _field(name: str, info: Any, *, is_root: bool) -> Field:
 
 
 def _named_validator(cls: Any, validate: Callable[..., Any], *, by_alias: bool) -> Callable[..., Any]:
-    """Return a function that validates fields by name. Validators that could tell get the keys that the class takes."""
+    """Return a function that validates fields by name."""
     if (keys := _keys_of(cls)) is None:
         return functools.partial(validate, by_name=True, by_alias=by_alias)
-    by_name = None if has_ambiguous_keys(class_parts(cls)) else True
-    needs_no_alias = by_name and all(map(_takes_names, class_parts(cls)))
+    takes_names = not has_ambiguous_keys(class_parts(cls)) and all(map(_takes_names, class_parts(cls)))
 
-    def with_keys(given: Any, **options: Any) -> Any:
-        accepted = (
-            {**given}
-            if needs_no_alias and type(given) is dict
-            else keys.renamed(given, is_by_name=True, keeps_names=True)
-        )
-        try:
-            return validate(accepted, by_name=by_name, **options)
-        except LOOKUP_ERRORS as error:  # the validator may only know the other spelling
-            keys.excuse(error, functools.partial(validate, by_name=by_name), given, is_by_name=True)
-        aliased = keys.renamed(given, is_by_name=True, keeps_names=False)
-        if aliased == keys.renamed(given, is_by_name=True, keeps_names=True):
-            return validate(given, by_name=True, by_alias=by_alias, **options)
-        return validate(aliased, by_name=by_name, **options)
+    def with_keys(given: Any) -> Any:
+        if takes_names:  # as in a call of the constructor, one run is enough if it keeps every value
+            made = outcome(validate, copied_data(given), by_name=True)
+            if all(each.one is ABSENT for each in differences(given, made)):
+                return made
+        return Spellings(keys, validate, given, is_by_name=True).validated(prefers_names=takes_names)
 
     return with_keys
 
@@ -330,27 +320,6 @@ def _named_validator(cls: Any, validate: Callable[..., Any], *, by_alias: bool) 
 @functools.lru_cache(maxsize=1024)
 def _keys_of(cls: Any) -> InputKeys | None:
     return input_keys(CoreSchema(cls.__pydantic_core_schema__)) if any(map(gets_input, class_parts(cls))) else None
-
-
-@functools.lru_cache(maxsize=1024)
-def _warn_of_checks_by_name(cls: Any) -> None:
-    """Warn once of each validator that seems to look for the name of a field, but will get its alias."""
-    config, decorators = config_of(cls), cls.__pydantic_decorators__
-    if config.get("validate_by_name") or config.get("populate_by_name"):
-        return
-    for one in (*decorators.model_validators.values(), *decorators.root_validators.values()):
-        texts = _texts_in(getattr(one.func, "__code__", None)) if one.info.mode != "after" else set()
-        for name, info in cls.__pydantic_fields__.items():
-            if name in texts and (keys := set(_alias_keys(info)) - {None}) and keys.isdisjoint(texts):
-                advice = "%s.%s seems to look for %r, but gets that field as %r; use the alias, or set validate_by_name"
-                logger.warning(advice, cls.__name__, one.cls_var_name, name, min(keys))
-
-
-def _texts_in(constant: object) -> set[str]:
-    inner = constant.co_consts if isinstance(constant, types.CodeType) else constant
-    if isinstance(inner, (tuple, frozenset)):
-        return {text for one in inner for text in _texts_in(one)}
-    return {inner} if isinstance(inner, str) else set()
 
 
 def _takes_names(part: Mapping[str, Any]) -> bool:

@@ -191,9 +191,13 @@ async def test_generated_validators_see_and_refuse_what_they_do_in_fastapi(seed,
             assert (theirs.status_code, ours.status_code) in ((200, 200), (422, 400)), (spelled, ours.text)
             if ours.is_success:
                 assert [one for one in expected if one not in seen] == [], spelled
-                assert [one for one in seen if one not in expected] == [], spelled
+                assert seen[-1] == expected[-1], spelled  # what the handler got
             else:
                 assert "no administrators" in ours.text
+            if style == "fastapi" and ours.is_success:
+                seen.clear()
+                await call(http, f"/Users/m{number}", value=aliased)
+                assert seen == expected
             statuses.add(ours.status_code)
     assert statuses == {200, 400}
 
@@ -255,9 +259,16 @@ class Account(BaseModel, alias_generator=to_camel):
     id: uuid.UUID = Field(default_factory=uuid.uuid4)
 
 
-def checked_by(check, base=Account, **config):
+def checked_by(check, base=Account, mode="before", **config):
     class Checked(base, **config):
-        _check = model_validator(mode="before")(lambda cls, data: check(data))
+        if mode == "before":
+            _check = model_validator(mode="before")(lambda cls, data: check(data))
+        elif mode == "wrap":
+            _check = model_validator(mode="wrap")(lambda cls, data, handler: handler(check(data)))
+        else:
+
+            def __init__(self, **data):
+                super().__init__(**check(data))
 
     return Checked
 
@@ -405,8 +416,6 @@ async def test_fields_are_derived_from_the_spelling_that_the_validator_knows(sty
         name = data.get(spell("full_name"), "")
         return without_role(data, spell("user_role")) | {"slug": name.lower()} | ({} if name else {"hidden": True})
 
-    if extra == "forbid" and pydantic.VERSION.startswith("2.11"):
-        pytest.skip("pydantic 2.11 cannot validate such a class with both keys")
     base = pydantic.create_model("Page", __base__=Account, full_name=str, slug=(str, ""), hidden=(bool, False))
     cls = checked_by(derive, base, populate_by_name=True, extra=extra)
     async with site(service_of([cls], received := [])[0], style) as (http, _):
@@ -544,9 +553,6 @@ async def test_a_validator_that_only_knows_names_gets_them(style, full_name, ext
     more = {"note": 1} if extra == "allow" and keeps_others else {}
     async with site(service_of([cls], received := [])[0], style) as (http, _):
         value = {"full_name": " Ada", "user_role": "admin", **more}
-        if pydantic.VERSION.startswith("2.11.") and (extra, keeps_others, full_name) == ("allow", False, (str, "")):
-            assert "one spelling" in await refusal(http, "/Users/m0", value=value)  # it cannot ignore extras in one run
-            return
         await call(http, "/Users/m0", value=value)
     assert (received[0].full_name, received[0].user_role, received[0].model_extra or {}) == ("Ada", Role.ADMIN, more)
 
@@ -721,3 +727,175 @@ async def test_a_name_means_its_own_field_in_the_default_style():
     async with site(service_of([Checked], received := [])[0], "rpcnet") as (http, _):
         await call(http, "/Users/m0", value={"one": 1})
     assert received == [Checked(two=1)]
+
+
+def unless(is_refused, data):
+    if is_refused:
+        raise ValueError("not allowed")
+    return data
+
+
+class Profile(BaseModel, alias_generator=to_camel):
+    full_name: str = ""
+    is_admin: bool = False
+
+
+ONE_SPELLING = {
+    "refuse": (lambda data, name, flag: unless(data.get(flag), data), None),
+    "remove": (lambda data, name, flag: without_role(data, flag), ("Ada", False)),
+    "overwrite": (lambda data, name, flag: {**data, flag: False}, ("Ada", False)),
+    "convert": (lambda data, name, flag: {**data, name: data.get(name, "").upper()}, ("ADA", True)),
+    "require": (lambda data, name, flag: unless(name not in data, data), ("Ada", True)),
+    "default": (lambda data, name, flag: {name: "nobody", **data}, ("Ada", True)),
+    "allowlist": (lambda data, name, flag: {key: data[key] for key in data.keys() & {name}}, ("Ada", False)),
+    "rebuild": (lambda data, name, flag: {name: data.get(name, ""), flag: data.get(flag, False)}, ("Ada", True)),
+    "no others": (lambda data, name, flag: unless(set(data) - {name, flag}, data), ("Ada", True)),
+    "prefix": (lambda data, name, flag: {k: data[k] for k in data if not k.startswith(flag[:3])}, ("Ada", False)),
+    "any case": (lambda data, name, flag: {k: data[k] for k in data if k.lower() != flag.lower()}, ("Ada", False)),
+    "match case": (
+        lambda data, name, flag: {{name.lower(): name}[k.lower()]: data[k] for k in data if k.lower() == name.lower()},
+        ("Ada", False),
+    ),
+}
+"""Validators that know the keys of a profile in one spelling, and what they make of an administrator."""
+
+
+@pytest.mark.slow
+@in_both_styles
+@pytest.mark.parametrize("takes_names", [False, True])
+@pytest.mark.parametrize("spell", [str, to_camel])
+@pytest.mark.parametrize(
+    ("mode", "extra"), [("before", "allow"), ("before", "forbid"), ("wrap", "ignore"), ("init", "ignore")]
+)
+@in_asyncio
+async def test_a_validator_has_the_same_effect_in_either_spelling(style, takes_names, spell, mode, extra):
+    if spell is str and not takes_names and (mode == "init" or (mode == "wrap" and pydantic.VERSION < "2.12")):
+        pytest.skip("pydantic cannot be told to read the names of such a class")
+    keys, config = (spell("full_name"), spell("is_admin")), {"populate_by_name": takes_names, "extra": extra}
+    checks = [lambda data, check=check: check(copy.deepcopy(data), *keys) for check, _ in ONE_SPELLING.values()]
+    kinds = [pydantic.create_model("Team", all=list[checked_by(check, Profile, mode, **config)]) for check in checks]
+    value, found = {"all": [{"full_name": "Ada", "is_admin": True}]}, {}
+    async with site(service_of(kinds, received := [], has_routes=False)[0], style) as (http, _):
+        for number, kind in enumerate(ONE_SPELLING):
+            await http.post(f"/Users/m{number}", json={"value": value})
+            found[kind] = tuple(inner for _, inner in received.pop().all[0]) if received else None
+    assert found == {kind: expected for kind, (_, expected) in ONE_SPELLING.items()}
+
+
+async def arrived(kind, value, style="rpcnet"):
+    """Return what the handler gets, or the message of the refusal."""
+    async with site(service_of([kind], received := [], has_routes=False)[0], style) as (http, _):
+        response = await http.post("/Users/m0", json={"value": value})
+    assert response.status_code in (200, 400)
+    return received[0] if received else response.json()["message"]
+
+
+@in_both_styles
+@pytest.mark.parametrize(
+    "change", [lambda key: key.lower(), lambda key: key.upper(), lambda key: "".join(key.upper().split("_"))]
+)
+@in_asyncio
+async def test_a_validator_that_rewrites_keys_loses_no_field(style, change):
+    base = pydantic.create_model("Place", zip_code=(str, Field("", alias="ZIPCODE", max_length=5)))
+    cls = checked_by(lambda data: {change(key): data[key] for key in data}, base)
+    assert (await arrived(cls, {"zip_code": "10115"}, style)).zip_code == "10115"
+    assert "at most 5" in await arrived(cls, {"zip_code": "101150"}, style)
+
+
+@in_both_styles
+@in_asyncio
+async def test_a_removed_alias_does_not_arrive_in_a_dict_that_is_rebuilt_from_names(style):
+    def clean(data):
+        data.pop("isAdmin", None)
+        return {"full_name": data["full_name"], "is_admin": data.get("is_admin", False)}
+
+    for full_name in (str, (str, "")):
+        cls = checked_by(clean, pydantic.create_model("Own", __base__=Profile, full_name=full_name))
+        assert "one spelling" in await arrived(cls, {"full_name": "Ada", "is_admin": True}, style)
+
+
+@in_both_styles
+@pytest.mark.parametrize("reads_name", [False, True])
+@in_asyncio
+async def test_a_name_in_data_that_a_validator_moves_does_not_pass_a_check_of_the_alias(style, reads_name):
+    def flatten(data):
+        more = {"full_name": data["full_name"]} if reads_name else {}
+        return without_role(data | json.loads(data["more"]), "isAdmin") | more
+
+    cls = checked_by(flatten, pydantic.create_model("Own", __base__=Profile, more=str))
+    found = await arrived(cls, {"full_name": "Ada", "more": '{"is_admin": true}'}, style)
+    assert "one spelling" in found if reads_name else not found.is_admin
+
+
+@in_both_styles
+@pytest.mark.parametrize("takes_names", [False, True])
+@in_asyncio
+async def test_a_validator_may_add_a_required_field_by_its_name(style, takes_names):
+    def add(data):
+        return data | {"shown_as": data["full_name"]} if "full_name" in data else data
+
+    cls = checked_by(add, pydantic.create_model("Own", __base__=Profile, shown_as=str), populate_by_name=takes_names)
+    more = {"shown_as": ""} if style == "rpcnet" else {}  # whose gateway asks for every required field
+    assert (await arrived(cls, {"full_name": "Ada", **more}, style)).shown_as == "Ada"
+
+
+@in_both_styles
+@in_asyncio
+async def test_a_check_by_name_holds_in_an_iterable(style):
+    cls = checked_by(lambda data: unless(data.get("is_admin"), data), Profile)
+    holder = pydantic.create_model("Team", all=collections.abc.Iterable[cls])
+    assert "not allowed" in await arrived(holder, {"all": [{"is_admin": True}]}, style)
+
+
+@in_both_styles
+@in_asyncio
+async def test_a_salt_or_a_token_that_is_valid_once_does_not_refuse_a_request(style):
+    tokens = ["valid"]
+    for check, takes_names in ((lambda _: uuid.uuid4().hex, True), (lambda _: tokens.pop(), False)):
+        base = pydantic.create_model("Own", __base__=Account, the_key=Annotated[str, pydantic.AfterValidator(check)])
+        cls = checked_by(dict, base, populate_by_name=takes_names)
+        assert isinstance(await arrived(cls, {"the_key": "", "user_role": "guest"}, style), cls)
+
+
+NOON = dt.datetime(2026, 1, 2, 12)  # noqa: DTZ001 - validators add the zone
+NOON_UTC = NOON.replace(tzinfo=dt.UTC)
+TIMES = {
+    "changes objects": (lambda it: it.replace(tzinfo=dt.UTC) if isinstance(it, dt.datetime) else it, NOON_UTC),
+    "skips text": (lambda it: it if isinstance(it, str) else it.replace(tzinfo=dt.UTC), NOON_UTC),
+    "needs objects": (lambda it: it if it.tzinfo else it.replace(tzinfo=dt.UTC), NOON_UTC),
+    "parses": (lambda it: dt.datetime.strptime(it, "%d.%m.%Y") if isinstance(it, str) else it, NOON),  # noqa: DTZ007
+    "changes text": (lambda it: it + "Z" if isinstance(it, str) else it, NOON_UTC),
+    "needs text": (lambda it: it + "Z", NOON_UTC),
+    "demands text": (lambda it: unless(not isinstance(it, str), it), NOON),
+    "replaces the rest": (lambda it: it if isinstance(it, str) else NOON.replace(year=1970), NOON),
+    "refuses the object": (lambda it: unless(it == NOON, it), None),
+    "refuses the text": (lambda it: unless(it == NOON.isoformat(), it), None),
+}
+
+
+@pytest.mark.parametrize("kind", TIMES)
+@in_asyncio
+async def test_a_validator_may_expect_text_or_an_object_in_the_default_style(kind):
+    check, expected = TIMES[kind]
+    event = pydantic.create_model("Event", __base__=User, at=Annotated[dt.datetime, pydantic.BeforeValidator(check)])
+    cls, value = pydantic.create_model("Day", events=list[event]), {"at": NOON.isoformat(), "user_role": "guest"}
+    found = await arrived(cls, {"events": [value]})
+    assert "not allowed" in found if expected is None else found.events[0].at == expected
+    assert isinstance(await arrived(cls, {"events": [value | {"user_role": "admin"}]}), str)
+
+
+@in_asyncio
+async def test_a_change_of_one_object_does_not_disable_a_change_of_other_text():
+    start, end = (
+        Annotated[dt.datetime, pydantic.BeforeValidator(TIMES[f"changes {one}"][0])] for one in ("objects", "text")
+    )
+    cls = pydantic.create_model("Span", start=start, end=end)
+    assert 'mode "after"' in await arrived(cls, dict.fromkeys(("start", "end"), NOON.isoformat()))
+
+
+@in_asyncio
+async def test_a_validator_gets_inner_objects_if_it_needs_them_and_no_other_one_could_miss_their_dicts():
+    cls = checked_by(lambda data: unless(data["own"].is_admin, data), pydantic.create_model("Seat", own=Profile))
+    assert (await arrived(cls, {"own": {"full_name": "Ada"}})).own.full_name == "Ada"
+    assert "not allowed" in await arrived(cls, {"own": {"is_admin": True}})
+    assert "is_admin" in await arrived(guarded(cls), {"the_value": {"own": {}}})

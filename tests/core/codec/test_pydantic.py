@@ -632,17 +632,68 @@ def test_a_validator_may_write_aliases_and_an_extra_field_may_repeat_one() -> No
     assert round_trip(Embeddings, value) == value
 
 
-def test_a_validator_that_needs_a_name_gets_it_and_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_validator_that_needs_a_name_gets_it() -> None:
     class Booking(BaseModel, alias_generator=to_camel):
         first_day: int
         _check = pydantic.model_validator(mode="before")(lambda data: data | {"first_day": abs(data["first_day"])})
 
     assert received(Booking, {"first_day": 4}).first_day == 4
 
-    class Unaliased(BaseModel):
-        day: int
-        _check = pydantic.model_validator(mode="before")(lambda data: {"day": data["day"]})
 
-    assert received(Unaliased, {"day": 4}).day == 4
-    [warning] = caplog.messages
-    assert "Booking._check seems to look for 'first_day', but gets that field as 'firstDay'" in warning
+KEEPING = {
+    "default": lambda data, key: {key: "USD"} | data,
+    "allowlist": lambda data, key: {name: data[name] for name in data if name in ("amount", key)},
+    "rebuilt": lambda data, key: {"amount": data["amount"], key: data.get(key, "USD")},
+    "derived": lambda data, key: data | {"amount": 500 if data.get(key) == "JPY" else 5},
+}
+
+
+@pytest.mark.parametrize("takes_names", [False, True])
+@pytest.mark.parametrize("key", ["currency_code", "currencyCode"])
+@pytest.mark.parametrize("extra", ["ignore", "allow", "forbid"])
+@pytest.mark.parametrize("kind", KEEPING)
+def test_a_field_that_the_sender_has_set_arrives(kind: str, extra: Any, key: str, takes_names: bool) -> None:
+    class Payment(BaseModel, alias_generator=to_camel, populate_by_name=takes_names, extra=extra):
+        amount: int
+        currency_code: str | None = Field(None, pattern="^[A-Z]+$")
+        _check = pydantic.model_validator(mode="before")(lambda data: KEEPING[kind](data, key))
+
+    arrived = round_trip(Payment, Payment.model_construct(amount=500, currency_code="JPY"))
+    assert (arrived.amount, arrived.currency_code, arrived.model_extra or {}) == (500, "JPY", {})
+    with pytest.raises(InvalidArgument):
+        received(Payment, {"amount": 500, "currency_code": "?"})
+
+
+def test_a_stub_needs_no_run_with_aliases_if_the_class_takes_names() -> None:
+    class File(BaseModel, alias_generator=to_camel, populate_by_name=True):
+        content: pydantic.Base64Bytes
+        the_tags: list[str]
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def split(cls, data: Any) -> Any:
+            return data | {"theTags": data["theTags"].split()} if "theTags" in data else data
+
+    value = File(content=b"AP8=", theTags="a b")
+    assert round_trip(File, value) == value
+
+
+@pytest.mark.parametrize("key", ["is_admin", "isAdmin"])
+def test_a_class_that_only_takes_aliases_is_checked_in_either_spelling(key: str) -> None:
+    def check(data: Any) -> Any:
+        assert not getattr(data, "kwargs", data).get(key), "read-only"
+        return data
+
+    class User(BaseModel):
+        is_admin: bool = Field(alias="isAdmin")
+        _check = pydantic.model_validator(mode="before")(check)
+
+    @pydantic.dataclasses.dataclass
+    class Row:
+        is_admin: bool = Field(alias="isAdmin")
+        _check = pydantic.model_validator(mode="before")(check)
+
+    for cls in (User, Row):
+        assert received(cls, {"is_admin": False}).is_admin is False
+        with pytest.raises(InvalidArgument, match="read-only"):
+            received(cls, {"is_admin": True})

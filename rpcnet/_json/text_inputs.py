@@ -1,0 +1,107 @@
+"""Validates dates, enums and the like for validators that expect their text, as in FastAPI, or objects, as from a stub.
+
+The rules of this file:
+
+* The text comes first. Objects only replace it if a validator cannot read it at all.
+* Then each type is tried as objects, and what validators do to those counts too.
+* It does not count if they do the same to a made-up object: they only take text.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import attrs
+
+from rpcnet._core.codec.scalars import Mismatch
+from rpcnet._types.core_schemas import containers_in
+from rpcnet._types.validator_runs import LOOKUP_ERRORS, differences, differing_paths, error_types, outcome
+
+from .libraries import pydantic
+
+_OTHER_FORMAT = re.compile(r"time data .* does not match format|unconverted data remains|not enough values to unpack")
+"""The errors of ``strptime``, and of ``day, month, year = text.split(".")``."""
+
+
+@attrs.frozen(eq=False)
+class Text:
+    """A value in JSON data that stands for an object."""
+
+    data: str | int
+    value: Any
+
+
+def filled(data: Any, objects: Mapping[Text, Any]) -> Any:
+    """Return a copy with these objects, and with the JSON of every other ``Text``."""
+    if type(data) is dict:
+        return {filled(key, objects): filled(inner, objects) for key, inner in data.items()}
+    if type(data) is list:
+        return data.copy() if {dict, list, Text}.isdisjoint(map(type, data)) else [filled(one, objects) for one in data]
+    return objects.get(data, data.data) if type(data) is Text else data
+
+
+def read_in_both_forms(read: Callable[[Any], Any], data: Any) -> Any:
+    """Return the object for data that may have ``Text`` in it; raises ``Mismatch``."""
+    kinds: dict[type, dict[Text, Any]] = {}
+    for container in containers_in([data]):
+        for one in container.values() if type(container) is dict else container:
+            if type(one) is Text:
+                kinds.setdefault(type(one.value), {})[one] = one.value
+    every = {text: text.value for objects in kinds.values() for text in objects}
+    kept: dict[Text, Any] = {}
+
+    def run(objects: dict[Text, Any]) -> Any:
+        return outcome(read, filled(data, kept | objects))
+
+    made = run({})
+    if kinds and _cannot_read(made):
+        for kind, objects in list(kinds.items()):
+            if _cannot_read(run({text: text.value for text in every.keys() - objects.keys()})):
+                kept |= kinds.pop(kind)
+        made = run({})
+    if len(kinds) > 1 and not isinstance(made, Exception) and not differing_paths(made, run(every)):
+        return made
+    for objects in kinds.values():
+        if not isinstance(made, Exception) and _counts(made, other := run(objects), objects, run):
+            made, kept = other, kept | objects
+    if isinstance(made, Exception):
+        raise made
+    return made
+
+
+def _counts(made: Any, other: Any, objects: dict[Text, Any], run: Callable[[dict[Text, Any]], Any]) -> bool:
+    """Return whether validators have refused or changed one of these objects, but not its text."""
+    if isinstance(other, Exception):
+        if isinstance(_cause(other), LOOKUP_ERRORS) or isinstance(run({}), Exception):  # a token may only be valid once
+            return False
+        return not error_types(_cause(other)) <= error_types(_cause(run(dict.fromkeys(objects, object()))))
+    found = {each.path: str(each.one) for each in differences(made, other)}
+    changed = set(found.values()).intersection(map(str, objects.values() if found else ()))
+    if not changed:
+        return False
+    made_up = {text: object() for text, value in objects.items() if str(value) in changed}
+    error = _cause(run(made_up))
+    passed = {id(one["input"]) for one in _details(error)}
+    if not isinstance(error, LOOKUP_ERRORS) and not passed.issuperset(map(id, made_up.values())):
+        return False
+    if {path for path, one in found.items() if one not in changed} - differing_paths(made, run({})):
+        raise Mismatch('validators give one result for text and another for objects; use the mode "after"')
+    return True
+
+
+def _cannot_read(made: Any) -> bool:
+    errors = [_cause(one.get("ctx", {}).get("error")) for one in _details(_cause(made))]
+    return isinstance(_cause(made), (TypeError, AttributeError)) or any(_OTHER_FORMAT.match(str(one)) for one in errors)
+
+
+def _cause(made: Any) -> Any:
+    """Return the error that a ``Mismatch`` or a ``ValueError`` has replaced."""
+    while type(made) in (Mismatch, ValueError) and made.__context__ is not None:
+        made = made.__context__
+    return made
+
+
+def _details(error: Any) -> list[Any]:
+    return error.errors(include_url=False) if isinstance(error, pydantic().ValidationError) else []

@@ -1,0 +1,153 @@
+"""Compares what validators have made of one request in two forms, such as with aliases and with names.
+
+A check may remove or overwrite a value instead of raising an error. The run in which it missed that value must not
+provide the result.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import dataclasses
+import datetime as dt
+import functools
+import importlib
+import operator
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from .arrays import is_array, pack_array
+from .pydantic_kinds import is_pydantic_model, is_root_model
+
+LOOKUP_ERRORS = (KeyError, TypeError, AttributeError)
+"""What a validator may raise if it only knows another form of its input."""
+ABSENT = object()
+_UNKNOWN = object()
+"""Stands for the parts of a value that cannot be found in what was sent."""
+_adapter = functools.lru_cache(maxsize=256)(lambda kind: importlib.import_module("pydantic").TypeAdapter(kind))
+
+
+class Difference(NamedTuple):
+    """A place at which two results have different data."""
+
+    path: tuple[Any, ...]
+    one: Any
+    other: Any
+    sent: Any
+    is_extra: bool = False
+    """Whether it is in an extra field of a model."""
+
+    @property
+    def field(self) -> Any:
+        return next((step for step in reversed(self.path) if type(step) is not int), "root")
+
+    @property
+    def was_sent(self) -> bool:
+        return self.sent is not ABSENT and self.sent is not _UNKNOWN
+
+    def changes(self) -> tuple[bool, bool]:
+        """Return for each result whether it shows that a validator has changed what was sent."""
+        return _has_changed(self.one, self.other, self.sent), _has_changed(self.other, self.one, self.sent)
+
+
+def outcome(validate: Callable[..., Any], *data: Any, **options: Any) -> Any:
+    """Return the result of a run, or its exception."""
+    try:
+        return validate(*data, **options)
+    except Exception as error:  # noqa: BLE001 - validators are code of the application
+        return error
+
+
+def error_types(made: Any) -> set[str]:
+    """Return the kinds of errors in an outcome."""
+    if isinstance(made, importlib.import_module("pydantic_core").ValidationError):
+        return {one["type"] for one in made.errors(include_url=False, include_input=False)}
+    return {type(made).__name__} if isinstance(made, Exception) else set()
+
+
+def checked_result(usual: Any, other: Any, sent: Any) -> Any:
+    """Return the usual result, unless only the other one shows that a validator has changed the data that was sent."""
+    found = [each.changes() for each in differences(usual, other, sent)]
+    return other if not any(first for first, _ in found) and any(second for _, second in found) else usual
+
+
+def differing_paths(one: Any, other: Any) -> set[tuple[Any, ...]]:
+    """Return where two results have different data, whatever its classes are."""
+    return {each.path for each in differences(one, other)}
+
+
+def _has_changed(value: Any, other: Any, sent: Any) -> bool:
+    if type(value) is type(other) is type(sent) is str and _folded(value) != _folded(sent) == _folded(other):
+        return True
+    return (value is ABSENT and sent is not ABSENT) or not differing_paths(other, sent)
+
+
+def _folded(text: str) -> str:
+    """Remove the differences that many fields normalize."""
+    return text.strip().casefold()
+
+
+def differences(one: Any, other: Any, sent: Any = ABSENT, path: tuple[Any, ...] = ()) -> Iterator[Difference]:
+    """Yield the differences between two results, given the data that was sent, by name."""
+    if type(one) is type(other) is list and len(one) == len(other) and all(map(operator.is_, one, other)):
+        return  # much quicker for vectors
+    one, other = (value.root if is_root_model(type(value)) else value for value in (one, other))
+    first, second = _parts(one), _parts(other)
+    if first is not None and second is not None:
+        keys = {**first, **second}.keys()
+        given = _with_keys_like(keys, sent) if type(sent) is dict else _parts(sent)
+        missing = ABSENT if sent is ABSENT or (given is not None and given.keys() <= keys) else _UNKNOWN
+        for key in keys:
+            a, b, c = first.get(key, ABSENT), second.get(key, ABSENT), (given or {}).get(key, missing)
+            if a is not b:
+                for each in differences(a, b, c, (*path, key)):
+                    is_extra = is_pydantic_model(type(one)) and key not in type(one).model_fields
+                    yield each._replace(is_extra=True) if is_extra else each
+    elif not _are_equal(one, other) and not _is_read_as(one, other) and not _is_read_as(other, one):
+        yield Difference(path, one, other, sent)
+
+
+def _are_equal(one: Any, other: Any) -> bool:
+    with contextlib.suppress(Exception):  # classes of the application
+        if is_array(one):
+            first, second = pack_array(one), pack_array(other)
+            return first == second and bytes(first.data) == bytes(second.data)
+        kind: Any = type(one)
+        if kind.__eq__ is object.__eq__ and kind is type(other) and one is not other:
+            return not differing_paths(one.__reduce_ex__(4)[1:3], other.__reduce_ex__(4)[1:3])  # what copy would use
+        return bool(one == other) and (not isinstance(one, dt.datetime) or one.utcoffset() == other.utcoffset())
+    return False
+
+
+def _parts(value: Any) -> Mapping[Any, Any] | None:
+    if is_pydantic_model(type(value)):
+        fields = {name: inner for name, inner in vars(value).items() if name in value.model_fields_set}
+        extra = (value.model_extra or {}).items()  # one with the name of a field must not stand in for it
+        return {(key,) if key in vars(value) else key: inner for key, inner in extra} | fields
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name, ABSENT) for field in dataclasses.fields(value)}
+    if isinstance(value, (list, tuple, collections.deque)):
+        return dict(enumerate(value))
+    return value if isinstance(value, dict) else None
+
+
+def _with_keys_like(keys: Collection[Any], sent: dict[Any, Any]) -> dict[Any, Any]:
+    """Convert the keys that JSON has as text, such as numbers and UUIDs."""
+    kinds = {key.__class__ for key in keys} - {str}
+
+    def converted(key: Any) -> Any:
+        for kind in kinds:
+            with contextlib.suppress(Exception):  # it is not valid for that type
+                if (found := _adapter(kind).validate_python(key)) in keys:
+                    return found
+        return key
+
+    return {key if key in keys else converted(key): value for key, value in sent.items()} if kinds else sent
+
+
+def _is_read_as(data: Any, value: Any) -> bool:
+    """Return whether JSON data stands for a value of another type, such as a date."""
+    if type(data) in (str, int, float, list):
+        with contextlib.suppress(Exception):  # it is not valid for that type
+            return bool(_adapter(value.__class__).validate_python(data) == value)
+    return False
