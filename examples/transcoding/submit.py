@@ -1,7 +1,9 @@
-"""Transcode every file of a directory on the farm. Finished outputs are skipped."""
+"""Transcode every video below a directory on the farm. Finished outputs are skipped."""
 
 import argparse
 import asyncio
+import hashlib
+import os
 import signal
 import sys
 from pathlib import Path
@@ -15,9 +17,11 @@ from rpcnet.ext.asyncio import connect_cluster, save_file, scatter
 from .worker import Stage, Transcoder
 
 RETRY = rpcnet.RetryPolicy(max_attempts=4, initial_backoff=0.5)
+SUFFIXES = ".3gp .asf .avi .flv .gif .m2ts .m4v .mkv .mov .mp4 .mpeg .mpg .mts .ogg .ogv .ts .vob .webm .wmv"
+MAX_NAME_BYTES = 255
 
 
-async def transcode_all(seeds: list[str], outputs: dict[Path, Path]) -> int:
+async def transcode_all(seeds: list[str], root: Path, outputs: dict[Path, Path]) -> int:
     """Make the output of each clip, and return the number of failures."""
 
     async def run(stage: Stage, source: Path, target: Path) -> None:
@@ -40,8 +44,30 @@ async def transcode_all(seeds: list[str], outputs: dict[Path, Path]) -> int:
         async for error in tqdm(results, unit="clip"):
             if error is not None:
                 failures += 1
-                tqdm.write(f"failed: {results.item.name}: {type(error).__name__}: {error}")
+                tqdm.write(f"failed: {shown(results.item.relative_to(root))}: {type(error).__name__}: {error}")
     return failures
+
+
+def shown(path: Path) -> str:
+    """Return a path as printable text, even if it is not UTF-8."""
+    return os.fsencode(path).decode(errors="backslashreplace")
+
+
+def find_clips(root: Path, results: Path) -> dict[Path, Path]:
+    """Return the output of each video below a directory, and name the other files."""
+    outputs, earlier_results = {}, results.resolve()
+    for path in sorted(root.rglob("*")):
+        relative, name = path.relative_to(root), f"{path.name}.mp4"
+        is_result = any(root.resolve() / parent == earlier_results for parent in relative.parents)
+        if is_result or (path.is_dir() and not path.is_symlink()):
+            continue
+        if not path.is_file() or path.suffix.lower() not in SUFFIXES.split() or name.startswith("._"):  # macOS metadata
+            print(f"not a video: {shown(relative)}")
+            continue
+        if len(os.fsencode(name)) > MAX_NAME_BYTES:
+            name = f"{name[:50]}-{hashlib.sha256(os.fsencode(name)).hexdigest()[:16]}.mp4"
+        outputs[path] = results / relative.with_name(name)
+    return outputs
 
 
 def main() -> None:
@@ -52,12 +78,13 @@ def main() -> None:
     options = parser.parse_args()
     if not options.clips.is_dir() or options.clips.resolve() == options.output.resolve():
         parser.error(f"{options.clips} must be a directory, and not that of the output")
-    options.output.mkdir(parents=True, exist_ok=True)
-    clips = sorted(path for path in options.clips.glob("[!.]*") if path.is_file())
-    outputs = {clip: output for clip in clips if not (output := options.output / f"{clip.name}.mp4").exists()}
+    clips = find_clips(options.clips, options.output)
+    outputs = {clip: output for clip, output in clips.items() if not output.exists()}
+    for output in outputs.values():
+        output.parent.mkdir(parents=True, exist_ok=True)
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))  # clean up as after Ctrl-C
     try:
-        failures = asyncio.run(transcode_all(options.seed or ["127.0.0.1:7946"], outputs))
+        failures = asyncio.run(transcode_all(options.seed or ["127.0.0.1:7946"], options.clips, outputs))
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
     print(f"{len(outputs) - failures} transcoded, {len(clips) - len(outputs)} skipped, {failures} failed")

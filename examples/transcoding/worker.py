@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import subprocess
 import sys
 from collections.abc import AsyncIterator
 from tempfile import TemporaryFile
@@ -17,6 +18,7 @@ OPTIONS = {
     "encode": "-c:v libx264 -pix_fmt yuv420p -c:a aac -f mp4",
 }
 FORMATS = "mov,matroska,avi,mpeg,mpegts,flv,ogg,asf,gif"  # no playlists, which could name the worker's own files
+SHORTAGES = (b"No space left on device", b"Disk quota exceeded", b"Cannot allocate memory")
 TIMEOUT = float(os.environ.get("TRANSCODE_TIMEOUT", "3600"))
 
 
@@ -26,14 +28,15 @@ class BadClip(rpcnet.ApplicationError):
     message: str
 
 
-@rpcnet.service
+@rpcnet.service(concurrency=1)
 class Transcoder:
     """Runs one ffmpeg in each worker process."""
 
     def __init__(self) -> None:
         require_ffmpeg()
+        try_encoders()
 
-    @rpcnet.rpc(idempotent=True, concurrency=1, timeout=TIMEOUT, raises=[BadClip])
+    @rpcnet.rpc(idempotent=True, timeout=TIMEOUT, raises=[BadClip])
     async def transcode(self, stage: Stage, clip: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         """Receive a clip, run one stage, and send the result."""
         command = f"ffmpeg -nostdin -v error -xerror -format_whitelist {FORMATS} -threads 1 -i /dev/stdin"
@@ -46,11 +49,29 @@ class Transcoder:
             # Trio ends the subprocess if the call is cancelled or times out.
             ran = await trio.run_process(command.split(), stdin=source, stdout=result, capture_stderr=True, check=False)
             if ran.returncode:
-                reason = ran.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-                raise BadClip(f"ffmpeg exited with {ran.returncode}: {reason}")
+                # A declared error is a result. A failure of this machine must send the clip to another one.
+                if ran.returncode < 0 or any(sign in ran.stderr for sign in SHORTAGES):
+                    raise rpcnet.Unavailable(failure_of(ran))
+                await trio.to_thread.run_sync(try_encoders)
+                raise BadClip(failure_of(ran))
             result.seek(0)  # glue
             while block := await trio.to_thread.run_sync(result.read, 1 << 19):  # glue
                 yield block  # glue
+
+
+def try_encoders() -> None:
+    """Raise ``Unavailable`` unless ffmpeg can run both stages on a test pattern."""
+    command = "ffmpeg -nostdin -v error -y -f lavfi -i testsrc=s=16x64:d=0.1 -f lavfi -i sine=d=0.1"
+    command += "".join(f" {options} /dev/null" for options in OPTIONS.values())
+    ran = subprocess.run(command.split(), capture_output=True, check=False, timeout=60)  # noqa: S603 - a fixed command
+    if ran.returncode:
+        raise rpcnet.Unavailable(f"this machine cannot transcode: {failure_of(ran)}")
+
+
+def failure_of(ran: subprocess.CompletedProcess[bytes]) -> str:
+    """Return ffmpeg's exit code and its last message."""
+    reason = ran.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+    return f"ffmpeg exited with {ran.returncode}: {reason}"
 
 
 def require_ffmpeg() -> None:

@@ -11,7 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from examples.transcoding.worker import Transcoder
+import rpcnet
+from examples.transcoding.submit import find_clips
+from examples.transcoding.worker import OPTIONS, Transcoder
 
 ROOT = Path(__file__).parents[2]
 FFMPEG = shutil.which("ffmpeg")
@@ -20,6 +22,7 @@ needs_ffmpeg = pytest.mark.skipif(not FFMPEG or sys.platform != "linux", reason=
 pytestmark = pytest.mark.untraced
 
 FAULTY_FFMPEG = f"""#!/bin/sh
+case "$*" in *lavfi*) exec {FFMPEG} "$@" ;; esac
 echo $$ >> "$FARM/pids"
 hang() {{ touch "$FARM/$1"; exec {FFMPEG} -nostdin -v error -re -f lavfi -i nullsrc=s=16x16:r=1:d=600 -f null -; }}
 case $(head -c 5 /dev/stdin) in
@@ -103,8 +106,8 @@ def test_good_clips_arrive_and_bad_ones_are_reported_while_nodes_come_and_go(tmp
     good = ["-i.mkv", "a b.mkv", "a b.mp4", "concat:$(x) ü.avi"]
     with Farm(tmp_path) as farm:
         farm.add_clips(good)
-        for name in ("corrupt", "crash", "hangs"):
-            (farm.clips / f"{name}.mp4").write_text(name)
+        for name in ("corrupt\udce9", "crash", "hangs"):
+            (farm.clips / f"{name}.mp4").write_text(name[:5])
         (tmp_path / "stopped.hold").touch()
         farm.node("large", "scale", workers=3, timeout="10")
         stopped, killed = farm.node("stopped", "encode"), farm.node("killed", "encode")
@@ -117,7 +120,7 @@ def test_good_clips_arrive_and_bad_ones_are_reported_while_nodes_come_and_go(tmp
         farm.node("late", "encode")
         *failures, summary = batch.communicate(timeout=PATIENCE)[0].splitlines()
         assert sorted(line.split(": ")[1:3] for line in failures) == [
-            ["corrupt.mp4", "BadClip"],
+            [r"corrupt\xe9.mp4", "BadClip"],
             ["crash.mp4", "Unavailable"],
             ["hangs.mp4", "DeadlineExceeded"],
         ], failures
@@ -163,3 +166,31 @@ def test_without_ffmpeg_a_worker_says_how_to_install_it(monkeypatch, tmp_path):
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(SystemExit, match="apt-get install ffmpeg"):
         Transcoder()
+
+
+@needs_ffmpeg
+@pytest.mark.slow
+async def test_a_clip_is_not_blamed_for_a_missing_encoder(monkeypatch):
+    async def clip():
+        yield b"a clip"
+
+    transcoder = Transcoder()
+    monkeypatch.setitem(OPTIONS, "encode", "-c:v missing -f mp4")
+    with pytest.raises(rpcnet.Unavailable, match="this machine cannot transcode"):
+        Transcoder()
+    with pytest.raises(rpcnet.Unavailable, match="this machine cannot transcode"):
+        async with transcoder.transcode("encode", clip()) as blocks:
+            await anext(blocks)
+
+
+def test_every_file_gets_an_output_or_is_named(tmp_path, capsys):
+    videos = [".hidden.mkv", "trip/a.MOV", "a.MOV", "x" * 249 + ".mkv", "x" * 249 + ".avi"]
+    others = ["._a.MOV", "Thumbs.db", "a.srt"]
+    for name in (*videos, *others, "out/trip/earlier.mp4"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    outputs = find_clips(tmp_path, tmp_path / "out")
+    assert set(outputs) == {tmp_path / name for name in videos}
+    for output in outputs.values():
+        output.touch(exist_ok=False)
+    assert capsys.readouterr().out.splitlines() == [f"not a video: {name}" for name in others]
