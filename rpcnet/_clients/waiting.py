@@ -22,7 +22,7 @@ from collections.abc import Callable, Hashable, Mapping
 from functools import partial
 from math import inf
 from random import Random
-from typing import Protocol
+from typing import Any, Protocol, cast
 
 import attrs
 import trio
@@ -278,11 +278,12 @@ class WaitingCalls:
         served, make, method = served_call.get(), call_maker.get(), self.methods.get(target.name)
         if served is None or make is None or method is None or method.has_warned:
             return
-        if (served.context or make(served)).method == target.full_name:
+        own = cast("Any", served.context or make(served))._handler.definition  # noqa: SLF001 - private only for users
+        if own.full_name == target.full_name or (own.service_concurrency and own.service_name == target.name[0]):
             method.has_warned = True
             log.warning(
                 "%s calls itself, and keeps its slot meanwhile: it waits forever when all its slots do (concurrency)",
-                target.full_name,
+                own.service_name if own.service_concurrency else own.full_name,
             )
 
     def is_job(self, target: Target) -> bool:

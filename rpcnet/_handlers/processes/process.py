@@ -413,6 +413,11 @@ class WorkerProcess:
         return bool(self.calls) and self._claims.unclaimed > 0
 
     @property
+    def owns_keys(self) -> bool:
+        """Whether it has had a call with a key."""
+        return self._last_keyed > 0
+
+    @property
     def has_keyed_backlog(self) -> bool:
         """Whether there are calls with a key that it has not started."""
         return self._last_keyed > self._claims.issued - self._claims.unclaimed

@@ -129,6 +129,17 @@ def test_the_log_says_that_cancelled_handlers_keep_the_slots_and_periodic_runs_n
     assert caplog.text.count("a cancelled handler of Stages.stubborn") == 1
 
 
+@pytest.mark.slow
+def test_the_log_warns_of_a_service_that_calls_itself(caplog):
+    async def scenario(cluster):
+        *_, (stub, _) = await start(cluster)
+        for _ in range(3):
+            await stub.nested()
+
+    run(scenario)
+    assert caplog.text.count("Stages calls itself") == 1
+
+
 @pytest.mark.parametrize("value", [0, -1, 1.0, True, "1", 1_000_001])
 def test_an_invalid_value_is_an_error_at_the_declaration(value):
     with pytest.raises(rpcnet.ConfigError, match="service Other: concurrency"):
