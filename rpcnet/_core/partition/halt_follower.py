@@ -28,9 +28,39 @@ started again.
 
 from __future__ import annotations
 
+import enum
 import math
 
 import attrs
+
+
+class Trust(enum.Enum):
+    """How far a node trusts its own count of the voters."""
+
+    NEW = enum.auto()
+    """It has never been writable among others for long enough to be sure."""
+    UNTRIED = enum.auto()
+    """It has been writable for that long, but only during a mass join."""
+    SURE = enum.auto()
+    """It trusts its count, whatever others report."""
+    UNSURE = enum.auto()
+    """It has lost its quorum since it was sure, or has adopted the voters of another node."""
+
+
+class _Step(enum.Enum):
+    STAYED_WRITABLE = enum.auto()
+    STAYED_WRITABLE_IN_MASS_JOIN = enum.auto()
+    LOST_QUORUM = enum.auto()
+    ADOPTED_VOTERS = enum.auto()
+
+
+_TRANSITIONS = {
+    _Step.STAYED_WRITABLE: dict.fromkeys(Trust, Trust.SURE),
+    _Step.STAYED_WRITABLE_IN_MASS_JOIN: {Trust.NEW: Trust.UNTRIED},
+    _Step.LOST_QUORUM: {Trust.SURE: Trust.UNSURE},
+    _Step.ADOPTED_VOTERS: dict.fromkeys(Trust, Trust.UNSURE),
+}
+"""The state after each step, by the state before it. A state that is not listed stays."""
 
 
 @attrs.frozen
@@ -47,12 +77,7 @@ class HaltCounts:
 class HaltFollower:
     """Whether this node must follow others, and why."""
 
-    is_new: bool = True
-    """Whether the node has never been writable among others for long enough to be sure."""
-    is_sure: bool = False
-    """Whether the node trusts its own count."""
-    is_untried: bool = False
-    """Whether a mass join has kept the node from ever being sure, although it is no longer new."""
+    trust: Trust = Trust.NEW
     follows: bool = False
     """Whether the node may not continue because others may not."""
     is_outdated: bool = False
@@ -69,42 +94,46 @@ class HaltFollower:
     @property
     def is_reliable(self) -> bool:
         """Whether the node is sure and not blind."""
-        return self.is_sure and not self.is_blind
+        return self.trust is Trust.SURE and not self.is_blind
+
+    def _after(self, step: _Step) -> Trust:
+        return _TRANSITIONS[step].get(self.trust, self.trust)
 
     def without_quorum(self) -> HaltFollower:
         """Return the state after the node has lost its quorum or was cut off."""
-        return attrs.evolve(self, is_sure=False)
+        return attrs.evolve(self, trust=self._after(_Step.LOST_QUORUM))
 
     def after_change(self, halt_counts: HaltCounts, *, has_lost: bool, has_voters: bool) -> HaltFollower:
         """Return the state after a change, given whether the node has lost voters, and has any but itself."""
         if self.is_reliable:
             return self
-        is_ignorant = self.is_new and (has_lost or not has_voters)
+        is_ignorant = self.trust is Trust.NEW and (has_lost or not has_voters)
         if halt_counts.n_halted or (is_ignorant and halt_counts.n_following):
             return attrs.evolve(self, follows=True)
         return attrs.evolve(self, follows=self.follows and (is_ignorant or has_lost))
 
     def after_stable_point(self, halt_counts: HaltCounts, n_not_halted: int) -> HaltFollower:
         """Return the state after a stable point at which ``n_not_halted`` others are not halted."""
-        may_continue = n_not_halted > halt_counts.n_halted if self.is_new else not halt_counts.n_halted
+        may_continue = n_not_halted > halt_counts.n_halted if self.trust is Trust.NEW else not halt_counts.n_halted
         return attrs.evolve(self, follows=self.follows and not may_continue)
 
     def sure(self, *, is_lagging: bool = False) -> HaltFollower:
         blind_since = self.blind_since if is_lagging else math.inf
-        return HaltFollower(is_new=False, is_sure=True, sure_at=self.sure_at, blind_since=blind_since)
+        return HaltFollower(self._after(_Step.STAYED_WRITABLE), sure_at=self.sure_at, blind_since=blind_since)
 
     def established(self, now: float) -> HaltFollower:
         """Return the state of a node that would be sure by now, if there were no mass join."""
-        return attrs.evolve(self, is_new=False, is_untried=True, sure_at=now) if self.is_new else self
+        trust = self._after(_Step.STAYED_WRITABLE_IN_MASS_JOIN)
+        return self if trust is self.trust else attrs.evolve(self, trust=trust, sure_at=now)
 
     def blind(self, since: float) -> HaltFollower:
         return attrs.evolve(self, blind_since=min(self.blind_since, since))
 
     def writable_at(self, now: float) -> HaltFollower:
-        return attrs.evolve(self, sure_at=now) if self.is_sure else self
+        return attrs.evolve(self, sure_at=now) if self.trust is Trust.SURE else self
 
     def outdated(self) -> HaltFollower:
-        return attrs.evolve(self, is_outdated=not self.is_new)
+        return attrs.evolve(self, is_outdated=self.trust is not Trust.NEW)
 
     def adopted(self, now: float) -> HaltFollower:
-        return HaltFollower(is_new=False, sure_at=now)
+        return HaltFollower(self._after(_Step.ADOPTED_VOTERS), sure_at=now)

@@ -75,7 +75,7 @@ from rpcnet.quorum import KeepMajority, KeepOldest, LeaseQuorum, StaticQuorum
 from rpcnet.selectors import Selector
 
 from .generations import Generations
-from .halt_follower import HaltFollower
+from .halt_follower import HaltFollower, Trust
 from .renewal import Renewal
 from .sides import Side, decide
 from .standings import AskStanding, Standing
@@ -309,11 +309,11 @@ class PartitionMachine:
         them continues, no matter when it heard of that node. Such reports may arrive late, because many nodes that
         would relay them are lost.
         """
-        if self._voters.follower.is_sure and not self._is_held_back:
+        if self._voters.follower.trust is Trust.SURE and not self._is_held_back:
             return False
         before = self._voters.nodes.get(node.id)
         is_one_more = node.is_halted and not node.is_following and before is not None and before.tags == node.tags
-        return self._voters.follower.is_new or not is_one_more
+        return self._voters.follower.trust is Trust.NEW or not is_one_more
 
     def reset(self, nodes: Iterable[NodeInfo], now: float) -> list[ClusterEvent]:
         """Reload all nodes that membership remembers, including those that left; the voters stay."""
@@ -457,7 +457,7 @@ class PartitionMachine:
             finding = attrs.evolve(finding, is_partition=self._is_large(len(failed)))
         self._changed_at = None
         self._is_suspected = False
-        if not (is_renewing and voters.follower.is_new):
+        if not (is_renewing and voters.follower.trust is Trust.NEW):
             voters.follower = voters.follower.after_stable_point(voters.halt_counts(), voters.n_not_halted())
         self._is_held_back = self._config.strategy is not None and finding.quorum is not True
         if finding.is_partition:

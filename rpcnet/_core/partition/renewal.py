@@ -28,6 +28,7 @@ from rpcnet.events import NodeInfo
 from rpcnet.quorum import QuorumStrategy
 
 from .generations import Generations
+from .halt_follower import Trust
 from .standings import AskStanding, Standing, hash_of
 from .voters import Voters
 
@@ -112,7 +113,7 @@ class Renewal:
     def _notice_stalls(self, now: float) -> None:
         late = now - self.at
         change = late if late > _PROMPTLY else -self._overlap / _STEPS_PER_OVERLAP
-        if self._voters.follower.is_new and any(node.stall for node in self._voters.nodes.values()):
+        if self._voters.follower.trust is Trust.NEW and any(node.stall for node in self._voters.nodes.values()):
             change = math.inf
         self._lag = min(max(self._lag + change, 0.0), _OVERLAPS_TO_OUTDATE * self._overlap)
         if self._lag >= self._pause_tolerance and self.is_active:
@@ -151,24 +152,24 @@ class Renewal:
         if self._needs_confirmation:
             voters.generations = voters.generations.with_unconfirmed_away(self._confirmed_until)
         self._ask_to_confirm(now, is_writable=is_writable)
-        is_settled = (voters.follower.is_sure and not self._lag) or len(voters.nodes) == 1
+        is_settled = (voters.follower.trust is Trust.SURE and not self._lag) or len(voters.nodes) == 1
         is_idle = is_writable and is_settled and len(voters.generations.live) == 1 and not voters.suspected
         self.at = now + min(self._pause_tolerance, math.inf if is_idle else overlap / _STEPS_PER_OVERLAP)
 
     def _begin(self, now: float) -> None:
         voters = self._voters
-        if voters.follower.is_new and len(voters.generations.newest) == 1:
+        if voters.follower.trust is Trust.NEW and len(voters.generations.newest) == 1:
             self._halted_at = now  # time that it has spent alone proves nothing
         if self._has_news:
             boots = voters.admit(now)
-            is_first = voters.follower.is_new and not (voters.lost or voters.suspected)
+            is_first = voters.follower.trust is Trust.NEW and not (voters.lost or voters.suspected)
             voters.generations = Generations.of(boots, now) if is_first else voters.generations.followed_by(boots, now)
 
     def _expire(self, now: float, hold: float) -> None:
         voters, overlap = self._voters, self._overlap
         if now < self._halted_at + overlap or not self._is_unchallenged():
             return
-        if self._is_after_mass_join(now) and not voters.follower.is_sure:
+        if self._is_after_mass_join(now) and voters.follower.trust is not Trust.SURE:
             voters.follower = voters.follower.established(now)
             return
         voters.follower = voters.follower.sure(is_lagging=self._lag > 0)
@@ -203,7 +204,8 @@ class Renewal:
 
     def _ask_to_confirm(self, now: float, *, is_writable: bool) -> None:
         voters, live = self._voters, self._voters.generations.live
-        needs_answers = self._needs_confirmation or (voters.follower.is_sure and self._is_after_mass_join(now))
+        is_sure = voters.follower.trust is Trust.SURE
+        needs_answers = self._needs_confirmation or (is_sure and self._is_after_mass_join(now))
         if not (is_writable and len(live) > 1 and needs_answers):
             self._answers.clear()
             return
@@ -230,7 +232,8 @@ class Renewal:
         is_voter = all(asker in generation.boots for generation in voters.generations.live)
         # A blind node that has heard of the asker's halt is writable only if it need not follow the asker.
         is_informed = not voters.follower.is_blind or (asker in voters.halted and asker not in voters.lost)
-        vouches = is_voter and is_writable and voters.follower.is_sure and is_informed and self._is_unchallenged()
+        is_sure = voters.follower.trust is Trust.SURE
+        vouches = is_voter and is_writable and is_sure and is_informed and self._is_unchallenged()
         standing = Standing(*fields, hash_of(voters.generations.newest)) if vouches else Standing(*fields)
         self.outbox.append((asker, standing))
 

@@ -22,7 +22,7 @@ from rpcnet.events import NodeEvent, NodeFailed, NodeInfo, NodeLeft, NodeReaped,
 from rpcnet.selectors import Selector
 
 from .generations import Generations
-from .halt_follower import HaltCounts, HaltFollower
+from .halt_follower import HaltCounts, HaltFollower, Trust
 
 
 @attrs.define(eq=False)
@@ -89,7 +89,8 @@ class Voters:
         """Return the halts published by the other nodes that are neither failed nor lost, nor have older voters."""
         confirmed_at = self.generations.live[0].since  # even a blind node has reached a quorum since then
         follower = self.follower
-        own = -math.inf if follower.is_untried else min(follower.sure_at, max(follower.blind_since, confirmed_at))
+        sure_at = min(follower.sure_at, max(follower.blind_since, confirmed_at))
+        own = -math.inf if follower.trust is Trust.UNTRIED else sure_at
         halts = [
             follows
             for node_id, follows in self.halted.items()

@@ -11,6 +11,7 @@ from _partition_bench import Watcher, cluster, info
 
 from rpcnet._core.membership.messages import MessageError
 from rpcnet._core.partition.generations import MAX_GENERATIONS, Generations
+from rpcnet._core.partition.halt_follower import Trust
 from rpcnet._core.partition.standings import AskStanding, Standing, decode_standing, encode_standing, hash_of
 from rpcnet._core.signals import ProbesSlowed
 from rpcnet.config import PartitionConfig
@@ -329,7 +330,7 @@ def test_a_new_node_keeps_its_voters_but_does_not_become_sure_during_a_mass_join
         if second == 12:
             node.joined(info("x"))
         node.passes(1)
-    assert (generations(node), node.machine.snapshot().follower.is_sure) == (["abcde", "abcdex"], False)
+    assert (generations(node), node.machine.snapshot().follower.trust) == (["abcde", "abcdex"], Trust.UNTRIED)
 
 
 def test_a_node_that_was_never_sure_because_of_a_mass_join_follows_members_that_joined_earlier():
