@@ -43,7 +43,8 @@ _OPTIONS = ("name", *_ADDRESSES, "profile", "drain_timeout", "log_level", *_OF_S
 _OF_NODES = ("join", "join_timeout", "leave_timeout", "admins")
 _PARTS = ("gossip", "detector", "partition", "rpc", "supervision")
 _LISTS = ("middleware", "client_middleware", "propagate_metadata", "log_metadata")
-_OF_RUN = ("workers", "kill_after", "max_calls", "max_calls_jitter", "max_memory", "access_log", *_LISTS)
+_OF_REQUESTS = ("access_log", "prefer_zone", *_LISTS)
+_OF_RUN = ("workers", "kill_after", "max_calls", "max_calls_jitter", "max_memory", *_OF_REQUESTS)
 _KNOWN = (*_OPTIONS, *_OF_RUN, "seeds", "tags", "arguments", *_OF_NODES, *_PARTS)
 _STRATEGIES = {kind.__name__: kind for kind in (rpcnet.KeepMajority, rpcnet.StaticQuorum, rpcnet.KeepOldest)}
 
@@ -117,6 +118,13 @@ def _syntax_hint(text: str, problem: str) -> str:
     return '; text needs quotes around it, as in name = "till"' if "Invalid value" in problem else ""
 
 
+def _places() -> dict[str, str]:
+    """Return where each setting belongs in a file."""
+    parts = attrs.asdict(rpcnet.NodeConfig(), recurse=False)
+    places = {field.name: f"below [{part}]" for part in _PARTS for field in attrs.fields(type(parts[part]))}
+    return places | dict.fromkeys(_KNOWN, "above the first table")
+
+
 def _normalized(name: str) -> str:
     return name.strip().lower().replace("-", "_")
 
@@ -180,11 +188,9 @@ class _File:
 
     def warn_of_misplaced_settings(self) -> None:
         """Report settings in the tables that take any name: a line at the end of a file belongs to its last table."""
-        parts = attrs.asdict(rpcnet.NodeConfig(), recurse=False)
-        places = {field.name: f"below [{part}]" for part in _PARTS for field in attrs.fields(type(parts[part]))}
-        places |= dict.fromkeys(_KNOWN, "above the first table")
+        places = _places()
         # Names such as `workers` are usual for arguments, and only an application with **kwargs takes unknown ones.
-        for table, names in (("tags", places), ("arguments", (*_LISTS, "access_log", "admins"))):
+        for table, names in (("tags", places), ("arguments", (*_OF_REQUESTS, "admins"))):
             for key in self._bare_keys_below(table):
                 if (name := _normalized(key)) in names:
                     reason = f'it is one of the [{table}]; move it {places[name]}, or write "{key}" to keep it there'
@@ -291,6 +297,8 @@ class _File:
             if name not in known:
                 meant = get_close_matches(name, known, 1)
                 hint = f"did you mean {meant[0]!r}?" if meant else f"the settings are: {', '.join(known)}"
+                if place := _places().get(name):
+                    hint = f"move it {place}"
                 where = f"[{part}] has no setting {written!r}" if part else f"{written!r} is not a setting"
                 self._refuse(f"{where}; {hint}", *([part] if part else []), written)
             if name in found:

@@ -12,6 +12,7 @@ import rpcnet
 from rpcnet._net import variables
 from rpcnet.cli._node_options import NodeOptions, running_node
 from rpcnet.cli._options import split_seeds, split_tags, tidy_environment
+from rpcnet.cli._settings import configured, keys_in
 from rpcnet.cli.app import app
 
 pytestmark = pytest.mark.quick
@@ -228,3 +229,24 @@ def test_a_character_that_only_looks_like_a_space_is_named(tmp_path: Path) -> No
     (tmp_path / "node.toml").write_text('name =\u00a0"till"\n', "utf-8")
     result = CliRunner().invoke(app, ["agent", "--config", str(tmp_path / "node.toml")])
     assert result.stderr.endswith("the character there is U+00A0 NO-BREAK SPACE\n")
+
+
+def test_a_file_takes_every_option_of_run_by_name(tmp_path: Path) -> None:
+    options = {each.name for each in typer.main.get_command(app).commands["run"].params if each.opts[0][0] == "-"}
+    refused = set()
+    for name in options:
+        (tmp_path / "node.toml").write_text(f'{name} = "1"')
+        try:
+            keys_in(tmp_path / "node.toml")
+        except rpcnet.ConfigError:
+            refused.add(name)
+    assert refused == {"as_json", "reload", "ends_with", "file"}
+
+
+@pytest.mark.parametrize(
+    ("text", "place"), [("max_threads = 4", r"below \[rpc\]"), ('[gossip]\nname = "a"', "above the first table")]
+)
+def test_a_setting_in_the_wrong_table_is_told_its_place(tmp_path: Path, text: str, place: str) -> None:
+    (tmp_path / "node.toml").write_text(text)
+    with pytest.raises(rpcnet.ConfigError, match=f"move it {place}"):
+        configured(rpcnet.NodeConfig(), tmp_path / "node.toml")
