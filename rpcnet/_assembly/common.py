@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 
 from rpcnet._core.calls.bodies import Hello, ServiceEntry
@@ -15,6 +16,8 @@ from rpcnet._util.checks import checked
 from rpcnet._version import __version__
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError
+
+log = logging.getLogger("rpcnet.node")
 
 
 def check_seeds(seeds: Iterable[str | SeedSource]) -> list[Seed]:
@@ -86,6 +89,12 @@ async def advertised(bound: str, environment: Environment) -> str:
     fitting = [ip for ip in found if (":" in ip) == is_ipv6]
     outward = environment.outward_address(is_ipv6=is_ipv6)
     reachable = [ip for ip in (*fitting, outward) if ip is not None and not is_loopback(ip)]
+    if fitting and not reachable:
+        log.warning(
+            "advertising %s, which other machines cannot reach: the host name has no other address, and there is no "
+            "default route. Pass this machine's address as --advertise HOST:PORT, or as advertise=",
+            fitting[0],
+        )
     if reachable or fitting:
         return format_address(((reachable or fitting)[0], port))
     problem = problem or (

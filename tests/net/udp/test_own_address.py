@@ -37,10 +37,11 @@ class Machine(RealEnvironment):
     ],
 )
 async def test_an_externally_reachable_address_is_preferred(
-    named: list[str], outward: str | None, dialled: str
+    named: list[str], outward: str | None, dialled: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert await advertised("0.0.0.0:7946", Machine(named, outward)) == dialled
     assert await advertised("127.0.0.1:7946", Machine(named, outward)) == "127.0.0.1:7946"
+    assert caplog.text.count("--advertise") == dialled.startswith("127.")
 
 
 @pytest.mark.parametrize(("named", "words"), [([], "host name does not resolve"), (["::1"], "resolves to ::1")])
