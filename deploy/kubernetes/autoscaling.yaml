@@ -1,5 +1,5 @@
-# Scales the Deployment on the calls that wait for the service Embedder. It needs KEDA and Prometheus.
-# Replace the name of the service and the address of Prometheus, and remove `replicas` from the Deployment.
+# Scales the Deployment on the running and waiting calls of the service Embedder. It needs KEDA and Prometheus.
+# Replace the service, the first threshold and the address of Prometheus, and remove `replicas` from the Deployment.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:
@@ -12,9 +12,10 @@ spec:
     - type: prometheus
       metadata:
         serverAddress: http://prometheus.monitoring.svc:9090
-        threshold: "10" # waiting calls per replica
+        threshold: "4" # the slots of one replica: concurrency times --workers. With more, busy replicas are removed
         query: >-
-          (sum(avg_over_time(rpcnet_server_calls_waiting{service="Embedder"}[1m])) or vector(0))
+          (sum(avg_over_time(rpcnet_server_calls_running{service="Embedder"}[1m])) or vector(0))
+          + (sum(avg_over_time(rpcnet_server_calls_waiting{service="Embedder"}[1m])) or vector(0))
           + (sum(rpcnet_client_calls_waiting{service="Embedder"}) or vector(0))
     - type: prometheus
       metadata:

@@ -5,6 +5,7 @@ metadata:
   name: rpcnet
 spec:
   replicas: 3
+  minReadySeconds: 20 # the voters follow each step of a rollout; enough for stable_after with up to 100 members
   strategy:
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
   selector:

@@ -3,7 +3,7 @@
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: rpcnet-gateway
+  name: gateway-rpcnet # the members' certificate covers every name that begins with rpcnet-
 spec:
   replicas: 2
   strategy:

@@ -6,6 +6,7 @@ metadata:
 spec:
   serviceName: rpcnet
   replicas: 3
+  minReadySeconds: 20 # the voters follow each step of a rollout; enough for stable_after with up to 100 members
   podManagementPolicy: Parallel # the members can start in any order
   selector:
     matchLabels: {app: rpcnet}

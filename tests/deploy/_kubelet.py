@@ -108,7 +108,8 @@ class Pod:
 
     def report(self, *, is_ready):
         status = {"phase": "Running", "podIP": self.address, "podIPs": [{"ip": self.address}]}
-        status["conditions"] = [{"type": "Ready", "status": str(is_ready)}]
+        since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())  # minReadySeconds counts from it
+        status["conditions"] = [{"type": "Ready", "status": str(is_ready), "lastTransitionTime": since}]
         headers = {"Content-Type": "application/merge-patch+json"}
         api.patch(f"{self.path}/status", json={"status": status}, headers=headers).raise_for_status()
 

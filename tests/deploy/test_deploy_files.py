@@ -19,7 +19,9 @@ import typer
 import yaml
 
 from _pki import Files, root
+from rpcnet._core.partition.partition import stable_time
 from rpcnet.cli.app import app
+from rpcnet.config import NodeConfig
 from rpcnet.ext.prometheus._metrics import COMMON, NODE
 
 pytestmark = pytest.mark.quick
@@ -49,7 +51,7 @@ def test_the_autoscaler_names_the_deployment_and_metrics_that_exist(tmp_path: Pa
     assert scaled["scaleTargetRef"]["name"] == MANIFESTS["deployment Deployment"]["metadata"]["name"]
     labels = {metric.name: set(metric.labels) for metric in (*COMMON, *NODE)}
     used = re.findall(r"(rpcnet_\w+)\{(.*?)\}", " ".join(queries))
-    assert [set(re.findall(r"(\w+)=", matchers)) <= labels[name] for name, matchers in used] == [True] * 3
+    assert [set(re.findall(r"(\w+)=", matchers)) <= labels[name] for name, matchers in used] == [True] * 4
     if shutil.which("promtool"):
         rules = [{"record": f"query{number}", "expr": query} for number, query in enumerate(queries)]
         (tmp_path / "rules.yml").write_text(yaml.safe_dump({"groups": [{"name": "scaling", "rules": rules}]}))
@@ -73,6 +75,19 @@ def test_the_patch_for_cert_manager_mounts_a_certificate_that_covers_the_pods(fi
     leaf = authority.leaf(uris=certificate["spec"]["uris"], kind="p256")
     files = Files(tmp_path).write(ca=authority.pem, leaf=leaf, mode=volume["defaultMode"])
     files.security().check_name(f"{patched['metadata']['name']}-0")
+
+
+def test_the_certificate_of_the_members_covers_no_other_pod() -> None:
+    *_, certificate = yaml.safe_load_all((DEPLOY / "kubernetes/cert-manager/certificate.yaml").read_text("utf-8"))
+    prefix = certificate["spec"]["uris"][0].rpartition("/")[2].removesuffix("*")
+    covered = {name for name in PODS if f"{MANIFESTS[name]['metadata']['name']}-".startswith(prefix)}
+    assert covered == {"statefulset StatefulSet", "deployment Deployment"}
+
+
+def test_a_rollout_is_slow_enough_for_the_voters_to_follow() -> None:
+    config, most = NodeConfig(), MANIFESTS["autoscaling ScaledObject"]["spec"]["maxReplicaCount"]
+    overlap = stable_time(config.partition, config.detector.pause_tolerance, most + 1)
+    assert all(workload["spec"]["minReadySeconds"] > overlap for workload in WORKLOADS)
 
 
 def longest_stop(arguments: list[str]) -> float:
