@@ -473,6 +473,11 @@ class NodeAssembly(ServerAssembly):
             dropped_events={**self.bus.dropped(), "subscriptions": self.hub.dropped},
             restarts=dict(self.supervisor.restarts),
             avoided=self._failures.avoided(),
+            method_slots={
+                method: (slots.running, slots.capacity(0).slots)
+                for method, slots in self.table.slots.items()
+                if slots.concurrency is not None
+            },
             two_way=endpoint.two_way,
             membership=endpoint.membership.statistics(),
             membership_seconds=self.bus.membership_time.seconds,

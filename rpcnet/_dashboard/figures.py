@@ -5,13 +5,14 @@ The rules of this file:
 * Each worker counts its own calls. Recent activity is the difference between two readings of the same counter; a
   counter that has decreased belongs to a restarted node.
 * Durations are counted in buckets, so those of many workers can be added. A quantile is interpolated within its bucket,
-  as if the calls were spread evenly there.
+  as if the calls were spread evenly over as much of it as their mean duration allows.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
+from operator import add, mul
 from typing import Any, Self
 
 import attrs
@@ -36,6 +37,8 @@ class Rates:
     """Finished calls, by the buckets of ``DURATIONS``."""
     errors: float = 0.0
     """Calls that failed."""
+    positions: tuple[float, ...] = (0.0,) * (len(DURATIONS) + 1)
+    """For each bucket, its calls times their mean position in it, from 0 at its start to 1 at its end."""
 
     @property
     def calls(self) -> float:
@@ -44,8 +47,8 @@ class Rates:
 
     def __add__(self, other: Self) -> Rates:
         """Return the sum of both."""
-        both = zip(self.durations, other.durations, strict=True)
-        return Rates(tuple([mine + its for mine, its in both]), self.errors + other.errors)
+        durations, positions = map(add, self.durations, other.durations), map(add, self.positions, other.positions)
+        return Rates(tuple(durations), self.errors + other.errors, tuple(positions))
 
     def quantile(self, share: float) -> float | None:
         """Return the duration in seconds that this share of the calls did not exceed; None if there were no calls."""
@@ -57,7 +60,9 @@ class Rates:
                 if number == len(DURATIONS):
                     break
                 start = DURATIONS[number - 1] if number else 0.0
-                return start + (DURATIONS[number] - start) * wanted / calls
+                mean = self.positions[number] / calls
+                position = mean + min(mean, 1 - mean) * (2 * wanted / calls - 1)
+                return start + (DURATIONS[number] - start) * position
             wanted -= calls
         return DURATIONS[-1]
 
@@ -79,6 +84,8 @@ class CallBook:
     """The waiting calls of each worker that answers, by service."""
     running: dict[str, Mapping[str, int]] = attrs.field(factory=dict, init=False)
     slots: dict[str, Mapping[str, int]] = attrs.field(factory=dict, init=False)
+    method_slots: dict[str, Mapping[str, Sequence[int]]] = attrs.field(factory=dict, init=False)
+    """The running calls and the slots of each worker that answers, by method with ``concurrency``."""
     run_times: dict[str, tuple[int, float]] = attrs.field(factory=dict, init=False)
     """The number and the mean run time of the latest calls of each service."""
     processes: dict[str, Sequence[Mapping[str, Any]]] = attrs.field(factory=dict, init=False)
@@ -103,9 +110,10 @@ class CallBook:
         errors = Counter[tuple[str, int]]()
         for name, method in counted.items():
             service = name.rpartition(".")[0] or name
-            durations, faults = _difference(last[1].get(name), method)
+            durations, position, faults = _difference(last[1].get(name), method)
             seconds = now - last[0]
-            rates = Rates(tuple([calls / seconds for calls in durations]), faults.total() / seconds)
+            per_second = tuple([calls / seconds for calls in durations])
+            rates = Rates(per_second, faults.total() / seconds, tuple([calls * position for calls in per_second]))
             services[service] = services.get(service, Rates()) + rates
             errors.update({(name, status): calls for status, calls in faults.items()})
         self._rates[node_id] = services
@@ -126,6 +134,7 @@ class CallBook:
         unreported = Counter[str](client.get("waiting_calls")) - Counter[str](client.get("reported_calls"))
         self.waiting[node_id] = Counter[str](statistics.get("waiting_calls")) + unreported
         self.running[node_id], self.slots[node_id] = statistics.get("running_calls", {}), statistics.get("slots", {})
+        self.method_slots[node_id] = statistics.get("method_slots", {})
         self.processes[node_id] = statistics.get("processes", ())
         own = [("", *each) for each in statistics.get("avoided", ())]
         self.avoided[node_id] = [*own, *map(tuple, client.get("avoided", ()))]
@@ -134,6 +143,7 @@ class CallBook:
         """Remove the figures of a worker that did not answer, but keep its counters for the next difference."""
         for figures in (self._rates, self.waiting, self.running, self.slots, self.processes, self.oldest, self.avoided):
             figures.pop(node_id, None)
+        self.method_slots.pop(node_id, None)
 
     def forget_all_but(self, node_ids: Iterable[str]) -> None:
         """Remove the workers that are no longer queried."""
@@ -176,12 +186,15 @@ class CallBook:
         return services
 
 
-def _difference(last: MethodReport | None, counted: MethodReport) -> tuple[list[int], Counter[int]]:
-    """Return the calls between two readings by duration, and the failed ones by status."""
+def _difference(last: MethodReport | None, counted: MethodReport) -> tuple[list[int], float, Counter[int]]:
+    """Return the calls between two readings by duration, their mean position in the buckets, and the failed ones."""
     if last is None or sum(counted.durations) < sum(last.durations):
         last = MethodReport({}, [0] * len(counted.durations))
     durations = [max(0, now - then) for now, then in zip(_durations(counted), _durations(last), strict=True)]
-    return durations, _faults(counted) - _faults(last)
+    least, most = (sum(map(mul, durations, bounds)) for bounds in ((0.0, *DURATIONS), DURATIONS))
+    seconds = counted.seconds - last.seconds  # 0 for an older node
+    position = (seconds - least) / (most - least) if least < seconds <= most else 0.5
+    return durations, position, _faults(counted) - _faults(last)
 
 
 def _durations(counted: MethodReport) -> list[int]:

@@ -64,7 +64,7 @@ def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
     rates, rows = calls.of_services(), []
     for service, nodes in sorted(by_service.items()):
         alive = [node for node in nodes if node.state is NodeState.ALIVE]
-        running, run = _total(calls.running, alive, service), calls.run_times.get(service, (0, None))[1]
+        (running, slots), run = _usage(calls, alive, service), calls.run_times.get(service, (0, None))[1]
         is_measured = any(calls.has_rates(node.id) for node in alive)
         rows.append(
             {
@@ -72,7 +72,7 @@ def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
                 "nodes": len(nodes),
                 "alive": len(alive),
                 "ready": sum(is_ready(node, service) for node in alive),
-                "slots": _total(calls.slots, alive, service),
+                "slots": slots,
                 "running": running,
                 "waiting": waiting.get(service, 0 if any(node.id in calls.waiting for node in alive) else None),
                 "run": rounded(run),
@@ -82,6 +82,20 @@ def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
             }
         )
     return rows
+
+
+def _usage(calls: CallBook, nodes: Sequence[MemberReport], service: str) -> tuple[int | None, int | None]:
+    """Return the running calls and the slots: of the fullest method if several have their own, as a sum hides it."""
+    running, slots = Counter[str](), Counter[str]()
+    for node in nodes:
+        for method, (n_running, n_slots) in calls.method_slots.get(node.id, {}).items():
+            if method.rpartition(".")[0] == service and n_slots:
+                running[method] += n_running
+                slots[method] += n_slots
+    if len(slots) < 2 or not running.total():
+        return _total(calls.running, nodes, service), _total(calls.slots, nodes, service)
+    fullest = max(slots, key=lambda method: running[method] / slots[method])
+    return running[fullest], slots[fullest]
 
 
 def _total(by_node: Mapping[str, Mapping[str, int]], nodes: Iterable[MemberReport], service: str) -> int | None:

@@ -185,3 +185,33 @@ async def test_the_oldest_calls_of_all_nodes_are_listed_and_an_older_node_keeps_
     change(world, "a", load=0)
     change(world, "b", state=NodeState.FAILED)
     assert (await look(world, book))["oldest"] == []
+
+
+@pytest.mark.parametrize("seconds", [1.01, 1.7, 2.4])
+def test_a_full_method_is_not_hidden_by_a_wide_one_and_its_jobs_show_their_duration(seconds):
+    @rpcnet.service
+    class Farm:
+        @rpcnet.rpc(concurrency=1)
+        async def work(self) -> None:
+            await trio.sleep(seconds)
+
+        @rpcnet.rpc(concurrency=1000)
+        async def watch(self) -> None:
+            await trio.sleep_forever()
+
+    async def scenario(cluster):
+        [node], book = [each.node for each in await cluster.start(1, services=lambda _: [Farm()])], CallBook()
+        admin = node.stub(Admin, node=node.id)
+        await ask_workers(lambda _: admin, [node.id], book)
+        async with trio.open_nursery() as nursery:
+            for method in [node.stub(Farm).work, node.stub(Farm).watch] * 6:
+                nursery.start_soon(method)
+            await trio.sleep(3.5 * seconds)
+            await ask_workers(lambda _: admin, [node.id], book)
+            nursery.cancel_scope.cancel()
+        async with admin.members() as members:
+            [row] = summarize([member async for member in members], book)["rows"]
+        assert (row["running"], row["slots"]) == (1, 1)
+        assert row["figures"][1] == pytest.approx(seconds, abs=0.02)
+
+    run(scenario, seed=1)
