@@ -66,6 +66,8 @@ class ClusterHealth:
     """Whether this node may do what only one side of a partition may do."""
     is_reachable: bool = True
     """Whether other nodes reach this node's address; False for two minutes after a sign that they do not."""
+    halt_reason: str = ""
+    """For people: why this node has no quorum, with the missing voters and the remedy; otherwise empty."""
 
 
 class ClusterMembership:
@@ -161,6 +163,7 @@ class ClusterMembership:
         nodes, partition, refused = self.members(), self.partition, self._bus.latest(RefusedAddress)
         states = Counter(node.state for node in nodes)
         slow = [node.name for node in nodes if node.state is NodeState.ALIVE and node.is_degraded]
+        last = self._bus.latest(PartitionSnapshot)
         return ClusterHealth(
             alive=states[NodeState.ALIVE],
             suspect=states[NodeState.SUSPECT],
@@ -171,4 +174,5 @@ class ClusterMembership:
             partition=partition.status,
             writable=partition.writable,
             is_reachable=refused is None or trio.current_time() > refused.at + _REFUSED_FOR,
+            halt_reason="" if last is None else last.halt_reason,
         )

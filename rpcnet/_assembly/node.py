@@ -28,6 +28,8 @@ from rpcnet._core.calls.bodies import Hello
 from rpcnet._core.detector.detector_snapshot import DetectorSnapshot, DetectorStatistics
 from rpcnet._core.membership.gossip import GossipQueue
 from rpcnet._core.membership.members import FIRST_VITALS, MemberRecord, check_metadata, node_id_of
+from rpcnet._core.partition.departure import CHECK_INTERVAL, Departure
+from rpcnet._core.partition.partition import PartitionSnapshot
 from rpcnet._core.registry.periodic_turns import RUNNING_TAG, chosen_node, is_finishing, with_periodic
 from rpcnet._core.registry.readiness import is_ready, with_readiness
 from rpcnet._core.registry.snapshots import RegistrySnapshot
@@ -412,10 +414,25 @@ class NodeAssembly(ServerAssembly):
         if self._has_left:
             return
         await super().leave()
+        await self._stay_for_quorum()
         with trio.move_on_after(self.config.leave_timeout), contextlib.suppress(RuntimeError):
             await self.bus.changes.request(Leave(at=trio.current_time()))
             await self.endpoint.membership.left.wait()
         self._has_left = True
+
+    async def _stay_for_quorum(self) -> None:
+        """Stay a member while the others need this node's vote, at most for what remains of ``drain_timeout``."""
+        departure = Departure(self.local.id, self.config.partition.strategy, trio.current_time())
+
+        def must_wait() -> bool:
+            seen = self.bus.latest(PartitionSnapshot)
+            return seen is not None and departure.must_wait(seen, trio.current_time())
+
+        if must_wait():
+            log.info("%s stays for some seconds, because the quorum needs its vote", self.name)
+            with trio.move_on_at(self.begin_stop() + self.config.drain_timeout):
+                while must_wait():  # noqa: ASYNC110 - a generation expires without an event
+                    await trio.sleep(CHECK_INTERVAL)
 
     def close(self) -> None:
         """Close the port and end all subscriptions."""

@@ -102,7 +102,6 @@ _CACHE_FOR = 30.0
 _END_DELAY = 0.1
 _REFUSAL_LOG_INTERVAL = 600.0
 partition_logger = logging.getLogger("rpcnet.partition")
-_MOST_NAMES = 5
 _RELEVANT = (NodeEvent, DeathConfirmed, SelfIsolated, ProbesSlowed)
 
 
@@ -601,26 +600,9 @@ class PartitionWatch:
             self._lease_wanted = trio.Event()
         for event in found:
             partition_logger.log(_level(event), "%s", _describe(event, snapshot))
+        if snapshot.is_halted and any(isinstance(event, PartitionDetected) for event in found):
+            partition_logger.warning("this node is still not writable: %s", snapshot.halt_reason)
         return found
-
-
-def _why_halted(snapshot: PartitionSnapshot) -> str:
-    """Return why this node has no quorum, and what restores it."""
-    if snapshot.isolated_until is not None:
-        return "it reaches hardly any other node; check its network"
-    if snapshot.is_following:
-        return "the members that it found are not writable either; it becomes writable when they do"
-    if snapshot.follower.is_outdated:
-        return "other members have continued without it; it becomes writable when it reaches a writable one"
-    if not snapshot.lost:
-        return "too few nodes are present for its quorum strategy; start the missing ones"
-    names = ", ".join(node.name for node in snapshot.lost[:_MOST_NAMES])
-    more = len(snapshot.lost) - _MOST_NAMES
-    return (
-        f"it does not reach {names}{f' and {more} others' if more > 0 else ''}, which may still run in another part of "
-        "the network. It is writable again when they are back, or when their hosts report that the processes ended. "
-        "If the machines are lost, start nodes with all of the same names elsewhere"
-    )
 
 
 def _level(event: ClusterEvent) -> int:
@@ -646,6 +628,6 @@ def _describe(event: ClusterEvent, snapshot: PartitionSnapshot) -> str:
         case WritableChanged(writable=True):
             return "this node is writable"
         case WritableChanged():
-            return f"this node is not writable: {_why_halted(snapshot)}"
+            return f"this node is not writable: {snapshot.halt_reason}"
         case _:
             return type(event).__name__

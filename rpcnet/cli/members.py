@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 
 import typer
+from rich.console import Group, RenderableType
 from rich.table import Table
 
 import rpcnet
@@ -35,25 +37,30 @@ def members(
 
     'phi' shows how improbable a member's silence is, 'load' how many calls it is handling, and 'since' how long it has
     been in its state. With --json, each member is a line; to follow changes as JSON, use 'rpcnet monitor --json'.
+
+    If the node is not writable, a line below the table names the missing voters and the remedy.
     """
 
     async def ask(stub_of: StubMaker) -> None:
         admin = stub_of(rpcnet.Admin)
+
+        async def look() -> RenderableType:
+            shown = members_table(await read_members(admin, where), show_all=show_all)
+            with contextlib.suppress(rpcnet.StatusError):  # the caller may only be allowed to list the members
+                node = await admin.info()
+                if reason := node.cluster.halt_reason:
+                    return Group(shown, text_of(f"{node.name} is not writable: {reason}"))
+            return shown
+
         if watch:
             if question.as_json:
                 raise rpcnet.ConfigError("--watch, --json: name one of the two, or use 'rpcnet monitor --json'")
-
-            async def look() -> Table:
-                return members_table(await read_members(admin, where), show_all=show_all)
-
             await watch_live(look)
-            return
-        found = await read_members(admin, where)
-        if question.as_json:
-            for member in found:
+        elif question.as_json:
+            for member in await read_members(admin, where):
                 await print_json(data_of(member))
         else:
-            await print_table(members_table(found, show_all=show_all))
+            await print_table(await look())
 
     question.ask(ask)
 

@@ -4,7 +4,7 @@ The rules of this file:
 
 * It runs the state machines of membership without tasks and QUIC, because a history takes many minutes.
 * Nodes join, leave, restart, are killed, and vanish with their hosts. Fewer than half vanish within three minutes,
-  except in the history that replaces a host every ten seconds.
+  except in the history that replaces a host every ten seconds, and in the power cut.
 * Safety: from the detection time after a cut, at most one side has a writable node. This is checked every second.
 * Liveness: without partitions, all nodes are writable in the end. After partitions, they agree, and are writable unless
   half of the processes that were writable in the last minute of any side have ended.
@@ -16,8 +16,10 @@ import argparse
 import random
 import sys
 from collections import Counter, deque
+from collections.abc import Callable
 from typing import Any
 
+from rpcnet._core.partition.departure import CHECK_INTERVAL, Departure
 from rpcnet._simulator.membership.world import Host, World
 
 SIZES = (5, 5, 6, 7, 8, 10, 15)
@@ -69,6 +71,20 @@ class Pool:
             getattr(self.world, how)(number)
             if how == "crash":
                 self._vanished_at.append(self.world.now)
+
+    def stop(self, number: int) -> None:
+        """Let a node leave as a whole one does: when its vote is not needed, or after ``drain_timeout``."""
+        world, host = self.world, self.world.hosts[number]
+        departure = Departure(host.id, world.config.partition.strategy, world.now)
+        deadline = world.now + world.config.drain_timeout
+
+        def check() -> None:
+            if world.now < deadline and departure.must_wait(host.machines.partition.snapshot(), world.now):
+                world.at(world.now + CHECK_INTERVAL, check)
+            elif number in self.running:
+                self.end("leave", number)
+
+        check()
 
     def cut(self, *groups: list[int]) -> None:
         """Separate groups from each other and from the remaining hosts, which are side 0."""
@@ -152,17 +168,68 @@ def partitions(pool: Pool) -> None:
     pool.cut()
 
 
+def rollout(pool: Pool) -> None:
+    """All nodes are replaced quickly. At some moment, the host of the last one vanishes or is cut off."""
+    rng = pool.rng
+    *old, lost = rng.sample(pool.running, pool.size)
+    step, is_cut, awaits_exit = rng.uniform(1, 6), rng.random() < 0.3, rng.random() < 0.5
+    lost_at = pool.world.now + rng.uniform(0, 5 + step * pool.size)
+    pool.world.at(lost_at, lambda: pool.cut([lost]) if is_cut else pool.end("crash", lost))
+    pool.run(5)
+    for number in old:
+        pool.start()
+        pool.run(step)
+        pool.stop(number)
+        while awaits_exit and number in pool.running:
+            pool.run(0.5)
+    pool.start()
+    pool.run(60)
+    pool.cut()
+
+
+def power_cut(pool: Pool) -> None:
+    """Most hosts lose power, and all but one return. Starting the last name ends the halt.
+
+    In half of the runs they were cut off before, and the last one has continued. The others see no difference.
+    """
+    rng = pool.rng
+    last, *returning = rng.sample(pool.running, pool.size // 2 + 1)
+    if has_continued := rng.random() < 0.5:
+        pool.cut([last, *returning])
+        for _ in returning:
+            pool.start(1)
+        pool.run(rng.uniform(30, 90))
+    else:
+        pool.end("crash", last)
+    for number in returning:
+        pool.end("crash", number)
+        pool.run(rng.uniform(30, 40) if has_continued else rng.uniform(0, 1))
+    pool.run(rng.uniform(0, 90))
+    for number in returning:
+        pool.start(0, number)
+        pool.run(rng.uniform(0, 15))
+    pool.run(60)
+    if has_continued:
+        pool.cut()
+    else:
+        pool.start(0, last)
+
+
 HISTORIES = (partitions, losses, partitions, replacements, partitions)
+"""Those that seeds choose from."""
+OPERATIONS = {rollout: (3, 3, 4, 3, 5), power_cut: (5, 5, 4, 5, 7)}
+"""The other histories, with the sizes of their pools."""
 
 
-def play(seed: int, size: int | None = None) -> str:
+def play(seed: int, size: int | None = None, history: Callable[[Pool], None] | None = None) -> str:
     """Run the history of a seed, and return how it ended.
 
     Raises:
         Violation: a check failed.
     """
-    history = HISTORIES[seed % len(HISTORIES)]
-    pool = Pool(seed, size or SIZES[seed % len(SIZES)], loss=0.02 * (seed % 2))
+    history = history or HISTORIES[seed % len(HISTORIES)]
+    sizes = OPERATIONS.get(history, SIZES)
+    pool = Pool(seed, size or sizes[seed % len(sizes)], loss=0.02 * (seed % 2))
     history(pool)
     pool.run(40)
     for _ in range(20):
@@ -182,10 +249,12 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=100, help="the number of histories")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--nodes", type=int, help="the size of the pool; by default 5 to 15")
+    histories = {history.__name__: history for history in (*HISTORIES, *OPERATIONS)}
+    parser.add_argument("--history", choices=histories, help="run only this kind of history")
     options, outcomes = parser.parse_args(), Counter[str]()
     for seed in range(options.first, options.first + options.seeds):
         try:
-            outcome = play(seed, options.nodes)
+            outcome = play(seed, options.nodes, histories.get(options.history))
         except Violation as violation:
             outcome = "violations"
             print(f"seed {seed}:", ": ".join(violation.args), flush=True)

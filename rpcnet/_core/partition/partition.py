@@ -87,6 +87,8 @@ _LATE = 1.0
 _MINUTE = 60.0
 _UNREACHED = 1e-4
 _ROUNDING = 1e-9
+_MOST_NAMES = 20
+_LAST_RESORT = "If no node anywhere becomes writable, stop all nodes, and only then start them again"
 _SUSPICIONS_OF_ISOLATED = 5.0  # the detector of an isolated node gives up the others after four
 
 
@@ -131,6 +133,32 @@ class PartitionSnapshot:
     """Whether this node must follow others, and why."""
     isolated_until: float | None = None
     """Until when this node counts as cut off after a report by its detector, in Trio time."""
+    suspected: tuple[str, ...] = ()
+    """The ids of the suspect voters that may still refute."""
+    is_renewing: bool = False
+    """Whether the voters have generations."""
+
+    @property
+    def halt_reason(self) -> str:
+        """Why this node is halted, and what ends that; empty if it is writable."""
+        if self.writable:
+            return ""
+        if self.isolated_until is not None:
+            return "it reaches hardly any other node; check its network"
+        if self.follower.is_outdated:
+            return f"other members have continued without it, and it must reach a writable one. {_LAST_RESORT}"
+        if self.has_quorum:
+            return "enough voters are back; it becomes writable when the members stop changing"
+        if names := sorted(node.name for node in self.lost if self.generations.has_vote(node.id)):
+            more = f" and {len(names) - _MOST_NAMES} others" if len(names) > _MOST_NAMES else ""
+            return (
+                f"it does not reach {', '.join(names[:_MOST_NAMES])}{more}, which may still run in another part of the "
+                "network. Repair the network, or start these voters again. If their machines stay off, start a node "
+                f"with each name elsewhere, as with 'rpcnet agent --name NAME --seed ADDRESS'. {_LAST_RESORT}"
+            )
+        if self.is_following:
+            return f"the members that it found are not writable either; ask the oldest one why. {_LAST_RESORT}"
+        return "too few nodes are present for its quorum strategy; start the missing ones"
 
 
 @attrs.frozen
@@ -220,6 +248,8 @@ class PartitionMachine:
             is_following=not writable and counts_enough and not self._is_held_back,
             follower=self._voters.follower,
             isolated_until=self._isolated_until,
+            suspected=tuple(voters.suspected),
+            is_renewing=self._is_renewing,
         )
 
     def _counts_enough(self) -> bool:

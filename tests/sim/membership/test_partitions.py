@@ -460,3 +460,84 @@ def test_a_node_paused_for_longer_than_its_lease_renews_it_before_it_is_writable
             assert node.membership.writable
 
     run(scenario, seed=11)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lost_at", [0, 4, 7])
+def test_a_quick_rolling_update_survives_the_loss_of_the_host_that_wins_ties(lost_at: float) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        lost, *old = sorted(await started(cluster, 3), key=lambda each: each.node.id)
+        new = []
+
+        async def vanish() -> None:
+            await trio.sleep(lost_at)
+            await cluster.crash(lost)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(vanish)
+            for node in old:
+                new += await cluster.start(1)
+                await trio.sleep(3)
+                nursery.start_soon(cluster.stop, node)
+        await trio.sleep(PARTED)
+        assert writable(new) == [True, True]
+
+    run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("drain_timeout", "stay"), [(0, 0), (4, 4), (60, 12)])
+def test_a_node_stays_for_the_quorum_no_longer_than_its_limits(drain_timeout: float, stay: float) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        nodes = await started(cluster, 5, rpcnet.NodeConfig(drain_timeout=drain_timeout))
+        await trio.sleep(STABLE)
+        cluster.partition(nodes[:3], nodes[3:])
+        await trio.sleep(STABLE)
+        began = trio.current_time()
+        await nodes[0].node.leave()
+        assert stay <= trio.current_time() - began <= stay + 2.5
+
+    run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_continued", [False, True])
+def test_snapshots_do_not_prove_that_a_missing_voter_has_stopped(
+    caplog: pytest.LogCaptureFixture, *, has_continued: bool
+) -> None:
+    """Four of five nodes have the same files and views after a power cut as beside a writable fifth."""
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        a, b, c, d, e = await cluster.start(5, snapshot=lambda name: f"/data/{name}")
+        await trio.sleep(2 * STABLE)
+        files = [dict(node.disk.files) for node in (c, d)]
+        cluster.partition([a, b], [c, d, e])
+        if has_continued:
+            for node in (c, d):
+                cluster.set_disk(node, broken=True)  # their volumes are beyond the cut
+            await trio.sleep(3 * PARTED)
+            for node in (c, d):
+                await cluster.stop(node)
+                cluster.set_disk(node)
+        else:
+            for node in (c, d, e):
+                await cluster.crash(node)
+            await trio.sleep(3 * PARTED)
+        assert [node.disk.files for node in (c, d)] == files
+        cluster.repair()
+        cluster.partition([a, b, c, d], [e])
+        caplog.clear()
+        for node in (c, d):
+            await cluster.bounce(node)
+        await trio.sleep(PARTED)
+        assert writable([a, b, c, d]) == [False] * 4
+        assert f"still not writable: it does not reach {e.name}, which" in caplog.text
+        cluster.repair()
+        if has_continued:
+            assert e.node.membership.writable
+        else:
+            await cluster.bounce(e, wipe=True)
+        await trio.sleep(2 * PARTED)
+        assert writable([a, b, c, d, e]) == [True] * 5
+
+    run(scenario)

@@ -154,7 +154,7 @@ def test_leaving_an_unreachable_cluster_takes_limited_time() -> None:
 def test_shutdown_does_not_wait_long_for_an_unreachable_caller() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
-        nodes = await world.start(3)
+        nodes = await world.start(5)  # of three, the quorum would need the vote of the one that stops
         async with trio.open_nursery() as nursery:
             nursery.start_soon(stub(nodes[0], nodes[1]).produce, 100_000, 1.0)
             await trio.sleep(0.99)

@@ -114,6 +114,13 @@ def test_the_quorum_follows_a_pool_that_never_settles(seed: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("history", quorum.OPERATIONS)
+def test_the_quorum_outlasts_a_rollout_and_returns_after_a_power_cut(history, seed: int) -> None:
+    quorum.play(seed, history=history)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("stall", "gap", "seconds"), [(4.0, 0.1, 20), (0.7, 0.1, 17)])
 def test_a_voter_that_restarts_on_a_stalling_minority_gives_it_no_quorum(
     stall: float, gap: float, seconds: int
