@@ -63,7 +63,7 @@ class NodeStatistics:
     slots: Mapping[str, int] = attrs.field(factory=dict, hash=False)
     """By service, the slots of its methods with ``concurrency``, or else those that it shares, such as threads."""
     method_slots: Mapping[str, tuple[int, int]] = attrs.field(factory=dict, hash=False)
-    """The running calls and the slots of each method with ``concurrency``."""
+    """The running calls and the slots of each method with ``concurrency``, unless its service has one."""
     batches: Mapping[str, BatchStatistics] = attrs.field(factory=dict, hash=False)
     """The batches of the methods with ``@batched``, by method."""
     loaded: Mapping[str, LoadedStatistics] = attrs.field(factory=dict, hash=False)

@@ -493,7 +493,7 @@ class NodeAssembly(ServerAssembly):
             method_slots={
                 method: (slots.running, slots.capacity(0).slots)
                 for method, slots in self.table.slots.items()
-                if slots.concurrency is not None
+                if slots.concurrency is not None and slots.service is None
             },
             two_way=endpoint.two_way,
             membership=endpoint.membership.statistics(),
