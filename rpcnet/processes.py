@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import pickle
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal
@@ -10,6 +11,7 @@ from typing import Literal
 import attrs
 
 from ._services.application import ApplicationConfigError, split_name
+from ._services.scripts import MAIN, name_of_class, running_script
 from ._util.checks import is_number, is_whole_number
 from ._util.hidden import Hidden, hides_variables
 from ._util.processors import usable_processors
@@ -52,7 +54,8 @@ class ProcessPool:
 
     Args:
         app: ``"module:attribute"``, as for ``rpcnet run``: a service class, a service object, a sequence of these,
-            or a function that returns one of these.
+            or a function that returns one of these. Or the service class itself, or a list of classes. If one is
+            defined in the running script, start the node below ``if __name__ == "__main__":``.
         arguments: keyword arguments for the class or the function. Each process gets a pickled copy of their values
             as they are now.
         workers: how many processes, at most 256; ``"auto"`` for one per processor that this process may use.
@@ -72,11 +75,15 @@ class ProcessPool:
     __rpcnet_pool__ = True
     _node_handler: logging.Handler | None = None
     """A handler of the node, whose records go to the log of the worker processes."""
+    _waits_for_all = False
+    """Whether the node starts with all of its processes, and not with the first."""
+    _kill_cancelled_after = math.inf
+    """A shorter ``kill_after`` that only applies to cancelled handlers."""
 
     @hides_variables
     def __init__(
         self,
-        app: str,
+        app: str | type | Sequence[type],
         *,
         arguments: Mapping[str, object] | None = None,
         workers: int | Literal["auto"] = "auto",
@@ -87,7 +94,10 @@ class ProcessPool:
         middleware: str | Sequence[str] | None = None,
         client_middleware: str | Sequence[str] | None = None,
     ) -> None:
-        _check_name("app", app)
+        apps = _names_of(app)
+        if arguments and len(apps) > 1:
+            raise ConfigError("arguments: can only be given to a single class")
+        self._script = Hidden(running_script() if any(split_name(each)[0] == MAIN for each in apps) else None)
         for argument, names in (("middleware", middleware), ("client_middleware", client_middleware)):
             for name in () if names is None else names if isinstance(names, (list, tuple)) else [names]:
                 _check_name(argument, name)
@@ -101,7 +111,7 @@ class ProcessPool:
                 raise ConfigError(f"{argument} = {limit!r}: must be a whole number above 0")
         if not (is_whole_number(max_calls_jitter) and max_calls_jitter >= 0) or (max_calls_jitter and not max_calls):
             raise ConfigError(f"max_calls_jitter = {max_calls_jitter!r}: must be a whole number, and needs max_calls")
-        self.app: str = app
+        self.app: str = ",".join(apps)
         """The name of the application."""
         self.workers: int = count
         """The number of processes."""
@@ -148,6 +158,19 @@ def _pickled(arguments: object) -> Hidden[bytes]:
         raise ConfigError(f"arguments: cannot be pickled for the worker processes: {error}") from None
 
 
+def _names_of(app: object) -> list[str]:
+    if isinstance(app, str):
+        _check_name("app", app)
+        return [app]
+    classes = app if isinstance(app, (list, tuple)) and app else [app]
+    for cls in classes:
+        if not (isinstance(cls, type) and hasattr(cls, "__rpcnet_service__")):
+            raise ConfigError(
+                f"app = {cls!r}: must be an importable name, as in 'shop.services:app', or a class with @rpcnet.service"
+            )
+    return [name_of_class(cls) for cls in classes]
+
+
 def _check_name(argument: str, name: object) -> None:
     if not isinstance(name, str):
         raise ConfigError(f"{argument} = {name!r}: must be an importable name, as in 'shop.services:app'")
@@ -155,5 +178,6 @@ def _check_name(argument: str, name: object) -> None:
         module, _ = split_name(name)
     except ApplicationConfigError as error:
         raise ConfigError(f"{argument} = {error}") from None
-    if module == "__main__":
-        raise ConfigError(f"{argument} = {name!r}: worker processes cannot import __main__; use the name of its file")
+    if module == MAIN:
+        advice = "pass the class itself" if argument == "app" else "use the name of its file"
+        raise ConfigError(f"{argument} = {name!r}: worker processes cannot import __main__ by name; {advice}")

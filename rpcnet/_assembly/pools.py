@@ -26,8 +26,9 @@ from rpcnet._handlers.processes.supervisor import PoolSupervisor
 from rpcnet._services.application import (
     ApplicationConfigError,
     ApplicationFailure,
+    check_not_importing,
     import_middleware,
-    import_named,
+    import_pool,
 )
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, NodeCrashed
@@ -69,7 +70,7 @@ class ProcessPools:
         loaded: list[object] = []
         for pool in self.pools:
             try:
-                services = await services_of_pool(pool.app, import_named(pool.app), pool._arguments)  # noqa: SLF001
+                services = await services_of_pool(pool.app, import_pool(pool.app), pool._arguments)  # noqa: SLF001
                 middleware = import_middleware(pool.middleware)
             except ApplicationConfigError as error:
                 raise ConfigError(str(error)) from None
@@ -88,6 +89,7 @@ class ProcessPools:
         """Run the worker processes for the duration of a block, which begins when each pool has one."""
         if sys.platform == "win32":
             raise ConfigError("worker processes need Linux or macOS; on Windows, start one node per processor instead")
+        check_not_importing()
         token = trio.lowlevel.current_trio_token()
         async with AsyncExitStack() as stack:
             for pool in self.pools:

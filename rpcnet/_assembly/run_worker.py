@@ -39,6 +39,7 @@ from rpcnet._services.application import (
     ApplicationConfigError,
     ApplicationFailure,
     import_named,
+    import_pool,
     users_traceback,
 )
 from rpcnet._util.default_log import start_default_log
@@ -68,7 +69,7 @@ def main(arguments: Sequence[str]) -> int:
     send_log(log_socket, settings["log_levels"])
     sys.breakpointhook = _skip_breakpoint
     try:
-        found = import_named(app)
+        found = import_pool(app, settings["script"].reveal())
         serve = partial(_serve, app, found, settings, sock, descriptors[2:])
         run_serving(serve, found, _early_middleware(settings))
     except (ApplicationConfigError, ConfigError) as error:
@@ -139,6 +140,7 @@ def _receive_settings(sock: ProcessSocket) -> Mapping[str, Any] | None:
             settings: dict[str, Any] = message_of(frames[0])[1]
             settings.setdefault("version", int("prefer_zone" in settings["rpc"]))  # 0.4.0 added that setting
             settings["arguments"] = Hidden(settings["arguments"])
+            settings["script"] = Hidden(settings.get("script"))
             settings["node"]["security"] = Hidden(settings["node"].get("security"))
             return settings
     return None

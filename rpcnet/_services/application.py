@@ -26,9 +26,12 @@ from typing import Any, Protocol, Self, TypeGuard, cast
 
 from rpcnet._util.hidden import Hidden
 from rpcnet._util.introspection import signature_of
+from rpcnet.errors import ConfigError
+
+from . import scripts
 
 _PACKAGE = Path(__file__).parent.parent
-_OURS = (__file__, str(_PACKAGE / "cli"), str(_PACKAGE / "_assembly" / "run_worker.py"))
+_OURS = (__file__, scripts.__file__, str(_PACKAGE / "cli"), str(_PACKAGE / "_assembly" / "run_worker.py"))
 _IMPORTLIB = str(Path(importlib.__file__).parent)
 _RUNNERS = frozenset({"rpcnet", "trio", "trio_asyncio", "outcome", "asyncio", "concurrent", "contextlib", "importlib"})
 """The packages through which a command reaches the code of an application."""
@@ -39,6 +42,8 @@ _RULE = (
 Arguments = Hidden[Mapping[str, object]]
 """Those of an application, by name. They may contain passwords."""
 _NO_ARGUMENTS: Arguments = Hidden(MappingProxyType({}))
+_imports: list[str] = []
+"""The modules of the application that are being imported."""
 
 
 class Server(Protocol):
@@ -120,14 +125,44 @@ def import_named(spec: str) -> object:
         try:
             found = getattr(found, part)
         except AttributeError:
-            raise ApplicationConfigError(f"{spec!r}: {origin} has no attribute {part!r}") from None
+            advice = f"; define it above {scripts.GUARD}" if origin == scripts.MAIN else ""
+            raise ApplicationConfigError(f"{spec!r}: {origin} has no attribute {part!r}{advice}") from None
         origin = f"{origin}.{part}"
     return found
 
 
-def _import(name: str) -> ModuleType:
+def import_pool(app: str, script: Sequence[Any] | None = None) -> object:
+    """Import the application of a pool, which may be several names with commas, after the script that it needs."""
+    if script is not None:
+        main = scripts.Script(*script)
+        with _importing(os.fsdecode(main.path)):
+            main.run()
+    found = [import_named(spec) for spec in app.split(",")]
+    return found if len(found) > 1 else found[0]
+
+
+def check_not_importing() -> None:
+    """Refuse to start worker processes while one imports its application, since each of them would do the same."""
+    if _imports and "RPCNET_WORKER_INDEX" in os.environ:
+        raise ConfigError(
+            f"a worker process imports {_imports[0]}, which starts worker processes again: "
+            f"put the code that starts them below {scripts.GUARD}"
+        )
+
+
+@contextmanager
+def _importing(name: str) -> Iterator[None]:
+    _imports.append(name)
     try:
         with _users_code():
+            yield
+    finally:
+        _imports.remove(name)
+
+
+def _import(name: str) -> ModuleType:
+    try:
+        with _importing(name):
             return importlib.import_module(name)
     except ApplicationFailure as failure:
         missing = failure.__cause__.name if isinstance(failure.__cause__, ModuleNotFoundError) else None

@@ -27,7 +27,7 @@ from rpcnet.testing import run
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"app": Work}, "app = <class .*: must be an importable name"),
+        ({"app": dict}, "app = <class .*: must be an importable name"),
         ({"app": "shop"}, "app = 'shop': write 'module:attribute'"),
         ({"app": "__main__:Shop"}, "worker processes cannot import __main__"),
         ({"workers": 0}, "workers = 0: must be 'auto' or a whole number from 1 to 256"),

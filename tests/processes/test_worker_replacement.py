@@ -219,6 +219,19 @@ def test_workers_share_the_processors_unless_the_user_has_chosen(monkeypatch, wo
     assert launching.Launcher("shop:Shop", workers).launch(0).environment["OMP_NUM_THREADS"] == threads
 
 
+@pytest.mark.parametrize(
+    ("chosen", "polars", "others"), [("POLARS_MAX_THREADS", "5", "2"), ("OMP_NUM_THREADS", "2", "5")]
+)
+def test_polars_gets_its_share_of_the_processors_separately(monkeypatch, chosen, polars, others):
+    monkeypatch.setattr(launching, "usable_processors", lambda: 8)
+    monkeypatch.setattr(os, "cpu_count", lambda: 8)
+    for name in ("POLARS_MAX_THREADS", "OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv(chosen, "5")
+    environment = launching.Launcher("shop:Shop", 4).launch(0).environment
+    assert (environment["POLARS_MAX_THREADS"], environment["OMP_NUM_THREADS"]) == (polars, others)
+
+
 def test_workers_get_few_malloc_arenas_unless_the_user_has_chosen(monkeypatch):
     monkeypatch.setattr(launching, "usable_processors", lambda: 8)
     monkeypatch.delenv("MALLOC_ARENA_MAX", raising=False)

@@ -63,8 +63,10 @@ class Launcher:
         """Return how to start the worker process with a number now."""
         environment = {**os.environ, "RPCNET_WORKER_INDEX": str(index)}
         environment.pop("NOTIFY_SOCKET", None)  # only the node talks to systemd
-        if self._threads < (os.cpu_count() or 1) and not any(map(environment.get, _THREAD_VARIABLES)):
-            environment |= dict.fromkeys(_THREAD_VARIABLES, str(self._threads))
+        if self._threads < (os.cpu_count() or 1):
+            if not any(map(environment.get, _THREAD_VARIABLES)):
+                environment |= dict.fromkeys(_THREAD_VARIABLES, str(self._threads))
+            environment.setdefault("POLARS_MAX_THREADS", str(self._threads))
         # glibc gives each thread an arena, and each arena keeps up to 16 MB of the messages that were decoded in it.
         environment.setdefault("MALLOC_ARENA_MAX", str(max(2, self._threads)))
         options, root = _interpreter_options(), Path(__file__).parents[3]

@@ -263,6 +263,8 @@ class PoolSupervisor:
         for process in entered:
             process.tell(Message.NODE_RUNS, node)
         await self._until(lambda: not entered or any(process.state is not State.STARTING for process in entered))
+        if self.settings._waits_for_all:  # noqa: SLF001 - a pool and its supervisor are one component
+            await self._until(lambda: all(slot.finished_starts for slot in self._slots))
         await trio.lowlevel.checkpoint()
 
     async def _stop_all(self) -> None:
@@ -367,6 +369,7 @@ class PoolSupervisor:
             "name": self._name,
             "node": self._about_node,
             "arguments": self.settings._arguments,  # noqa: SLF001 - a pool and its supervisor are one component
+            "script": self.settings._script,  # noqa: SLF001 - as above
             "middleware": self.settings.middleware,
             "client_middleware": self.settings.client_middleware,
             "path": launch.path,
@@ -678,13 +681,14 @@ class PoolSupervisor:
             process.kill(f"was killed, because {reason}")
 
     def _check_cancelled(self, process: WorkerProcess, now: float) -> None:
-        overdue = now - self.settings.kill_after
+        seconds = min(self.settings.kill_after, self.settings._kill_cancelled_after)  # noqa: SLF001 - as above
+        overdue = now - seconds
         if not process.has_overdue_handler(overdue):
             return
         process.take_back()  # a call that has not started is no reason
         if not process.has_overdue_handler(overdue):
             return
-        reason = f"a cancelled handler did not end within {self.settings.kill_after:g} s"
+        reason = f"a cancelled handler did not end within {seconds:g} s"
         if process.state is State.READY:
             log.warning("%s is replaced, because %s", process, reason)
             self._retire(process)
