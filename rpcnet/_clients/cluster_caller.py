@@ -135,6 +135,7 @@ class ClusterCaller(HedgingCaller):
             limit=self._limit,
             active=self._active,
             candidates=self._askable,
+            find=lambda node_id: host.registry.snapshot().get(node_id),
             unsent=self.unsent,
             demand=host.demand,
             on_overload=self.watch.on_overload,

@@ -135,6 +135,7 @@ class WaitingCalls:
         limit: the client's own limit.
         active: its attempts in flight, by node id.
         candidates: returns the workers for a call.
+        find: returns the latest record of a node, given its id.
         unsent: functions that return how many calls a batch has yet to make.
         demand: counts the calls that no worker does.
         on_overload: is told when a call is refused a slot.
@@ -149,12 +150,13 @@ class WaitingCalls:
         limit: LoadLimit | None,
         active: Mapping[str, int],
         candidates: Candidates,
+        find: Callable[[str], NodeInfo | None],
         unsent: Mapping[Callable[[], int], Target],
         demand: UnseenDemand,
         on_overload: Callable[[Target], None],
     ) -> None:
         self._endpoint, self._listeners, self.rng, self.limit = endpoint, listeners, rng, limit
-        self._active, self._candidates, self._unsent = active, candidates, unsent
+        self._active, self._candidates, self._find, self._unsent = active, candidates, find, unsent
         self.own_name = endpoint.name
         self._now = endpoint.pump.clock.current_time
         self.methods: BoundedDict[tuple[str, str], _Method] = BoundedDict(_MAX_METHODS)
@@ -220,7 +222,10 @@ class WaitingCalls:
 
     def is_draining(self, node: NodeInfo) -> bool:
         """Return whether a node is still connected, but takes no new calls."""
-        return self._endpoint.is_peer_draining(node.address, node.name)
+        if self._endpoint.session(node.address, node.name) is None:
+            return self._endpoint.is_peer_draining(node.address, node.name)
+        latest = self._find(node.id)
+        return latest is not None and latest.boot_id == node.boot_id and latest.is_usable and not latest.services
 
     def dial(self, node: NodeInfo) -> bool:
         """Connect to a node in the background; return False if it is unreachable, or drains."""
@@ -365,7 +370,7 @@ class WaitingCalls:
 
     def _still_holds(self, grant: Grant, request: Request) -> bool:
         """Return whether a new call may use its node: one offer wakes several, of which only one may be a trial."""
-        if request.state.avoided:
+        if request.state.avoided or self.is_draining(grant.node):
             return True
         return any(
             node.id == grant.node.id for node in self._candidates(request.target, request.body, (), degraded=True)
@@ -492,6 +497,8 @@ class WaitingCalls:
             return
         elif backlog.is_stranded:
             draining = [node for node in group.asked.values() if self.limit is None and self.is_draining(node)]
+            if any(self._endpoint.session(node.address, node.name) for node in draining):
+                return  # gossip has overtaken its GOAWAY
             while draining and backlog:
                 backlog.grant(Grant(min(draining, key=self.in_flight)))
             backlog.release_all()

@@ -137,8 +137,8 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="drain that refuses too late",
         file="rpcnet/_tasks/rpc_server.py",
-        text="if call.session.peer_name != self._endpoint.name:",
-        replacement="if False:",
+        text='raise Unavailable("the node is draining")',
+        replacement="return",
         why="a draining node still serves new calls",
         workload="calls",
     ),

@@ -13,6 +13,7 @@ from _farms import Farm, Jobs, batch
 
 import rpcnet
 from rpcnet._core.scheduling.messages import Demand
+from rpcnet._net.rpc.server_session import ServerSession
 from rpcnet.testing import run
 
 pytestmark = pytest.mark.traced
@@ -200,6 +201,23 @@ async def test_a_drain_hands_back_the_calls_that_another_node_can_take(cluster, 
         nursery.start_soon(after, 1, cluster.stop, next(each for each in farm.workers if each.name == name))
         await batch(once, [8.0] * 3)
     assert farm.starts.total() == 4
+
+
+@pytest.mark.slow
+@simulated
+async def test_waiting_calls_finish_if_gossip_about_a_drain_overtakes_goaway(cluster, monkeypatch):
+    farm, send = await Farm.make(cluster, 1, limit="max_threads"), ServerSession.send_goaway
+
+    async def send_late(session):
+        await trio.sleep(0.3)
+        send(session)
+
+    async with trio.open_nursery() as nursery:
+        monkeypatch.setattr(ServerSession, "send_goaway", lambda session: nursery.start_soon(send_late, session))
+        nursery.start_soon(after, 0.3, cluster.stop, *farm.workers)
+        await batch(farm.client.stub(Jobs).once, [0.4] * 5)
+    monkeypatch.undo()
+    assert farm.starts.total() == 5
 
 
 @pytest.mark.slow
