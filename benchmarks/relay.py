@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import random
 import secrets
 import statistics
 import subprocess
@@ -49,11 +50,12 @@ async def serve(host: str) -> None:
 
 
 async def rate(echo: Echo, size: int, in_flight: int, seconds: float) -> float:
-    calls, data, began = 0, os.urandom(size), time.perf_counter()
+    calls, filler, began = 0, os.urandom(size - 8), time.perf_counter()
 
     async def call() -> None:
         nonlocal calls
         while time.perf_counter() < began + seconds:
+            data = random.randbytes(8) + filler  # the same long argument would be sent only once
             assert await echo.echo(data) == data
             calls += 1
 

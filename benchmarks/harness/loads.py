@@ -70,6 +70,7 @@ async def arrays(peer: Peer, _loop: Loop, settings: Settings) -> Load:
         await client.echo_array(values[:1000])
         meter.start(await client.usage())
         while meter.elapsed < settings.seconds:
+            values[0] += 1  # rpcnet would send the same array only once
             began = time.perf_counter()
             answer = await client.echo_array(values)
             meter.durations.append(time.perf_counter() - began)

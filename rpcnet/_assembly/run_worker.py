@@ -1,4 +1,4 @@
-"""The main program of a worker process: ``python -m rpcnet._assembly.run_worker APP SOCKET LOG CLAIMS INSPECTION``.
+"""The program of a worker process: ``python -m rpcnet._assembly.run_worker APP SOCKET LOG CLAIMS INSPECTION PARTS``.
 
 The rules of this file:
 
@@ -104,7 +104,7 @@ async def _serve(
     services = await services_of_pool(app, found, settings["arguments"])
     assembly = WorkerProcessAssembly(services, settings, sock, ClaimHolder(descriptors[0]))
     start_default_log()
-    await assembly.run(descriptors[1])
+    await assembly.run(*descriptors[1:3])
 
 
 def _disregard_signals() -> None:

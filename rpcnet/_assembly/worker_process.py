@@ -138,7 +138,7 @@ class WorkerProcessAssembly:
         self._serving = trio.CancelScope()
         self._crash: Exception | None = None
 
-    async def run(self, inspection: int) -> None:
+    async def run(self, inspection: int, parts: int | None = None) -> None:
         """Enter the services, serve until the node says so or is gone, and leave them."""
         self._health.thread = enter_run()
         logged_as.set(self._name)
@@ -155,7 +155,7 @@ class WorkerProcessAssembly:
                 nursery.start_soon(self._describer.run)
                 nursery.start_soon(self._send_metrics_on_request)
                 with self._serving:
-                    await self._server.run(inspection, dict if client is None else self._count_client)
+                    await self._server.run(inspection, parts, dict if client is None else self._count_client)
                 nursery.cancel_scope.cancel()
             await self._send_metrics()
         if self._crash is not None:
@@ -164,7 +164,7 @@ class WorkerProcessAssembly:
     def _describe(self, service: object) -> Described:
         definition = definition_of(service)
         places = {name: place_of(service, method) for name, method in definition.methods.items()}
-        return {**describe(definition, node_fetches_json=True), "places": places}
+        return {**describe(definition), "places": places}
 
     def _count_client(self) -> dict[str, Any]:
         return attrs.asdict(self._node.client.statistics())

@@ -25,6 +25,7 @@ import attrs
 
 from rpcnet._core.codec.bulky import Bulky
 from rpcnet._core.codec.private_copies import OuterCopy
+from rpcnet._core.codec.shared_parts import own_bytes
 from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet.errors import InvalidArgument
 
@@ -173,13 +174,14 @@ class ArgumentCopies:
         args, kwargs = arguments
         if all(type(value) in _IMMUTABLE for value in (*args, *kwargs.values())):
             return CapturedCall(partial(remote, *args, **kwargs))
-        if self._size + len(body) > MAX_COPIED_BYTES:
+        size = len(body) if remote.has_layers else own_bytes(body)
+        if self._size + size > MAX_COPIED_BYTES:
             unchanged = partial(_if_unchanged, remote, arguments, _checksum(body))
             return CapturedCall(lambda: _with_originals(remote, unchanged(), None))
-        self._size += len(body)
+        self._size += size
         if not remote.has_layers:
-            return CapturedCall(partial(remote.caller.call_encoded, remote.target, body), len(body))
-        return CapturedCall(partial(_with_copies, remote, _snapshot(remote, args, kwargs), None), len(body))
+            return CapturedCall(partial(remote.caller.call_encoded, remote.target, body), size)
+        return CapturedCall(partial(_with_copies, remote, _snapshot(remote, args, kwargs), None), size)
 
     async def run(self, child: Callable[..., Awaitable[None]], call: CapturedCall, *more: object) -> None:
         """Run a child with the function that makes its call and more arguments; then its copies no longer count."""

@@ -114,7 +114,8 @@ class GatewayCodec(VariantCodec):
             args = tuple([self._separate(parameter, value, may_block=may_block) for parameter, value in pairs])
         body: bytes | Parts = super().encode_arguments(args, kwargs, may_block)
         head = self._heads[is_separate]
-        return cast(bytes, body.after(head)) if isinstance(body, Parts) else head + body
+        # Without the layout, nothing is shared: by its timing, one HTTP client could learn what another has sent.
+        return cast(bytes, Parts(body.content[0]).after(head)) if isinstance(body, Parts) else head + body
 
     def key_in(self, rule: KeyRule, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
         """Return the key of a call, also from an argument that is still JSON."""

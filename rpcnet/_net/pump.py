@@ -30,6 +30,7 @@ import trio
 from trio.lowlevel import Abort, RaiseCancelT, current_task, enable_ki_protection, reschedule, wait_task_rescheduled
 
 from rpcnet._net.quic.endpoint import QuicEndpoint, QuicLink
+from rpcnet._net.rpc.expiries import Expiries
 from rpcnet._net.security.health_datagrams import QUESTION_TYPE
 from rpcnet._net.security.sealing import Sealer
 from rpcnet._net.udp.deadline_timer import DeadlineTimer
@@ -151,6 +152,8 @@ class PortPump(Corkable):
         self._hosted: HostedPort | None = None
         self.thread: int = get_ident()
         """The thread of the Trio run that the port belongs to."""
+        self.expiries: Expiries = Expiries()
+        """The timer for the calls and connections of the port."""
         self.clock: trio.abc.Clock = trio.lowlevel.current_clock()
         """Tells the time as ``trio.current_time`` does, three times as fast."""
         self.now: float = self.clock.current_time()

@@ -21,6 +21,7 @@ from typing import Any
 import attrs
 import trio
 
+from rpcnet._core.codec.shared_parts import parts_in_use
 from rpcnet._handlers.abandoning import CLEANUP_TIMEOUT
 from rpcnet._handlers.asyncio.hints import lacks_asyncio
 from rpcnet._net.environment import set_environment_here
@@ -111,6 +112,7 @@ class Processes(HostFaults):
         run_observer.set(
             RunObserver(self._on_endpoint, self._on_node, lambda: self._calling().background, self._open_loop)
         )
+        parts_in_use.clear()  # what an earlier run has left for the garbage collector would look like a repetition
         enter = supervision.patches.enter_context
         enter(recorded_log(lambda process, text: self._note_detail(process, process.name, "log", text)))
         enter(default_limiter_from(lambda: None if (found := current_process()) is None else found.limiter))

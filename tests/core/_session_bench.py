@@ -19,6 +19,7 @@ from rpcnet._core.codec.method_codec import compile_service
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._net.pump import Corkable, PortPump, Writer
 from rpcnet._net.quic.endpoint import CloseKind, LinkClosed, QuicLink, StreamsExhausted
+from rpcnet._net.rpc.expiries import Expiries
 from rpcnet.call import CallHost
 from rpcnet.service import definition_of
 
@@ -93,6 +94,11 @@ class Pump(Corkable):
         super().__init__()
         self.thread = threading.get_ident()
         self._writers: list[Writer] = []
+        self.expiries = Expiries()
+
+    @property
+    def clock(self) -> trio.abc.Clock:
+        return trio.lowlevel.current_clock()
 
     @property
     def now(self) -> float:

@@ -301,6 +301,8 @@ class MethodEntry:
     """Whether calls with a key should be CALL_WITH_KEY frames, because the sender chooses among worker processes."""
     slots: SlotRule | None = None
     """Its slots, if calls may wait for them at the caller."""
+    processes: int = 1
+    """How many worker processes share the memory of its repeated arguments."""
 
     @property
     def concurrency(self) -> bool:
@@ -354,6 +356,8 @@ class Hello:
     """Whether the sender announces the slots of its methods, so that one without them takes every call."""
     knows_notes: bool = True
     """Whether the sender reads notes, and can send its own calls to another node unless their notes deny that."""
+    keeps_parts: bool = True
+    """Whether the sender understands SHARE, SPLICED_CALL and KEEP."""
     services: tuple[ServiceEntry, ...] = ()
     """The services that the sender offers."""
 
@@ -379,6 +383,7 @@ def encode_hello(hello: Hello) -> bytes:
             "unset": hello.knows_unset,
             "slots": hello.knows_slots,
             "notes": hello.knows_notes,
+            "parts": hello.keeps_parts,
             "services": services,
         }
     )
@@ -391,6 +396,8 @@ def _encode_method(method: MethodEntry) -> list[object]:
         options = {"key": method.key and attrs.astuple(method.key), "slot": method.takes_key}
     if (rule := method.slots) is not None:
         options["slots"] = [rule.kind.value, rule.slots, timeout_to_wire(rule.queue_timeout)]
+    if method.processes > 1:
+        options["processes"] = method.processes
     return [*entry, options] if options else entry
 
 
@@ -440,6 +447,7 @@ def _decode_hello(body: bytes) -> Hello:
                 knows_unset=more.get("unset") is True,
                 knows_slots=more.get("slots") is True,
                 knows_notes=more.get("notes") is True,
+                keeps_parts=more.get("parts") is True,
                 services=_shared(tuple(_decode_service(entry) for entry in services)),
             )
     raise ProtocolError("HELLO frame: a field is missing, of the wrong type or out of range")
@@ -478,7 +486,8 @@ def _decode_method(entry: object) -> MethodEntry:
             options = more[0] if more and isinstance(more[0], dict) else {}
             key, takes_key = _decode_key(options.get("key")), options.get("slot") is True
             slots = _decode_slots(options.get("slots"))
-            return MethodEntry(name, number, idempotent, _SHAPES[shape], schema, key, takes_key, slots)
+            processes = found if type(found := options.get("processes")) is int and 0 < found <= _MAX_SLOTS else 1
+            return MethodEntry(name, number, idempotent, _SHAPES[shape], schema, key, takes_key, slots, processes)
     raise ProtocolError("HELLO frame: a method must be [name, number, idempotent, shape, schema]")
 
 

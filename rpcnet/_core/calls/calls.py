@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from itertools import chain, repeat
 from typing import TypeVar
 
-from rpcnet.errors import ProtocolError, ResourceExhausted, StatusError
+from rpcnet.errors import ProtocolError, ResourceExhausted, StatusError, Unavailable
 
 from .bodies import decode_error
 from .framing import Frame, FrameKind
@@ -24,6 +24,8 @@ T = TypeVar("T")
 _MAX_ID = 0xFFFF_FFFF
 RETURNED = 2
 """The number ``b`` of an ERROR frame that returns a loose call."""
+MISSING_PART = 3
+"""That of one that refuses a reference to a shared part."""
 
 
 class Returned(ResourceExhausted):
@@ -34,10 +36,19 @@ class Returned(ResourceExhausted):
         self.is_local = True  # so that it counts against no node
 
 
+class MissingPart(Unavailable):
+    """A server does not have a part to which a call refers. Its client sends that again."""
+
+    def __init__(self, message: str = "the call refers to a part that this connection has not shared") -> None:
+        super().__init__(message, never_ran=True)
+
+
 def status_error_of(frame: Frame) -> StatusError:
     """Build the exception for an ERROR frame."""
     if frame.b == RETURNED and frame.a == Returned.status:
         return Returned()
+    if frame.b == MISSING_PART and frame.a == MissingPart.status:
+        return MissingPart()
     return decode_error(frame.a, frame.body, never_ran=frame.b == 1)
 
 

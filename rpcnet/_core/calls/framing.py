@@ -68,7 +68,7 @@ class FrameKind(enum.IntEnum):
     Body: the result.
     """
     ERROR = 2
-    """``a``: the status; ``b``: 1 if no handler ran, 2 for a returned call; body: see ``bodies.encode_error``."""
+    """``a``: the status; ``b``: 1 if no handler ran, or as in ``calls.py``; body: see ``bodies.encode_error``."""
     CANCEL = 3
     """The caller has cancelled the call. Empty body."""
     CALL_WITH_METADATA = 4
@@ -100,6 +100,12 @@ class FrameKind(enum.IntEnum):
     """``a``: a method whose calls wait at the client; ``b`` and body: see ``scheduling.messages.Demand``."""
     OFFER = 16
     """``a``: a method for which the server has room; ``b`` and body: see ``scheduling.messages.Offer``."""
+    SHARE = 17
+    """``a`` and ``b``: the high and low bits of a number; body: a part of later requests, which the server keeps."""
+    SPLICED_CALL = 18
+    """Any call, without parts that the server keeps; body: see ``sharing.join_references``."""
+    KEEP = 19
+    """The parts that the client still needs; body: see ``sharing.encode_keep``."""
 
 
 CALL, CALL_WITH_METADATA, CALL_WITH_KEY, LOOSE_CALL, RESULT, ITEM = (

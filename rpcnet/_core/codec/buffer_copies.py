@@ -44,6 +44,12 @@ def unchanging(memory: memoryview) -> memoryview:
     return memoryview(found).toreadonly()
 
 
+def immutable_owner(memory: memoryview) -> bytes | bytearray | None:
+    """Return the object that has exactly these contiguous bytes, if nothing can change it."""
+    owner = memory.obj
+    return owner if isinstance(owner, (bytes, _SharedCopy)) and len(owner) == len(memory) else None
+
+
 def _is_read_only(memory: memoryview) -> bool:
     owner: Any = memory
     while (inner := owner.obj if isinstance(owner, memoryview) else getattr(owner, "base", None)) is not None:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from typing import TypeVar
 
-from .typed_arrays import LongBody, ReceivedParts
+from .typed_arrays import LongBody, Parts, ReceivedParts, heads
 
 T = TypeVar("T")
 
@@ -90,12 +90,14 @@ def is_out_of_memory(error: BaseException | None) -> bool:
     return isinstance(error, MemoryError)
 
 
-def is_bulky(body: bytes | bytearray | ReceivedParts) -> bool:
+def is_bulky(body: bytes | bytearray | ReceivedParts | Parts) -> bool:
     """Return whether a message that has not been decoded yet should be decoded in a thread."""
     if len(body) <= BULKY_BYTES:
         return False
     if bytes(body[:3]).startswith(_WITH_JSON):
         return True
+    if isinstance(body, Parts):
+        return any(itertools.islice(heads(body), _FEW_VALUES, None))
     if isinstance(body, ReceivedParts):
         return not body.is_one_string and is_bulky(body.joined())
     return has_more_values(body.readable if isinstance(body, LongBody) else body, _FEW_VALUES)

@@ -42,6 +42,7 @@ from .bulky import (
     is_out_of_memory,
 )
 from .collisions import MAX_COLLISIONS, check_maps
+from .spliced import Spliced
 from .typed_arrays import (
     ARRAY_DECODERS,
     LONG_MESSAGE,
@@ -341,13 +342,13 @@ def reader(
             check_maps(data, max_depth)
         return decode()
 
-    def read(body: bytes | bytearray | ReceivedParts) -> Any:
+    def read(body: bytes | bytearray | ReceivedParts | Spliced) -> Any:
         if type(body) is ReceivedParts:
             string = None if buffers else body.only_string()
             if string is not None:
                 return string
             body = body.joined()
-        if type(body) is LongBody:
+        if type(body) is not bytes and isinstance(body, (LongBody, Spliced)):
             rest, put_back = body.cut_out(buffers=buffers)
             is_whole = len(rest) == len(body)  # a string that was cut out is only put back once
             return load_long(rest, may_repeat=is_whole, semantic_decoders={**decoders, **put_back})

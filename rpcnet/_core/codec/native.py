@@ -177,9 +177,11 @@ def decode_long(codec: Codec, body: bytes | bytearray | ReceivedParts | Parts, m
 
     That copies long strings less often, and refuses a message with more than ``max_values`` before it takes memory.
     """
-    if codec is DECLINING or isinstance(body, Parts) or (len(body) > BULKY_BYTES and not is_bulky(body)):
+    if codec is DECLINING or (len(body) > BULKY_BYTES and not is_bulky(body)):
         return NotImplemented
-    if isinstance(body, ReceivedParts):
+    if isinstance(body, Parts):
+        body = bytes(body)
+    elif isinstance(body, ReceivedParts):
         if body.is_one_string:
             return NotImplemented
         body = body.joined()

@@ -16,8 +16,10 @@ from __future__ import annotations
 
 import math
 import re
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
+from itertools import accumulate, islice
 from typing import Any, cast, final
 
 import attrs
@@ -70,19 +72,27 @@ class Parts:
         owner: an object to keep until the message has been sent.
     """
 
-    __slots__ = ("_owner", "_parts", "_size")
+    __slots__ = ("_owner", "_parts", "_starts")
 
     def __init__(self, parts: Iterable[bytes | bytearray | memoryview], owner: object = None) -> None:
         self._parts = tuple(parts)
-        self._size = sum(map(len, self._parts))
+        self._starts = (0, *accumulate(map(len, self._parts)))
         self._owner = owner
 
     def __len__(self) -> int:
-        return self._size
+        return self._starts[-1]
 
-    def __getitem__(self, index: int | slice) -> int | bytes | bytearray | memoryview:
-        """Return some of the first bytes; the first part contains at least the head of the message."""
-        return self._parts[0][index]
+    def __getitem__(self, index: int | slice) -> Any:
+        """Return one byte, or a copy of some that follow each other."""
+        if isinstance(index, int):
+            return self.views(index, index + 1)[0][0]
+        return b"".join(self.views(*index.indices(len(self))[:2]))
+
+    def views(self, start: int, end: int) -> list[memoryview]:
+        """Return the memory of some of its bytes."""
+        starts = self._starts
+        indexes = range(bisect_right(starts, start) - 1, min(bisect_left(starts, end), len(self._parts)))
+        return [memoryview(self._parts[at])[max(start - starts[at], 0) : end - starts[at]] for at in indexes]
 
     def __add__(self, after: bytes) -> Parts:
         return Parts((*self._parts, after), self._owner)
@@ -237,6 +247,7 @@ _MAX_HEADS = 4096
 """How many values are searched for long strings. Later ones are decoded as usual, which copies them."""
 ALIGNMENT = 8
 """An array whose address is not a multiple of this would have to be copied."""
+_WINDOW_BYTES, _LONGEST_HEAD = 512, 9
 _ONE_ELEMENT = 0x81
 _LONG_HEADS = {0x5A: 5, 0x5B: 9}
 """How many bytes come before a long string, by the first of them."""
@@ -284,7 +295,7 @@ class LongBody(bytearray):
         rest, found = self._cut
         memory = memoryview(self) if is_first else self  # a slice of the body itself is a copy
         strings = [memoryview(memory[string]) if isinstance(string, slice) else string for string in found]
-        return rest, {_CUT: partial(_put_back, strings)}
+        return rest, putting_back(strings)
 
 
 @final
@@ -367,6 +378,12 @@ def for_sending(body: bytes) -> bytes:
     return cast(bytes, Parts([message])) if isinstance(message, LongBody) else body
 
 
+def as_parts(body: bytes) -> Parts:
+    """Return any kind of message as parts, without a copy; see :func:`for_sending`."""
+    message: bytes | Parts = for_sending(body)
+    return message if isinstance(message, Parts) else Parts([message])
+
+
 def drop_start(body: bytearray, count: int) -> None:
     """Remove the first bytes of a long message in place. The rest begins at an aligned address again."""
     odd = count % ALIGNMENT
@@ -399,6 +416,31 @@ def fill(body: LongBody, at: int, parts: Iterable[bytes | memoryview]) -> int:
     return at
 
 
+def heads(message: bytearray | Parts, at: int = 0) -> Iterator[tuple[int, int, int, int]]:
+    """Yield the start, major type, argument and end of each head (RFC 8949, 3), up to one of indefinite length."""
+    size, window, base = len(message), b"", at
+    while at < size:
+        if at - base + _LONGEST_HEAD > len(window):
+            window, base = bytes(message[at : at + _WINDOW_BYTES]), at
+        major, length, end = window[at - base] >> 5, window[at - base] & 31, at + 1
+        if length > 27:
+            return
+        if length > 23:
+            end += 1 << (length - 24)
+            length = int.from_bytes(window[at + 1 - base : end - base])
+        yield at, major, length, end
+        at = end + length if major in (_BYTES, _BYTES + 1) else end
+
+
+def long_strings(message: bytearray | Parts) -> Iterator[tuple[int, int, int, bool]]:
+    """Yield for each long string of bytes where its head begins, its start and end, and whether it is an array."""
+    is_array_next = False
+    for at, major, length, start in islice(heads(message), _MAX_HEADS):
+        if major == _BYTES and length >= _LONG_BYTES and start + length <= len(message):
+            yield at, start, start + length, is_array_next
+        is_array_next = major == _TAG and length in ARRAY_DECODERS
+
+
 def _cut_out(body: bytearray, *, buffers: bool) -> tuple[bytes, list[bytes | slice]]:
     """Return a message without its long strings, and those strings; of arrays and buffers, only where they are.
 
@@ -408,29 +450,23 @@ def _cut_out(body: bytearray, *, buffers: bool) -> tuple[bytes, list[bytes | sli
     view = memoryview(body)
     parts: list[bytes | bytearray] = []
     found: list[bytes | slice] = []
-    at = start = 0
-    is_array_next = False
-    for _ in range(_MAX_HEADS):
-        if at >= len(body) or body[at] & 31 > 27:  # the end, or an indefinite length, which is not accepted
-            break
-        major, length = body[at] >> 5, body[at] & 31
-        end = at + 1
-        if length > 23:
-            end += 1 << (length - 24)
-            length = int.from_bytes(body[at + 1 : end])
-        if major == _BYTES and length >= _LONG_BYTES and end + length <= len(body):
-            parts += body[start:at], _head(len(found))
-            if is_array_next:
-                aligned = end & -ALIGNMENT  # the heads before the string make room for that
-                view[aligned : aligned + length] = view[end : end + length]
-                found.append(slice(aligned, aligned + length))
-            else:
-                found.append(slice(end, end + length) if buffers else bytes(view[end : end + length]))
-            start = end + length
-        is_array_next = major == _TAG and length in ARRAY_DECODERS
-        at = end + length if major in (_BYTES, _BYTES + 1) else end
-    parts.append(body[start:])
+    at = 0
+    for head, start, end, is_typed in long_strings(body):
+        parts += body[at:head], placeholder(len(found))
+        if is_typed:
+            aligned = start & -ALIGNMENT  # the heads before the string make room for that
+            found.append(place := slice(aligned, aligned + end - start))
+            view[place] = view[start:end]
+        else:
+            found.append(slice(start, end) if buffers else bytes(view[start:end]))
+        at = end
+    parts.append(body[at:])
     return b"".join(parts), found
+
+
+def putting_back(strings: list[Any]) -> Mapping[int, Callable[[Any, bool], object]]:
+    """Return the decoder that replaces each :func:`placeholder` with its string."""
+    return {_CUT: partial(_put_back, strings)}
 
 
 def _put_back(strings: list[Any], index: object, is_key: bool) -> object:  # noqa: FBT001 - as above
@@ -440,5 +476,6 @@ def _put_back(strings: list[Any], index: object, is_key: bool) -> object:  # noq
     return bytes(string) if is_key else string
 
 
-def _head(index: int) -> bytes:
+def placeholder(index: int) -> bytes:
+    """Return what stands for a string that was cut out."""
     return b"\xda" + _CUT.to_bytes(4) + b"\x1a" + index.to_bytes(4)

@@ -30,6 +30,7 @@ from .bulky import BULKY_BYTES, Bulky, TooManyValues, is_out_of_memory
 from .cbor import CBOR_ERRORS, MessageSizer, TooLarge, reason
 from .native import DECLINING, Native, decode_long
 from .scalars import Conversion, Mismatch
+from .shared_parts import SHARED_BYTES, with_shared_parts
 from .typed_arrays import Parts
 from .zones import latest_zoned, with_zones
 
@@ -107,8 +108,13 @@ class ValueCodec(ABC):
             raise self._too_large(None) from None
         except _ERRORS as error:
             raise self._unsent(error, packed) from None
-        if len(body) > self._max_bytes:
-            raise self._too_large(len(body))
+        size = len(body)
+        if size > self._max_bytes:
+            raise self._too_large(size)
+        return body if size < SHARED_BYTES else self._long(body, packed)
+
+    def _long(self, body: bytes, packed: Any) -> bytes:
+        """Return a long message that the Python codec has written."""
         return body
 
     def decode(self, body: bytes) -> Any:
@@ -276,6 +282,15 @@ class ArgumentsCodec(ValueCodec):
             found = found.captured() if len(found) <= self._max_bytes else found
             return cast(bytes, found.after(_ONE) if len(packed) == 1 else found)
         return _ONE + found if len(packed) == 1 else found
+
+    def _long(self, body: bytes, packed: Any) -> bytes:
+        return with_shared_parts(body, lambda index: self._size_of(packed[index]))
+
+    def _size_of(self, packed: Any) -> int:
+        try:
+            return self._sizer.size_of(packed)
+        except (TooLarge, RuntimeError, *CBOR_ERRORS):  # another thread has changed it since it was written
+            return 0
 
     def _finish(self, packed: Any) -> Any:
         return self._unpack(packed, self._native.finishing)

@@ -23,10 +23,10 @@ Described = Mapping[str, Any]
 """The description of a service, of its JSON and its periodic methods, and each method's hash and who may call it."""
 
 
-def describe(definition: ServiceDefinition, *, node_fetches_json: bool = False) -> Described:
-    """Describe a service that this worker process runs. A node that started before an upgrade cannot fetch its JSON."""
+def describe(definition: ServiceDefinition) -> Described:
+    """Describe a service that this worker process runs. The node fetches the JSON of a large one on demand."""
     allow = {name: str(method.allow) for name, method in definition.methods.items() if method.allow is not None}
-    styles = [] if node_fetches_json and not is_small(definition) else list(Style)
+    styles = list(Style) if is_small(definition) else []
     json = {style.value: describe_json(definition, style) for style in styles}
     return {
         **describe_service(definition),

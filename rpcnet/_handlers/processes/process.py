@@ -37,6 +37,7 @@ import trio
 
 from rpcnet._core.calls.calls import status_error_of
 from rpcnet._core.calls.framing import CALL_WITH_METADATA, ITEM, RESULT, Frame, FrameKind
+from rpcnet._core.codec.spliced import Spliced
 from rpcnet._core.codec.typed_arrays import for_sending
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.server_session import IncomingCall
@@ -51,6 +52,7 @@ from .described import Described
 from .inspection import Inspector
 from .launching import Launch
 from .logs import log_received
+from .passed_parts import pass_parts
 from .process_socket import OTHER_VERSION, RUN_TIME_UNIT, SOCKET_VERSION, CallHeader, Message, ProcessSocket, message_of
 
 log = logging.getLogger("rpcnet.node")
@@ -297,6 +299,10 @@ class WorkerProcess:
             stack.callback(self._claims.close)
             descriptors.append(self._claims.pipe)
             descriptors.append(inherited.enter_context(self.inspector.open(stack)).fileno())
+            ours, theirs = socket.socketpair()
+            ours.settimeout(0)
+            self._parts_socket = stack.enter_context(ours)
+            descriptors.append(inherited.enter_context(theirs).fileno())
             command = [*launch.command, *map(str, descriptors)]
             self._process = await spawn(
                 command, stdin=subprocess.DEVNULL, env=launch.environment, cwd=launch.directory, pass_fds=descriptors
@@ -375,7 +381,12 @@ class WorkerProcess:
         key = 0
         if call.affinity is not None:
             key, self._last_keyed = call.affinity[0] << 16 | call.affinity[1], self._claims.issued
-        self._socket.send(CALL_WITH_METADATA, call_id, route.number, key, call.body, prefix=header(claim).encode())
+        request: object = call.body
+        if type(request) is Spliced:
+            kind, body = pass_parts(self._parts_socket, header(claim).encode(), request)
+            self._socket.send(kind, call_id, route.number, key, body)
+        else:
+            self._socket.send(CALL_WITH_METADATA, call_id, route.number, key, call.body, prefix=header(claim).encode())
         stream = self.calls[call_id] = self._socket.open_stream(call_id, credit=0, window=self._window)
         self._origins[call_id] = route, call
         if route.method.concurrency is not None:

@@ -11,7 +11,7 @@ The rules of this file:
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
 from threading import get_ident
@@ -24,6 +24,7 @@ from rpcnet._core.calls.bodies import encode_error, split_metadata
 from rpcnet._core.calls.calls import status_error_of
 from rpcnet._core.calls.framing import CALL_WITH_METADATA, ITEM, RESULT, Frame, FrameKind
 from rpcnet._core.calls.notes import Note
+from rpcnet._core.calls.sharing import split_references
 from rpcnet._handlers.call_listing import LocalCalls
 from rpcnet._handlers.dispatch import Dispatcher
 from rpcnet._handlers.handler_table import HandlerTable
@@ -36,12 +37,13 @@ from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.keys import NEVER
 from rpcnet.config import RpcConfig
-from rpcnet.errors import CallCancelled, StatusError, Unavailable
+from rpcnet.errors import CallCancelled, ResourceExhausted, StatusError, Unavailable
 from rpcnet.service import Kind
 
 from .claims import ClaimHolder
 from .counters import ClientCounts
 from .inspection import answer_in_thread
+from .passed_parts import PassedParts
 from .placement import movable_slots
 from .process_socket import RUN_TIME_UNIT, CallHeader, Message, ProcessSocket, message_of
 from .wear import Wear
@@ -162,19 +164,24 @@ class ProcessServer:
         self._wear = wear
         self._queue = CallQueue()
         self._calls: dict[int, IncomingCall] = {}
+        self._parts: PassedParts | None = None
+        self._unmapped: dict[IncomingCall, str] = {}
+        """The calls whose shared parts are missing, with the reason."""
         self._idle = trio.lowlevel.ParkingLot()
         self._count_client: Callable[[], ClientCounts] = dict
         self._client: ClientCounts = {}
         """As last reported."""
 
-    async def run(self, inspection: int, count_client: Callable[[], ClientCounts]) -> None:
+    async def run(self, inspection: int, parts: int | None, count_client: Callable[[], ClientCounts]) -> None:
         """Serve until the node closes the socket, or until cancelled; then end the handlers.
 
         Args:
             inspection: the descriptor of the socket of ``inspection.py``.
+            parts: that of ``passed_parts.py``; None for a node of version 1.
             count_client: returns the counters of the calls that this process makes.
         """
         self._count_client = count_client
+        self._parts = None if parts is None else PassedParts(parts)
         self._table.timeouts.tell_node = lambda call: self._socket.tell(Message.TIMEOUT, (call.call_id, call.timeout))
         answer_in_thread(inspection, partial(self._inspect, LocalCalls(self._table, self._queue.waiting)))
         self._wear.check_start()
@@ -253,6 +260,8 @@ class ProcessServer:
     def _claim(self, call: IncomingCall, _: Handler | None) -> None:
         if not self._claims.take(header_of(call).claim):
             raise Unavailable("the node has given the call to another worker process")
+        if self._unmapped and call in self._unmapped:  # only now, because claims are taken in their order
+            raise ResourceExhausted(self._unmapped[call], never_ran=True)
         self._wear.count_call()
 
     def _take_all(self, frames: list[Frame]) -> None:
@@ -263,6 +272,9 @@ class ProcessServer:
         kind = frame.kind
         if kind == CALL_WITH_METADATA:
             self._accept(frame)
+        elif kind == FrameKind.SPLICED_CALL:
+            _, references, rest = split_references(frame.body)
+            self._accept(frame._replace(body=rest), references)
         elif kind == FrameKind.STATE:
             self._take_message(*message_of(frame))
         elif (call := self._calls.get(frame.call_id)) is None:
@@ -278,7 +290,7 @@ class ProcessServer:
             self._send_counters()
         self._on_message(message, argument)
 
-    def _accept(self, frame: Frame) -> None:
+    def _accept(self, frame: Frame, references: Sequence[tuple[int, int]] = ()) -> None:
         encoded, body = split_metadata(frame.body)
         header = CallHeader.decode(encoded)
         call = self._calls[frame.call_id] = IncomingCall(
@@ -289,6 +301,11 @@ class ProcessServer:
         call.deadline = header.deadline - time.monotonic() + call.arrived_at
         if frame.b & 0xFFFF != NEVER:
             call.affinity = divmod(frame.b, 1 << 16)
+        if references:
+            try:
+                call.body = cast("PassedParts", self._parts).splice(body, references)
+            except OSError as error:
+                self._unmapped[call] = f"the worker process cannot map a shared argument: {error}"
         self._queue.accept((call,))
         if self._idle:
             self._idle.unpark()
@@ -300,6 +317,8 @@ class ProcessServer:
     def end(self, call: IncomingCall) -> ProcessSocket:
         """Forget a call, and return the socket for its answer."""
         del self._calls[call.call_id]
+        if self._unmapped:
+            self._unmapped.pop(call, None)
         self._claims.drop(header_of(call).claim)
         if call.stream is not None:
             call.stream.abort()

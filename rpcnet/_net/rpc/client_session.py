@@ -3,6 +3,7 @@
 The rules of this file:
 
 * A small call is one frame on a lane; the lanes take turns. A large call has its own stream.
+* The long parts of unary calls cross the connection once if they repeat; see ``shared_arguments.py``.
 * An answer goes directly to its :class:`PendingCall`, without an event or a call_stream per call.
 * A caller that stops waiting tells the server, with CANCEL on a lane or a reset of the call's own stream.
 * When the connection ends, every caller gets ``Unavailable``; ``never_ran`` is True only for calls that were not sent.
@@ -21,13 +22,14 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from itertools import cycle
+from typing import NamedTuple, cast
 
 import trio
 
 from rpcnet._core.balancing.load_estimator import LoadEstimator
 from rpcnet._core.balancing.versions import Limit
 from rpcnet._core.calls.bodies import Hello, MethodEntry, check_request, methods_of
-from rpcnet._core.calls.calls import OutgoingCalls, refuse_unexpected, status_error_of
+from rpcnet._core.calls.calls import MissingPart, OutgoingCalls, refuse_unexpected, status_error_of
 from rpcnet._core.calls.framing import (
     HEADER_BYTES,
     RESULT,
@@ -39,6 +41,9 @@ from rpcnet._core.calls.framing import (
     pack_head,
     unpack_head,
 )
+from rpcnet._core.calls.sharing import MAPPED_BYTES, counted_bytes, join_references
+from rpcnet._core.codec.shared_parts import Layout, LongPart, layout_of
+from rpcnet._core.codec.typed_arrays import Parts, as_parts
 from rpcnet._core.scheduling.backlog import RemoteSlots
 from rpcnet._core.scheduling.messages import Demand, decode_offer, encode_demand
 from rpcnet._net.pump import PortPump
@@ -55,6 +60,7 @@ from rpcnet.errors import (
     ProtocolError,
     ResourceExhausted,
     RpcNetError,
+    StatusError,
     Unauthenticated,
     Unavailable,
     Unimplemented,
@@ -75,15 +81,27 @@ from .session import (
     InboundStream,
     Session,
 )
+from .shared_arguments import SentPart, SentParts
 
 _SAMPLE_INTERVAL = 0.05
 _MAX_SKIPPED = 7
 _MIN_SPLIT_CALLS = 8
+_MAX_UPLOADS = 2
 _OWN_KINDS = (StreamKind.CALL, StreamKind.STATE)
 UDP_HINT = "(rpcnet needs UDP, which a firewall may block; a client can use TCP through 'rpcnet relay')"
 """Follows the message that an address has not answered at all."""
 _REFUSED_FOR = 0.3
 """Seconds after which a closed port counts; QUIC tries several times meanwhile."""
+
+
+class LargeCall(NamedTuple):
+    """The arguments of :meth:`ClientSession.call`, for a call with a stream of its own."""
+
+    kind: FrameKind
+    number: int
+    body: bytes
+    timeout_ms: int
+    even_draining: bool
 
 
 class ClientSession(Session):
@@ -106,6 +124,7 @@ class ClientSession(Session):
         self._blocked: deque[trio.Event] = deque()
         self._request_bytes = ByteSemaphore(config.max_request_bytes)
         self._incomplete = IncompleteAnswers(config.max_request_bytes)
+        self._sent_parts: SentParts | None = None
         self._lane_limit = config.lane_limit_bytes
         self.is_open: bool = False
         """Whether calls can be sent immediately, without another check."""
@@ -171,11 +190,17 @@ class ClientSession(Session):
         return self.slots.get(method.number)
 
     def _send_demand(self, number: int, demand: Demand) -> None:
+        self._write_in_order(encode_demand(number, demand))
+
+    def _send_keep(self, body: bytes) -> None:
+        self._write_in_order(encode_frame(FrameKind.KEEP, 0, body=body))
+
+    def _write_in_order(self, frame: bytes) -> None:
         if self._lanes and self._closed is None:
-            lane = self._lanes[0]  # always the same, so that demands keep their order
+            lane = self._lanes[0]
             if lane not in self._streams:
                 self._begin_lane(lane)
-            self.write(lane, encode_demand(number, demand))
+            self.write(lane, frame)
 
     def _begin_lane(self, lane: int) -> None:
         self.write(lane, bytes([StreamKind.LANE]))
@@ -199,7 +224,7 @@ class ClientSession(Session):
         if len(self._calls) >= self._max_calls:
             await self._wait_for_room()
         if len(body) > self._lane_limit:
-            return await self._call_on_stream(kind, number, body, timeout_ms, even_draining=even_draining)
+            return await self._call_on_stream(LargeCall(kind, number, body, timeout_ms, even_draining))
         self._check_open(even_draining=even_draining)
         waiter = PendingCall()
         self.send_call(waiter, kind, number, body, timeout_ms)
@@ -258,17 +283,73 @@ class ClientSession(Session):
         else:
             self.load_estimator.abandoned(self.peer_hello.node_id)
 
-    async def _call_on_stream(
-        self, kind: FrameKind, number: int, body: bytes, timeout_ms: int, *, even_draining: bool
-    ) -> bytes:
-        check_request(body, self.message_limit, self.peer_name)
-        await self._request_bytes.take(len(body))
+    async def _call_on_stream(self, call: LargeCall) -> bytes:
+        check_request(call.body, self.message_limit, self.peer_name)
+        if (layout := layout_of(call.body)) is not None:
+            return await self._call_with_parts(call, layout)
+        return await self._call_counted(call, len(call.body))
+
+    async def _call_counted(self, call: LargeCall, size: int) -> bytes:
+        """Make a call that takes so many of the server's ``max_request_bytes``."""
+        await self._request_bytes.take(size)
         try:
-            await self._wait_to_send(len(body))
-            self._check_open(even_draining=even_draining)
-            return await self._request(StreamKind.CALL, kind, number, timeout_ms, body)
+            await self._wait_to_send(len(call.body))
+            self._check_open(even_draining=call.even_draining)
+            return await self._request(StreamKind.CALL, call.kind, call.number, call.timeout_ms, call.body).wait()
         finally:
-            self._request_bytes.release(len(body))
+            self._request_bytes.release(size)
+
+    def bytes_to_send(self, body: bytes) -> int:
+        """Return the size of a request without the parts that the server has, or is getting."""
+        layout = layout_of(body)
+        return len(body) - (0 if layout is None or self._sent_parts is None else self._sent_parts.saved_bytes(layout))
+
+    async def _call_with_parts(self, call: LargeCall, layout: Layout) -> bytes:
+        """Make a call that refers to those of its parts that repeat; in the last resort, send it whole."""
+        server, size = self.peer_hello, len(call.body)
+        if server is None or not server.keeps_parts:
+            return await self._call_counted(call, size)
+        if size >= MAPPED_BYTES and not layout.borrowed_bytes:
+            await trio.lowlevel.checkpoint()  # tasks that were started with this one now encode their arguments
+        parts = self._sent_parts = self._sent_parts or SentParts(self._pump, server, self._send_keep)
+        with parts.using(layout) as chosen:
+            for _ in range(_MAX_UPLOADS if chosen else 0):
+                await self._upload(parts, chosen, even_draining=call.even_draining)
+                holes = [(at, part.size, chosen[part].number) for at, _, part in layout.places if part in chosen]
+                body = join_references(call.kind, as_parts(call.body), size - layout.size, holes)
+                counted = counted_bytes(size, (each for _, each, _ in holes), server, call.number)
+                try:
+                    return await self._call_counted(call._replace(kind=FrameKind.SPLICED_CALL, body=body), counted)
+                except MissingPart:
+                    parts.note_missing({number for _, _, number in holes})
+            return await self._call_counted(call, size)
+
+    async def _upload(self, parts: SentParts, chosen: Mapping[LongPart, SentPart], *, even_draining: bool) -> None:
+        """Upload the parts that the server lacks, unless another call does so first."""
+        if all(sent.is_confirmed for sent in chosen.values()):
+            return
+        async with parts.uploading:
+            if not (missing := {part: sent for part, sent in chosen.items() if not sent.is_confirmed}):
+                return
+            await self._request_bytes.take(size := sum(part.size for part in missing))
+            uploads: list[tuple[SentPart, PendingCall]] = []
+            try:
+                parts.begin_uploads(missing.values())
+                for part, sent in missing.items():
+                    await self._wait_to_send(part.size)
+                    self._check_open(even_draining=even_draining)
+                    content, (high, low) = cast(bytes, Parts([part.content()])), divmod(sent.number, 1 << 32)
+                    uploads.append((sent, self._request(StreamKind.CALL, FrameKind.SHARE, high, low, content)))
+                for sent, upload in uploads:
+                    await upload.wait()
+                    sent.is_confirmed = True
+            except StatusError as error:
+                error.never_ran = True  # the call itself was not sent
+                raise
+            finally:
+                for _, upload in uploads:
+                    upload.cancel()
+                self._request_bytes.release(size)
 
     async def _wait_to_send(self, size: int) -> None:
         """Wait until the connection has room for a request, and the server accepts another call."""
@@ -355,11 +436,11 @@ class ClientSession(Session):
         if len(payload) > MAX_STATE_BYTES:
             raise ResourceExhausted(f"state of {len(payload)} bytes is above the limit of {MAX_STATE_BYTES}")
         self._check_open()
-        return bytes(await self._request(StreamKind.STATE, FrameKind.STATE, 0, 0, payload))
+        return bytes(await self._request(StreamKind.STATE, FrameKind.STATE, 0, 0, payload).wait())
 
-    async def _request(
+    def _request(
         self, stream_kind: StreamKind, kind: FrameKind, number: int, timeout_ms: int, body: bytes
-    ) -> bytes:
+    ) -> PendingCall:
         waiter = PendingCall()
         waiter.session, waiter.is_in_flight = self, True
         waiter.call_id = self._calls.begin(waiter)
@@ -374,7 +455,7 @@ class ClientSession(Session):
                 self._cancel_stream(stream_id)
 
         self.with_stream(send)
-        return await waiter.wait()
+        return waiter
 
     def stop_waiting(self, waiter: PendingCall) -> None:
         """Stop waiting for the answer to a call."""
@@ -617,6 +698,8 @@ class ClientSession(Session):
         self._on_end()
         self._opened.set()
         self._request_bytes.lift_limit()
+        if self._sent_parts is not None:
+            self._sent_parts.clear()
         if self._measured is not None:
             self._end_measuring(has_result=False)
         self._cancelled.end_all()

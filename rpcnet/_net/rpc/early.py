@@ -19,12 +19,13 @@ from collections.abc import Callable
 import trio
 
 from rpcnet._core.calls.bodies import Hello
+from rpcnet._core.codec.shared_parts import Layout
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.endpoint import LinkClosed, QuicLink
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ProtocolError, Unavailable
 
-from .client_session import ClientSession
+from .client_session import ClientSession, LargeCall
 
 
 class EarlyDataLost(Unavailable):
@@ -50,6 +51,11 @@ class EarlyClientSession(ClientSession):
         """Wait until the connection :attr:`is_early`, or open, or closed. A checkpoint only if it has to wait."""
         if not (self._opened.is_set() or self.is_early):
             await self._decided.wait()
+
+    async def _call_with_parts(self, call: LargeCall, layout: Layout) -> bytes:
+        if self.is_early:  # or all calls that have waited for the connection would be sent whole
+            raise EarlyDataLost("a long request waits for the handshake", never_ran=True)
+        return await super()._call_with_parts(call, layout)
 
     def link_early(self, link: QuicLink) -> None:
         """Start with the HELLO of the last connection."""

@@ -34,7 +34,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
 from functools import cached_property, partial
-from typing import Protocol
+from typing import Protocol, cast
 
 import attrs
 import trio
@@ -50,7 +50,15 @@ from rpcnet._core.calls.bodies import (
     split_key,
     split_metadata,
 )
-from rpcnet._core.calls.calls import RETURNED, IncomingCalls, Returned, refuse_unexpected, status_error_of
+from rpcnet._core.calls.calls import (
+    MISSING_PART,
+    RETURNED,
+    IncomingCalls,
+    MissingPart,
+    Returned,
+    refuse_unexpected,
+    status_error_of,
+)
 from rpcnet._core.calls.framing import (
     CALL,
     CALL_WITH_KEY,
@@ -68,6 +76,8 @@ from rpcnet._core.calls.framing import (
     unpack_head,
 )
 from rpcnet._core.calls.notes import Note, implied_note, split_note
+from rpcnet._core.calls.sharing import check_offsets, counted_bytes, split_references
+from rpcnet._core.codec.spliced import Spliced
 from rpcnet._core.scheduling.messages import MAX_OFFERS, Demand, Offer, decode_demand, encode_offer
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.endpoint import LinkClosed, QuicLink
@@ -77,6 +87,7 @@ from rpcnet.errors import CallCancelled, ProtocolError, ResourceExhausted, Statu
 from .call_stream import CallStream
 from .client_session import ClientSession
 from .session import MAX_STATE_BYTES, STREAM_CANCELLED, STREAM_DONE, InboundStream, Session
+from .shared_arguments import KeptParts
 
 _LOOSE_CALLS = (LOOSE_CALL, int(FrameKind.LOOSE_CALL_WITH_METADATA))
 _CALLS = (CALL, CALL_WITH_METADATA, CALL_WITH_KEY, *_LOOSE_CALLS)
@@ -245,6 +256,7 @@ class ServerSession(Session):
         "_demands",
         "_held",
         "_incoming",
+        "_kept_parts",
         "_lane_count",
         "_lane_limit",
         "_long_results",
@@ -285,6 +297,7 @@ class ServerSession(Session):
         self._incoming: IncomingCalls[IncomingCall] = IncomingCalls(config.max_calls_per_connection)
         self._own_streams: dict[int, IncomingCall] = {}
         self._request_bytes = 0
+        self._kept_parts = KeptParts(pump, hello)
         self._short = 0
         self._long_results: dict[int, tuple[int, IncomingCall]] = {}
         self.began_early: bool = False
@@ -609,7 +622,42 @@ class ServerSession(Session):
             stream.call_id = frame.call_id
             self._accept_state(stream_id, frame)
         else:
+            self._on_sharing(stream_id, stream, frame)
+
+    def _on_sharing(self, stream_id: int, stream: InboundStream, frame: Frame) -> None:
+        """Handle a frame about shared parts, which early data must not have; see ``shared_arguments.py``."""
+        kind = None if self.link.is_early else frame.kind
+        is_first = stream.kind is StreamKind.CALL and stream.call_id is None
+        if kind == FrameKind.KEEP and stream.kind is _LANE:
+            self._kept_parts.on_keep(bytes(frame.body))
+        elif kind == FrameKind.SHARE and is_first:
+            stream.call_id = frame.call_id
+            self._kept_parts.add(frame.a << 32 | frame.b, frame.body)
+            self.write_last(stream_id, encode_frame(RESULT, frame.call_id))
+        elif kind == FrameKind.SPLICED_CALL and is_first:
+            stream.call_id = frame.call_id
+            try:
+                self._accept(self._spliced_call(stream_id, frame))
+            except MissingPart as error:
+                answer = encode_frame(FrameKind.ERROR, frame.call_id, error.status, MISSING_PART, encode_error(error))
+                self.write_last(stream_id, answer)
+        else:
             raise refuse_unexpected(frame, stream.kind.name.lower())
+
+    def _spliced_call(self, stream_id: int, frame: Frame) -> IncomingCall:
+        kind, references, rest = split_references(frame.body)
+        if kind not in _CALLS:
+            raise ProtocolError(f"SPLICED_CALL frame: kind {kind} is not a call")
+        own_bytes = len(rest)
+        call = self._call_of(stream_id, frame._replace(kind=kind, body=rest))
+        check_offsets(references, len(call.body))
+        kept = self._kept_parts.find(references)
+        sizes = [len(part.memory) for _, part in kept]
+        if (size := own_bytes + sum(sizes)) > self._config.max_message_bytes:
+            raise ProtocolError(f"SPLICED_CALL frame: with its parts it has {size} bytes, which is above the limit")
+        call.body = cast(bytes, Spliced(call.body, kept))
+        call.own_stream, call.size = True, counted_bytes(size, sizes, self._hello, call.number)
+        return call
 
     def _on_call_stream(self, call_stream: CallStream, frame: Frame) -> None:
         kind = frame.kind
@@ -729,6 +777,7 @@ class ServerSession(Session):
     def on_closed(self, reason: LinkClosed) -> None:
         """Cancel every handler, because no caller waits any more."""
         self._held.clear()
+        self._kept_parts.clear()
         self._own_streams.clear()
         for call in self._incoming.end_all():
             call.cancel()

@@ -24,6 +24,7 @@ from rpcnet._clients.scatter_function import ScatteredFunction, check_no_retry, 
 from rpcnet._clients.scatter_window import MIN_WINDOW, LatestResult, ScatterWindow, Slot
 from rpcnet._clients.stubs import RemoteMethod
 from rpcnet._core.balancing.resilience import RetryPolicy
+from rpcnet._core.codec.shared_parts import expect_repeats
 from rpcnet.errors import ConfigError, RpcNetError
 from rpcnet.selectors import Selector
 from rpcnet.service import Shape
@@ -139,6 +140,8 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         if callable(request := prepare_call(remote, (*self._args, slot.item), self._kwargs, item_may_change=True)):
             return BridgedTask(bridge, remote.name, until, partial(request, slot.watch), self._mailbox)
         slot.request = request
+        if type(request) is not bytes:
+            expect_repeats(request, len(self._args))
         return UnaryCall(bridge, remote, request, until, self._mailbox)
 
     def _wait(self) -> None:

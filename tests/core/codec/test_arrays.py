@@ -111,7 +111,7 @@ def test_a_long_array_stays_in_the_memory_where_it_arrived(kind: Any) -> None:
     one = codec(str, kind, bytes, array.array)
     value, data, numbers = np.arange(LONG, dtype="u4").reshape(7, -1), bytes(range(256)) * 300, array.array("d", [1.5])
     for name in ("a", "ab", "abcdefg"):  # elements begin at any address
-        body = LongBody(one.encode_arguments((name, value, data, numbers), {}))
+        body = LongBody(bytes(one.encode_arguments((name, value, data, numbers), {})))
         found: Any = one.decode_arguments(body)
         assert same(value, found[1])
         assert np.shares_memory(found[1], np.frombuffer(body, "u1"))
@@ -124,7 +124,7 @@ def test_a_long_array_stays_in_the_memory_where_it_arrived(kind: Any) -> None:
 
 def test_the_memory_of_a_long_message_is_freed_with_its_arrays() -> None:
     one = codec(np.ndarray, bytes)
-    body = LongBody(one.encode_arguments((np.zeros(LONG), bytes(LONG)), {}))
+    body = LongBody(bytes(one.encode_arguments((np.zeros(LONG), bytes(LONG)), {})))
     found = one.decode_arguments(body)
     with pytest.raises(BufferError):  # the size of memory that is in use cannot be changed
         body.clear()
@@ -161,7 +161,7 @@ def test_a_message_in_parts_is_decoded_like_one_in_one_piece(first: int) -> None
     assert one.decode_result(in_parts(result, first)) == value  # type: ignore[arg-type]
     for wrong in (result[:-1], result + b"x"):
         assert in_parts(wrong, 50_000).only_string() is None
-    body: Any = in_parts(numbers.encode_arguments((value, np.arange(LONG)), {}), first)
+    body: Any = in_parts(bytes(numbers.encode_arguments((value, np.arange(LONG)), {})), first)
     assert len(bytes(body)) == len(body)
     for _ in range(2):
         found: Any = numbers.decode_arguments(body)
@@ -205,7 +205,9 @@ def test_decoding_a_message_does_not_change_whether_it_is_bulky(count: int) -> N
     one = codec(str, np.ndarray, list[str])
     for length in range(8):
         for byte in (0x18, 0xFF):  # as CBOR, many numbers, and the end
-            body = LongBody(one.encode_arguments(("x" * length, np.full(300_000, byte, "u1"), ["a"] * count), {}))
+            body = LongBody(
+                bytes(one.encode_arguments(("x" * length, np.full(300_000, byte, "u1"), ["a"] * count), {}))
+            )
             one.decode_arguments(body)
             assert is_bulky(body) is (count > 0)
 
@@ -269,7 +271,9 @@ def test_the_elements_of_arrays_are_in_their_place_among_values_of_any_size(size
 def test_arrays_after_many_other_values_arrive() -> None:
     one = codec(list[int], np.ndarray, list[np.ndarray], max_bytes=1 << 27)
     value = np.zeros(LONG)
-    found: Any = one.decode_arguments(LongBody(one.encode_arguments((list(range(5000)), value, [value] * 101), {})))
+    found: Any = one.decode_arguments(
+        LongBody(bytes(one.encode_arguments((list(range(5000)), value, [value] * 101), {})))
+    )
     assert same(value, found[1])
     assert len(found[2]) == 101
 

@@ -81,7 +81,7 @@ def play(scenario: Callable[[Pair], Awaitable[None]]) -> None:
         pair = Pair(one, other)
         await pair.store.put(b"")
         await scenario(pair)
-        await trio.sleep(2)
+        await trio.sleep(3)  # the last KEEP frame for a repeated argument is sent within two seconds
         for session in pair.sessions:
             assert (session.calls_in_flight, session._long.size, session.has_unsent) == (0, 0, False)
 
