@@ -62,6 +62,7 @@ nav:
           - reference/services.md
           - reference/calls.md
           - reference/values.md
+          - reference/frames.md
           - reference/classes.md
           - reference/published-classes.md
           - reference/errors.md

@@ -6,6 +6,7 @@ a mark in the metadata of their field.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable, Iterator
 
@@ -24,6 +25,7 @@ _VIEWS = {pa.large_string().id: pa.string_view(), pa.large_binary().id: pa.binar
 def encode_table(table: pa.Table) -> memoryview:
     """Return the stream for a table."""
     table = _in_one_chunk(_cast(table, _without_view))
+    check_stream(memoryview(table.schema.serialize()).cast("B"))  # it names the column, unlike the errors of pyarrow
     sink = pa.BufferOutputStream()
     options = pa.ipc.IpcWriteOptions(use_threads=False)  # without options, environment variables choose the format
     with pa.ipc.new_stream(sink, table.schema, options=options) as writer:
@@ -60,8 +62,12 @@ def _own_values(column: pa.ChunkedArray) -> pa.Array:
     """Return a column as one array. A slice is copied, because the writer would pad it with the rows that follow."""
     if not column.num_chunks:
         return pa.nulls(0, column.type)
-    is_whole = column.num_chunks == 1 and len(column) and column.nbytes == column.get_total_buffer_size()
-    return column.chunk(0) if is_whole else pa.concat_arrays(column.chunks)
+    if column.num_chunks > 1:
+        raise ValueError("a column is too large for one chunk")
+    with contextlib.suppress(pa.ArrowIndexError):  # pyarrow 18 fails on an empty child with an offset
+        if not len(column) or column.nbytes < column.get_total_buffer_size():
+            return pa.concat_arrays(column.chunks)
+    return column.chunk(0)
 
 
 def _in_one_chunk(table: pa.Table) -> pa.Table:

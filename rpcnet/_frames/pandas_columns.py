@@ -1,4 +1,4 @@
-"""The columns, axes and cells of pandas as plain data; docs/protocol.md has the grammar.
+"""The columns, axes and cells of pandas as plain data; docs/reference/frames.md has the grammar.
 
 The rules of this file:
 
@@ -31,7 +31,6 @@ from rpcnet._types.arrays import ELEMENTS, pack_array
 from rpcnet._types.delegation import MAX_HASHED
 from rpcnet._types.time_zones import key_of, zone_keys
 
-from .arrow_headers import FREE_VALUES
 from .arrow_tables import decode_table, encode_table, fields_in
 
 MAX_CELL_DEPTH = 32
@@ -39,6 +38,7 @@ _MAX_INTEGER_BITS = 8192
 _FREQUENCY = re.compile(r"-?[0-9]{0,18}[A-Za-z]{1,4}(-[A-Z0-9]{1,4}){0,4}")
 _OFFSET = re.compile(r"UTC|[-+][0-9]{2}:[0-9]{2}")
 _MASKED = {"b": pd.arrays.BooleanArray, "f": pd.arrays.FloatingArray, **dict.fromkeys("iu", pd.arrays.IntegerArray)}
+_MISSING = (None, np.nan, pd.NA, pd.NaT)
 _CONTAINERS = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
 _FROM_TEXT: dict[str, Any] = {
     "date": dt.date.fromisoformat,
@@ -69,8 +69,7 @@ def pack_column(values: Any, depth: int = MAX_CELL_DEPTH) -> Any:
             storage = "python" if dtype.storage == "python" else "pyarrow"
             return ["text", storage, pack_cell(dtype.na_value), *_pack_text(pa.array(array, pa.large_string()))]
         case pd.CategoricalDtype:
-            _check_distinct(dtype.categories, is_known=True)
-            return ["category", array.codes, pack_axis(dtype.categories), bool(dtype.ordered)]
+            return ["category", array.codes, _pack_level(dtype.categories), bool(dtype.ordered)]
         case pd.DatetimeTZDtype:
             return ["zoned", np.asarray(array.tz_convert(None)), _pack_zone(dtype.tz)]
         case pd.PeriodDtype:
@@ -93,12 +92,14 @@ def unpack_column(sent: Any) -> Any:
         case ["objects", list(cells)]:
             return np.fromiter(map(unpack_cell, cells), object, len(cells))
         case ["text", "object" | "python" | "pyarrow" as storage, missing, lengths, data, mask]:
-            return _text_column(_unpack_text(lengths, data, mask), storage, unpack_cell(missing))
+            return _text_column(_unpack_text(lengths, data, mask), storage, _missing(missing))
+        case ["dates", missing, days, mask]:
+            return _dates(_missing(missing), _vector(days, "i"), _vector(mask, "b"))
         case ["masked", data, mask]:
             return _masked(_vector(data, "biuf"), _vector(mask, "b"))
         case ["category", codes, categories, bool(ordered)]:
-            labels = _check_distinct(unpack_axis(categories))
-            if not isinstance(labels, pd.MultiIndex) and labels.hasnans:
+            labels = _unpack_level(categories)
+            if labels.hasnans:
                 raise ValueError("a category is missing")
             dtype = pd.CategoricalDtype._from_fastpath(labels, ordered)  # noqa: SLF001 - the constructor hashes them
             return pd.Categorical.from_codes(_codes(codes, labels), dtype=dtype)
@@ -140,13 +141,30 @@ def _ends(sent: Any) -> Any:
 
 
 def _pack_objects(cells: Any, depth: int) -> list[Any]:
+    """Pack text or dates as arrays if they have at most one kind of missing value; other objects one by one."""
     kinds = set(map(type, cells))
-    if str in kinds and len(kinds) <= 2 and kinds <= {str, float, type(None), type(pd.NA)}:
+    present = kinds - set(map(type, _MISSING))
+    if len(kinds) <= 2 and present in ({str}, {dt.date}):
         mask = pd.isna(cells)
-        if len(kinds) == 1 or set(map(type, cells[~mask])) == {str}:
+        if kinds == present or set(map(type, cells[~mask])) == present:
             missing = pack_cell(next(iter(cells[mask]), None))
-            return ["text", "object", missing, *_pack_text(pa.array(cells, pa.large_string(), mask=mask))]
+            if str in present:
+                return ["text", "object", missing, *_pack_text(pa.array(cells, pa.large_string(), mask=mask))]
+            return ["dates", missing, np.fromiter(map(dt.date.toordinal, cells[~mask]), np.int32), mask]
     return ["objects", [pack_cell(cell, depth) for cell in cells]]
+
+
+def _missing(sent: Any) -> Any:
+    missing = unpack_cell(sent)
+    if not any(missing is one for one in _MISSING):
+        raise ValueError("its missing value is malformed")
+    return missing
+
+
+def _dates(missing: Any, days: Any, mask: Any) -> Any:
+    cells = np.full(len(mask), np.array(missing, object))
+    cells[~mask] = np.fromiter(map(dt.date.fromordinal, days), object, len(days))
+    return cells
 
 
 def _pack_text(text: Any) -> list[Any]:
@@ -174,8 +192,6 @@ def _unpack_text(lengths: Any, data: Any, mask: Any) -> Any:
 
 
 def _text_column(text: Any, storage: str, missing: Any) -> Any:
-    if not any(missing is one for one in (None, pd.NA, np.nan)):
-        raise ValueError("its missing value is malformed")
     if storage == "object":
         return np.where(np.asarray(text.is_null()), np.array(missing, object), np.asarray(text))
     if missing is pd.NA:
@@ -247,7 +263,7 @@ def pack_axis(labels: Any) -> list[Any]:
     if type(labels) is pd.RangeIndex:
         return ["range", pack_cell(labels.name), labels.start, labels.stop, labels.step]
     if type(labels) is pd.MultiIndex:
-        levels = [pack_axis(_check_distinct(level, is_known=True)) for level in labels.levels]
+        levels = list(map(_pack_level, labels.levels))
         return ["levels", pack_cell(list(labels.names)), levels, list(map(np.asarray, labels.codes))]
     if type(labels) is not getattr(pd, type(labels).__name__, None):
         raise TypeError(f"a {type(labels).__name__} is not supported")
@@ -259,8 +275,8 @@ def unpack_axis(sent: Any) -> Any:
     match sent:
         case ["range", name, int(start), int(stop), int(step)]:
             return pd.RangeIndex(start, stop, step, name=unpack_cell(name))
-        case ["levels", ["list", *names], list(axes), list(codes)] if all(axis[0] != "levels" for axis in axes):
-            levels = [_check_distinct(unpack_axis(axis)) for axis in axes]
+        case ["levels", ["list", *names], list(axes), list(codes)]:
+            levels = list(map(_unpack_level, axes))
             codes = list(itertools.starmap(_codes, zip(codes, levels, strict=True)))
             if len(set(map(len, codes))) == 1:
                 return pd.MultiIndex(levels, codes, names=list(map(unpack_cell, names)), verify_integrity=False)
@@ -273,22 +289,40 @@ def unpack_axis(sent: Any) -> Any:
     raise ValueError("its labels are malformed")
 
 
-def _check_distinct(labels: Any, *, is_known: bool = False) -> Any:
-    """Check categories or a level. With ``is_known``, only check that the receiver can tell that they are distinct."""
+def _pack_level(labels: Any) -> list[Any]:
+    """Pack categories, or a level of a MultiIndex. pandas expands a range there, so it is sent with its labels."""
+    _check_level(labels)
+    if labels.dtype == object and labels.inferred_type != "string":
+        _are_distinct(labels)  # raises if the receiver could not tell
+    return [*pack_axis(labels), np.asarray(labels)] if type(labels) is pd.RangeIndex else pack_axis(labels)
+
+
+def _unpack_level(sent: Any) -> Any:
+    match sent:
+        case ["range", *_, values] if len(labels := unpack_axis(sent[:-1])) == len(_vector(values, "i")):
+            return labels
+        case ["labels", *_] if _are_distinct(labels := _check_level(unpack_axis(sent))):
+            return labels
+    raise ValueError("its categories or levels repeat, or are malformed")
+
+
+def _check_level(labels: Any) -> Any:
+    """Reject labels that could be far larger than their encoding when they are compared."""
     kind = getattr(labels.dtype, "pyarrow_dtype", None)
-    if kind is not None and (pa.types.is_nested(kind) or pa.types.is_dictionary(kind)):
+    if kind is not None and (
+        pa.types.is_nested(kind) or pa.types.is_dictionary(kind) or len(labels) > 8 * labels.array.nbytes + 1
+    ):
         raise TypeError(f"categories and levels cannot have the type {kind}")
-    if kind is not None and len(labels) > 8 * labels.array.nbytes + 1:
-        raise ValueError("its categories or levels repeat")
-    if type(labels) is pd.RangeIndex:
-        if len(labels) > FREE_VALUES:
-            raise ValueError(f"a range of categories or levels may have {FREE_VALUES} labels")
-    elif not (is_known and labels.dtype != object) and not _are_distinct(labels):
-        raise ValueError("its categories or levels repeat")
+    if isinstance(labels, pd.MultiIndex):
+        raise TypeError("categories and levels cannot be a MultiIndex")
     return labels
 
 
 def _are_distinct(labels: Any) -> bool:
+    if isinstance(labels, pd.CategoricalIndex):
+        labels = pd.Index(labels.codes)
+    if labels.dtype == object:
+        hash(tuple(labels.to_numpy()))  # rejects arrays, whose comparison broadcasts
     if len(labels) <= MAX_HASHED or labels.inferred_type == "string":
         return bool(labels.is_unique)
     with contextlib.suppress(TypeError):
@@ -307,6 +341,8 @@ def pack_cell(cell: Any, depth: int = MAX_CELL_DEPTH) -> Any:
         cell.encode()  # the codec would not name the column of a lone surrogate
     if cell is None or kind in (str, float, bool, bytes) or (kind is int and cell.bit_length() <= _MAX_INTEGER_BITS):
         return cell
+    if kind in (dt.date, decimal.Decimal, uuid.UUID, complex):
+        return [kind.__name__, str(cell)]
     if depth <= 0:
         raise ValueError(f"a value nests deeper than {MAX_CELL_DEPTH} levels")
     if kind is dict:
@@ -316,7 +352,7 @@ def pack_cell(cell: Any, depth: int = MAX_CELL_DEPTH) -> Any:
     if kind in (set, frozenset):
         return [kind.__name__, *sorted((pack_cell(one, depth - 1) for one in _hashable(cell)), key=repr)]
     if isinstance(cell, ExtensionArray) or (kind is np.ndarray and cell.ndim == 1 and cell.dtype == object):
-        return ["column", pack_column(cell, depth - 3)]
+        return ["column" if kind is np.ndarray else "array", pack_column(cell, depth - 3)]
     if kind is np.ndarray or isinstance(cell, np.generic):
         pack_array(array := np.asarray(cell))  # as for text
         return cell if kind is np.ndarray else ["numpy", array]
@@ -329,8 +365,6 @@ def _pack_scalar(cell: Any) -> list[Any]:
     kind = type(cell)
     if cell is pd.NA or cell is pd.NaT:
         return ["NA" if cell is pd.NA else "NaT"]
-    if kind in (dt.date, decimal.Decimal, uuid.UUID, complex):
-        return [kind.__name__, str(cell)]
     match kind:
         case dt.datetime | dt.time:
             sent = [kind.__name__, cell.isoformat(), _pack_zone(cell.tzinfo), cell.fold]
@@ -362,6 +396,9 @@ def unpack_cell(sent: Any) -> Any:
             return _CONTAINERS[name](_hashable(cells) if name.endswith("set") else cells)
         case ["column", column]:
             return unpack_column(column)
+        case ["array", column]:
+            values = unpack_column(column)
+            return pd.array(_vector(values, "mM"), copy=False) if type(values) is np.ndarray else values
         case ["dtype", column]:
             return unpack_column(column).dtype
     return _unpack_scalar(sent)

@@ -146,6 +146,12 @@ def _decode_series(sent: PandasSeries) -> Any:
     return series
 
 
+def _count_objects(value: Any) -> int:
+    dtypes = [value.index.dtype, *(value.dtypes if value.ndim == 2 else [value.dtype])]
+    columns = sum(isinstance(one, np.dtypes.ObjectDType) for one in dtypes) - isinstance(value.index, pd.MultiIndex)
+    return len(value) * columns
+
+
 # --- JSON
 
 
@@ -184,9 +190,19 @@ def _json_index(sent: Any) -> Any:
 
 TYPES = {
     "DataFrame": CustomType(
-        PandasFrame, _encode_frame, _decode_frame, json=JsonForm(FrameRows, _frame_json), copy=pd.DataFrame.copy
+        PandasFrame,
+        _encode_frame,
+        _decode_frame,
+        json=JsonForm(FrameRows, _frame_json),
+        copy=pd.DataFrame.copy,
+        count_objects=_count_objects,
     ),
     "Series": CustomType(
-        PandasSeries, _encode_series, _decode_series, json=JsonForm(SeriesValues, _series_json), copy=pd.Series.copy
+        PandasSeries,
+        _encode_series,
+        _decode_series,
+        json=JsonForm(SeriesValues, _series_json),
+        copy=pd.Series.copy,
+        count_objects=_count_objects,
     ),
 }

@@ -19,6 +19,9 @@ _KINDS = "null boolean integer floating decimal128 date32 time64 timestamp durat
 _IS_KNOWN = [getattr(pa.types, f"is_{kind}") for kind in (*_KINDS.split(), "large_list", "fixed_size_list", "struct")]
 _METADATA = re.compile(rb"_PL_(ENUM_VALUES|CATEGORICAL)[0-9]*")
 
+if tuple(map(int, pl.__version__.split(".")[:2])) < (1, 35):  # in older ones, some frames change on their way to Arrow
+    raise ImportError("Polars is older than 1.35")
+
 
 class TableRows(TypedDict):
     """A data frame: the names of its columns, and the values of each row."""
@@ -56,12 +59,20 @@ def _encode(frame: Any) -> memoryview:
     fields, columns = [], []
     for series in frame:
         with naming(f"column {series.name!r:.60}"):
-            single = None if series.dtype == pl.Object else series.to_frame().rechunk().to_arrow()
-            if single is None or _series(single.slice(0, 0)).dtype != series.dtype:
-                raise TypeError(f"the dtype {series.dtype} is not supported; convert it with cast()")
+            single = _table(series)
         fields.append(single.field(0))
         columns.append(single.column(0))
     return encode_table(pa.table(columns, schema=pa.schema(fields)))
+
+
+def _table(series: Any) -> Any:
+    """Return a table with one column, if Polars reads that back with the same dtype."""
+    if series.dtype.is_nested():  # Polars 1 exports a slice of structs with the wrong offset
+        series = series.gather(pl.int_range(len(series), eager=True))
+    single = None if series.dtype == pl.Object else series.to_frame().rechunk().to_arrow()
+    if single is None or _series(single.slice(0, 0)).dtype != series.dtype:
+        raise TypeError(f"the dtype {series.dtype} is not supported; convert it with cast()")
+    return single
 
 
 def _decode(stream: memoryview) -> list[Any]:

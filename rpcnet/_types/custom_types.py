@@ -49,6 +49,8 @@ class CustomType:
     json: JsonForm | None = None
     copy: Callable[[Any], Any] | None = None
     """Quickly copies an object that a thread encodes later."""
+    count_objects: Callable[[Any], int] = lambda _: 0
+    """Returns how many objects ``encode`` would visit, so that the event loop does not begin a long conversion."""
     library_name: str = ""
     """The full name of the class, such as ``pandas.Series``, if the conversion is one of ``_frames``."""
 

@@ -1,6 +1,8 @@
 """The kinds of values. Each value is made from one number, so its receiver can tell whose it is, and if it is whole."""
 
 import dataclasses
+import functools
+import importlib
 import os
 import threading
 from collections.abc import Callable
@@ -11,6 +13,7 @@ import pydantic
 from numpy.typing import NDArray
 
 import rpcnet
+from rpcnet._types.custom_types import library_type
 
 from . import memory
 
@@ -98,7 +101,25 @@ def _large(number):
     return np.arange(number, number + 132_000, dtype=np.int64).reshape(132, 1000)
 
 
-VALUES = {
+class _Values(dict):
+    """Adds "frame" on demand: pandas is optional, and importing it in every process would take too long."""
+
+    def __missing__(self, name):
+        return {"frame": _frame}[name]()
+
+
+@functools.cache
+def _frame():
+    cls = importlib.import_module("pandas").DataFrame
+    return Value(cls, lambda number: cls({"number": _small(number), "text": str(number)}))
+
+
+def _is_frame(value):
+    return type(value).__name__ == "DataFrame"
+
+
+VALUES = _Values()
+VALUES |= {
     "number": Value(int, lambda number: number),
     "plain": Value(Order, lambda number: Order(number, {"next": number + 1})),
     "any": Value(Any, lambda number: {"number": number, "more": [number + 0.5, str(number), None]}),
@@ -113,6 +134,12 @@ VALUES = {
 
 
 def as_data(value):
+    if isinstance(value, dict) and "pandas" in value:  # what the middleware of a node sees for a worker process
+        value = library_type("pandas.DataFrame").decode(value)
+    if _is_frame(value):
+        value = value.to_dict("split")
+    if isinstance(value, dict) and "columns" in value:
+        return {"data": value["data"]} | value
     if isinstance(value, np.ndarray):
         return value.tolist()
     if isinstance(value, Money):
@@ -130,6 +157,8 @@ def _overwrite(old, new):
     """Return `old` with the content of `new`, or `new` if `old` cannot be changed."""
     if isinstance(old, np.ndarray | list):
         old[:] = new
+    elif _is_frame(old):
+        old.iloc[:, 0], old.iloc[:, 1] = new.iloc[:, 0], new.iloc[:, 1]
     elif isinstance(old, dict):
         old.update({name: _overwrite(old[name], part) for name, part in new.items()})
     elif isinstance(old, Signal):

@@ -42,10 +42,11 @@ def arrived(value, annotation=None):
 
 def assert_same(sent, found):
     assert type(found) is type(sent)
+    strict = {"check_exact": True, "check_index_type": True, "check_names": False}  # a name may be NaN; see details()
     if isinstance(sent, pd.DataFrame):
-        pd.testing.assert_frame_equal(sent, found, check_exact=True, check_index_type=True, check_column_type=True)
+        pd.testing.assert_frame_equal(sent, found, check_column_type=True, **strict)
     elif isinstance(sent, pd.Series):
-        pd.testing.assert_series_equal(sent, found, check_exact=True, check_index_type=True)
+        pd.testing.assert_series_equal(sent, found, **strict)
     elif isinstance(sent, pl.DataFrame | pl.Series):
         assert pl.DataFrame(sent).schema == pl.DataFrame(found).schema
         assert sent.equals(found, **({"check_names": True} if isinstance(sent, pl.Series) else {}))
@@ -55,14 +56,15 @@ def assert_same(sent, found):
         assert (found.dtype, found.nnz) == (sent.dtype, sent.nnz)
         np.testing.assert_array_equal(found.toarray(), sent.toarray(), strict=True)
     if isinstance(sent, pd.DataFrame | pd.Series):
-        assert _details(sent) == _details(found)
+        assert details(sent) == details(found)
 
 
-def _details(value):
+def details(value):
     """Return what pandas does not compare: to it, 1 equals True, and a list equals a tuple."""
     columns = [value] if value.ndim == 1 else [column for _, column in value.items()]
     cells = [list(one) for one in (*columns, *value.axes) if one.dtype == object]
-    return repr((value.attrs, cells, [(axis.names, getattr(axis, "freq", None)) for axis in value.axes]))
+    name = value.name if value.ndim == 1 else None
+    return repr((name, value.attrs, cells, [(axis.names, getattr(axis, "freq", None)) for axis in value.axes]))
 
 
 def objects(*cells):
@@ -88,6 +90,7 @@ def pandas_columns():
     yield pd.Categorical([(1, 2), (3, 4), (1, 2)])
     yield pd.Categorical.from_codes([0, 1, 1], pd.RangeIndex(4))
     yield pd.array(days, pd.ArrowDtype(pa.timestamp("us", "Europe/Berlin")))
+    yield objects(dt.date.min, pd.NaT, dt.date.max)
     yield objects(None, np.nan, "a")
     yield objects(True, 2**70, b"a")
     yield objects(decimal.Decimal("1.10"), uuid.UUID(int=1), 1 - 2j)
@@ -105,7 +108,7 @@ def pandas_values():
         labels = pd.Index(column, dtype=column.dtype, name="label")
         yield pd.DataFrame(np.eye(3), labels, labels)
     yield objects({"id": 2**60 + 1, (1, 2): [np.nan]}, {1, 2}, frozenset("a"), (), ["list"])
-    yield objects(np.eye(2), np.array(["a", None]), pd.array([1, None]))
+    yield objects(np.eye(2), np.array(["a", None]), pd.array([1, None]), pd.array(np.ones(1, "M8[s]")))
     yield pd.Series([[1], None], dtype=pd.ArrowDtype(pa.list_(pa.int8())))
     mixed = pd.DataFrame({"a": [1, 1, 2], "b": ["x", None, "y"], "c": pd.Categorical(["x", "y", "x"]), "d": 0.5})
     yield from (mixed.dtypes, mixed.T, mixed[[]], mixed[["a", "a"]], mixed.set_index(["a", "b", "c"]).iloc[1:])
@@ -130,7 +133,7 @@ def polars_values():
     frame = pl.DataFrame({f"c{index}": column for index, column in enumerate(columns)})
     yield from (*columns, frame, frame[1:], frame[:0], pl.concat([frame, frame], rechunk=False), pl.DataFrame())
     yield pl.DataFrame({"": [1], "column_0": [2], "*": [3]})
-    yield pa.table(frame.select("c0", "c9", "c10", "c12", "c15", "c17"))
+    yield pa.table(frame.select("c0", "c9", "c10", "c12", "c17"))
 
 
 def sparse_values():

@@ -1,6 +1,7 @@
 """Frames, series and sparse matrices: what arrives, and what the sender and the receiver reject."""
 
 import dataclasses
+import importlib
 import subprocess
 import sys
 import time
@@ -120,7 +121,7 @@ def unsupported():
     for column in (
         *map(objects, (object(), "\ud800", ["\ud800"], 1 << 9000, endless, set(range(1001)), np.zeros(1, "i1,i1"))),
         pd.arrays.SparseArray([0, 1]),
-        pd.date_range("2024", periods=1, tz="dateutil/Europe/Berlin"),
+        pd.date_range("2024", periods=1, tz=importlib.import_module("dateutil.tz").tzoffset(None, 60)),
         pd.Categorical([], ["a", *range(1000)]),
     ):
         yield pd.DataFrame, pd.DataFrame({"odd": column}), "column 'odd'"
@@ -164,11 +165,16 @@ def invalid_messages():
         return ["arrow", np.frombuffer(stream(column), "u1")]
 
     yield *series_of(one, huge), "1 values for"
-    yield *series_of(["category", one, huge, False]), "a range of categories"
+    yield *series_of(["category", one, [*huge, one], False]), "malformed"
     yield *series_of(["category", one, labels, False]), "a code has no label"
     yield *series_of(one, ["levels", ["list", None], [labels], [one]]), "a code has no label"
-    for repeated in (np.zeros(2), np.arange(2000) % 1999, arrow(pa.nulls(1 << 24))):
-        yield *series_of(["category", one, ["labels", None, repeated, None], False]), "repeat"
+    for values, problem in [
+        (np.zeros(2), "repeat"),
+        (np.arange(2000) % 1999, "repeat"),
+        (arrow(pa.nulls(1 << 24)), "cannot have the type null"),
+        (["objects", [np.zeros((9, 1)), np.zeros(9), *range(1000)]], "unhashable"),
+    ]:
+        yield *series_of(["category", one, ["labels", None, values, None], False]), problem
     yield *series_of(["text", "pyarrow", ["NA"], byte, byte * 255, None]), "UTF8"
     yield *series_of(["text", "pyarrow", ["NA"], byte * 9, byte, None]), "lengths"
     yield *series_of(["zoned", one.astype("M8[s]"), ["pytz", "dateutil/Europe/Berlin"]]), "lacks the time zone"

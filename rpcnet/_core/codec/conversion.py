@@ -134,7 +134,7 @@ class Conversions:
                 others = None if extra is None else _dict(dict, SCALARS[str], self.of(extra), self.sizer)
                 return class_conversion(described, self.of, others, self._copier, lists_unset=self.lists_unset)
             case Form.CUSTOM:
-                return custom_conversion(described.type, self.of(described.arguments[0]))
+                return custom_conversion(described.type, self.of(described.arguments[0]), self.sizer)
             case Form.LIST:
                 accepted = list if described.type is list else (list, tuple)
                 return _list(described.type.__name__, accepted, self.of(described.arguments[0]), self.sizer)

@@ -8,10 +8,12 @@ from typing import Any
 from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.models import explain
 
+from .bulky import Bulky
+from .cbor import MessageSizer
 from .scalars import Conversion, Mismatch
 
 
-def custom_conversion(cls: type, sent_as: Conversion) -> Conversion:
+def custom_conversion(cls: type, sent_as: Conversion, sizer: MessageSizer) -> Conversion:
     """Return the conversion of a registered class. ``decode`` only gets values that ``sent_as`` has checked."""
     custom, name = CUSTOM_TYPES[cls], cls.__name__
     if custom.is_secret:
@@ -20,6 +22,8 @@ def custom_conversion(cls: type, sent_as: Conversion) -> Conversion:
     def pack(value: Any) -> Any:
         if not isinstance(value, cls):
             raise Mismatch.of(name, value)
+        if custom.count_objects(value) > sizer.max_count:
+            raise Bulky
         try:
             encoded = custom.encode(value)
         except Exception as error:  # noqa: BLE001 - code of the application

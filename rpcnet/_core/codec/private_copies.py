@@ -117,6 +117,8 @@ class _DeepCopy:
 
     def _registered(self, value: Any, custom: CustomType) -> Any:
         """Copy an object through what it is sent as, if possible: ``deepcopy`` takes all of a tensor's storage."""
+        if custom.count_objects(value) > self._elements:
+            raise Bulky
         outer, self._copy_buffer = self._copy_buffer, own_copy  # `decode` may write to them
         try:
             sent = custom.encode(value)

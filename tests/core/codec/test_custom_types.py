@@ -16,8 +16,9 @@ from _contracts import LIMIT, NATIVE
 from numpy.typing import NDArray
 
 import rpcnet
+from rpcnet._core.codec.bulky import Bulky
 from rpcnet._core.codec.method_codec import compile_method
-from rpcnet._core.codec.private_copies import OuterCopy
+from rpcnet._core.codec.private_copies import copy_of_arguments
 from rpcnet._core.schemas.contracts import schema_hash
 from rpcnet._core.schemas.schema import describe_method
 from rpcnet._types.annotations import check_annotation
@@ -208,8 +209,10 @@ def test_a_notebook_cell_can_register_a_class_again_with_the_same_contract():
 def test_a_frame_is_named_in_its_schema_and_copied_for_a_thread(monkeypatch):
     cls = type("Frame", (Wrapper,), {})
     options = {"json": JsonForm(str, str), "copy": lambda frame: cls(frame.inner), "library_name": "some.Frame"}
-    monkeypatch.setitem(CUSTOM_TYPES, cls, CustomType(int, id, cls, **options))
+    monkeypatch.setitem(CUSTOM_TYPES, cls, CustomType(int, id, cls, count_objects=lambda _: 1 << 20, **options))
     assert describe_method(method_of(cls))["result"]["format"] == "some.Frame"
-    (captured,) = OuterCopy().of([frame := cls(1)])
+    (captured,) = copy_of_arguments([frame := cls(1)])
     frame.inner = 2
     assert captured.inner == 1
+    with pytest.raises(Bulky):
+        codec_of(cls).encode_result(frame, may_block=False)
