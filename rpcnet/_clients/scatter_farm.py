@@ -18,6 +18,7 @@ from typing import NamedTuple, Protocol
 
 import attrs
 
+from rpcnet._core.scheduling.transfers import ASSUMED_RATE
 from rpcnet._net.rpc.client_session import ClientSession
 
 from .targets import Target
@@ -26,8 +27,6 @@ _FIRST_INTERVAL, _LONGEST_INTERVAL = 0.01, 0.25
 _MAX_STAGES, _SHORT_BYTES = 16, 32 << 10
 _TIME_TO_CONNECT = 3.0
 """Seconds after which a method whose workers have not answered is taken to have no slots."""
-_ASSUMED_RATE = 1e6
-"""Bytes per second, unless more have been measured."""
 
 
 class Supply(NamedTuple):
@@ -64,7 +63,7 @@ class Farm:
     """Called in the thread of a caller when ``supply`` may have changed; None once the ``scatter`` has ended."""
     supply: Supply | None = attrs.field(factory=Supply)
     """That of all stages; None until the first worker of a scattered method has answered."""
-    rate: float = _ASSUMED_RATE
+    rate: float = ASSUMED_RATE
     """The bytes that were sent in about the last second."""
     total: int = 0
     """The number of items, if it is known."""
@@ -156,7 +155,7 @@ class _Stage:
             before, self.supply = self.supply, supply or self.supply
             if before.slots:
                 sent = max(self.supply.sent_bytes - before.sent_bytes, 0)
-                farm.rate = max(farm.rate * (1 - self.interval) + sent, _ASSUMED_RATE)
+                farm.rate = max(farm.rate * (1 - self.interval) + sent, ASSUMED_RATE)
             if self.supply.slots or before.slots or farm.supply is None:
                 farm.supply = Supply(*map(sum, zip(*[each.supply for each in list(farm.stages.values())], strict=True)))
                 on_change()

@@ -102,12 +102,16 @@ class SlotKeeper:
             verdict = scheduler.on_loose_call(call, session, call.number, capacity, self._now())
         elif handler.is_forwarded and call.affinity is not None:
             verdict = Verdict.START  # it waits in the process that owns its key
-        else:  # a large request is not sent twice
-            verdict = scheduler.on_bound_call(call, call.number, capacity)
-            if binding is Binding.LOOSE and not scheduler.settle(session, call.number):
-                binding = BOUND
-            if binding is BOUND and verdict is Verdict.HOLD:
+        elif binding is Binding.LOOSE and (
+            offered := scheduler.on_large_call(call, session, call.number, capacity, self._now())
+        ):
+            verdict = offered
+        else:
+            binding, verdict = BOUND, scheduler.on_bound_call(call, call.number, capacity)
+            if verdict is Verdict.HOLD:
                 scheduler.on_overtaken(call.number)
+        if binding is Binding.LOOSE and call.number in session.uploads:
+            self._watch(slots, 0.0)  # the next upload can begin, but this call does not count as running yet
         if binding is BOUND and verdict is Verdict.START and capacity.free <= 0:
             self._on_overtaken(call)
         if verdict is Verdict.RETURN:
@@ -234,12 +238,14 @@ class SlotKeeper:
             slots.policy.on_empty(now, max(slots.policy.servers - slots.running - len(actions.start), 0))
         if not slots.scheduler.is_contended:
             del self.contended[slots]
+        elif slots.scheduler.awaits_transfers:
+            self._watch(slots)
 
     # --- the timer
 
-    def _watch(self, slots: MethodSlots) -> None:
+    def _watch(self, slots: MethodSlots, delay: float = _FIRST_INTERVAL) -> None:
         self.contended[slots], self._interval = None, _FIRST_INTERVAL
-        self._due = min(self._due, self._now() + _FIRST_INTERVAL)
+        self._due = min(self._due, self._now() + delay)
         if self._timer is None:
             self._timer = DeadlineTimer(lambda: self._due, self._on_timer)
             Context().run(self._nursery.start_soon, self._timer.run)

@@ -5,6 +5,7 @@ The rules of this file:
 * A caller sends a node no more calls than it has room for. The others wait in a :class:`Backlog`, one for all calls
   that can use the same workers. While any wait, a node's slots are only reached through its offers.
 * An offer goes to the oldest call that fits. One that no call can use is declined immediately.
+* A node learns the size of requests from the first one. Until then, the caller wants few offers for large ones.
 * A backlog first asks the worker that the strategy prefers. It asks more when they are full, as it grows, and as time
   passes, and every worker that joins. So one call costs a few messages in a cluster of any size.
 * Calls that wait for a worker to appear, or because of a ``LoadLimit``, use the same queue and ask nobody.
@@ -29,6 +30,7 @@ from rpcnet._core.calls.queue_policy import GRACE, QueuePolicy
 from rpcnet.events import NodeInfo
 
 from .messages import MAX_OFFERS, REFRESH_INTERVAL, Demand, Offer
+from .transfers import first_offers
 
 if TYPE_CHECKING:
     from random import Random
@@ -150,6 +152,7 @@ class RemoteSlots:
         self.backlogs: dict[Backlog, NodeInfo] = {}
         """Those that wait for offers."""
         self._told = Demand(0)
+        self._is_measured = False
 
     @property
     def has_room(self) -> bool:
@@ -168,6 +171,9 @@ class RemoteSlots:
     def on_offer(self, offer: Offer) -> None:
         """Wake the oldest calls, and decline the rest."""
         left, self.slots, self.room, self.cost = offer
+        if left and not self._is_measured and first_offers(self.request_bytes) < MAX_OFFERS:
+            self._is_measured = True
+            self.tell()
         if not left:
             for backlog in list(self.backlogs):
                 backlog.on_full()
@@ -195,6 +201,8 @@ class RemoteSlots:
     def tell(self, *, declined: int = 0, refused: int = 0, repeats: bool = False) -> None:
         """Send the demand if it has changed."""
         wanted = min(sum([backlog.wanted for backlog in self.backlogs]), MAX_OFFERS)
+        if not self._is_measured:
+            wanted = min([wanted, *[first_offers(backlog.size) for backlog in self.backlogs]])
         reported = sum([backlog.reported for backlog in self.backlogs if backlog.reports_to is self])
         demand = Demand(wanted, reported, declined, refused)
         if repeats or demand != self._told:
@@ -225,6 +233,8 @@ class Backlog:
         self._with_deadline = self._quick_width = 0
         self._repeated_at = math.inf
         self._best_pace = _BestPace()
+        self.size: int = 0
+        """The bytes of the latest call."""
         self.wanted: int = 0
         """The number of calls, rounded up so that it seldom changes."""
         self.reported: int = 0
@@ -248,7 +258,7 @@ class Backlog:
 
     def add(self, call: QueuedCall, preferred: NodeInfo | None = None) -> None:
         """Queue a call, with the worker to ask first."""
-        self._calls[call] = None
+        self._calls[call], self.size = None, call.size
         heapq.heappush(self._heap, call)
         if call.deadline != math.inf:
             self._with_deadline += 1

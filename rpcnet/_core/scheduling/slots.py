@@ -12,6 +12,7 @@ The rules of this file:
 * A bound call that has to wait overtakes the waiting callers. So one of them may send a call when the next one ends.
 * Room is the slots, plus the short calls that they finish in two round trips. A prefetched call that does not start
   soon is returned after all, and its method is measured again.
+* Large requests and results move an offer to an earlier or a later time; see ``transfers.py``.
 * A method may have fewer slots than those that it shares. Its calls beyond that keep no other method waiting.
 """
 
@@ -26,6 +27,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 import attrs
 
 from .messages import MAX_OFFERS, REFRESH_INTERVAL, Demand, Offer
+from .transfers import Results, Uploads
 
 OFFER_TIMEOUT = 1.0
 """Seconds for which an offer holds a slot, in addition to four round trips."""
@@ -48,6 +50,18 @@ class Caller(Protocol):
     @property
     def is_uploading(self) -> bool:
         """Whether a large request is arriving."""
+
+    @property
+    def calls_in_flight(self) -> int:
+        """Of all methods."""
+
+    @property
+    def output(self) -> tuple[int, int]:
+        """The bytes that the caller has acknowledged, and those that it has not."""
+
+    uploads: dict[int, Uploads]
+    results: dict[int, Results]
+    """These two are by method, and have only those with large messages."""
 
 
 C = TypeVar("C")
@@ -93,6 +107,7 @@ class Verdict(enum.Enum):
 
 
 class _Reservation(NamedTuple):
+    made_at: float
     expires_at: float
     binds: bool
     """False for a prefetched call, which can still be returned."""
@@ -112,6 +127,7 @@ class _Waiter(Generic[P]):
     caller: P
     method: int
     demand: Demand
+    since: float
     heard_at: float
     offers: deque[_Reservation] = attrs.field(factory=deque)
 
@@ -146,6 +162,8 @@ class SlotScheduler(Generic[C, P]):
         self._costs: dict[int, tuple[float, int]] = {}
         """The moving average of each method, and its number of samples."""
         self._ended_at = -math.inf
+        self.awaits_transfers: bool = False
+        """Whether an offer may soon be due although no call arrives or ends."""
         self._overtaken_by: int | None = None
         """The method of a bound call that has overtaken the waiting callers."""
 
@@ -163,15 +181,31 @@ class SlotScheduler(Generic[C, P]):
     def on_loose_call(self, call: C, caller: P, method: int, capacity: Capacity, now: float) -> Verdict:
         """Decide about a call that may be returned."""
         offer = self.settle(caller, method)
+        if method in caller.uploads and caller.uploads[method].fade():
+            del caller.uploads[method]
         if offer is not None and offer.binds:
             return self.on_bound_call(call, method, capacity)
         if offer is None and (
             self._turns or capacity.spare(method, *self._promised) + self._prefetch(caller, method, capacity, now) <= 0
         ):
             return Verdict.RETURN
+        return self._on_prefetched(call, method, capacity, now + 2 * _SHORT * _horizon(caller))
+
+    def on_large_call(self, call: C, caller: P, method: int, capacity: Capacity, now: float) -> Verdict | None:
+        """Decide about a loose call that should not be sent twice; None if it has no offer, which makes it bound."""
+        if (offer := self.settle(caller, method)) is None:
+            return None
+        uploads = caller.uploads.setdefault(method, Uploads())
+        uploads.record(offer.made_at, now)
+        if offer.binds:
+            return self.on_bound_call(call, method, capacity)
+        patience = OFFER_TIMEOUT + self._latest_cost(method) + 2 * uploads.seconds
+        return self._on_prefetched(call, method, capacity, now + patience)
+
+    def _on_prefetched(self, call: C, method: int, capacity: Capacity, returns_at: float) -> Verdict:
         if not self._held[method] and capacity.spare(method, self._starting, self._held) > 0:
             return Verdict.START
-        return self._hold(call, _Held(method, now + 2 * _SHORT * _horizon(caller)))
+        return self._hold(call, _Held(method, returns_at))
 
     def on_bound_call(self, call: C, method: int, capacity: Capacity) -> Verdict:
         """Decide about a call that stays at this node."""
@@ -218,11 +252,15 @@ class SlotScheduler(Generic[C, P]):
         mean, count = self._costs.get(method, (0.0, 0))
         return mean if count >= _MIN_SAMPLES else default
 
+    def _latest_cost(self, method: int) -> float:
+        """Return the average of however few calls; 0 without one."""
+        return self._costs.get(method, (0.0, 0))[0]
+
     # --- callers
 
     def on_demand(self, caller: P, method: int, demand: Demand, now: float) -> None:
         """Record what a caller wants."""
-        waiter = self._waiters.setdefault((caller, method), _Waiter(caller, method, Demand(0), now))
+        waiter = self._waiters.setdefault((caller, method), _Waiter(caller, method, Demand(0), now, now))
         if demand.wanted and not waiter.demand.wanted:
             self._unanswered[waiter] = 0
         waiter.demand, waiter.heard_at = demand, now
@@ -296,15 +334,44 @@ class SlotScheduler(Generic[C, P]):
 
     def _make_offer(self, capacity: Capacity, now: float, *, has_ended: bool) -> _Waiter[P] | None:
         """Reserve room for the next waiter that can use some, and return it."""
+        self.awaits_transfers = False
         for waiter in self._turns:
-            spare = capacity.spare(waiter.method, *self._promised)
-            binds = spare > 0 or (has_ended and self._was_overtaken(waiter.method, capacity))
-            if binds or spare + self._prefetch(waiter.caller, waiter.method, capacity, now) > 0:
-                self._reserve(waiter, _Reservation(now + OFFER_TIMEOUT + 2 * _horizon(waiter.caller), binds))
+            caller, method = waiter.caller, waiter.method
+            if (caller.uploads or caller.results) and self._is_link_busy(waiter, capacity, now):
+                continue
+            spare = capacity.spare(method, *self._promised)
+            binds = spare > 0 or (has_ended and self._was_overtaken(method, capacity))
+            if binds or spare + self._ahead(waiter, capacity, now) > 0:
+                self._reserve(waiter, _Reservation(now, now + OFFER_TIMEOUT + 2 * _horizon(caller), binds))
                 return waiter
             if capacity.of_method is None:
                 break
         return None
+
+    def _is_link_busy(self, waiter: _Waiter[P], capacity: Capacity, now: float) -> bool:
+        """Return whether another job of a caller would only queue on its connection."""
+        caller, method, offers = waiter.caller, waiter.method, len(waiter.offers)
+        if method in caller.uploads and not caller.uploads[method].has_room(offers, caller.round_trip):
+            return True
+        if method not in caller.results:
+            return False
+        jobs = offers + min(caller.calls_in_flight, capacity.slots - capacity.free + len(self.held))
+        seconds = caller.results[method].seconds_for(jobs, *caller.output, now)
+        is_busy = seconds > self._latest_cost(method) + 2 * caller.round_trip
+        self.awaits_transfers |= is_busy
+        return is_busy
+
+    def _ahead(self, waiter: _Waiter[P], capacity: Capacity, now: float) -> int:
+        """Return how many calls beyond the slots may be offered."""
+        caller, method = waiter.caller, waiter.method
+        short = self._prefetch(caller, method, capacity, now)
+        uploads, cost = caller.uploads.get(method), self._latest_cost(method)
+        if uploads is None or not uploads.are_worth_hiding(cost, now - self._ended_at):
+            return short
+        self.awaits_transfers = True
+        if caller.calls_in_flight + len(waiter.offers) < capacity.slots and now < waiter.since + 2 * _horizon(caller):
+            return short  # the caller did not know that this node is full, and may find an idle one
+        return max(short, uploads.early_offers(capacity.slots_of(method), cost, now - self._ended_at))
 
     def _was_overtaken(self, method: int, capacity: Capacity) -> bool:
         """Return whether a bound call has taken a turn that a method could have used."""
@@ -327,4 +394,6 @@ class SlotScheduler(Generic[C, P]):
         if max(cost, now - self._ended_at) >= _SHORT * horizon:
             return 0
         work = capacity.slots_of(method) * horizon
+        if 0 < work < cost and horizon > _MIN_HORIZON:  # a distant caller would leave the slot idle for over a tenth
+            return 1
         return MAX_OFFERS if work > cost * MAX_OFFERS else int(work and work / cost)

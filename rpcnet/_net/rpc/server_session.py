@@ -79,6 +79,7 @@ from rpcnet._core.calls.notes import Note, implied_note, split_note
 from rpcnet._core.calls.sharing import check_offsets, counted_bytes, split_references
 from rpcnet._core.codec.spliced import Spliced
 from rpcnet._core.scheduling.messages import MAX_OFFERS, Demand, Offer, decode_demand, encode_offer
+from rpcnet._core.scheduling.transfers import LARGE_RESULT_BYTES, Results, Uploads
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.endpoint import LinkClosed, QuicLink
 from rpcnet.config import RpcConfig
@@ -274,7 +275,9 @@ class ServerSession(Session):
         "began_early",
         "is_client_draining",
         "is_two_way",
+        "results",
         "reverse",
+        "uploads",
     )
 
     def __init__(
@@ -312,6 +315,9 @@ class ServerSession(Session):
         self._lane_count = 0
         self._demands: dict[int, int] = {}
         """The lane of the latest demand for each method."""
+        self.uploads: dict[int, Uploads] = {}
+        self.results: dict[int, Results] = {}
+        """These two have the methods with a demand and with large messages."""
         self._unread_offers = 0
         self._lane_limit = min(config.max_message_bytes, LONG_BYTES)
         self._watermark = config.send_watermark_bytes
@@ -355,6 +361,12 @@ class ServerSession(Session):
         since = trio.current_time() - _UPLOAD_PAUSE
         return any(each.counted and each.call_id is None and each.since > since for each in self._streams.values())
 
+    @property
+    def output(self) -> tuple[int, int]:
+        """The bytes that the client has acknowledged, and those that it has not."""
+        unsent = self.unsent_bytes  # first, because it updates the other
+        return self.link.acknowledged_bytes, unsent
+
     def send_offer(self, number: int, offer: Offer) -> None:
         """Answer the client's demand for a method."""
         if self._closed is None:
@@ -395,6 +407,8 @@ class ServerSession(Session):
         if size > self.message_limit:
             self.refuse(call, size_error("result", size, self.message_limit, self.peer_name))
             return
+        if size > LARGE_RESULT_BYTES and call.number in self._demands and self._closed is None:
+            self.results.setdefault(call.number, Results()).record(size, *self.output, self._pump.clock.current_time())
         load = min(self._sink.in_progress, _MAX_LOAD)
         self._send(call, encode_head(RESULT, call.call_id, load, 0, size), body)
 

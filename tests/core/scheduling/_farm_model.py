@@ -84,6 +84,10 @@ class Link:
     round_trip: float
     slots: object = None
     is_uploading: bool = False
+    calls_in_flight: int = 0
+    output: tuple = (0, 0)
+    uploads: dict = attrs.Factory(dict)
+    results: dict = attrs.Factory(dict)
 
 
 class Worker(Process):

@@ -1,0 +1,70 @@
+"""Transfers overlap with work, and a job that has travelled early still runs once. See ``benchmarks/links.py``."""
+
+import runpy
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+import trio
+from _farms import Farm, Jobs
+
+pytestmark = pytest.mark.slow
+model = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[3] / "benchmarks/harness/link_cases.py")))
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("name", ["one", "four", "arguments", "results"])
+def test_a_batch_on_a_thin_link_is_near_the_ideal(name):
+    ratio, failed = model.simulate(model.CASES[name], 0)
+    assert not failed
+    assert ratio < 1.15
+
+
+async def batch(farm, lengths, size, meanwhile=trio.lowlevel.checkpoint):
+    """Return when each job has ended."""
+
+    async def call(job, seconds):
+        await trio.sleep(job / 1000)
+        await farm.client.stub(Jobs).once(job, seconds, Random(job).randbytes(size))
+        ends[job] = trio.current_time() - begun
+
+    begun, ends = trio.current_time(), [0] * len(lengths)
+    async with trio.open_nursery() as nursery:
+        for each in enumerate(lengths):
+            nursery.start_soon(call, *each)
+        await meanwhile()
+    assert farm.starts == dict.fromkeys(range(len(lengths)), 1)
+    return ends
+
+
+async def behind_a_thin_link(cluster, *sizes):
+    farm = await Farm.make(cluster, *sizes)
+    farm.far = next(iter(farm.workers))
+    cluster.set_bandwidth(farm.callers, farm.far, 500_000, both_ways=True)
+    return farm
+
+
+async def test_the_next_argument_travels_while_a_job_runs(simulated_cluster):
+    ends = sorted(await batch(await behind_a_thin_link(simulated_cluster, 1), [1] * 8, 40_000))
+    assert ends[-1] - ends[1] < 6.2
+
+
+async def test_a_distant_worker_binds_only_the_job_that_it_receives(simulated_cluster):
+    assert max(await batch(await behind_a_thin_link(simulated_cluster, 8, 2), [1] * 9, 260_000)) < 6
+
+
+@pytest.mark.parametrize("drains", [False, True])
+async def test_an_early_job_leaves_a_slot_that_stays_busy(simulated_cluster, drains):
+    async def another_joins():
+        await trio.sleep(10.5)
+        assert not farm.client.statistics().waiting_calls  # the last job has been sent
+        await farm.add(1)
+        if drains:
+            await farm.far.node.drain()
+
+    farm = await behind_a_thin_link(simulated_cluster, 1)
+    await farm.client.stub(Jobs).once(0, 4)
+    farm.starts.clear()
+    ends = await batch(farm, [4, 14, 1], 40_000, another_joins)
+    assert ends[2] < (13 if drains else 17) < ends[1]
