@@ -47,6 +47,11 @@ class Lab:
         self.is_broken = True
         return os.getpid()
 
+    @rpcnet.rpc(idempotent=True, key="user")
+    def serve(self, user: str, *, fails: bool = False) -> int:
+        assert not fails
+        return os.getpid()
+
     @rpcnet.rpc(idempotent=True)
     def predict(self, item: int) -> int:
         if self.is_broken:

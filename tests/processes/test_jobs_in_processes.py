@@ -1,6 +1,7 @@
 """A bad process or input costs only itself, with real worker processes."""
 
 import os
+import signal
 import subprocess
 import sys
 from collections import Counter
@@ -120,6 +121,22 @@ async def test_the_successor_of_a_frozen_process_adds_no_slot():
             await until_waiting(node, 1)
             await node.stub(Desk).job()
             assert node.statistics().waiting_calls["Lab"] == 1
+
+
+async def test_a_key_stays_through_failed_jobs_and_two_seconds_of_a_stall():
+    async with lab(2) as (node, _):
+        stub = without_retries(node)
+        owner = await stub.serve("ada")
+        for _ in range(8):
+            with pytest.raises(rpcnet.Internal):
+                await stub.serve("ada", fails=True)
+        assert await stub.serve("ada") == owner
+        os.kill(owner, signal.SIGSTOP)
+        os.waitpid(owner, os.WUNTRACED)  # noqa: ASYNC222 - only until the signal has arrived
+        begun = trio.current_time()
+        assert await stub.serve("ada") != owner
+        os.kill(owner, signal.SIGCONT)
+        assert trio.current_time() - begun >= 2
 
 
 RELEASED_CLIENT = """

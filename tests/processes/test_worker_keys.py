@@ -29,6 +29,7 @@ CUSTOMERS = [uuid.UUID(int=0xABC + number) for number in range(12)]
 @pytest.fixture(autouse=True)
 def patient_with_stalls(monkeypatch):
     monkeypatch.setattr(supervisor, "_LONG_STALL", PATIENCE)
+    monkeypatch.setattr(supervisor, "KEYS_STAY", PATIENCE)
 
 
 def owners(keys, workers=2):
@@ -150,7 +151,7 @@ async def test_calls_go_to_the_next_process_while_the_owner_is_crowded_not_ready
             with gil_held(), monkeypatch.context() as patch:
                 nursery.start_soon(rooms.block, "hot")
                 await sign("hot")
-                patch.setattr(supervisor, "_LONG_STALL", 0.1)
+                patch.setattr(supervisor, "KEYS_STAY", 0.1)
                 await expect(second)
         await reaches(owner)
 

@@ -18,10 +18,11 @@ The rules of this file:
   because what it needs is in that process. ``placement.py`` changes the order for keys that evict each other.
 * After a second a stalled process is frozen, and does not count as ready. If none is left, the waiting calls go back to
   their callers, once, if another node is ready. Calls that come later have chosen this node although it is not ready.
+  A process with keys has two seconds, like a silent node.
 * A process that is frozen for ``kill_after`` is killed if that fails no call. Otherwise it is replaced as on a reload,
   like one that is worn out. That waits until its predecessor has ended, so that it fails no call either.
 * Such a process is *spent*, and gets no further job, if its jobs have the time to wait for the successor. Once it is
-  idle, it stops without waiting for its turn, unless it is the last one.
+  idle, it stops without waiting for its turn, unless it is the last one, or its keys would have to move.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ import trio
 from trio.lowlevel import ParkingLot, enable_ki_protection
 
 from rpcnet._core.balancing.affinity import first_uncrowded, process_order
+from rpcnet._core.balancing.ejections import KEYS_STAY
 from rpcnet._core.scheduling.messages import PATIENT_AFTER
 from rpcnet._handlers.method_slots import Usage
 from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT
@@ -68,8 +70,8 @@ log = logging.getLogger("rpcnet.node")
 _CHECK_INTERVAL = 0.05
 _LONG_STALL = 1.0
 """Seconds after which calls leave a stalled process even for one that has a backlog of its own."""
-_GIVE_BACK_AFTER = 2.0
-"""Seconds after which they leave the node; by then, callers have heard that it is not ready."""
+_GIVE_BACK_AFTER = 1.0
+"""Further seconds after which they leave the node; by then, callers have heard that it is not ready."""
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.1, 10.0
 _STABLE_AFTER = 10.0
 _MAX_FAILED_STARTS = 5
@@ -464,7 +466,7 @@ class PoolSupervisor:
         return patience > PATIENT_AFTER + 2 * slot.start_seconds
 
     def _can_stop_early(self, process: WorkerProcess) -> bool:
-        if process.calls or not self._is_spent(process):
+        if process.calls or process.owns_keys or not self._is_spent(process):
             return False
         others = [each for each in self._processes if each is not process]
         has_successor = any(each.index == process.index for each in others)
@@ -555,7 +557,7 @@ class PoolSupervisor:
             if (process := self._slots[index].current) is not None
             and process.state is State.READY
             and service not in process.not_ready
-            and (process.stalled_since is None or trio.current_time() - process.stalled_since < _LONG_STALL)
+            and (process.stalled_since is None or trio.current_time() - process.stalled_since < KEYS_STAY)
         ]
         if service in self._placement.shortages:
             is_spare, now = self._placement.is_spare, trio.current_time()
@@ -650,8 +652,8 @@ class PoolSupervisor:
                 await self._idle.park()
 
     def _check_stall(self, process: WorkerProcess, now: float) -> None:
-        was_frozen = process.is_frozen
-        seconds = process.check_progress(now, _LONG_STALL)
+        was_frozen, frozen_after = process.is_frozen, KEYS_STAY if process.owns_keys else _LONG_STALL
+        seconds = process.check_progress(now, frozen_after)
         if process.is_frozen != was_frozen:
             self._note_change()
         if process.stalled_since is None:
@@ -661,7 +663,7 @@ class PoolSupervisor:
         others = [each for each in self._processes if each.state is State.READY and each.stalled_since is None]
         if any(process.is_frozen or not other.has_backlog for other in others):
             process.take_back()
-        elif seconds >= _GIVE_BACK_AFTER and not process.has_given_back:
+        elif seconds >= frozen_after + _GIVE_BACK_AFTER and not process.has_given_back:
             self._give_back(process)
         if process.is_frozen and seconds >= self.settings.kill_after:
             self._end_frozen(process)
