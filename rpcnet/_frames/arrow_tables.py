@@ -6,7 +6,6 @@ a mark in the metadata of their field.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 from collections.abc import Callable, Iterator
 
@@ -15,6 +14,7 @@ import pyarrow as pa
 from rpcnet._types.custom_types import CustomType
 
 from .arrow_headers import check_stream
+from .common import naming
 
 _ALIGNMENT = 8
 _VIEW_MARK = b"rpcnet:view"
@@ -30,7 +30,8 @@ def encode_table(table: pa.Table) -> memoryview:
     options = pa.ipc.IpcWriteOptions(use_threads=False)  # without options, environment variables choose the format
     with pa.ipc.new_stream(sink, table.schema, options=options) as writer:
         if table.num_columns:  # without rows, write_table would write no batch, and so no dictionaries
-            writer.write_batch(pa.record_batch(list(map(_own_values, table.columns)), schema=table.schema))
+            arrays = list(map(_own_values, table.columns, table.column_names))
+            writer.write_batch(pa.record_batch(arrays, schema=table.schema))
         else:
             writer.write_table(table)
     stream = memoryview(sink.getvalue()).cast("B")
@@ -58,16 +59,13 @@ def fields_in(field: pa.Field) -> Iterator[pa.Field]:
         yield from fields_in(field.type.field(index))
 
 
-def _own_values(column: pa.ChunkedArray) -> pa.Array:
+def _own_values(column: pa.ChunkedArray, name: str) -> pa.Array:
     """Return a column as one array. A slice is copied, because the writer would pad it with the rows that follow."""
     if not column.num_chunks:
         return pa.nulls(0, column.type)
-    if column.num_chunks > 1:
-        raise ValueError("a column is too large for one chunk")
-    with contextlib.suppress(pa.ArrowIndexError):  # pyarrow 18 fails on an empty child with an offset
-        if not len(column) or column.nbytes < column.get_total_buffer_size():
-            return pa.concat_arrays(column.chunks)
-    return column.chunk(0)
+    with naming(f"column {name!r:.60}"):
+        is_whole = column.num_chunks == 1 and len(column) and column.nbytes == column.get_total_buffer_size()
+        return column.chunk(0) if is_whole else pa.concat_arrays(column.chunks)
 
 
 def _in_one_chunk(table: pa.Table) -> pa.Table:

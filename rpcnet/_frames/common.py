@@ -1,4 +1,4 @@
-"""What the frames of pandas and Polars share: errors that name a column, and the rows of their JSON."""
+"""What the kinds of frames share: errors that name a column, and the rows of their JSON."""
 
 from __future__ import annotations
 

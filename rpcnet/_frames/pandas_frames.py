@@ -170,7 +170,7 @@ def _json_column(cells: list[Any]) -> Any:
     if kind is object:
         return np.fromiter(cells, object, len(cells))
     is_masked = kind in (int, bool) and None in cells  # pandas would round large ints to floats
-    return pd.array(cells, "Int64" if kind is int else "boolean") if is_masked else pd.Series(cells).values
+    return pd.array(cells, "Int64" if kind is int else "boolean") if is_masked else pd.Series(cells).values.copy()
 
 
 def _json_label(label: Any) -> Any:
