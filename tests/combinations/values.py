@@ -35,6 +35,13 @@ class Embedding:
     label: str
 
 
+@dataclasses.dataclass
+class Trial:
+    number: int
+    data: NDArray[np.int64]
+    """The same for all calls of a group, so that it is sent once."""
+
+
 class Signal(pydantic.BaseModel, extra="allow"):
     """Has extra fields, and one that pydantic converts."""
 
@@ -127,6 +134,9 @@ VALUES |= {
     "large_array": Value(NDArray[np.int64], _large, is_heavy=True),
     "small_in_object": Value(Embedding, lambda number: Embedding(_small(number), str(number))),
     "large_in_object": Value(Embedding, lambda number: Embedding(_large(number), MARKERS), is_heavy=True),
+    "shared": Value(
+        Trial, lambda number: Trial(number, _large(-1 if number == JUNK else number // 1000)), is_heavy=True
+    ),
     "many_objects": Value(list[int], lambda number: list(range(number, number + 100_001)), is_heavy=True),
     "open_model": Value(Signal, lambda number: Signal(number=number, peaks={"a": number * 1j}, later={"a": [number]})),
     "registered": Value(Money, Money),
