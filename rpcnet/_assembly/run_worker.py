@@ -12,6 +12,7 @@ The rules of this file:
 from __future__ import annotations
 
 import faulthandler
+import gc
 import io
 import logging
 import os
@@ -22,6 +23,9 @@ import traceback
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
+
+if __name__ == "__main__":
+    gc.disable()  # it would slow down these imports, and find nothing to free
 
 from rpcnet._assembly.worker_process import WorkerProcessAssembly, services_of_pool
 from rpcnet._handlers.processes.claims import ClaimHolder
@@ -147,4 +151,6 @@ def _receive_settings(sock: ProcessSocket) -> Mapping[str, Any] | None:
 
 
 if __name__ == "__main__":
+    gc.freeze()
+    gc.enable()
     sys.exit(main(sys.argv[1:]))

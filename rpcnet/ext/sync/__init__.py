@@ -36,6 +36,7 @@ from ._calls import CallerIterator
 from ._clients import ClusterClient, Connection, OwnConnection, ServingNode, serving_bridge
 from ._jobs import NEVER, BridgedTask
 from ._scatter import ScatterResults, scatter
+from ._workers import start_workers
 
 __all__ = [
     "CallTimeout",
@@ -47,9 +48,10 @@ __all__ = [
     "current_node",
     "save_file",
     "scatter",
+    "start_workers",
 ]
 
-for _public in (CallTimeout, ClusterClient, Connection, ScatterResults, scatter):
+for _public in (CallTimeout, ClusterClient, Connection, ScatterResults, scatter, start_workers):
     _public.__module__ = __name__
 
 
