@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, TypeVarTuple, Unpack, 
 
 import attrs
 
-from ._clients.all_workers import call_each
+from ._clients.all_workers import call_each, warn_of_processes
 from ._clients.argument_copies import copied_arguments, sends_arguments
 from ._clients.by_name import MethodsByName
 from ._clients.cluster_caller import ClusterCaller
@@ -120,6 +120,7 @@ class ClusterClient:
         self._registry = host.registry
         self._prewarmer = ConnectionPrewarmer(host.endpoint)
         self._by_name = MethodsByName(host.config)
+        self._has_warned_of_processes = False
         self.workers: WorkerRegistry = WorkerRegistry(host.registry, self._caller.choose_among, self._caller.view_of)
         """The nodes that serve something, and how many calls of this client are in flight on each."""
 
@@ -326,7 +327,8 @@ class ClusterClient:
     ) -> dict[NodeInfo, Any]:
         """Call a method on every matching worker, and collect the answers. A checkpoint.
 
-        ``await client.call_all_workers(Printing.flush, where="floor=2", within=5)``.
+        ``await client.call_all_workers(Printing.flush, where="floor=2", within=5)``. A worker is a node, so the call
+        reaches only one of its worker processes.
 
         Args:
             method: a method of a service class, or a name such as ``"service.method"`` to call without the contract.
@@ -362,5 +364,7 @@ class ClusterClient:
             return cast("Awaitable[Any]", pinned)
 
         results = await call_each(nodes, call, method=target.full_name, within=within, concurrency=concurrency)
+        if not self._has_warned_of_processes:
+            self._has_warned_of_processes = warn_of_processes(self._host.endpoint, target, nodes)
         compatible = self._caller.compatible(target, len(args), nodes)
         return {node: results[node] for node in compatible or nodes}

@@ -10,18 +10,40 @@ The rules of this file:
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 import trio
 
+from rpcnet._net.endpoint import Endpoint
 from rpcnet._util.checks import is_number
 from rpcnet._util.tracebacks import as_result
 from rpcnet.errors import ConfigError, DeadlineExceeded, RpcNetError
 from rpcnet.events import NodeInfo
 
 from .nursery import check_concurrency
+from .targets import Target
+
+log = logging.getLogger("rpcnet.client")
+
+
+def warn_of_processes(endpoint: Endpoint, target: Target, nodes: Sequence[NodeInfo]) -> bool:
+    """Warn if one of the nodes that were called runs the method in worker processes, and return whether one does."""
+    for node in nodes:
+        session = endpoint.session(node.address, node.name)
+        entry = None if session is None else session.methods.get(target.name)
+        # Only a method in worker processes takes keys. HELLO does not count them, but each has at least one slot.
+        if entry is not None and entry.takes_key and (entry.slots is None or entry.slots.slots > 1):
+            log.warning(
+                "call_all_workers makes one call per node, so %s has reached only one worker process of %s; "
+                "to give data to every process, pass it as an argument of each call, or use @rpcnet.loaded",
+                target.full_name,
+                node.name,
+            )
+            return True
+    return False
 
 
 def _check_within(within: object) -> None:
