@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from rpcnet.cli.demo.job import (
     FREQUENT,
+    PASSAGE_BYTES,
     FileReport,
     analyse,
     compare,
@@ -54,6 +55,11 @@ def test_a_report_has_a_limited_number_of_words(tmp_path: Path) -> None:
     (tmp_path / "many").write_text(" ".join(f"w{number}" for number in range(1000)))
     report = analyse(tmp_path, "many")
     assert (report.words, len(report.frequent)) == (1000, FREQUENT)
+
+
+def test_each_passage_of_a_second_copy_is_a_repeat(tree: Path) -> None:
+    (tree / "twice").write_bytes(2 * TEXT.encode())
+    assert merge(serial(snapshot(tree))).repeats == len(TEXT) - PASSAGE_BYTES + 1
 
 
 def test_binary_files_are_counted_too(tree: Path) -> None:

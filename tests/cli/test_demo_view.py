@@ -15,6 +15,7 @@ GOOD = Summary(
     unreadable=1,
     bytes=2_000,
     lines=40,
+    repeats=70,
     words=300,
     frequent_words={"self": 12, "def": 7},
     sha256="ff" * 32,
@@ -88,7 +89,7 @@ def test_the_summary_text_contains_every_figure() -> None:
     text = as_text(GOOD)
     for part in (
         "3 (1 unreadable)",
-        "2,000",
+        "2,000, of which 70 begin a repeated passage",
         "self 12",
         "worker-2 1",
         "NodeFailed after 2.50 s",

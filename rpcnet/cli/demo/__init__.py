@@ -46,9 +46,9 @@ def demo(
     """Run a cluster on this machine, kill one of its workers, and check that nothing is lost.
 
     One coordinator and several workers, each in a process of its own, find each other by gossip. The workers count the
-    lines and words of files and hash them. After a third of the work, one worker is killed with SIGKILL; a new one
-    takes its place. The result is compared with the same job done serially: the exit code is 0 if they are equal,
-    and 1 otherwise.
+    lines, words and repeated passages of files and hash them. After a third of the work, one worker is killed with
+    SIGKILL; a new one takes its place. The result is compared with the same job done serially: the exit code is 0 if
+    they are equal, and 1 otherwise.
     """
     files = standard_library() if input_path is None else snapshot(input_path)
     if not files.files:

@@ -27,6 +27,9 @@ __all__ = ["FileReport", "Snapshot", "Totals", "analyse", "compare", "merge", "s
 
 FREQUENT = 20
 """The number of words in the list of a report."""
+PASSAGE_BYTES = 32
+_BLOCK_BYTES = 1 << 16
+"""Passages are compared within blocks of this size, which bounds their memory."""
 _WORD = re.compile(r"\w+")
 _LEFT_OUT = frozenset({"site-packages", "dist-packages", "__pycache__", "test", "tests", "idle_test"})
 
@@ -42,6 +45,8 @@ class FileReport:
     """The number of line ends."""
     words: int = 0
     """The number of words: sequences of letters, digits and underscores, decoded as UTF-8."""
+    repeats: int = 0
+    """The number of positions whose next :data:`PASSAGE_BYTES` bytes have occurred before in their block."""
     frequent: dict[str, int] = attrs.field(factory=dict)
     """The most frequent words in lower case, with their counts; words with equal counts are in alphabetical order."""
     sha256: str = ""
@@ -61,6 +66,7 @@ class Totals:
     bytes: int
     lines: int
     words: int
+    repeats: int
     frequent_words: dict[str, int]
     """The most frequent words in the lists of the reports, with the sums of their counts there."""
     sha256: str
@@ -80,7 +86,7 @@ def standard_library() -> Snapshot:
     """List the sources of the standard library of the running Python.
 
     These are all ``*.py`` files except tests and ``site-packages``: about 12 MB in 700 files, which one core analyses
-    in two seconds, so that the demo is short.
+    in a few seconds, so that the demo is short.
     """
     return snapshot(Path(sysconfig.get_path("stdlib")), only_suffix=".py", skip=_LEFT_OUT)
 
@@ -129,9 +135,15 @@ def analyse(root: Path, path: str) -> FileReport:
         size_bytes=len(content),
         lines=content.count(b"\n"),
         words=counts.total(),
+        repeats=sum(_repeats(content[start : start + _BLOCK_BYTES]) for start in range(0, len(content), _BLOCK_BYTES)),
         frequent=_most_frequent(counts),
         sha256=hashlib.sha256(content).hexdigest(),
     )
+
+
+def _repeats(block: bytes) -> int:
+    starts = range(len(block) - PASSAGE_BYTES + 1)
+    return len(starts) - len({block[start : start + PASSAGE_BYTES] for start in starts})
 
 
 def _most_frequent(counts: Mapping[str, int]) -> dict[str, int]:
@@ -156,6 +168,7 @@ def merge(reports: Mapping[str, FileReport]) -> Totals:
         bytes=sum(report.size_bytes for report in reports.values()),
         lines=sum(report.lines for report in reports.values()),
         words=sum(report.words for report in reports.values()),
+        repeats=sum(report.repeats for report in reports.values()),
         frequent_words=_most_frequent(counts),
         sha256=digest.hexdigest(),
     )

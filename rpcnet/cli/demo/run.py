@@ -97,7 +97,7 @@ def as_text(summary: Summary) -> str:
         verdict += f"; {len(summary.changed_meanwhile)} files left out, they changed meanwhile"
     rows = {
         "files": f"{summary.files:,} ({summary.unreadable} unreadable)",
-        "bytes": f"{summary.bytes:,}",
+        "bytes": f"{summary.bytes:,}, of which {summary.repeats:,} begin a repeated passage",
         "lines, words": f"{summary.lines:,}, {summary.words:,}",
         "frequent words": ", ".join(f"{word} {count:,}" for word, count in frequent),
         "calls": f"{summary.calls:,}",
