@@ -276,7 +276,7 @@ class LatestResult(Generic[_T]):
     def __len__(self) -> int:
         """Return the number of items, for progress bars. Raises ``TypeError`` if they have no length."""
         if self._window.sized is None:
-            raise TypeError("the items of this scatter have no len()")
+            raise TypeError("the items of this scatter have no len(): use list(results)")
         return self._window.farm.total or len(self._window.sized)
 
     def __bool__(self) -> bool:

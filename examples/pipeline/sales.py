@@ -1,0 +1,47 @@
+"""Monthly revenue by region and category, from a CSV file of orders that need not fit into memory."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+import pandas as pd
+from tqdm import tqdm
+
+import rpcnet
+from rpcnet.ext.sync import connect_cluster, scatter, start_workers
+
+KEYS = ["region", "month", "category"]
+
+
+@rpcnet.service(concurrency=1)
+class Sales:
+    """The two stages. They are idempotent, so the job of a dead worker runs again on another one."""
+
+    @rpcnet.rpc(idempotent=True)
+    def summarize(self, orders: pd.DataFrame, products: pd.DataFrame) -> pd.DataFrame:
+        """Join a chunk of orders with the products, and add it up."""
+        rows = orders.merge(products, on="product", validate="many_to_one")
+        rows["month"] = pd.to_datetime(rows["day"], format="ISO8601").dt.to_period("M")
+        rows["cents"] = rows["quantity"] * rows["price_cents"]
+        return rows.groupby(KEYS)[["quantity", "cents"]].sum()
+
+    @rpcnet.rpc(idempotent=True)
+    def combine(self, sums: pd.DataFrame) -> pd.DataFrame:
+        """Add up the sums of one region, and give each category its share of the month."""
+        totals = sums.groupby(KEYS).sum()
+        return totals.assign(share=totals["cents"] / totals.groupby("month")["cents"].transform("sum"))
+
+
+def report(data: Path, seeds: list[str], chunk_rows: int) -> pd.DataFrame:
+    """Run both stages: on the cluster of the seeds, or without any on this machine."""
+    products = pd.read_csv(data / "products.csv")
+    with (
+        pd.read_csv(data / "orders.csv", chunksize=chunk_rows) as chunks,
+        connect_cluster(seeds) if seeds else start_workers(Sales) as cluster,
+    ):
+        with scatter(partial(cluster.method(Sales.summarize), products=products), chunks) as results:
+            sums = pd.concat(list(tqdm(results, desc="chunks", disable=None)))
+        regions = [rows for _, rows in sums.groupby("region")] or [sums]
+        with scatter(cluster.method(Sales.combine), regions) as results:
+            return pd.concat(list(tqdm(results, desc="regions", disable=None)))
