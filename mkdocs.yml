@@ -16,6 +16,12 @@ nav:
       - concepts.md
       - comparison.md
       - Examples: source/examples/README.md
+  - Use cases:
+      - pipelines.md
+      - job-farm.md
+      - availability.md
+      - autoscaling.md
+      - pools.md
   - Write services:
       - services.md
       - handlers.md
@@ -38,10 +44,8 @@ nav:
       - gateway-json.md
       - relay.md
       - balancing.md
-      - availability.md
       - resilience.md
       - nursery.md
-      - job-farm.md
       - without-a-cluster.md
   - Run a cluster:
       - production.md
@@ -49,8 +53,6 @@ nav:
       - membership.md
       - failures.md
       - operations.md
-      - autoscaling.md
-      - pools.md
       - observability.md
       - troubleshooting.md
   - Reference:

@@ -180,9 +180,9 @@ def test_the_native_engine_installs_and_runs_without_rust(version: str, native_w
 
 
 def check_served_example(place: Place) -> None:
-    """Run the README's two nodes and its gateway on free ports, and call them from Python and with curl."""
-    readme = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Serve a class")[2]
-    greeter, servers, client, curl = re.findall(r"```(?:python|sh)\n(.*?)```", readme, re.DOTALL)
+    """Run the README's farm, and its two nodes and its gateway on free ports, and call them with curl."""
+    readme = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Run jobs")[2]
+    farm, greeter, servers, curl = re.findall(r"```(?:python|sh)\n(.*?)```", readme, re.DOTALL)
     (place.directory / "greeter.py").write_text(greeter, encoding="utf-8")
     variables = {"RPCNET_SECRET": secrets.token_urlsafe(32), "no_proxy": "127.0.0.1"}
     with contextlib.ExitStack() as stack:
@@ -198,8 +198,9 @@ def check_served_example(place: Place) -> None:
         seed = start(f"{first} --bind 127.0.0.1:0")
         start(second.replace("127.0.0.1:7946", seed))
         http = start(gateway.replace("127.0.0.1:7946", seed).replace(":8080", ":0"))
-        done = place.run(place.bin / "python", "-c", client.replace("127.0.0.1:7946", seed), **variables)
-        assert done.stdout == "Hello, Python!\n", done.stderr
+        (place.directory / "farm.py").write_text(farm, encoding="utf-8")
+        done = place.run(place.bin / "python", place.directory / "farm.py")
+        assert done.stdout == "[25, 168, 669]\n", done.stderr
         assert place.run(*shlex.split(curl.replace("127.0.0.1:8080", http)), **variables).stdout == '"Hello, curl!"'
 
 
