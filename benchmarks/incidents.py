@@ -5,12 +5,14 @@ worker runs four at a time. Most incidents last 20 s. A call is slow if it succe
 duration. Failures that no client could avoid, such as poison calls, are not counted. Rows whose names begin with
 "guard" have no broken node: they catch remedies that do harm.
 
-Figures are medians over the seeds. Exit code 1 means that one misses its target, which is for default settings.
+Figures are medians over the seeds. Exit code 1 means that one misses its target. Those of the guards are for
+default settings.
 """
 
 from __future__ import annotations
 
 import argparse
+import gc
 import logging
 import os
 import sys
@@ -34,20 +36,22 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
     parser.add_argument("--seeds", type=int, default=5, help="runs of each incident")
     parser.add_argument("--rate", type=float, default=100, help="calls per second")
+    parser.add_argument("--clients", type=int, help="only the rows with so many clients")
     options = parser.parse_args()
     chosen = [each for each in INCIDENTS if any(fnmatch(each.name, name) for name in options.only.split(","))]
     if not chosen:
         parser.error(f"--only: the incidents are {', '.join(each.name for each in INCIDENTS)}")
     if native_codec() is not None:  # simulations use the slower engine by default
         os.environ.setdefault("RPCNET_ENGINE", "native")
+    gc.set_threshold(50_000)  # collections would take much of the time
     logging.disable(logging.CRITICAL)
     print(LEGEND, " " * 51 + " ".join(f"{name[:5]:>5}" for name in COLUMNS), sep="\n")
     has_missed, seeds = False, range(options.seed, options.seed + options.seeds)
     for incident in chosen:
-        for shape in incident.shapes:
+        for shape in [each for each in incident.shapes if options.clients in (None, each.clients)]:
             runs = [play(incident, shape, seed, options.settings, options.rate) for seed in seeds]
             figures = {name: (max if name == "twice" else median)([run[name] for run in runs]) for name in runs[0]}
-            misses = ", ".join(missed(incident.name, shape, figures))
+            misses = ", ".join(missed(incident.name, shape, figures, options.settings))
             cells = [format(figures[name], "5.2f" if name == "runs" else "5.0f") for name in COLUMNS]
             print(f"{incident.name:20} {shape!s:29}", *cells, f"MISSED {misses}" if misses else "ok", flush=True)
             has_missed |= bool(misses)

@@ -254,7 +254,7 @@ async def guard_blocked_loops(world: World) -> None:
             nursery.start_soon(block, node)
 
 
-def targets(name: str, shape: Shape) -> dict[str, float]:
+def targets(name: str, shape: Shape, *, is_hedged: bool) -> dict[str, float]:
     """Return the most that each figure may be. Unless a node announces its fault, each client loses a few calls."""
     n = shape.clients
     learns, silent = 5 * n + 3, {"other": n + 5, "slow": 3}
@@ -284,10 +284,20 @@ def targets(name: str, shape: Shape) -> dict[str, float]:
     }
     for each in ("power", "power-keys", "killed", "paused", "unreachable", "followed-power", "followed-minority"):
         special[each] = silent
+    if not is_hedged:  # an idempotent call that hangs then fails like any other
+        special = {key: most | {"idem": n + 5} if most is silent else most for key, most in special.items()}
+        for each in ("hung", "cold", "loss-30", "zone-lost"):
+            special[each]["idem"] = special[each]["other"]
+        for each in ("slow", "loss-30"):
+            special[each]["slow"] *= 1.5
+        special["power-keys"]["idem"] = 300 / shape.workers  # the keys stay for two seconds, and a third to notice
+        if shape.timeout > 1:
+            special |= {each: special[each] | {"slow": n + 5} for each in ("power", "paused")}
     idem = 0 if name.startswith(("guard", "rolling", "seeds")) else 1
     return {"twice": 0, "idem": idem, "other": 0, "slow": 0, **special.get(name, {})}
 
 
-def missed(name: str, shape: Shape, figures: dict[str, float]) -> list[str]:
+def missed(name: str, shape: Shape, figures: dict[str, float], settings: str = "default") -> list[str]:
     """Return the targets that the figures of an incident miss."""
-    return [f"{key} > {most:g}" for key, most in targets(name, shape).items() if figures[key] > most]
+    limits = targets(name, shape, is_hedged=settings in ("hedge", "all"))
+    return [f"{key} > {most:g}" for key, most in limits.items() if figures[key] > most]

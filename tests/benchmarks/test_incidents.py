@@ -26,6 +26,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.untraced]
         ("broken", ONE, "all"),
         ("broken-streams", ONE, "default"),
         ("power-keys", ONE, "default"),
+        ("power-keys", ONE, "hedge"),
         ("zone-lost", ZONES, "default"),
         ("zone-small", ZONES, "default"),
         ("guard-poison-one-key", ONE, "default"),
@@ -34,7 +35,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.untraced]
 )
 def test_a_short_incident_stays_within_its_targets(name, shape, settings):
     incident = dataclasses.replace(BY_NAME[name], seconds=3)
-    assert missed(name, shape, play(incident, shape, 0, settings)) == []
+    assert missed(name, shape, play(incident, shape, 0, settings), settings) == []
 
 
 @pytest.mark.release

@@ -15,7 +15,6 @@ from __future__ import annotations
 import math
 import sys
 from collections import Counter
-from functools import partial
 from random import Random
 from typing import Any
 
@@ -26,6 +25,8 @@ from campaign.seeds import chosen_seeds
 from rpcnet.testing import SimulatedCluster, run
 
 JOBS, CORRUPT = 200, 20
+SELDOM_PROBES = rpcnet.NodeConfig(detector=rpcnet.DetectorConfig(probe_interval=10, pause_tolerance=10))
+"""No node dies, and probes would take a third of the time."""
 
 
 class Farm:
@@ -126,13 +127,19 @@ class Farm:
                 square = client.stub(type(self.worker("n0"))).square
                 await self.submit(square, way, range(number, JOBS, len(self.callers)))
                 self.took = trio.current_time() - self.began
+            ended.release()
 
-        nodes = await cluster.start(len(self.slots), services=lambda name: [self.worker(name)])
+        ended = trio.Semaphore(0)
+        nodes = await cluster.start(len(self.slots), services=lambda name: [self.worker(name)], config=SELDOM_PROBES)
         await cluster.converged()
         self.began = trio.current_time()
         async with trio.open_nursery() as nursery:
+            nursery.cancel_scope.shield = True  # or the limit of the simulation would be the deadline of all jobs
             for number, way in enumerate(self.callers):
-                nursery.start_soon(partial(caller, number, way))
+                nursery.start_soon(caller, number, way)
+            with trio.fail_after(20 * self.allowed_seconds):
+                for _ in self.callers:
+                    await ended.acquire()
 
 
 def play(seed: int) -> Farm:
@@ -157,13 +164,15 @@ def main() -> int:
         counts["violations"] += bool(farm.violations)
         if is_judged:
             counts.update({"farms": 1, "lose none": int(not farm.lost), "in time": int(not is_late)})
-        if farm.violations or farm.lost or is_late:
+        if farm.violations or (is_judged and (farm.lost or is_late)):
             figures = f"{farm.lost} lost, {farm.took:.0f} s of {farm.allowed_seconds:.0f}"
             print(
-                f"seed {seed}{'' if is_judged else ' (no retries)'}: {figures}; {farm}",
+                f"seed {seed}: {figures}; {farm}",
                 *farm.violations[:1],
                 flush=True,
             )
+        if seed % 50 == 49:
+            print(f"up to seed {seed}: {dict(counts)}", flush=True)
     print(dict(counts))
     return int(bool(counts["violations"]) or min(counts["lose none"], counts["in time"]) < 0.95 * counts["farms"])
 

@@ -166,6 +166,8 @@ class Places:
         self, nodes: Nodes, tried: Collection[str], waits_since: float, now: float, is_busy: Callable[[NodeInfo], bool]
     ) -> Nodes:
         """Return the nodes for whose slots a failed job waits; ``is_busy`` says whether the caller has a job on one."""
+        # A job that times out is lost, so a place that keeps hanging only gets its trials.
+        nodes = tuple([node for node in nodes if not ((place := self._place(node)).hangs and place.pause)]) or nodes
         places = [self._place(node) for node in nodes]
         untried = [each for each in places if each.node.id not in tried] or places
         awaited = [

@@ -4,6 +4,7 @@ The rules of this file:
 
 * A load is the number of calls in progress, averaged over some seconds, plus one for each 10 ms by which the event loop
   is late. A node at its limit of handlers reports the highest load.
+* Lateness counts as far as two measurements in a row have it. One pause is no load, and must not make keys spill over.
 * Lateness counts only for a minute after a call. Idle nodes on a busy machine are late too, and their reports would
   keep it busy.
 * Loads are reported in steps of half an octave, and only after a change of more than one step. So a fluctuating load is
@@ -78,7 +79,7 @@ class LoadMeter:
     def __init__(self, now: float, load: int = 0) -> None:
         self.load = load
         """The load to report."""
-        self._mean = 0.0
+        self._mean = self._lateness = 0.0
         self._at = now
         self._idle_from = now
 
@@ -94,6 +95,7 @@ class LoadMeter:
             is_full: whether further calls must wait.
             was_called: whether a call has arrived since the last measurement.
         """
+        lateness, self._lateness = min(lateness, self._lateness), lateness
         if calls or was_called:
             self._idle_from = now + _IDLE_AFTER
         elif now >= self._idle_from:

@@ -71,6 +71,7 @@ def test_places_that_fail_together_do_not_pause_but_one_that_failed_before_does(
 def test_a_place_that_hangs_gets_one_trial_however_long_that_takes(farm):
     farm.fail("aa", 0, 600, Reason.TIMEOUTS)
     assert [farm.usable(629), farm.usable(630), farm.usable(1229, a=630)] == ["bcd", "abcd", "bcd"]
+    assert farm.retry("bcd") == "bcd"
 
 
 def test_a_bad_input_is_forgiven_if_it_has_failed_on_several_places(farm):

@@ -94,6 +94,10 @@ def test_a_late_event_loop_increases_the_load() -> None:
     assert 6 <= meter.load <= 12
 
 
+def test_a_single_pause_is_not_load() -> None:
+    assert not LoadMeter(0.0).observe(0, 1.5, 2.0, was_called=True)
+
+
 def test_a_late_event_loop_is_not_load_without_a_call_in_the_last_minute() -> None:
     meter = LoadMeter(0.0)
     assert measured(meter, 0, 20.0, lateness=0.1) == []

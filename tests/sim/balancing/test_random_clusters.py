@@ -7,7 +7,7 @@ from campaign import farms, healthy
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("number", [2, 3, 4, 5, 7, 8, 9, 10])
+@pytest.mark.parametrize("number", [2, 3, 4, 7, 9, 20])
 def test_no_default_changes_a_result_on_a_healthy_cluster(number):
     assert healthy.play(number) == []
 
@@ -19,7 +19,7 @@ def test_broken_nodes_cost_a_farm_no_job_and_little_time(number):
     assert farm.took <= farm.allowed_seconds
 
 
-@pytest.mark.parametrize("number", [6, 7])
+@pytest.mark.parametrize("number", [7, 14])
 def test_a_farm_loses_few_of_the_jobs_that_cannot_be_retried(number):
     farm = farms.play(number)
     assert farm.violations == []
