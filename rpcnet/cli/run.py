@@ -71,14 +71,19 @@ if sys.platform == "win32":
 
 __all__ = ["run"]
 
+_ApplicationArgument = Annotated[
+    str, typer.Argument(metavar="MODULE:APP", help="What to serve, as in 'shop.services:app'.", show_default=False)
+]
+_ReloadOption = Annotated[
+    bool, typer.Option("--reload", help="Restart when a Python file below the current directory changes.")
+]
+
 
 @running_node
 def run(
     options: NodeOptions,
     context: typer.Context,
-    application: Annotated[
-        str, typer.Argument(metavar="MODULE:APP", help="What to serve, as in 'shop.services:app'.", show_default=False)
-    ],
+    application: _ApplicationArgument,
     words: Annotated[list[str] | None, typer.Argument(metavar="[NAME=VALUE]...", help="Arguments for APP.")] = None,
     *,
     middleware: MiddlewareOption = None,
@@ -93,9 +98,7 @@ def run(
     max_calls: MaxCallsOption = None,
     max_calls_jitter: MaxCallsJitterOption = None,
     max_memory: MaxMemoryOption = None,
-    reload: Annotated[
-        bool, typer.Option("--reload", help="Restart when a Python file below the current directory changes.")
-    ] = False,
+    reload: _ReloadOption = False,
     ends_with: Annotated[int | None, typer.Option("--ends-with", hidden=True)] = None,
 ) -> None:
     """Serve an application, with graceful shutdown on SIGTERM and SIGINT.
