@@ -38,7 +38,7 @@ from rpcnet._types.models import explain, is_typed_dict
 from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet._types.spellings import Spellings
 from rpcnet._types.union_work import TOO_DEEP, with_shared_limit, with_work_limit
-from rpcnet._types.validator_runs import differing_paths
+from rpcnet._types.validator_runs import differing_paths, isolated
 
 from .layouts import Layout, layout_of
 from .libraries import adapter_of, pydantic
@@ -289,7 +289,8 @@ class _Validator:
         try:
             if self._keys is None:
                 return self._validate(data, by_alias=self._by_alias, by_name=True)
-            return Spellings(self._keys, self._completely, data, is_by_name=self._is_converted).validated()
+            validate = isolated(self._completely, data) if self._is_converted else self._completely
+            return Spellings(self._keys, validate, data, is_by_name=self._is_converted).validated()
         except ValueError as error:
             place, problem = explain(error)
             raise Mismatch(problem, place) from None

@@ -17,7 +17,7 @@ import attrs
 
 from rpcnet._core.codec.scalars import Mismatch
 from rpcnet._types.core_schemas import containers_in
-from rpcnet._types.validator_runs import LOOKUP_ERRORS, differences, differing_paths, error_types, outcome
+from rpcnet._types.validator_runs import LOOKUP_ERRORS, differences, differing_paths, error_types, isolated, outcome
 
 from .libraries import pydantic
 
@@ -50,7 +50,7 @@ def read_in_both_forms(read: Callable[[Any], Any], data: Any) -> Any:
             if type(one) is Text:
                 kinds.setdefault(type(one.value), {})[one] = one.value
     every = {text: text.value for objects in kinds.values() for text in objects}
-    kept: dict[Text, Any] = {}
+    kept, read = dict[Text, Any](), isolated(read, filled(data, every)) if kinds else read
 
     def run(objects: dict[Text, Any]) -> Any:
         return outcome(read, filled(data, kept | objects))

@@ -79,21 +79,21 @@ class InputKeys:
             ValueError: two values would get the same key.
         """
         rename = functools.partial(_Shape.rename, is_by_name=is_by_name, keeps_names=keeps_names)
-        return self._with_keys(data, rename, is_by_name=is_by_name, repeats=False)
+        return self.with_keys(data, rename, is_by_name=is_by_name)
 
     def by_names(self, data: Any) -> Any:
         """Return data with each field under its name, as in the validated objects."""
-        return self._with_keys(data, _Shape.by_names, is_by_name=False, repeats=False)
+        return self.with_keys(data, _Shape.by_names)
 
     def with_both(self, data: Any, watch: Callable[[str, list[str]], str], *, adds_aliases: bool) -> Any:
         """Return a copy with aliases or names added. ``watch`` replaces each old key, given the names of its fields."""
         replace = functools.partial(_Shape.watched, watch=watch, names=adds_aliases)
         add: Any = functools.partial(_Shape.rename, is_by_name=False, keeps_names=False)
-        watched = self._with_keys(data, replace, is_by_name=False, repeats=False)
-        both = self._with_keys(watched, add if adds_aliases else _Shape.by_names, is_by_name=False, repeats=True)
+        both = self.with_keys(self.with_keys(data, replace), add if adds_aliases else _Shape.by_names, adds=True)
         return copied_data(both)
 
-    def _with_keys(self, data: Any, rename: Callable[[_Shape, Any], Any], *, is_by_name: bool, repeats: bool) -> Any:
+    def with_keys(self, data: Any, rename: Callable[..., Any], *, is_by_name: bool = False, adds: bool = False) -> Any:
+        """Return data in which ``rename(shape, value)`` has replaced or extended each dict."""
         kinds = self._kinds
 
         def visit(value: Any, schemas: Sequence[Schema]) -> Any:
@@ -110,7 +110,7 @@ class InputKeys:
                     if type(one) in kinds
                 }
                 moved = rename(shapes[0], value | inner)
-                return value | moved if repeats else moved
+                return value | moved if adds else moved
             if kind in (list, tuple) and not kinds.isdisjoint(map(type, value)):
                 rows = [shape.items for shape in shapes if shape.items]
                 return kind([visit(one, [row[min(at, len(row) - 1)] for row in rows]) for at, one in enumerate(value)])

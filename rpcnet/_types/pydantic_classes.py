@@ -36,7 +36,7 @@ from .iterables import with_limited_lists, with_lists
 from .pydantic_kinds import has_validator
 from .spellings import Spellings
 from .union_work import with_work_limit
-from .validator_runs import ABSENT, differences, outcome
+from .validator_runs import ABSENT, differences, isolated, outcome
 
 logger = logging.getLogger("rpcnet.rpc")
 
@@ -305,14 +305,16 @@ def _named_validator(cls: Any, validate: Callable[..., Any], *, by_alias: bool) 
     """Return a function that validates fields by name."""
     if (keys := _keys_of(cls)) is None:
         return functools.partial(validate, by_name=True, by_alias=by_alias)
-    takes_names = not has_ambiguous_keys(class_parts(cls)) and all(map(_takes_names, class_parts(cls)))
+    takes_names = not has_ambiguous_keys(parts := class_parts(cls)) and all(map(_takes_names, parts))
+    works_on_objects = any(map(_gets_objects, parts))
 
     def with_keys(given: Any) -> Any:
+        run = isolated(validate, given) if works_on_objects else validate  # copies are expensive
         if takes_names:  # as in a call of the constructor, one run is enough if it keeps every value
-            made = outcome(validate, copied_data(given), by_name=True)
+            made = outcome(run, copied_data(given), by_name=True)
             if all(each.one is ABSENT for each in differences(given, made)):
                 return made
-        return Spellings(keys, validate, given, is_by_name=True).validated(prefers_names=takes_names)
+        return Spellings(keys, run, given, is_by_name=True).validated(prefers_names=takes_names)
 
     return with_keys
 
@@ -320,6 +322,11 @@ def _named_validator(cls: Any, validate: Callable[..., Any], *, by_alias: bool) 
 @functools.lru_cache(maxsize=1024)
 def _keys_of(cls: Any) -> InputKeys | None:
     return input_keys(CoreSchema(cls.__pydantic_core_schema__)) if any(map(gets_input, class_parts(cls))) else None
+
+
+def _gets_objects(part: Mapping[str, Any]) -> bool:
+    is_late = part["type"] in ("function-after", "function-wrap") and is_foreign_validator(part["function"]["function"])
+    return bool(is_late or part.get("post_init") or part.get("custom_init"))
 
 
 def _takes_names(part: Mapping[str, Any]) -> bool:

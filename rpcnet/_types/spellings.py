@@ -37,7 +37,7 @@ class _WatchedKey(str):  # noqa: SLOT000 - a subclass of str cannot have slots
         return is_found
 
     def _convert(self, method: Callable[..., str], *rest: Any) -> str:
-        if (text := method(self, *rest)) != str(self):
+        if (text := method(self, *rest)) != str.__str__(self):
             self.probe.rewritten.update(self.fields)
         return self.probe.watched(text, self.fields)
 
@@ -50,7 +50,7 @@ class _WatchedKey(str):  # noqa: SLOT000 - a subclass of str cannot have slots
 
 for _name in ("__eq__", "__contains__", "startswith", "endswith"):
     setattr(_WatchedKey, _name, functools.partialmethod(_WatchedKey._test, getattr(str, _name)))  # noqa: SLF001
-for _name in ("lower", "upper", "casefold", "strip", "replace"):
+for _name in ("__str__", "lower", "upper", "casefold", "strip", "replace"):
     setattr(_WatchedKey, _name, functools.partialmethod(_WatchedKey._convert, getattr(str, _name)))  # noqa: SLF001
 
 
@@ -124,7 +124,10 @@ class Spellings:
                 raise first
             _excuse(aliases, names, knows_keys=names.asked >= self._names_in(self._named))
         elif _failed(second):
-            _excuse(names, aliases, knows_keys=bool(aliases.asked))
+            # Validators that also refuse a made-up key do not check a name: they refuse every key but the aliases.
+            odd = self._keys.with_keys(self._aliased, lambda shape, it: it | {"made_up": 0} if shape.fields else it)
+            errors = error_types(outcome(self._validate, copied_data(odd))) - _KEY_ERRORS
+            _excuse(names, aliases, knows_keys=bool(errors & error_types(aliases.probed)))
         return self._chosen(aliases, names, prefers_names=prefers_names)
 
     def _with_aliases(self) -> Any:

@@ -8,16 +8,21 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import copy
 import dataclasses
 import datetime as dt
 import functools
 import importlib
+import itertools
 import operator
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
+import attrs
+
 from .arrays import is_array, pack_array
 from .pydantic_kinds import is_pydantic_model, is_root_model
+from .rows import ROW_STATE
 
 LOOKUP_ERRORS = (KeyError, TypeError, AttributeError)
 """What a validator may raise if it only knows another form of its input."""
@@ -58,6 +63,32 @@ def outcome(validate: Callable[..., Any], *data: Any, **options: Any) -> Any:
         return error
 
 
+def isolated(validate: Callable[..., Any], data: Any) -> Callable[..., Any]:
+    """Give each run after the first its own copies of the objects in the data, because validators may modify those."""
+    saved, runs = dict[int, Any](), itertools.count()
+    _cloned(data, saved)
+    return lambda it, **options: validate(_cloned(_cloned(it, saved), {}) if next(runs) and saved else it, **options)
+
+
+def _cloned(value: Any, copies: dict[int, Any]) -> Any:
+    """Copy objects and their fields. Unlike ``deepcopy``, leave private attributes alone: they may hold resources."""
+    if (kind := type(value)) in (str, int, float, bool) or value is None:
+        return value
+    if kind in (dict, list, tuple):
+        items = [_cloned(one, copies) for one in (value.values() if kind is dict else value)]
+        return kind(zip(value, items, strict=True) if kind is dict else items)
+    stored = getattr(value, "__dict__", {})
+    if id(value) not in copies and ROW_STATE not in stored:
+        names = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "__dataclass_fields__", None)
+        names = names or (attrs.fields_dict(kind) if attrs.has(kind) else ())
+        if names or isinstance(value, (dict, set, collections.deque)) or is_array(value):
+            _, made = copies[id(value)] = value, copy.copy(value)  # the original keeps its id taken
+            for name, inner in (stored or {name: getattr(value, name, None) for name in names}).items():
+                if name in names and (own := _cloned(inner, copies)) is not inner:
+                    object.__setattr__(made, name, own)
+    return copies.get(id(value), [value])[-1]
+
+
 def error_types(made: Any) -> set[str]:
     """Return the kinds of errors in an outcome."""
     if isinstance(made, importlib.import_module("pydantic_core").ValidationError):
@@ -87,20 +118,25 @@ def _folded(text: str) -> str:
     return text.strip().casefold()
 
 
-def differences(one: Any, other: Any, sent: Any = ABSENT, path: tuple[Any, ...] = ()) -> Iterator[Difference]:
+def differences(
+    one: Any, other: Any, sent: Any = ABSENT, path: tuple[Any, ...] = (), seen: set[tuple[int, int]] | None = None
+) -> Iterator[Difference]:
     """Yield the differences between two results, given the data that was sent, by name."""
     if type(one) is type(other) is list and len(one) == len(other) and all(map(operator.is_, one, other)):
         return  # much quicker for vectors
     one, other = (value.root if is_root_model(type(value)) else value for value in (one, other))
     first, second = _parts(one), _parts(other)
     if first is not None and second is not None:
+        if (pair := (id(one), id(other))) in (seen := seen or set()):  # a validator may link a child to its parent
+            return
+        seen.add(pair)
         keys = {**first, **second}.keys()
         given = _with_keys_like(keys, sent) if type(sent) is dict else _parts(sent)
         missing = ABSENT if sent is ABSENT or (given is not None and given.keys() <= keys) else _UNKNOWN
         for key in keys:
             a, b, c = first.get(key, ABSENT), second.get(key, ABSENT), (given or {}).get(key, missing)
             if a is not b:
-                for each in differences(a, b, c, (*path, key)):
+                for each in differences(a, b, c, (*path, key), seen):
                     is_extra = is_pydantic_model(type(one)) and key not in type(one).model_fields
                     yield each._replace(is_extra=True) if is_extra else each
     elif not _are_equal(one, other) and not _is_read_as(one, other) and not _is_read_as(other, one):

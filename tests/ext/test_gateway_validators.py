@@ -899,3 +899,50 @@ async def test_a_validator_gets_inner_objects_if_it_needs_them_and_no_other_one_
     assert (await arrived(cls, {"own": {"full_name": "Ada"}})).own.full_name == "Ada"
     assert "not allowed" in await arrived(cls, {"own": {"is_admin": True}})
     assert "is_admin" in await arrived(guarded(cls), {"the_value": {"own": {}}})
+
+
+class Line(BaseModel):
+    price: int
+    order: Any = None
+
+
+@attrs.define
+class Fee:
+    price: int
+
+
+@pytest.mark.parametrize("takes_names", [False, True])
+@pytest.mark.parametrize("seen", [{"at": NOON.isoformat()}, {"user": {}}])
+@in_asyncio
+async def test_a_validator_changes_inner_objects_once_and_may_link_them_to_their_parent(takes_names, seen):
+    class Order(BaseModel, alias_generator=to_camel, populate_by_name=takes_names, arbitrary_types_allowed=True):
+        at: Annotated[dt.datetime, pydantic.BeforeValidator(TIMES["changes objects"][0])] = NOON
+        user: User | None = None
+        the_lines: list[Line]
+        fee: Fee
+
+        @model_validator(mode="after")
+        def complete(self):
+            for one in (self.fee, *self.the_lines):
+                one.price *= 2
+            self.the_lines[0].order = self
+            return self
+
+    found = await arrived(Order, {"the_lines": [{"price": 9}], "fee": {"price": 1}, **seen})
+    assert (found.the_lines[0].price, found.fee.price) == (18, 2)
+    assert found.the_lines[0].order is found
+
+
+@in_both_styles
+@pytest.mark.parametrize("takes_names", [False, True])
+@in_asyncio
+async def test_an_error_with_names_counts_unless_a_made_up_key_causes_it_too(style, takes_names):
+    async def result(check):
+        cls = checked_by(check, Profile, populate_by_name=takes_names)
+        return await arrived(cls, {"full_name": "Ada", "is_admin": True}, style)
+
+    assert (await result(lambda data: unless(any("_" in key for key in data), data))).is_admin
+    assert "not allowed" in await result(
+        lambda data: unless(data.get("fullName") == "root" or '"is_admin": true' in json.dumps(data), data)
+    )
+    assert not (await result(lambda data: without_role({str(key): data[key] for key in data}, "is_admin"))).is_admin

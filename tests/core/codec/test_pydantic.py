@@ -697,3 +697,20 @@ def test_a_class_that_only_takes_aliases_is_checked_in_either_spelling(key: str)
         assert received(cls, {"is_admin": False}).is_admin is False
         with pytest.raises(InvalidArgument, match="read-only"):
             received(cls, {"is_admin": True})
+
+
+@pytest.mark.parametrize("takes_names", [False, True])
+def test_input_without_the_class_has_its_inner_objects_converted_once(takes_names: bool) -> None:
+    class Line(BaseModel):
+        price: int
+
+    class Order(BaseModel, alias_generator=to_camel, populate_by_name=takes_names):
+        first_line: Line
+        total: int
+        _check = pydantic.model_validator(mode="before")(lambda data: data)
+
+        def model_post_init(self, _: Any) -> None:
+            self.total = self.first_line.price = 2 * self.first_line.price
+
+    order = received(Order, {"first_line": {"price": 9}, "total": 0})
+    assert (order.first_line.price, order.total) == (18, 18)
