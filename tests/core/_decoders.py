@@ -45,6 +45,7 @@ from rpcnet._core.calls.bodies import (
     split_metadata,
 )
 from rpcnet._core.calls.framing import HEADER_BYTES, Frame, FrameKind, FrameReader, encode_frame
+from rpcnet._core.calls.sharing import decode_keep, split_references
 from rpcnet._core.codec.method_codec import MethodCodec, compile_method
 from rpcnet._core.membership.antientropy import BucketHashes
 from rpcnet._core.membership.exchanges import AskerExchange, answer, decode_bodies, encode_fetch
@@ -384,6 +385,8 @@ DECODERS: Mapping[str, Decoder] = {
         (),
     ),
     "slots": Decoder(_slots, (bytes(range(14)),), (ProtocolError,)),
+    "references": Decoder(split_references, ((13).to_bytes(4) + bytes(20),), (ProtocolError,)),
+    "keep": Decoder(decode_keep, (bytes(range(24)),), (ProtocolError,)),
     "hello": Decoder(decode_hello, (encode_hello(_HELLO),), (ProtocolError,)),
     "error": Decoder(
         _error, (b"\x05" + encode_error(_ERROR), b"\x05" + encode_error(rpcnet.Aborted("x"))), (ProtocolError,)

@@ -563,3 +563,19 @@ def test_gateways_and_nodes_of_the_last_release_work_with_these(tmp_path):
 
         seed = json.loads(start(ROOT, "run", "_accounts:Accounts", "--json"))["address"]
         assert {user["name"] for user in users(gateway(tmp_path))} == {"ann"}
+
+
+@rpcnet.service
+class Texts:
+    @rpcnet.rpc
+    async def measure(self, text: str) -> int:
+        return len(text)
+
+
+@pytest.mark.slow
+@in_asyncio
+async def test_the_gateway_shares_no_argument_between_its_clients():
+    async with site(Texts(), "fastapi") as (http, node):
+        for _ in range(4):
+            assert await call(http, "/Texts/measure", text="x" * 200_000) == 200_000
+        assert node.statistics().port.bytes_received > 4 * 200_000

@@ -24,6 +24,10 @@ class Sweep:
         data[::100] = -1
         return total
 
+    @rpcnet.rpc(concurrency=1)
+    def last(self, data: np.ndarray, index: int) -> int:
+        return int(data[-1])
+
     @rpcnet.rpc
     async def keep(self, data: np.ndarray, index: int) -> None:
         data[0] = index

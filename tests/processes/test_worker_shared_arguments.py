@@ -99,6 +99,14 @@ async def test_an_array_above_the_room_for_requests_keeps_all_processes_busy(tmp
         await sweep(partial(node.stub(Sweep).meet, DATA, str(tmp_path)), 2)
 
 
+@pytest.mark.release
+async def test_a_training_set_of_1_gb_needs_one_setting():
+    async with serving(pool(2), config=config(max_message_bytes=1 << 30)) as (node, _):
+        data = np.arange(125_000_000)
+        assert await sweep(partial(node.stub(Sweep).last, data), 3) == [data[-1]] * 3
+        assert node.statistics().port.bytes_received < 1.2 * data.nbytes
+
+
 async def test_descriptors_are_limited_and_running_out_of_them_gives_no_wrong_data(monkeypatch):
     def refuse(*_):
         raise OSError

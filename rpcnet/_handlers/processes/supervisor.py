@@ -259,8 +259,7 @@ class PoolSupervisor:
         Args:
             node: the argument of ``Message.NODE_RUNS``.
         """
-        self._node = node = {**node, "moves_keys": len(self._slots) > 1, "counts_clients": True, "counts_threads": True}
-        node["enforces_timeouts"] = True
+        self._node = node = {**node, "moves_keys": len(self._slots) > 1}
         entered = [process for process in self._processes if process.has_entered]
         for process in entered:
             process.tell(Message.NODE_RUNS, node)
@@ -375,7 +374,6 @@ class PoolSupervisor:
             "middleware": self.settings.middleware,
             "client_middleware": self.settings.client_middleware,
             "path": launch.path,
-            "fetches_json": True,
             "log_levels": log_levels(),
             "rpc": attrs.asdict(self.config.rpc),
             "drain_timeout": self.config.drain_timeout,

@@ -80,6 +80,19 @@ def test_several_calls_are_sent_early_together_and_each_is_answered() -> None:
 
 
 @pytest.mark.slow
+def test_calls_with_a_repeated_argument_wait_for_the_handshake_and_send_it_once() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        world, one, other = await two(cluster)
+        async with trio.open_nursery() as nursery:
+            for _ in range(5):
+                nursery.start_soon(stub(one, other).measure, bytes(200_000), 0.0)
+        assert (world.ran("measure"), one.node.statistics().client.retries) == (5, 0)
+        assert other.node.statistics().port.bytes_received < 300_000
+
+    run(scenario)
+
+
+@pytest.mark.slow
 def test_early_calls_to_a_restarted_node_are_sent_again() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world, one, other = await two(cluster)
