@@ -119,5 +119,4 @@ def test_distant_callers_do_not_overload_single_slots():
         at += farm.rng.expovariate(0.73 * 6 / 0.2)
         farm.submit(farm.rng.choice(callers), 0.2, at)
     farm.run()
-    print(statistics.median(job.ended_at - job.made_at for job in farm.jobs))
     assert statistics.median(job.ended_at - job.made_at for job in farm.jobs) < 0.55

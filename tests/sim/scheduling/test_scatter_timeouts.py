@@ -46,6 +46,7 @@ async def test_a_method_without_slots_keeps_its_window(simulated_cluster):
     assert await timed(partial(farm.client.stub(Jobs, timeout=6).work, seconds=5), range(64)) < 5.1
 
 
+@pytest.mark.release
 async def test_uploads_to_many_nodes_do_not_all_end_late(simulated_cluster):
     farm, rng = await Farm.make(simulated_cluster, *[1] * 10), Random(0)
     simulated_cluster.set_bandwidth(farm.callers, None, 10e6)

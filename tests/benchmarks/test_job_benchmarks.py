@@ -1,0 +1,37 @@
+"""``benchmarks/links.py`` compares with the right ideal, and ``jobs.py`` runs. joblib and Dask are not installed."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
+
+from harness import BENCHMARKS
+from harness.link_cases import Case, ideal_seconds
+
+ONE_SECOND = 1_187_500
+
+
+def test_the_ideal_hides_all_uploads_but_the_first_and_leaves_out_a_useless_worker():
+    case = Case("", (1,), (), 5, 2.0, ONE_SECOND)
+    work = sum(case.lengths(0))
+    assert ideal_seconds(case, 0) == pytest.approx(1.03 + work)
+    assert ideal_seconds(case._replace(seconds=0), 0) == pytest.approx(5.03)
+    assert ideal_seconds(case._replace(near=(1,), result_bytes=99 * ONE_SECOND), 0) == pytest.approx(work)
+
+
+@pytest.mark.slow
+@pytest.mark.release
+@pytest.mark.skipif(sys.platform != "linux", reason="benchmarks need Linux")
+def test_real_jobs_are_verified_and_their_bytes_counted():
+    pytest.importorskip("pandas")
+    options = ["--candidates=rpcnet", "--only=arrays", "--rounds=0", "--jobs=2"]
+    ran = subprocess.run(
+        [sys.executable, BENCHMARKS / "jobs.py", *options], capture_output=True, text=True, check=False
+    )
+    if "network namespace" in ran.stderr:
+        pytest.skip(ran.stderr)
+    assert ran.returncode == 0, ran.stderr
+    assert int(ran.stdout.partition("(")[2].partition(";")[0]) >= 32
