@@ -193,7 +193,7 @@ class Route:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "seconds"), [(0, 0.1), (1, 0.5), (None, 0.5), (None, 35)])
-def test_random_cycles_and_straight_tiers_finish_and_no_tier_exceeds_max_threads(seed, seconds):
+def test_random_cycles_and_straight_tiers_finish_and_no_tier_exceeds_max_threads(seed, seconds, caplog):
     async def main(cluster):
         async def follow(first, *rest):
             assert await hosts[0].node.stub(Route, node=first).follow(list(rest), seconds) == 2
@@ -207,6 +207,7 @@ def test_random_cycles_and_straight_tiers_finish_and_no_tier_exceeds_max_threads
                 nursery.start_soon(follow, *(routes if seed is None else rng.choices(list(routes), k=3)))
         assert max(route.most for route in routes.values()) == 2
         assert trio.current_time() - begun < 2 * seconds + 10
+        assert caplog.text.count("Route.follow has had no free thread for 30 s") == (seconds > 30)
 
     run(main)
 

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import struct
+from collections.abc import Mapping
+from functools import cache
 from typing import NamedTuple
 
-from .bodies import Hello
+from .bodies import Hello, join_metadata
 
 UNKNOWN_DEPTH = 0xFFFF
 _NOTE = struct.Struct(">BH?")
 _MARK = 0xFF
 """No CBOR value begins with it."""
+NOTE_BYTES = 4 + _NOTE.size
+"""What precedes the arguments of a call that has a note and no metadata."""
+_COMMON_DEPTHS = 16
 
 
 class Note(NamedTuple):
@@ -21,9 +26,10 @@ class Note(NamedTuple):
     stays: bool = False
     """Whether its caller would not send it to another node."""
 
-    def encode(self) -> bytes:
-        """Return its bytes."""
-        return _NOTE.pack(_MARK, min(self.depth, UNKNOWN_DEPTH), self.stays)
+
+def encode_note(depth: int, *, stays: bool) -> bytes:
+    """Return the bytes of a :class:`Note`."""
+    return _NOTE.pack(_MARK, min(depth, UNKNOWN_DEPTH), stays)
 
 
 def implied_note(caller: Hello) -> Note:
@@ -39,3 +45,10 @@ def split_note(metadata: bytes, implied: Note) -> tuple[Note, bytes]:
         return implied, metadata
     _, depth, stays = _NOTE.unpack_from(metadata)
     return Note(depth, stays or implied.stays), metadata[_NOTE.size :]
+
+
+@cache
+def common_notes(implied: Note) -> Mapping[bytes, Note]:
+    """Return the notes of most calls without metadata, by the first ``NOTE_BYTES`` of their bodies."""
+    encoded = [encode_note(depth, stays=stays) for depth in range(_COMMON_DEPTHS) for stays in (False, True)]
+    return {join_metadata(each, b""): split_note(each, implied)[0] for each in encoded}

@@ -12,12 +12,14 @@ The rules of this file:
   be waiting, also through other nodes. So the deepest call in a cluster always gets a thread.
   Only with ``max_threads=1`` do handlers never overlap.
 * A call loses its depth if it passes through HTTP or a queue. So after a long stall, other methods count as deeper.
+  The same method does not: such a stall looks like a queue behind slow calls, for which the limit must hold.
 * A unary handler ends at some time, but a stream may hold its thread forever, and so may a handler whose own call is in
   the queue. So without a ``queue_timeout``, a call only gives up while these two kinds hold all threads.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 from collections import OrderedDict, defaultdict
@@ -45,9 +47,11 @@ from rpcnet.errors import ResourceExhausted
 
 from .handler_threads import MAX_SHORT_JOBS, HandlerThreads, Job
 
+log = logging.getLogger("rpcnet.rpc")
 T = TypeVar("T")
 _LEAST_WAIT = 0.01
 _MAX_ASIDE = 1000
+_WARNING_INTERVAL = 3600.0
 _DEADLOCK_AFTER = 30.0
 """Seconds without progress after which a handler goes on above the limit, in case the others wait for it."""
 
@@ -132,7 +136,7 @@ class ThreadLimiter:
         self._calling: dict[ThreadUse, float] = {}
         """The running handlers that wait in a blocking client, and since when."""
         self._streams = self._with_deadline = self._blocked = 0
-        self._released_at = self._full_at = -math.inf
+        self._released_at = self._full_at = self._warned_at = -math.inf
         self._last_ended: dict[str, float] = {}
 
     @property
@@ -335,6 +339,15 @@ class ThreadLimiter:
                 use.depth = depth
                 self._nested.setdefault(depth, OrderedDict())[use] = None
             self._grant_free_threads(now)
+        elif stalled in self._waiting and now >= self._warned_at + _WARNING_INTERVAL:
+            self._warned_at = now
+            log.warning(
+                "%s has had no free thread for %g s; %s. If these calls lead back to it through HTTP or a queue, this "
+                "is a deadlock: let them call another method",
+                stalled.method,
+                _DEADLOCK_AFTER,
+                str(self),
+            )
 
     def _step_aside(self, use: ThreadUse) -> None:
         self._calling.pop(use, None)

@@ -75,7 +75,7 @@ from rpcnet._core.calls.framing import (
     pack_head,
     unpack_head,
 )
-from rpcnet._core.calls.notes import Note, implied_note, split_note
+from rpcnet._core.calls.notes import NOTE_BYTES, Note, common_notes, implied_note, split_note
 from rpcnet._core.calls.sharing import check_offsets, counted_bytes, split_references
 from rpcnet._core.codec.spliced import Spliced
 from rpcnet._core.scheduling.messages import MAX_OFFERS, Demand, Offer, decode_demand, encode_offer
@@ -91,6 +91,7 @@ from .session import MAX_STATE_BYTES, STREAM_CANCELLED, STREAM_DONE, InboundStre
 from .shared_arguments import KeptParts
 
 _LOOSE_CALLS = (LOOSE_CALL, int(FrameKind.LOOSE_CALL_WITH_METADATA))
+_WITH_METADATA = (CALL_WITH_METADATA, int(FrameKind.LOOSE_CALL_WITH_METADATA))
 _CALLS = (CALL, CALL_WITH_METADATA, CALL_WITH_KEY, *_LOOSE_CALLS)
 _LANE, _CONTROL = StreamKind.LANE, StreamKind.CONTROL  # see ``session.py``
 _CONTROL_STREAM = 0
@@ -526,7 +527,7 @@ class ServerSession(Session):
         if self.failure is not None or self._closed is not None or self.link.is_early:
             return data
         self.heard_at = self._pump.now
-        incoming, limit = self._incoming, self._lane_limit
+        incoming, limit, implied = self._incoming, self._lane_limit, self._implied_note
         calls: list[IncomingCall] = []
         free = incoming.limit - len(incoming)
         offset, size, now = 0, len(data), trio.current_time()
@@ -536,6 +537,7 @@ class ServerSession(Session):
             end = start + length
             if end > size or length > limit or not free:
                 break
+            note = implied
             if kind == CALL:
                 call = IncomingCall(self, lane, call_id, number, data[start:end])
             elif kind == LOOSE_CALL:
@@ -544,12 +546,19 @@ class ServerSession(Session):
             elif kind == CALL_WITH_KEY and (affinity := key_alone(data, start, end)) is not None:
                 call = IncomingCall(self, lane, call_id, number, data[start + KEY_BYTES : end])
                 call.affinity = affinity
+            elif (
+                kind in _WITH_METADATA
+                and length >= NOTE_BYTES
+                and (sent := common_notes(implied).get(data[start : start + NOTE_BYTES])) is not None
+            ):
+                call = IncomingCall(self, lane, call_id, number, data[start + NOTE_BYTES : end])
+                note, call.binding = sent, BOUND if kind == CALL_WITH_METADATA else LOOSE
             else:
                 break
             if incoming.setdefault(call_id, call) is not call:
                 break
             free -= 1
-            call.note = self._implied_note
+            call.note = note
             if timeout_ms:
                 call.deadline = now + timeout_ms / 1000
             calls.append(call)

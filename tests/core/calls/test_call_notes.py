@@ -4,14 +4,17 @@ import attrs
 import pytest
 
 from rpcnet._core.calls.bodies import Hello
-from rpcnet._core.calls.notes import UNKNOWN_DEPTH, Note, implied_note, split_note
+from rpcnet._core.calls.notes import UNKNOWN_DEPTH, Note, common_notes, encode_note, implied_note, split_note
 
 
 @pytest.mark.parametrize("metadata", [b"", b"\xa1aaab", b"\xff\0"])
 def test_a_note_is_split_from_whatever_follows(metadata):
     assert split_note(metadata, Note(7)) == (Note(7), metadata)
     assert split_note(b"\xff\0\2\1" + metadata, Note()) == (Note(2, stays=True), metadata)
-    assert split_note(Note(10**6).encode() + metadata, Note(stays=True)) == (Note(UNKNOWN_DEPTH, stays=True), metadata)
+    assert split_note(encode_note(10**6, stays=False) + metadata, Note(stays=True)) == (
+        Note(UNKNOWN_DEPTH, stays=True),
+        metadata,
+    )
 
 
 def test_calls_of_earlier_versions_stay_and_only_those_of_nodes_with_slots_may_be_nested():
@@ -21,3 +24,10 @@ def test_calls_of_earlier_versions_stay_and_only_those_of_nodes_with_slots_may_b
     assert (
         implied_note(attrs.evolve(old, knows_slots=False)) == implied_note(attrs.evolve(old, node_id="")) == (0, True)
     )
+
+
+@pytest.mark.parametrize("stays", [False, True])
+def test_a_common_note_is_found_only_if_no_metadata_follows(stays):
+    notes = common_notes(Note(UNKNOWN_DEPTH, stays))
+    assert (notes[b"\0\0\0\4\xff\0\2\0"], notes[b"\0\0\0\4\xff\0\0\1"]) == ((2, stays), (0, True))
+    assert b"\0\0\0\5\xff\0\2\0" not in notes
