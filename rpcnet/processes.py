@@ -6,7 +6,7 @@ import logging
 import math
 import pickle
 from collections.abc import Callable, Mapping, Sequence
-from typing import Literal
+from typing import Any, Literal
 
 import attrs
 
@@ -162,7 +162,7 @@ def _names_of(app: object) -> list[str]:
     if isinstance(app, str):
         _check_name("app", app)
         return [app]
-    classes = app if isinstance(app, (list, tuple)) and app else [app]
+    classes: Sequence[Any] = app if isinstance(app, (list, tuple)) and app else [app]
     for cls in classes:
         if not (isinstance(cls, type) and hasattr(cls, "__rpcnet_service__")):
             raise ConfigError(

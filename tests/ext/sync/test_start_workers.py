@@ -7,6 +7,7 @@ import errno
 import gc
 import os
 import pickle
+import re
 import select
 import signal
 import subprocess
@@ -134,6 +135,19 @@ def test_a_script_uses_its_own_classes_and_errors_and_need_not_close(here):
     assert "self.whole.n // box.n" in raised
     assert "by zero" in raised
     assert has_ended(words[2])
+
+
+@pytest.mark.slow
+def test_one_line_moves_a_script_with_its_classes_to_a_cluster(here):
+    main = """
+    cluster = rpcnet.ext.sync.connect_cluster(sys.argv[1:])
+    with scatter(cluster.method(Jobs.divide), [Box(2), Box(-1)], return_errors=True) as results:
+        print(next(results) == Box(6), type(next(results)) is Negative)
+    """
+    Path("jobs.py").write_text(guarded(main))
+    with python("-m", "rpcnet", "run", "jobs:Jobs", "--bind=127.0.0.1:0") as node:
+        seed = re.search(r"127\.0\.0\.1:\d+", node.stdout.readline())[0]
+        assert outputs("jobs.py", seed) == ("True True\n", "")
 
 
 @pytest.mark.slow
