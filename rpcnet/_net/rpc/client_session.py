@@ -299,11 +299,6 @@ class ClientSession(Session):
         finally:
             self._request_bytes.release(size)
 
-    def bytes_to_send(self, body: bytes) -> int:
-        """Return the size of a request without the parts that the server has, or is getting."""
-        layout = layout_of(body)
-        return len(body) - (0 if layout is None or self._sent_parts is None else self._sent_parts.saved_bytes(layout))
-
     async def _call_with_parts(self, call: LargeCall, layout: Layout) -> bytes:
         """Make a call that refers to those of its parts that repeat; in the last resort, send it whole."""
         server, size = self.peer_hello, len(call.body)
