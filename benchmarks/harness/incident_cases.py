@@ -260,6 +260,7 @@ def targets(name: str, shape: Shape, *, is_hedged: bool) -> dict[str, float]:
     learns, silent = 5 * n + 3, {"other": n + 5, "slow": 3}
     special = {
         "broken": {"other": learns, "idem": math.ceil(n / 10), "failed": 30 if shape == HUNDRED else 15},
+        "broken-keys": {"idem": 15},  # the state of its key could explain a first failure
         "broken-unavailable": {"other": learns},
         "broken-streams": {"idem": learns},  # a stream that was accepted is not retried
         "broken-a-third": {"other": learns},

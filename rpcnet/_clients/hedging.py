@@ -128,10 +128,9 @@ class HedgingCaller(Caller[NodeInfo]):
         target, prospect = request.target, super()._prospect(request, peer, error)
         if prospect is not Prospect.NONE or target.node is not None or not is_doubtful(error):
             return prospect
-        tie = self.tie_of(target, request.body)
-        if tie is Tie.STRICT_KEY and not self.watch.ejections.excludes(peer, target.full_name, tie):
-            return prospect  # a node without the key's state might succeed with a wrong result
-        return Prospect.ONCE if self.watch.works_elsewhere(target, peer) else prospect
+        return (
+            Prospect.ONCE if self.watch.works_elsewhere(target, peer, self.tie_of(target, request.body)) else prospect
+        )
 
     # --- dials
 

@@ -369,11 +369,12 @@ class WaitingCalls:
         raise self._refusal(f"{why} after {timeout:g} s ({setting})")
 
     def _still_holds(self, grant: Grant, request: Request) -> bool:
-        """Return whether a new call may use its node: one offer wakes several, of which only one may be a trial."""
-        if request.state.avoided or self.is_draining(grant.node):
-            return True
-        return any(
-            node.id == grant.node.id for node in self._candidates(request.target, request.body, (), degraded=True)
+        """Return whether a woken call may use its node, which may have failed a job or got its one trial since."""
+        avoided = request.state.avoided
+        return self.is_draining(grant.node) or any(
+            node.id == grant.node.id
+            for since in (self._now(), -inf)  # a retry may have waited for long
+            for node in self._candidates(request.target, request.body, avoided, degraded=True, since=since)
         )
 
     def _unused_room(self, request: Request, limit: LoadLimit) -> int:

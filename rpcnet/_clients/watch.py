@@ -138,9 +138,12 @@ class Watch:
         ejection = self.ejections.get(node, ALL_METHODS)
         return ejection is not None and ejection.reason is Reason.SILENT
 
-    def works_elsewhere(self, target: Target, node: NodeInfo) -> bool:
+    def works_elsewhere(self, target: Target, node: NodeInfo, tie: Tie) -> bool:
         """Return whether a call that has failed on a node will probably succeed on another."""
         method = self._method(target)
+        may_move = tie is Tie.NONE or (tie is Tie.KEY and method.outliers.fails_several_keys(node))
+        if not (may_move or self.ejections.excludes(node, method.name, tie)):
+            return False  # a node without the key's state might succeed with a wrong result
         if all(
             other.id == node.id or self.ejections.get(other, method.name) for other in self._caller.workers_of(target)
         ):

@@ -176,6 +176,10 @@ class Outliers:
             return 1.0
         return max(_WINDOW / max(now - self._recent[0][1], 0.001) / _LOW_RATE, 1.0)
 
+    def fails_several_keys(self, node: NodeInfo) -> bool:
+        """Return whether the state of one key cannot explain the failures of a node since its last success."""
+        return self._suspect(node).keys > 1
+
     def is_ejected(self, node: NodeInfo) -> bool:
         """Return whether a node is avoided for this method, for any reason."""
         return bool(self._ejections.get(node, self._method) or self._ejections.get(node, ALL_METHODS))

@@ -143,7 +143,8 @@ class Places:
         for place in list(self.failing):
             forget_at = inf if place in on_trial else place.ended_at + _FORGET_AFTER
             is_over = place.succeeded >= place.fails_since or now >= forget_at
-            if is_over or len(places) < 2 or (all_hang if place.hangs else best < place.fails_since):
+            is_needed = len(places) < 2 or (all_hang if place.hangs else best < place.fails_since)
+            if is_over or (is_needed and place in places):
                 place.pause, place.resumes_at = 0.0, -inf
             self._apply(place, now, trials=int(now >= place.resumes_at and place not in on_trial))
             if is_over:

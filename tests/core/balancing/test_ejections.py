@@ -120,6 +120,9 @@ def test_a_key_counts_once(outliers):
         fail(outliers, A, now, key="poison")
         work(outliers, (B, C), now)
     assert not outliers.is_ejected(A)
+    assert not outliers.fails_several_keys(A)
+    fail(outliers, A, 20, key="other")
+    assert outliers.fails_several_keys(A)
 
 
 def test_keys_leave_nodes_that_have_only_failed_for_two_seconds_while_others_work(table, outliers):

@@ -90,6 +90,12 @@ def test_overload_ends_a_pause_and_an_idle_client_forgets_it(farm):
     assert not farm.table.current
 
 
+def test_a_job_that_selects_other_nodes_ends_no_pause(farm):
+    farm.fail("aab", 0)
+    farm.places.review((NODES["b"],), [], 1)
+    assert farm.usable(1) == "bcd"
+
+
 def test_an_announcement_is_left_alone(farm):
     farm.table.add(Ejection(NODES["a"], METHOD, Reason.ANNOUNCED, 0, 30))
     farm.fail("aa", 0)

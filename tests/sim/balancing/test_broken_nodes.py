@@ -336,9 +336,10 @@ def test_a_key_stays_through_two_seconds_of_silence_and_a_strict_one_for_longer(
     play(scenario, config=rpcnet.NodeConfig(detector=rpcnet.DetectorConfig(probe_interval=10, pause_tolerance=10)))
 
 
-def test_a_failed_call_with_a_strict_key_is_not_retried_without_its_state():
+@pytest.mark.parametrize("strategy", [None, rpcnet.ConsistentHash])
+def test_a_failed_call_with_a_key_is_not_retried_without_its_state(strategy):
     async def scenario(site):
-        client = await site.connect(balancing=rpcnet.ConsistentHash())
+        client = await site.connect(balancing=strategy and strategy())
         owners = {await client.stub(Disk, key=key).read(): key for key in range(20)}
         site.disks["n1"].is_full = True
         assert await outcomes(client.stub(Disk, key=owners["n1"]).read, 3) == {"failed": 3}

@@ -19,7 +19,7 @@ def test_broken_nodes_cost_a_farm_no_job_and_little_time(number):
     assert farm.took <= farm.allowed_seconds
 
 
-@pytest.mark.parametrize("number", [7, 14])
+@pytest.mark.parametrize("number", [7, 14, 46])
 def test_a_farm_loses_few_of_the_jobs_that_cannot_be_retried(number):
     farm = farms.play(number)
     assert farm.violations == []
