@@ -4,6 +4,7 @@ import ctypes
 import os
 import signal
 import time
+from collections.abc import Iterator
 
 from _worker_apps import folder
 
@@ -51,6 +52,13 @@ class Lab:
     def serve(self, user: str, *, fails: bool = False) -> int:
         assert not fails
         return os.getpid()
+
+    @rpcnet.rpc(idempotent=True)
+    def watch(self) -> Iterator[int]:
+        assert not (folder() / "no camera").exists()
+        while True:
+            yield os.getpid()
+            time.sleep(0.05)
 
     @rpcnet.rpc(idempotent=True)
     def predict(self, item: int) -> int:

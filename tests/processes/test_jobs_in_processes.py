@@ -4,16 +4,20 @@ import os
 import signal
 import subprocess
 import sys
+import tracemalloc
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 import trio
 from _job_app import Desk, Lab
-from _pools import command, config, connected, gil_held, needs_workers, pids, serving, sign, until
+from _pools import PATIENCE, command, config, connected, gil_held, needs_workers, pids, serving, sign, until
 from _worker_apps import folder
 
 import rpcnet
-from rpcnet._handlers.processes import supervisor
+from rpcnet._core.codec.typed_arrays import ReceivedParts
+from rpcnet._handlers.processes import jobs, supervisor
+from rpcnet.service import Shape
 from test_released_api import unpack_release
 
 pytestmark = [needs_workers, pytest.mark.slow]
@@ -96,6 +100,34 @@ async def test_a_retry_waits_for_an_untried_process_without_a_slot_and_not_for_a
         (folder() / "go").touch()
 
 
+async def test_a_stream_that_has_failed_does_not_wait_for_the_end_of_another():
+    async def first_value():
+        async with stub.watch() as values:
+            return await anext(values)
+
+    async with lab(2) as (node, _), (stub := without_retries(node)).watch() as endless:
+        busy = await anext(endless)
+        (folder() / "no camera").touch()
+        with pytest.raises(rpcnet.Internal):
+            await first_value()
+        (folder() / "no camera").unlink()
+        began = trio.current_time()
+        assert await first_value() != busy
+        assert trio.current_time() - began < PATIENCE  # a retry would wait for half of three times that
+
+
+def test_a_large_job_is_recognized_without_a_copy():
+    route = SimpleNamespace(number=1, method=SimpleNamespace(idempotent=True, shape=Shape.UNARY))
+    parts = [b"a", bytes(8 << 20), b"z"]
+    expected = jobs._checksum(route, SimpleNamespace(body=b"".join(parts)))
+    tracemalloc.start()
+    try:
+        assert jobs._checksum(route, SimpleNamespace(body=ReceivedParts(parts))) == expected
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()
+
+
 async def test_a_process_gets_no_job_beyond_max_calls():
     async with lab(2, max_calls=1) as (node, _), rpcnet.scatter(node.stub(Lab).predict, range(5)) as results:
         assert len({pid async for pid in results}) == 5
@@ -107,6 +139,13 @@ async def test_a_worn_process_goes_on_if_its_jobs_cannot_wait_for_the_successor(
     async with lab(1, max_calls=1) as (node, _):
         (folder() / obstacle).touch()
         assert len({await node.stub(Lab, timeout=seconds).predict(item) for item in range(3)}) == 1
+
+
+async def test_a_worn_process_goes_on_if_the_start_of_its_successor_hangs(monkeypatch):
+    monkeypatch.setattr(supervisor, "PATIENT_AFTER", 0)
+    async with lab(1, max_calls=1) as (node, _):
+        (folder() / "slow start").touch()
+        assert len({await node.stub(Lab, timeout=None).predict(item) for item in range(3)}) == 1
 
 
 async def test_the_successor_of_a_frozen_process_adds_no_slot():

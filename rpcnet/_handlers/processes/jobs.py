@@ -19,9 +19,11 @@ from typing import cast
 
 import trio
 
+from rpcnet._core.codec.typed_arrays import as_parts
 from rpcnet._core.scheduling.process_soundness import ProcessSoundness
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet.errors import Status, StatusError
+from rpcnet.service import Shape
 
 from .process import Job, Route, State, WorkerProcess
 
@@ -127,7 +129,7 @@ def _is_failure(error: StatusError) -> bool:
 
 def _checksum(route: Route, call: IncomingCall) -> int | None:
     """Return what identifies an idempotent job. A collision only changes where a job runs."""
-    if not route.method.idempotent:
+    if not route.method.idempotent or route.method.shape is not Shape.UNARY:  # the streams before it may never end
         return None
-    body = call.body
+    body = as_parts(call.body)  # a slice of the body itself would join all its parts
     return hash((route.number, len(body), zlib.crc32(body[:_SAMPLE_BYTES]), zlib.crc32(body[-_SAMPLE_BYTES:])))

@@ -93,7 +93,17 @@ class _Slot:
     pause: float = 0.0
     start_seconds: float = 0.0
     """How long the last start has taken."""
+    overdue_at: float = math.inf
+    """When the start in progress has taken so long that it may hang."""
     is_stale: bool = False
+
+    @property
+    def longest_start(self) -> float:
+        return PATIENT_AFTER + 2 * self.start_seconds
+
+    @property
+    def is_failing(self) -> bool:
+        return self.failed_starts > 0 or trio.current_time() >= self.overdue_at
 
     @property
     def is_serving(self) -> bool:
@@ -339,8 +349,9 @@ class PoolSupervisor:
     async def _fill(self, slot: _Slot, process: WorkerProcess) -> None:
         """Wait for the start of a process, and let it replace the current one of its slot."""
         begun = trio.current_time()
+        slot.overdue_at = begun + slot.longest_start
         await self._until(lambda: process.state is not State.STARTING)
-        slot.start_seconds = trio.current_time() - begun
+        slot.start_seconds, slot.overdue_at = trio.current_time() - begun, math.inf
         slot.finished_starts += 1
         self._changes.unpark_all()
         if process.ready_since is not None:
@@ -458,10 +469,10 @@ class PoolSupervisor:
         if not process.needs_successor or process.least_time_left is None or self._draining.is_set():
             return False
         slot = self._slots[process.index]
-        if any(each.failed_starts for each in self._slots) or (slot.previous is not None and slot.previous.calls):
+        if any(each.is_failing for each in self._slots) or (slot.previous is not None and slot.previous.calls):
             return False  # its successor may never come
         patience = min(process.least_time_left, self.config.rpc.queue_timeout or math.inf)
-        return patience > PATIENT_AFTER + 2 * slot.start_seconds
+        return patience > slot.longest_start
 
     def _can_stop_early(self, process: WorkerProcess) -> bool:
         if process.calls or process.owns_keys or not self._is_spent(process):
