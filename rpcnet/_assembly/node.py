@@ -426,7 +426,8 @@ class NodeAssembly(ServerAssembly):
 
         def must_wait() -> bool:
             seen = self.bus.latest(PartitionSnapshot)
-            return seen is not None and departure.must_wait(seen, trio.current_time())
+            is_member = self.record.state is not NodeState.LEFT  # another task may have said goodbye
+            return is_member and seen is not None and departure.must_wait(seen, trio.current_time())
 
         if must_wait():
             log.info("%s stays for some seconds, because the quorum needs its vote", self.name)

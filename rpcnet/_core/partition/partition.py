@@ -88,7 +88,7 @@ _MINUTE = 60.0
 _UNREACHED = 1e-4
 _ROUNDING = 1e-9
 _MOST_NAMES = 20
-_LAST_RESORT = "If no node anywhere becomes writable, stop all nodes, and only then start them again"
+_LAST_RESORT = "If the network is whole and no node becomes writable, stop all nodes, and only then start them again"
 _SUSPICIONS_OF_ISOLATED = 5.0  # the detector of an isolated node gives up the others after four
 
 
@@ -153,8 +153,9 @@ class PartitionSnapshot:
             more = f" and {len(names) - _MOST_NAMES} others" if len(names) > _MOST_NAMES else ""
             return (
                 f"it does not reach {', '.join(names[:_MOST_NAMES])}{more}, which may still run in another part of the "
-                "network. Repair the network, or start these voters again. If their machines stay off, start a node "
-                f"with each name elsewhere, as with 'rpcnet agent --name NAME --seed ADDRESS'. {_LAST_RESORT}"
+                "network. Repair the network. Only if no node runs beyond a cut, not even one that has replaced them, "
+                "start these voters again, or, if their machines stay off, a node with each name elsewhere, as with "
+                f"'rpcnet agent --name NAME --seed ADDRESS'. {_LAST_RESORT}"
             )
         if self.is_following:
             return f"the members that it found are not writable either; ask the oldest one why. {_LAST_RESORT}"

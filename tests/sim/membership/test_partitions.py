@@ -501,6 +501,45 @@ def test_a_node_stays_for_the_quorum_no_longer_than_its_limits(drain_timeout: fl
 
 
 @pytest.mark.slow
+def test_a_node_that_has_left_on_request_does_not_stay_again() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        nodes = await started(cluster, 5, rpcnet.NodeConfig(drain_timeout=60))
+        await trio.sleep(STABLE)
+        cluster.partition(nodes[:3], nodes[3:])
+        await trio.sleep(STABLE)
+        node = nodes[0].node
+        async with trio.open_nursery() as nursery, node.events(rpcnet.NodeLeft) as departures:
+            nursery.start_soon(node.leave)
+            await anext(aiter(departures))  # at which `rpcnet run` ends its block
+            with trio.fail_after(2.5):
+                await node.leave()
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_the_remedy_for_a_halt_warns_of_nodes_that_have_replaced_the_voters() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        a, *lost = await started(cluster, 3)
+        cluster.partition([a], lost)
+        await trio.sleep(PARTED)
+        [new] = await cluster.start(1, seeds=[lost[0].node.address])
+        cluster.partition([a], [*lost, new])
+        await trio.sleep(PARTED)
+        for node in lost:
+            await cluster.stop(node)
+        assert "not even one that has replaced them" in a.node.membership.health.halt_reason
+        cluster.repair()
+        cluster.partition([a, *lost], [new])
+        for node in lost:
+            await cluster.bounce(node, wipe=True)
+        await trio.sleep(PARTED)
+        assert writable([a, new]) == [True, True]  # what ignoring the warning costs
+
+    run(scenario)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("has_continued", [False, True])
 def test_snapshots_do_not_prove_that_a_missing_voter_has_stopped(
     caplog: pytest.LogCaptureFixture, *, has_continued: bool
