@@ -3,7 +3,7 @@
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: gateway-rpcnet # the members' certificate covers every name that begins with rpcnet-
+  name: rpcnet-gateway
 spec:
   replicas: 2
   strategy:

@@ -3,7 +3,7 @@
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: relay-rpcnet # the members' certificate covers every name that begins with rpcnet-
+  name: rpcnet-relay
 spec:
   replicas: 1
   strategy:

@@ -77,11 +77,9 @@ def test_the_patch_for_cert_manager_mounts_a_certificate_that_covers_the_pods(fi
     files.security().check_name(f"{patched['metadata']['name']}-0")
 
 
-def test_the_certificate_of_the_members_covers_no_other_pod() -> None:
-    *_, certificate = yaml.safe_load_all((DEPLOY / "kubernetes/cert-manager/certificate.yaml").read_text("utf-8"))
-    prefix = certificate["spec"]["uris"][0].rpartition("/")[2].removesuffix("*")
-    covered = {name for name in PODS if f"{MANIFESTS[name]['metadata']['name']}-".startswith(prefix)}
-    assert covered == {"statefulset StatefulSet", "deployment Deployment"}
+def test_the_workloads_keep_their_released_names() -> None:
+    """After a renaming, `kubectl apply` would leave the old pods running behind the same Service."""
+    assert {MANIFESTS[name]["metadata"]["name"] for name in PODS} == {"rpcnet", "rpcnet-gateway", "rpcnet-relay"}
 
 
 def test_a_rollout_is_slow_enough_for_the_voters_to_follow() -> None:

@@ -121,8 +121,8 @@ def cluster(workload, request, tmp_path_factory):
         apply(box, "gateway", [("Shop", "Jobs")])
         apply(box, workload, [("rpcnet:latest", "jobs:1"), ("[agent,", '[run, "jobs:Jobs", --workers, "2",')])
         wait_for_rollout(box, f"{workload}/rpcnet")
-        wait_for_rollout(box, "deployment/gateway-rpcnet")
-        wait_for_rollout(box, "deployment/relay-rpcnet")
+        wait_for_rollout(box, "deployment/rpcnet-gateway")
+        wait_for_rollout(box, "deployment/rpcnet-relay")
         until(box, lambda: len(members(box)) == 3, "one cluster of three members")
         until(box, lambda: box.attempt(["curl", "-fm", "10", f"{gateway(box)}/readyz"]).returncode == 0, "the Service")
         yield box
@@ -182,8 +182,8 @@ def test_no_request_fails_while_the_members_and_the_gateways_are_replaced(cluste
     until(cluster, lambda: cluster.log("traffic"), "the first answer")
     cluster.run(f"kubectl set image {workload}/rpcnet rpcnet=jobs:2")
     wait_for_rollout(cluster, f"{workload}/rpcnet")
-    cluster.run("kubectl rollout restart deployment/gateway-rpcnet")
-    wait_for_rollout(cluster, "deployment/gateway-rpcnet")
+    cluster.run("kubectl rollout restart deployment/rpcnet-gateway")
+    wait_for_rollout(cluster, "deployment/rpcnet-gateway")
     until(cluster, lambda: cluster.log("kubelet").count("stopped ") == 5, "the end of the old pods")
     traffic.stdin.close()
     assert traffic.wait(300) == 0
