@@ -1,4 +1,4 @@
-"""Every page can be found, and the guides stay short enough to be read."""
+"""Every page can be found, and the manual stays short enough to be read."""
 
 from __future__ import annotations
 
@@ -24,6 +24,6 @@ def test_the_index_lists_every_guide() -> None:
     assert set(GUIDES) - set(linked) <= {"index.md"}
 
 
-def test_the_guides_have_fewer_than_22000_words() -> None:
-    words = {guide: len((DOCS / guide).read_text(encoding="utf-8").split()) for guide in GUIDES}
-    assert sum(words.values()) < 22_000, f"move rare cases to docs/reference/: {words}"
+def test_the_manual_stays_short() -> None:
+    words = sum(len(page.read_text(encoding="utf-8").split()) for page in DOCS.rglob("*.md"))
+    assert words < 101_000, "cut repetition and long example programs, not facts"

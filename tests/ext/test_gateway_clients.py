@@ -18,7 +18,7 @@ from _gateway_processes import TOKEN, client_of, needs_program, posix, run, slow
 from _stepping import PATIENCE
 
 SOURCES, TOOLS = Path(__file__).parent / "generators", Path(sys.prefix, "generators")
-PAGE = Path(__file__).parents[2] / "docs" / "gateway-json.md"
+PAGE = Path(__file__).parents[2] / "docs" / "gateway.md"
 pytestmark = [slow, posix, pytest.mark.untraced]
 
 EXPECTED = {
@@ -124,7 +124,8 @@ def test_a_client_from_openapi_typescript(site, tmp_path):
 @needs_program("node")
 @pytest.mark.release
 def test_the_typescript_client_in_the_manual(tmp_path):
-    blocks = dict(re.findall(r"^```(\w+)\n(.*?)^```", PAGE.read_text(encoding="utf-8"), re.DOTALL | re.MULTILINE))
+    section = PAGE.read_text(encoding="utf-8").partition("\n## JSON and OpenAPI\n")[2].partition("\n## ")[0]
+    blocks = dict(re.findall(r"^```(\w+)\n(.*?)^```", section, re.DOTALL | re.MULTILINE))
     (tmp_path / "accounts.py").write_text(blocks["python"])
     bind, prelude = ("--bind", "127.0.0.1:0"), f"import os; os.chdir({str(tmp_path)!r})"
     with started("run", "accounts:Accounts", *bind, "--json", prelude=prelude) as (_, ready):
