@@ -26,4 +26,4 @@ def test_the_index_lists_every_guide() -> None:
 
 def test_the_manual_stays_short() -> None:
     words = sum(len(page.read_text(encoding="utf-8").split()) for page in DOCS.rglob("*.md"))
-    assert words < 101_000, "cut repetition and long example programs, not facts"
+    assert words < 96_640, "cut repetition and long example programs, not facts"
