@@ -81,7 +81,7 @@ class HedgingCaller(Caller[NodeInfo]):
         super().__init__(endpoint, retry, rng, middleware)
         hedge, breaker = policy_or_none("hedge", hedge, HedgePolicy), policy_or_none("breaker", breaker, CircuitBreaker)
         self._hedging = None if hedge is None else Hedging(hedge)
-        self.watch: Watch = Watch(self, endpoint, rng, breaker, self._workers_changed)
+        self.watch: Watch = Watch(self, endpoint, rng, breaker, self._workers_changed, max_attempts=retry.max_attempts)
         self._on_begin = self.watch.begin if self._hedging is None else partial(self._begin_hedged, self._hedging)
         self.hedges: int = 0
         """How many attempts were made beside another."""

@@ -430,6 +430,8 @@ class WaitingCalls:
             if len(group.backlog) == 1:
                 self._release_if_stranded(group)
             await woken.wait()
+            if isinstance(first := outcomes[0], Grant) and first.slots and not 0 < first.slots.cost < REVIEW_INTERVAL:
+                await trio.lowlevel.checkpoint()  # the task of the job that had the slot may yet report a failure
         except BaseException:
             group.backlog.remove(call)
             if outcomes and isinstance(outcomes[0], Grant):

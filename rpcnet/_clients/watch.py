@@ -95,10 +95,12 @@ class Watch:
         rng: Random,
         breaker: CircuitBreaker | None,
         on_change: Callable[[], None],
+        *,
+        max_attempts: int,
     ) -> None:
         self._caller, self._endpoint, self._rng, self._on_change = caller, endpoint, rng, on_change
         self._now = endpoint.pump.clock.current_time
-        self._detects_outliers = endpoint.config.outlier_detection
+        self._detects_outliers, self._max_attempts = endpoint.config.outlier_detection, max_attempts
         policy = breaker or CircuitBreaker()
         self.ejections = Ejections(policy.probes, policy.max_ejected)
         self._breakers = None if breaker is None else Breakers(breaker, self.ejections)
@@ -170,7 +172,7 @@ class Watch:
     def places_of(self, target: Target) -> Places:
         """Return what is known about the jobs of a method, and judge its calls as such from now on."""
         method = self._method(target)
-        method.places = method.places or Places(method.name, self.ejections)
+        method.places = method.places or Places(method.name, self.ejections, self._max_attempts)
         return method.places
 
     def forgive(self, target: Target, tried: tuple[str, ...]) -> None:

@@ -9,9 +9,10 @@ The rules of this file:
   twice as long as failures take counts as a success.
 * A failed job goes to a sound place that it has not tried, or else to the one with the latest success. After two
   failures it prefers those that have worked since, because machines often break together.
+* A retry with an attempt to spare may also try an idle place, which may only have had a bad input.
 * A retry stops waiting for a place on which its caller has had no job for long: the slots there may be stuck.
-* A place that is not sound pauses before each new job, as long as another one does better. The first failure costs
-  nothing. The pause then starts at the duration of a failure, and doubles.
+* A place that is not sound pauses before each new job, as long as another one has worked since, or has failed far less.
+  The first failure costs nothing. The pause then starts at the duration of a failure, and doubles.
 * A job that has failed on several places, in all its attempts, was a bad input. These places are forgiven.
 """
 
@@ -34,6 +35,7 @@ _PAUSE_PER_JOB = 0.2
 _FORGET_AFTER = 3 * MAX_PAUSE
 _PATIENCE_IN_JOBS, _MIN_PATIENCE, _UNKNOWN_PATIENCE, _HUNG_PATIENCE = 10, 60.0, 600.0, 2.0
 _SMOOTHING = 0.1
+_FAR_MORE = 6
 _MAX_PLACES = 4096
 
 
@@ -46,6 +48,7 @@ class _Place:
     """The start of its latest running job that has outlasted failures."""
     fails_since: float = -inf
     """The start of the first job in its latest run of failures."""
+    in_a_row: int = 0
     reason: Reason = Reason.ERRORS
     fails_after: float = 0.0
     pause: float = 0.0
@@ -69,8 +72,8 @@ class _Place:
 class Places:
     """How the nodes run the jobs of one method for one client. :meth:`review` applies what the other methods record."""
 
-    def __init__(self, method: str, ejections: Ejections) -> None:
-        self._method, self._ejections = method, ejections
+    def __init__(self, method: str, ejections: Ejections, max_attempts: int) -> None:
+        self._method, self._ejections, self._max_attempts = method, ejections, max_attempts
         self._places: BoundedDict[tuple[str, int], _Place] = BoundedDict(_MAX_PLACES)
         self._fails_after = 0.0
         self.failing: dict[_Place, None] = {}
@@ -99,12 +102,13 @@ class Places:
         if place.lasting == begun:
             place.lasting = -inf
         if place.is_sound:
-            place.fails_since, place.pause, place.resumes_at = begun, 0.0, -inf
+            place.fails_since, place.in_a_row, place.pause, place.resumes_at = begun, 0, 0.0, -inf
         elif begun >= place.resumes_at or place.pause < _JITTER:  # jobs that were sent together count once
             first = max(now - begun, _PAUSE_PER_JOB * min(self.job_seconds or 1.0, 1.0))
             place.pause = min(2 * place.pause or first, MAX_PAUSE)
             place.resumes_at = now + place.pause
         place.reason, place.fails_after, place.ended_at = reason, now - begun, now
+        place.in_a_row += 1
         self._fails_after = place.fails_after
         self.failing[place] = None
 
@@ -112,7 +116,7 @@ class Places:
         """End the pauses of the nodes with these ids, on all of which one job has failed."""
         for place in self.failing:
             if place.node.id in tried and len(set(tried)) > 1 and not place.hangs:
-                place.pause, place.resumes_at = 0.0, -inf
+                place.in_a_row, place.pause, place.resumes_at = 1, 0.0, -inf
 
     def reconsider(self, now: float) -> None:
         """Let each place have its next trial now, because the others are overloaded."""
@@ -140,10 +144,12 @@ class Places:
                 on_trial.add(place)
         best = max([inf if each.is_sound else hopeful.get(each, each.worked) for each in places], default=-inf)
         all_hang = all(each.hangs for each in places)
+        fewest = min([each.in_a_row for each in places if not (each.pause or each.hangs)], default=inf)
         for place in list(self.failing):
             forget_at = inf if place in on_trial else place.ended_at + _FORGET_AFTER
             is_over = place.succeeded >= place.fails_since or now >= forget_at
-            is_needed = len(places) < 2 or (all_hang if place.hangs else best < place.fails_since)
+            is_worse = best >= place.fails_since or place.in_a_row > _FAR_MORE * fewest
+            is_needed = len(places) < 2 or (all_hang if place.hangs else not is_worse)
             if is_over or (is_needed and place in places):
                 place.pause, place.resumes_at = 0.0, -inf
             self._apply(place, now, trials=int(now >= place.resumes_at and place not in on_trial))
@@ -186,6 +192,11 @@ class Places:
         if not chosen:
             best = max([(not each.hangs, each.worked) for each in awaited])
             chosen = [each for each in awaited if (not each.hangs, each.worked) == best]
+        if len(tried) + 1 < self._max_attempts:
+            rested = [
+                each for each in awaited if now >= max(each.ended_at + (self.job_seconds or inf), each.resumes_at)
+            ]
+            chosen += [each for each in rested if not (each.is_sound or each.hangs or is_busy(each.node))]
         ids = {each.node.id for each in chosen}
         return tuple([node for node in nodes if node.id in ids])
 

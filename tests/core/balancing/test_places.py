@@ -15,7 +15,7 @@ ALL, METHOD = tuple(NODES.values()), "Farm.job"
 class Farm:
     def __init__(self):
         self.table = Ejections(1, 0.5)
-        self.places = Places(METHOD, self.table)
+        self.places = Places(METHOD, self.table, 3)
 
     def fail(self, names, begun, seconds=1, reason=Reason.ERRORS):
         for name in names:
@@ -94,6 +94,17 @@ def test_a_job_that_selects_other_nodes_ends_no_pause(farm):
     farm.fail("aab", 0)
     farm.places.review((NODES["b"],), [], 1)
     assert farm.usable(1) == "bcd"
+
+
+def test_a_place_that_fails_far_more_than_the_others_pauses_although_none_is_sound(farm):
+    farm.fail("bcd" + "a" * 7, 0)
+    assert farm.usable(1) == "bcd"
+
+
+def test_a_retry_with_an_attempt_to_spare_may_try_an_idle_place(farm):
+    farm.succeed("d", 0)
+    farm.fail("abc", 0)
+    assert [farm.retry("a", 1), farm.retry("a", 2, busy="c"), farm.retry("ab", 2)] == ["d", "bd", "d"]
 
 
 def test_an_announcement_is_left_alone(farm):
