@@ -65,7 +65,10 @@ def _own_values(column: pa.ChunkedArray, name: str) -> pa.Array:
         return pa.nulls(0, column.type)
     with naming(f"column {name!r:.60}"):
         is_whole = column.num_chunks == 1 and len(column) and column.nbytes == column.get_total_buffer_size()
-        return column.chunk(0) if is_whole else pa.concat_arrays(column.chunks)
+        try:
+            return column.chunk(0) if is_whole else pa.concat_arrays(column.chunks)
+        except pa.ArrowIndexError:  # Polars 1 exports the values of empty lists with an offset, but without memory
+            return column.take(pa.array(range(len(column)), pa.int64())).combine_chunks()
 
 
 def _in_one_chunk(table: pa.Table) -> pa.Table:

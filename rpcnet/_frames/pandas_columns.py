@@ -35,6 +35,7 @@ from .arrow_tables import decode_table, encode_table, fields_in
 
 MAX_CELL_DEPTH = 32
 _MAX_INTEGER_BITS = 8192
+_YEAR_NANOSECONDS = 366 * 86_400 * 10**9
 _FREQUENCY = re.compile(r"-?[0-9]{0,18}[A-Za-z]{1,4}(-[A-Z0-9]{1,4}){0,4}")
 _OFFSET = re.compile(r"UTC|[-+][0-9]{2}:[0-9]{2}")
 _MASKED = {"b": pd.arrays.BooleanArray, "f": pd.arrays.FloatingArray, **dict.fromkeys("iu", pd.arrays.IntegerArray)}
@@ -249,8 +250,14 @@ def _pack_frequency(labels: Any) -> str | None:
 def _set_frequency(labels: Any, name: str) -> None:
     if not isinstance(labels, (pd.DatetimeIndex, pd.TimedeltaIndex)) or not _FREQUENCY.fullmatch(name):
         raise ValueError("its frequency is malformed")
+    offset = to_offset(name)
+    if len(labels):  # shift() would create every label between the ends
+        step = offset.nanos if isinstance(offset, (pd.offsets.Tick, pd.offsets.Day)) else offset.n * _YEAR_NANOSECONDS
+        span = (int(labels.asi8[-1]) - int(labels.asi8[0])) * pd.Timedelta(1, labels.unit).value
+        if abs(span) > 2 * len(labels) * abs(step):
+            raise ValueError(f"its labels do not have the frequency {name}")
     # The setter hashes the labels, or computes each of them again in Python.
-    (labels if hasattr(labels, "_freq") else labels.array)._freq = to_offset(name)  # noqa: SLF001
+    (labels if hasattr(labels, "_freq") else labels.array)._freq = offset  # noqa: SLF001
     if labels.freq is None:
         labels.freq = name
 
@@ -323,6 +330,8 @@ def _are_distinct(labels: Any) -> bool:
         labels = pd.Index(labels.codes)
     if labels.dtype == object:
         hash(tuple(labels.to_numpy()))  # rejects arrays, whose comparison broadcasts
+        if labels.inferred_type != "string":
+            labels = pd.Index(_comparable(labels), dtype=object, tupleize_cols=False)
     if len(labels) <= MAX_HASHED or labels.inferred_type == "string":
         return bool(labels.is_unique)
     with contextlib.suppress(TypeError):
@@ -440,4 +449,23 @@ def _in_zone(fixed: Any, zone: Any, fold: int) -> Any:
 def _hashable(keys: Any) -> Any:
     if len(keys) > MAX_HASHED and set(map(type, keys)) != {str}:
         raise ValueError(f"a set or dict with more than {MAX_HASHED} keys must only have text as keys")
+    _comparable(keys)
     return keys
+
+
+def _comparable(keys: Any) -> list[Any]:
+    """Reject keys that are slow to compare. Return them without numpy's scalars, which turn a tuple into an array."""
+    members = 0
+
+    def plain(key: Any) -> Any:
+        nonlocal members
+        if type(key) is frozenset:
+            inner = list(map(plain, key))
+            members += sum(type(one) is not str for one in inner)
+        if members > MAX_HASHED or isinstance(key, pd.CategoricalDtype):
+            raise ValueError(f"keys cannot be categorical dtypes, or sets with over {MAX_HASHED} values besides text")
+        if type(key) is tuple:
+            return tuple(map(plain, key))
+        return key.item() if isinstance(key, np.generic) else key
+
+    return list(map(plain, keys))

@@ -4,6 +4,7 @@ from typing import Any, NotRequired, TypedDict
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 
 from rpcnet._types.custom_types import CustomType, JsonForm
 
@@ -111,7 +112,17 @@ def _column(sent: Any, labels: Any, position: int) -> Any:
     try:
         return unpack_column(sent)
     except Exception as error:  # noqa: BLE001 - not `naming`, because a long label may repeat without taking space
-        raise ValueError(f"column {labels[position]!r:.60}: {error}") from None
+        raise ValueError(f"column {_shown(labels, position)}: {error}") from None
+
+
+def _shown(labels: Any, position: int) -> str:
+    """Return a peer's label if it is simple, or else its position: Arrow's values can be far larger as text."""
+    kind = getattr(getattr(labels, "dtype", None), "pyarrow_dtype", None)
+    if kind is None or pa.types.is_string(kind):
+        label = labels[position]
+        if all(map(pd.api.types.is_scalar, label if type(label) is tuple else [label])):
+            return f"{label!r:.60}"
+    return f"at position {position}"
 
 
 def _frame(columns: list[Any], index: Any, labels: Any) -> Any:
