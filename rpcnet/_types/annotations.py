@@ -616,7 +616,7 @@ def fields_of(described: Annotation) -> Mapping[str, Field]:
             name: attrs.evolve(one, annotation=_filled(one.annotation, described)) for name, one in fields.items()
         }
     if not is_typed_dict(described.type) and not _is_pydantic(described):
-        return {name: _with_known_members(field) for name, field in fields.items()}
+        return {name: _with_known_members(_partial_if_recent(field)) for name, field in fields.items()}
     token = _adapting.set((*_adapting.get(), described))
     try:
         fields = {name: _adapted(described, field) for name, field in fields.items()}
@@ -667,10 +667,48 @@ def _is_recent(part: Annotation) -> bool:
     return is_library_type(part.type) or (part.form is Form.ARRAY and part.arguments[0].has_text)
 
 
+def _without_recent(annotation: Any) -> Any:
+    """Return what :func:`without_opaque` left of an annotation up to 0.4.0."""
+
+    def is_recent(one: Any) -> bool:
+        with contextlib.suppress(Unsupported):
+            return is_library_type(one) or ((array := read_array_type(one)) is not None and array[1].has_text)
+        return False
+
+    with contextlib.suppress(Unsupported):
+        return without_opaque(annotation, is_recent)
+    return annotation
+
+
+def _partial_if_recent(field: Field) -> Field:
+    """Mark a field with a frame in a union, so that its class keeps its released encoding inside a model."""
+    rest = _without_recent(field.annotation)
+    return field if rest is field.annotation or rest is OPAQUE else attrs.evolve(field, is_partial=True)
+
+
+def older_annotation(owner: Annotation, field: Field) -> Any:
+    """Return how 0.4.0 sends a field with frames or arrays of text; None for other fields, and if it cannot."""
+    rest = _without_recent(field.annotation)
+    if rest is OPAQUE:
+        if field.is_optional and is_typed_dict(owner.type):
+            return type(None)
+        return Any if field.is_optional and _is_pydantic(owner) else None
+    if _is_pydantic(owner):
+        classes = (part for part in _outside_models(rest) if part.form is Form.CLASS and not _is_pydantic(part))
+        inner = ((part, one) for part in classes for one in fields_of(part).values())
+        if any(_without_recent(one.annotation) is OPAQUE and not older_annotation(part, one) for part, one in inner):
+            return Any
+        if rest is not field.annotation and serializes_field(owner.type, field.name):
+            return Any
+    return None if rest is field.annotation else rest
+
+
+def _outside_models(annotation: Any) -> list[Annotation]:
+    return [part for _, _, part in _walk("", annotation, {}, lambda one: not _is_pydantic(one), with_extra=False)]
+
+
 def _has_own_conversion(owner: Annotation, field: Field) -> bool:
-    found = [
-        part for _, _, part in _walk("", field.annotation, {}, lambda one: not _is_pydantic(one), with_extra=False)
-    ]
+    found = _outside_models(field.annotation)
     recent = [part.type for part in found if _is_recent(part)]
     hints = (hint for part in found if part.form is Form.CLASS for hint in written_hints(part.type).values())
     return bool(recent) and serializes_types(owner.type, field.name, recent, list(hints))
@@ -740,9 +778,7 @@ def _is_unknown(annotation: Any) -> bool:
 def _has_converter(annotation: Any) -> bool:
     """Return whether rpcnet converts an annotation, apart from the pydantic classes in it."""
     try:
-        found = [
-            part for _, _, part in _walk("", annotation, {}, lambda part: not _is_pydantic(part), with_extra=False)
-        ]
+        found = _outside_models(annotation)
     except ConfigError:
         return False
     classes = (part for part in found if part.form is Form.CLASS and not _is_pydantic(part))

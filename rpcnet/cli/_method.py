@@ -67,7 +67,9 @@ def _frame_readers(method: MethodSchema) -> dict[str, Callable[[Any], Any]]:
         try:
             readers[name] = partial(_read_frame, library_type(name))
         except Unsupported as error:
-            raise InvalidInput(f"{method.full_name} has a {name}: {error}") from None
+            fields = (field for named in method.definitions.values() for field in named.fields)
+            if not any(field.older_type for field in fields):  # such a field also works without frames
+                raise InvalidInput(f"{method.full_name} has a {name}: {error}") from None
     return readers
 
 

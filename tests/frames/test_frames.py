@@ -2,6 +2,7 @@
 
 import dataclasses
 import importlib
+import os
 import subprocess
 import sys
 import time
@@ -18,7 +19,11 @@ from _samples import all_values, arrived, assert_same, codec_of, encoded, object
 import rpcnet
 from rpcnet._core.codec.private_copies import OuterCopy, copy_of_arguments
 from rpcnet._core.codec.typed_arrays import LongBody
+from rpcnet._core.schemas.schema import describe_method, read_description
 from rpcnet._frames.arrow_tables import encode_table
+from rpcnet._json.values import InvalidInput
+from rpcnet.cli._method import _frame_readers
+from test_released_api import unpack_release
 
 pytestmark = pytest.mark.slow
 
@@ -181,6 +186,17 @@ def invalid_messages():
     yield *series_of(arrow(pa.array([1], pa.timestamp("s", "dateutil/Europe/Berlin")))), "lacks the time zone"
     yield *series_of(["objects", [["Path", "a"]]]), "malformed"
     yield *series_of(["objects", [["set", *range(1001)]]]), "more than 1000 keys"
+    sets = [["frozenset", *range(start, 600)] for start in (0, 1)]
+    yield *series_of(["objects", [["set", *sets]]]), "over 1000 values"
+    yield *series_of(["category", one, ["labels", None, ["objects", sets], None], False]), "over 1000 values"
+    yield *series_of(["objects", [["set", ["dtype", ["category", one[:0], labels, False]]]]]), "categorical dtypes"
+    mixed = ["objects", [["numpy", np.array(-1)], *(["tuple", number] for number in range(1000))]]
+    yield *series_of(["category", one, ["labels", None, mixed, None], False]), "must be sortable"
+    yield *series_of(np.ones(2), ["labels", None, np.array([0, 10**9], "M8[s]"), "s"]), "do not have the frequency"
+    lists = arrow(pa.array([[None] * 9]))
+    yield pd.Series, {"pandas_series": [["dict"], none, ["array", lists], []]}, "column at position 0"
+    yield pd.DataFrame, {"pandas": [["dict"], none, ["labels", None, lists, None], [[]]]}, "column at position 0"
+    yield pd.Series, {"pandas_series": [["dict"], none, "price", []]}, "column 'price'"
     yield pd.DataFrame, {"pandas": [["dict"], huge, none, []]}, "without columns"
     yield pd.DataFrame, {"pandas": [["dict"], none, huge, np.empty((0, 1 << 40))]}, "do not match"
     yield pl.DataFrame, {"polars": stream(pa.DictionaryArray.from_arrays([0, 0], [[1]]))}, "not supported"
@@ -248,6 +264,15 @@ def test_classes_that_worked_without_their_frames_keep_their_encoding():
     assert_same(sales(), arrived(NewJob(sales())).source)
 
 
+def test_the_command_needs_no_pandas_for_a_field_that_works_without_frames(monkeypatch):
+    job = dataclasses.make_dataclass("Job", [("source", str | pd.DataFrame)])
+    optional, required = (read_description(describe_method(codec_of(one).definition)) for one in (job, pd.DataFrame))
+    monkeypatch.setitem(sys.modules, "rpcnet._frames.pandas_frames", None)
+    assert _frame_readers(optional) == {}
+    with pytest.raises(InvalidInput, match="extra 'pandas'"):
+        _frame_readers(required)
+
+
 PROGRAM = """
 import dataclasses, sys, rpcnet
 from rpcnet.testing import local_cluster
@@ -284,3 +309,19 @@ for name in ("first", "second"):
 
 def test_libraries_are_imported_on_demand_and_a_registration_wins():
     assert "extra 'polars'" in run("-c", PROGRAM)
+
+
+def test_fields_that_worked_without_their_frames_still_work_with_that_release(tmp_path):
+    unpack_release("cb6e9977", tmp_path)
+    folders = [tmp_path, Path(rpcnet.__file__).parents[1]]
+    command = [sys.executable, Path(__file__).with_name("_two_versions.py")]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
+    with (
+        subprocess.Popen(command, env=os.environ | {"PYTHONPATH": str(folders[0])}, **pipes) as old,
+        subprocess.Popen(command, env=os.environ | {"PYTHONPATH": str(folders[1])}, **pipes) as new,
+    ):
+        print(old.stdout.readline().strip(), file=new.stdin)
+        print(new.stdout.readline().strip(), file=old.stdin)
+        assert [Path(one.stdout.readline()).parent.parent for one in (old, new)] == folders
+        for one in (old, new):
+            one.communicate("\n")

@@ -16,8 +16,8 @@ The rules of this file:
 * An error that only one side declares is compatible, because its status arrives. One that both declare must be
   readable.
 * Descriptions are untrusted: the work only grows with their length, and at most ``MAX_PROBLEMS`` are reported.
-* Some problems only show in calls: ints beyond the range of a float, and dicts with keys other than text in an ``Any``
-  that the reader ignores.
+* Some problems only show in calls: ints beyond the range of a float, dicts with keys other than text in an ``Any``
+  that the reader ignores, and a frame in a field that the reader has as in 0.4.0.
 """
 
 from __future__ import annotations
@@ -103,6 +103,13 @@ def _compare(client: Side, server: Side) -> Changes:
 
 def _is_plain_data(found: TypeSchema) -> bool:
     return all(not one.tags and one.exact_type in _PLAIN_DATA for one in flatten(found))
+
+
+def _types_of(written: FieldSchema, read: FieldSchema) -> tuple[TypeSchema, TypeSchema]:
+    """Return the types to compare: those of 0.4.0 if one side has the field as in that release."""
+    if written.older_type == read.type or read.older_type == written.type:
+        return written.older_type or written.type, read.older_type or read.type
+    return written.type, read.type
 
 
 def _is_single(found: TypeSchema) -> bool:
@@ -315,7 +322,7 @@ class _Comparison:
             step = f"{path}, field {name}.{field.name}"
             if field.name in sent:
                 other = sent.pop(field.name)
-                self.compare(step, other.type, field.type)
+                self.compare(step, *_types_of(other, field))
                 if other.may_be_absent:
                     self._defaults(step, other, field)
                 if other.may_be_absent and field.required:

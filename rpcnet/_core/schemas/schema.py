@@ -9,6 +9,8 @@ The rules of this file:
 * Descriptions are self-contained: that of a service has one for each method, with its own definitions.
 * Where an alias contains itself, the repetition is described as ``any``. The conversion still checks its values.
 * Types that released versions do not know are described as ``str`` with a format, which those ignore.
+* 0.4.0 sends some fields without their frames and arrays of text. In plain data, the ``type`` of such a field is what
+  that release expects, and ``full_type`` is the real one.
 * The same classes write and read descriptions, including those from peers. Invalid ones are rejected with the place of
   the error.
 """
@@ -36,6 +38,7 @@ from rpcnet._types.annotations import (
     extra_of,
     fields_of,
     is_secret,
+    older_annotation,
     parts,
     root_of,
     sent_literal,
@@ -134,6 +137,10 @@ class FieldSchema:
     """The default value, as it would be sent; absent if JSON cannot express it."""
     may_be_absent: bool = False
     """Whether the sender may leave it out. Other optional fields are always sent."""
+    older_type: TypeSchema | None = None
+    """The type of the same field in 0.4.0, if it differs. Plain data has it as ``type``."""
+    full_type: TypeSchema | None = None
+    """Only in plain data, where it replaces ``type``."""
 
 
 @attrs.frozen
@@ -238,8 +245,16 @@ def read_description(description: Mapping[str, Any]) -> MethodSchema:
     except Mismatch as mismatch:
         place = mismatch.path[:_MAX_PLACE] or "it"
         raise ValueError(f"not the description of a method: {place}: {mismatch.problem[:_MAX_PLACE]}") from None
+    for name, named in read.definitions.items():
+        read.definitions[name] = attrs.evolve(named, fields=tuple(map(_with_full_type, named.fields)))
     _check_names(read)
     return read  # type: ignore[no-any-return]
+
+
+def _with_full_type(field: FieldSchema) -> FieldSchema:
+    if field.full_type is None:
+        return field
+    return attrs.evolve(field, type=field.full_type, older_type=field.type, full_type=None)
 
 
 def _check_names(read: MethodSchema) -> None:
@@ -265,6 +280,7 @@ def every_type(method: MethodSchema) -> Iterator[TypeSchema]:
     for named in method.definitions.values():
         fields += named.fields
     waiting = [method.result, *(field.type for field in fields)]
+    waiting += [field.older_type for field in fields if field.older_type is not None]
     waiting += [named.extra for named in method.definitions.values() if named.extra is not None]
     if method.requests is not None:
         waiting.append(method.requests)
@@ -298,6 +314,8 @@ def _literal(value: Any) -> Any:
 
 def _plain(description: Any) -> Any:
     """Convert a description to plain data, without default values."""
+    if isinstance(description, FieldSchema) and (older := description.older_type) is not None:
+        description = attrs.evolve(description, type=older, older_type=None, full_type=description.type)
     if (fields := _defaults(type(description))) is not None:  # type: ignore[arg-type]
         return {name: _plain(value) for name, default in fields if (value := getattr(description, name)) != default}
     if isinstance(description, dict):
@@ -415,7 +433,7 @@ class _Describer:
     def _define(self, described: Annotation) -> NamedSchema:
         cls = described.type
         if described.form is Form.CLASS:
-            fields = self._fields(fields_of(described))
+            fields = self._fields(fields_of(described), described)
             extra = extra_of(described)
             return NamedSchema("class", fields=fields, extra=None if extra is None else self.read(extra))
         values = {name: member.value for name, member in cls.__members__.items()}
@@ -432,7 +450,7 @@ class _Describer:
         is_unknown = field.delegate is not None and field.default is not None  # it may be secret
         return ABSENT if is_unknown else self._default(field.annotation, field.default)
 
-    def _fields(self, fields: Mapping[str, Field]) -> tuple[FieldSchema, ...]:
+    def _fields(self, fields: Mapping[str, Field], owner: Annotation | None = None) -> tuple[FieldSchema, ...]:
         return tuple(
             FieldSchema(
                 field.name,
@@ -440,6 +458,7 @@ class _Describer:
                 required=not field.is_optional,
                 default=self._field_default(field),
                 may_be_absent=field.may_be_absent,
+                older_type=self.read(older) if owner and (older := older_annotation(owner, field)) else None,
             )
             for field in fields.values()
         )
