@@ -35,6 +35,8 @@ UPLOAD_TIMEOUT = 60.0
 """Further seconds, while a large request of its caller keeps arriving."""
 _FORGET_AFTER = 3 * REFRESH_INTERVAL
 _MIN_HORIZON, _MAX_HORIZON = 0.03, 1.0
+_DISTANT = 0.05
+"""A shorter round trip may only show that a process was busy."""
 _SHORT = 5
 """Calls are short if they take less than so many horizons."""
 _MIN_SAMPLES, _SAMPLES = 4, 8
@@ -394,6 +396,6 @@ class SlotScheduler(Generic[C, P]):
         if max(cost, now - self._ended_at) >= _SHORT * horizon:
             return 0
         work = capacity.slots_of(method) * horizon
-        if 0 < work < cost and horizon > _MIN_HORIZON:  # a distant caller would leave the slot idle for over a tenth
+        if cost / 2 < work < cost and caller.round_trip > _DISTANT:  # the slot would be idle for a fifth of the time
             return 1
         return MAX_OFFERS if work > cost * MAX_OFFERS else int(work and work / cost)
