@@ -9,7 +9,7 @@ The rules of this file:
   twice as long as failures take counts as a success.
 * A failed job goes to a sound place that it has not tried, or else to the one with the latest success. After two
   failures it prefers those that have worked since, because machines often break together.
-* A retry with an attempt to spare may also try an idle place, which may only have had a bad input.
+* A retry with an attempt to spare may at length try an idle place, which may only have had a bad input.
 * A retry stops waiting for a place on which its caller has had no job for long: the slots there may be stuck.
 * A place that is not sound pauses before each new job, as long as another one has worked since, or has failed far less.
   The first failure costs nothing. The pause then starts at the duration of a failure, and doubles.
@@ -35,7 +35,7 @@ _PAUSE_PER_JOB = 0.2
 _FORGET_AFTER = 3 * MAX_PAUSE
 _PATIENCE_IN_JOBS, _MIN_PATIENCE, _UNKNOWN_PATIENCE, _HUNG_PATIENCE = 10, 60.0, 600.0, 2.0
 _SMOOTHING = 0.1
-_FAR_MORE = 6
+_FAR_MORE, _IDLE_JOBS = 6, 3
 _MAX_PLACES = 4096
 
 
@@ -192,10 +192,9 @@ class Places:
         if not chosen:
             best = max([(not each.hangs, each.worked) for each in awaited])
             chosen = [each for each in awaited if (not each.hangs, each.worked) == best]
-        if len(tried) + 1 < self._max_attempts:
-            rested = [
-                each for each in awaited if now >= max(each.ended_at + (self.job_seconds or inf), each.resumes_at)
-            ]
+        long_ago = now - _IDLE_JOBS * (self.job_seconds or inf)
+        if len(tried) + 1 < self._max_attempts and waits_since <= long_ago:
+            rested = [each for each in awaited if each.ended_at <= long_ago and each.resumes_at <= now]
             chosen += [each for each in rested if not (each.is_sound or each.hangs or is_busy(each.node))]
         ids = {each.node.id for each in chosen}
         return tuple([node for node in nodes if node.id in ids])

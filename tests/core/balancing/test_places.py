@@ -104,7 +104,7 @@ def test_a_place_that_fails_far_more_than_the_others_pauses_although_none_is_sou
 def test_a_retry_with_an_attempt_to_spare_may_try_an_idle_place(farm):
     farm.succeed("d", 0)
     farm.fail("abc", 0)
-    assert [farm.retry("a", 1), farm.retry("a", 2, busy="c"), farm.retry("ab", 2)] == ["d", "bd", "d"]
+    assert [farm.retry("a", 3), farm.retry("a", 4, busy="c"), farm.retry("ab", 4)] == ["d", "bd", "d"]
 
 
 def test_an_announcement_is_left_alone(farm):
