@@ -217,7 +217,7 @@ def power_cut(pool: Pool) -> None:
 
 HISTORIES = (partitions, losses, partitions, replacements, partitions)
 """Those that seeds choose from."""
-OPERATIONS = {rollout: (3, 3, 4, 3, 5), power_cut: (5, 5, 4, 5, 7)}
+OPERATIONS: dict[Callable[[Pool], None], tuple[int, ...]] = {rollout: (3, 3, 4, 3, 5), power_cut: (5, 5, 4, 5, 7)}
 """The other histories, with the sizes of their pools."""
 
 
