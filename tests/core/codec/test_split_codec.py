@@ -231,7 +231,7 @@ def test_a_message_that_is_too_large_is_not_copied_into_pieces() -> None:
 def test_a_long_message_without_arrays_is_one_string() -> None:
     pair, value = Pair(tuple[Model, list[str], int], max_bytes=1 << 24), (order_of(), ["x" * LONG_MESSAGE], 2**70)
     assert pair.packs_pieces(value) > LONG_MESSAGE
-    assert type(pair.native.arguments.encode((value,), True)) is bytes
+    assert type(pair.native.encode_result(value)) is bytes  # a request has a part that other calls can share
     assert pair.native.encode_result(value, may_change=False) == pair.python.encode_result(value)
 
 
