@@ -24,7 +24,7 @@ MAX_FIELDS = 10_000
 MAX_HEADER_BYTES = 4 << 20
 FREE_VALUES = 1 << 25
 """How many values a table may have besides those that its size explains."""
-_VALUES_PER_BYTE = 16
+VALUES_PER_BYTE = 16
 _CONTINUATION, _VERSION_5 = 0xFFFF_FFFF, 4
 _SCHEMA, _DICTIONARY, _BATCH = 1, 2, 3
 _TIMESTAMP, _UNION, _LAST_PLAIN_TYPE = 10, 14, 21
@@ -84,7 +84,7 @@ def check_stream(stream: memoryview) -> None:
         values = _check_messages(stream)
     except struct.error:
         raise ValueError("a header is malformed") from None
-    if values > FREE_VALUES + _VALUES_PER_BYTE * len(stream):
+    if values > FREE_VALUES + VALUES_PER_BYTE * len(stream):
         raise ValueError(f"it has {values} values in {len(stream)} bytes; at most {FREE_VALUES} may take no space")
 
 

@@ -10,6 +10,7 @@ from rpcnet._types.custom_types import CustomType, JsonForm
 
 from .arrow_headers import FREE_VALUES, MAX_FIELDS
 from .common import cells_of, check_class, columns_of, common_type, json_cell, naming
+from .free_values import check_for_json, free_values
 from .pandas_columns import is_numeric, pack_axis, pack_cell, pack_column, unpack_axis, unpack_cell, unpack_column
 
 _WIDE = 50
@@ -76,6 +77,13 @@ def _check_shape(rows: int, columns: int) -> None:
         raise ValueError(f"without columns, it may have {FREE_VALUES} rows")
 
 
+def _check_free_values(columns: list[Any]) -> None:
+    """Apply the limit of one Arrow table to all columns together."""
+    arrow = [column for column in columns if isinstance(column.dtype, pd.ArrowDtype)]
+    if free_values(arrow) > FREE_VALUES and free_values(columns) > FREE_VALUES:  # the first is quicker
+        raise ValueError(f"at most {FREE_VALUES} values of all its columns may take no space")
+
+
 def _encode_frame(frame: Any) -> PandasFrame:
     head = _pack_head(frame, pd.DataFrame)
     with naming("the labels of the columns"):
@@ -83,10 +91,11 @@ def _encode_frame(frame: Any) -> PandasFrame:
     if len(frame) and frame.shape[1] > _WIDE and is_numeric(frame.dtypes.iloc[0]) and len(set(frame.dtypes)) == 1:
         return {"pandas": (*head, labels, frame.to_numpy())}
     _check_shape(*frame.shape)
-    columns = []
-    for label, column in frame.items():
+    columns, items = [], list(frame.items())
+    for label, column in items:
         with naming(f"column {label!r:.60}"):
             columns.append(pack_column(column))
+    _check_free_values([column for _, column in items])
     return {"pandas": (*head, labels, columns)}
 
 
@@ -126,6 +135,7 @@ def _shown(labels: Any, position: int) -> str:
 
 
 def _frame(columns: list[Any], index: Any, labels: Any) -> Any:
+    _check_free_values(columns)
     rows = pd.RangeIndex(len(index))  # with the real labels, pandas would align the columns
     series = {position: _series(column, rows) for position, column in enumerate(columns)}
     frame = pd.DataFrame(series, rows, copy=len(columns) > _WIDE)
@@ -167,12 +177,14 @@ def _count_objects(value: Any) -> int:
 
 
 def _frame_json(frame: Any) -> FrameRows:
+    check_for_json(free_values([frame.columns, frame.index, *(column for _, column in frame.items())]))
     columns = [json_cell(column) for _, column in frame.items()]
     rows = [[column[row] for column in columns] for row in range(len(frame))]
     return {"columns": json_cell(frame.columns), "index": json_cell(frame.index), "data": rows}
 
 
 def _series_json(series: Any) -> SeriesValues:
+    check_for_json(free_values([series.name, series.index, series]))
     return {"name": json_cell(series.name), "index": json_cell(series.index), "data": json_cell(series)}
 
 

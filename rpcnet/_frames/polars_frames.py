@@ -12,8 +12,10 @@ import pyarrow as pa
 
 from rpcnet._types.custom_types import CustomType, JsonForm
 
+from .arrow_headers import VALUES_PER_BYTE
 from .arrow_tables import decode_table, encode_table, fields_in
 from .common import cells_of, check_class, columns_of, common_type, json_cell, naming
+from .free_values import check_for_json, free_values
 
 _KINDS = "null boolean integer floating decimal128 date32 time64 timestamp duration large_string large_binary"
 _IS_KNOWN = [getattr(pa.types, f"is_{kind}") for kind in (*_KINDS.split(), "large_list", "fixed_size_list", "struct")]
@@ -129,7 +131,19 @@ def _from_json(cells: list[Any], name: str) -> Any:
         return pl.Series(name, cells, pl.Null if kind is object else kind)
 
 
+def _free_values(series: Any) -> int:
+    if not series.dtype.is_nested():
+        return len(series) * (1 if series.dtype == pl.Null else -VALUES_PER_BYTE)
+    with naming(f"column {series.name!r:.60}"):
+        return free_values(series.to_arrow())
+
+
 def _series_json(series: Any) -> ColumnValues:
+    check_for_json(_free_values(series))
+    return _column_json(series)
+
+
+def _column_json(series: Any) -> ColumnValues:
     with naming(f"column {series.name!r:.60}"):
         if series.dtype == pl.Datetime:  # Python's datetime has no nanoseconds
             series = series.dt.to_string("%Y-%m-%dT%H:%M:%S%.f" + ("%:z" if series.dtype.time_zone else ""))
@@ -137,7 +151,8 @@ def _series_json(series: Any) -> ColumnValues:
 
 
 def _frame_json(frame: Any) -> TableRows:
-    columns = [_series_json(series)["data"] for series in frame]
+    check_for_json(sum(map(_free_values, frame)))
+    columns = [_column_json(series)["data"] for series in frame]
     return {"columns": frame.columns, "data": list(map(list, zip(*columns, strict=True)))}
 
 

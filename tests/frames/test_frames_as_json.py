@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 import rpcnet
 import rpcnet.ext.asyncio
 from _stepping import PATIENCE, run_program
+from rpcnet._frames import pandas_columns, pandas_frames
 from rpcnet._json.styles import Style
 from rpcnet._json.text import json_text
 from rpcnet._json.writers import Writers
@@ -109,6 +110,37 @@ def test_every_frame_has_a_json_form():
     times = pd.Series([pd.Timestamp(1, tz="UTC"), None])
     for series in (times, pl.from_pandas(times)):
         assert written(series)["data"] == ["1970-01-01T00:00:00.000000001+00:00", None]
+
+
+def nulls(count):
+    return pd.arrays.ArrowExtensionArray(pa.nulls(count))
+
+
+def test_values_without_space_are_not_expanded():
+    nested = pa.LargeListArray.from_arrays([0, 20_000], pa.nulls(20_000))
+    for value in [
+        pd.DataFrame(index=range(20_000)),
+        pd.DataFrame({label: nulls(1000) for label in range(20)}),
+        pd.Series(pd.arrays.ArrowExtensionArray(nested)),
+        pd.Series([{"a": nulls(20_000)}]),
+        pd.Series([{"a": np.empty((20_000, 0))}]),
+        pl.from_arrow(nested),
+        pl.DataFrame({str(label): [None] * 1000 for label in range(20)}),
+    ]:
+        with pytest.raises(ValueError, match="take no space"):
+            written(value)
+    table = pa.table({"a": range(8000), "b": pa.nulls(8000)})
+    for value in (pl.from_arrow(table), table.to_pandas(types_mapper=pd.ArrowDtype)):
+        assert written(value)["data"][-1] == [7999, None]
+
+
+def test_all_columns_share_the_limit_on_values_without_space():
+    form, column = pandas_frames.TYPES["DataFrame"], nulls(3 << 23)
+    attributes, index, _, packed = form.encode(pd.DataFrame({0: column}))["pandas"]
+    with pytest.raises(ValueError, match="all its columns"):
+        form.encode(pd.DataFrame({0: column, 1: column}))
+    with pytest.raises(ValueError, match="all its columns"):
+        form.decode({"pandas": (attributes, index, pandas_columns.pack_axis(pd.RangeIndex(2)), packed * 2)})
 
 
 async def test_the_command_line_prints_rows_or_names_the_missing_library():
