@@ -41,7 +41,7 @@ def bench(
     """Call a method repeatedly, and show its throughput and latency.
 
     This process is part of the measurement: one process makes a few thousand calls per second. The exit code is 1 if a
-    call failed; errors are counted.
+    call failed; errors are counted. Repeated arguments of 128 KiB or more travel only once to each node.
     """
 
     async def ask(stub_of: StubMaker) -> None:
