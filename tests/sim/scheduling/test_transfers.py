@@ -1,6 +1,7 @@
 """Transfers overlap with work, and a job that has travelled early still runs once. See ``benchmarks/links.py``."""
 
 import runpy
+from functools import partial
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -8,6 +9,8 @@ from types import SimpleNamespace
 import pytest
 import trio
 from _farms import Farm, Jobs
+
+import rpcnet
 
 pytestmark = pytest.mark.slow
 model = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[3] / "benchmarks/harness/link_cases.py")))
@@ -68,3 +71,14 @@ async def test_an_early_job_leaves_a_slot_that_stays_busy(simulated_cluster, dra
     farm.starts.clear()
     ends = await batch(farm, [4, 14, 1], 40_000, another_joins)
     assert ends[2] < (13 if drains else 17) < ends[1]
+
+
+@pytest.mark.parametrize("patience", [None, 8])
+async def test_a_repeated_argument_fills_many_slots_soon_after_its_upload(simulated_cluster, patience):
+    farm = await Farm.make(simulated_cluster, 16, 16)
+    simulated_cluster.set_bandwidth(farm.callers, None, 16e6)  # a second for both uploads
+    simulated_cluster.set_latency(farm.callers, None, 0.015, both_ways=True)
+    work = partial(farm.client.stub(Jobs, timeout=patience).work, seconds=5, data=Random(0).randbytes(1_000_000))
+    async with rpcnet.scatter(work, range(64)):
+        await trio.sleep(3)
+        assert farm.running.total() == 32
