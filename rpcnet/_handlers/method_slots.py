@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Sequence
-from functools import cache
 from typing import NamedTuple
 
 import attrs
@@ -85,22 +84,23 @@ class MethodSlots:
 
     def free(self, room: int) -> int:
         """Return how many calls could start now, given how many ``max_running_handlers`` allows."""
-        processes, threads, aside, vacant = self.usage()
+        return self._free(room if self.service is None else min(room, self.service.allowed()), self.usage())
+
+    def _free(self, room: int, usage: tuple[int, int, int, int | None]) -> int:
+        processes, threads, aside, vacant = usage
         if self.uses_threads and (left := self.config.max_threads * processes - threads) < room:
             room = left
         if self.concurrency is not None:
             room = min(room, self.concurrency * processes + aside - self.running)
-            if self.service is not None:
-                room = min(room, self.service.allowed())
         for limit in self.limits:
             room = min(room, limit.most - limit.running)
         return room if vacant is None else min(room, vacant)
 
     def own_capacity(self, room: int) -> Capacity:
-        """Return what is left for this method; see :meth:`free`."""
-        processes, _, aside, _ = self.usage()
+        """Return what is left for this method, given what ``max_running_handlers`` and its service allow."""
+        processes, _, aside, _ = usage = self.usage()
         allowed = math.inf if self.concurrency is None else self.concurrency * processes + aside - self.running
-        return Capacity(self._size(processes), self.free(room), allowed)
+        return Capacity(self._size(processes), self._free(room, usage), allowed)
 
     def capacity(self, room: int) -> Capacity:
         """Return the input of the scheduler."""
@@ -125,9 +125,21 @@ class ServiceSlots:
     def allowed(self) -> int:
         """Return how many calls could start now as far as ``concurrency`` is concerned."""
         processes, _, aside, _ = self.usage()
+        return self._allowed(processes, aside)
+
+    def _allowed(self, processes: int, aside: int) -> int:
         return self.concurrency * processes + aside - sum([each.running for each in self.methods.values()])
 
     def capacity(self, room: int) -> Capacity:
         """Return the input of the scheduler."""
-        allowed, of_method = self.allowed(), cache(lambda number: self.methods[number].own_capacity(room))
-        return Capacity(self.concurrency * self.usage()[0], min(room, allowed), allowed, of_method)
+        processes, _, aside, _ = self.usage()
+        allowed = self._allowed(processes, aside)
+        free = min(room, allowed)
+        known: dict[int, Capacity] = {}
+
+        def of_method(number: int) -> Capacity:  # functools.cache is slow to set up
+            if number not in known:
+                known[number] = self.methods[number].own_capacity(free)
+            return known[number]
+
+        return Capacity(self.concurrency * processes, free, allowed, of_method)

@@ -87,8 +87,12 @@ class Capacity(NamedTuple):
         shared = left = self.allowed if is_bound else self.free
         if self.of_method is None:
             return shared - sum(map(Counter.total, claims))
-        own_left = math.inf
-        for each, count in ({method: 0} | sum(claims, Counter[int]())).items():
+        own_left, counts = math.inf, {method: 0}
+        for claim in claims:  # adding counters is several times as slow
+            for each, count in claim.items():
+                if count:
+                    counts[each] = counts.get(each, 0) + count
+        for each, count in counts.items():
             own = self.of_method(each).allowed if is_bound else self.of_method(each).free
             left -= min(count, max(own, 0)) if own < shared else count
             if each == method:
