@@ -106,6 +106,16 @@ async def test_short_handlers_run_in_threads_without_a_task_of_their_own(max_thr
 
 
 @pytest.mark.usefixtures("patient")
+async def test_in_a_worker_process_only_a_call_that_is_alone_needs_no_task():
+    async with serving() as server:
+        server.table.threads.claims_calls = True
+        assert await server.answers(server.submit([returning(1)])) == [1]
+        assert server.dispatcher.statistics().tasks == 1
+        assert await server.answers(server.submit([returning(2), returning(3)])) == [2, 3]
+        assert server.dispatcher.statistics().tasks > 1
+
+
+@pytest.mark.usefixtures("patient")
 async def test_an_error_only_ends_its_own_call(caplog):
     def missing():
         raise rpcnet.NotFound("no such thing")

@@ -59,6 +59,18 @@ async def test_the_retry_of_a_crashing_job_spares_the_job_of_another_process(met
     assert (starts("healthy"), starts("poison")) == (1, 2)
 
 
+async def test_a_crash_among_short_jobs_costs_no_other_an_attempt():
+    (folder() / "go").touch()
+    names = [str(number) for number in range(100)]
+    async with serving(pool(2), config=config(queue_timeout=None)) as (node, _):
+        job = rpcnet.ClusterClient(node, retry=rpcnet.RetryPolicy(max_attempts=1)).stub(Farm).job
+        async with rpcnet.scatter(job, [*names[:50], "poison", *names[50:]], return_errors=True) as batch:
+            results = [result async for result in batch]
+    assert isinstance(results.pop(50), rpcnet.Unavailable)
+    assert results == ["current"] * 100
+    assert set(map(starts, names)) == {1}
+
+
 @rpcnet.service
 class Batches:
     @rpcnet.rpc

@@ -184,6 +184,7 @@ class ProcessServer:
         self._parts = None if parts is None else PassedParts(parts)
         self._table.timeouts.tell_node = lambda call: self._socket.tell(Message.TIMEOUT, (call.call_id, call.timeout))
         answer_in_thread(inspection, partial(self._inspect, LocalCalls(self._table, self._queue.waiting)))
+        self._table.threads.queued, self._table.threads.claims_calls = self._queue.waiting, True
         self._wear.check_start()
         self._table.loaded.on_load = self._wear.note_load
         async with trio.open_nursery() as nursery:

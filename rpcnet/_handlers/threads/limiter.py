@@ -118,6 +118,8 @@ class ThreadLimiter:
         """Counts the threads of streams, and those of a simulation."""
         self.queued: Sized | None = None
         """The calls of the server that have not been started; None if the event loop must never block for a handler."""
+        self.claims_calls = False
+        """Whether this is a worker process, whose node can take back the calls that have not been started."""
         self.has_short_calls = False
         """Whether :meth:`wait_briefly` must follow the calls that were just started."""
         self.is_crowded = False
@@ -225,13 +227,15 @@ class ThreadLimiter:
     ) -> Pending | None:
         """Call a function in a thread without a task; return None if the call needs one. Only for the leader.
 
-        A worker process gives each call a task, so that it claims one call at a time.
+        In a worker process, a call needs one unless it is alone, so that calls are claimed one at a time.
 
         Raises:
             ResourceExhausted: the call gets no thread.
         """
         most = self._config.max_threads
         if len(self._running) >= most or self.queued is None or not uses_trio_threads():
+            return None
+        if self.claims_calls and (self.queued or self._running):
             return None
         now = trio.current_time()
         use = ThreadUse(call.number, method, call.deadline, False, now, id(call), call.note.depth)  # noqa: FBT003 - keywords are slower
