@@ -60,6 +60,15 @@ async def _save(results: AsyncIterator[bytes], files: Transfer, target: Path, pr
         await rpcnet.save_file(target, results, start=files.start, sha256=files.sha256, progress=progress)
 
 
+def _without_optional_frames(method: MethodSchema) -> MethodSchema:
+    """Leave out the fields that also work without frames."""
+    definitions = {
+        name: attrs.evolve(named, fields=tuple(field for field in named.fields if field.older_type is None))
+        for name, named in method.definitions.items()
+    }
+    return attrs.evolve(method, definitions=definitions)
+
+
 def _frame_readers(method: MethodSchema) -> dict[str, Callable[[Any], Any]]:
     """Return a function for each kind of frame in a method. A missing library is reported before the call."""
     readers: dict[str, Callable[[Any], Any]] = {}
@@ -67,8 +76,7 @@ def _frame_readers(method: MethodSchema) -> dict[str, Callable[[Any], Any]]:
         try:
             readers[name] = partial(_read_frame, library_type(name))
         except Unsupported as error:
-            fields = (field for named in method.definitions.values() for field in named.fields)
-            if not any(field.older_type for field in fields):  # such a field also works without frames
+            if any(kind.format == name for kind in every_type(_without_optional_frames(method))):
                 raise InvalidInput(f"{method.full_name} has a {name}: {error}") from None
     return readers
 
