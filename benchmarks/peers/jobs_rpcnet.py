@@ -13,16 +13,16 @@ function = BATCHES[os.environ["BATCH"]].function
 Item, *_, Result = get_type_hints(function).values()
 
 
-@rpcnet.service
+@rpcnet.service(concurrency=1)
 class Jobs:
     """Runs one job in each worker process."""
 
-    @rpcnet.rpc(idempotent=True, concurrency=1)
+    @rpcnet.rpc(idempotent=True)
     def work(self, item: Item) -> Result:
         """Run a job without shared arguments."""
         return function(item)
 
-    @rpcnet.rpc(idempotent=True, concurrency=1)
+    @rpcnet.rpc(idempotent=True)
     def fit(self, number: int, data: np.ndarray) -> int:
         """Run a job of the sweep."""
         return fit(number, data)
