@@ -115,7 +115,13 @@ async def test_a_silent_member_behind_a_working_tunnel_is_avoided_until_it_answe
     def lose_those_for_b(forwarder, direction, datagrams):
         return [(data, address) for data, address in datagrams if address != parse_address(b.address)]
 
-    async with node("a") as a, node("b", a.address) as b, relay_of(a, b) as (_, url), connect_cluster(url) as client:
+    hedge = rpcnet.HedgePolicy(delay=3600)  # for the call that meets the silence
+    async with (
+        node("a") as a,
+        node("b", a.address) as b,
+        relay_of(a, b) as (_, url),
+        connect_cluster(url, hedge=hedge) as client,
+    ):
         with trio.fail_after(PATIENCE / 2):  # before ``silence_timeout``
             await call_until(lambda name: name == "a" and client.statistics().calls > 30)  # slow dials become rare
             await call_until(lambda name: name == "b")
