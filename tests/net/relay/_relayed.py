@@ -45,8 +45,8 @@ def node(name, *seeds, security=SECURITY, bind="127.0.0.1:0", **options):
     return rpcnet.Node(name, bind=bind, seeds=seeds, services=[Echo()], security=security, **options)
 
 
-def connect_cluster(*urls, security=SECURITY, config=PATIENT):
-    return rpcnet.connect_cluster(urls, security=security, config=config)
+def connect_cluster(*urls, security=SECURITY, config=PATIENT, **policies):
+    return rpcnet.connect_cluster(urls, security=security, config=config, **policies)
 
 
 @contextlib.asynccontextmanager
