@@ -444,13 +444,16 @@ class WaitingCalls:
         if isinstance(outcome := outcomes[0], Grant):
             self._claim(outcome)
         elif outcome is not None:
-            self._on_overload(target)
-            raise self._refusal(
-                f"the workers of {target.full_name} are overloaded: after about {outcome:.2f} s of waiting for a slot, "
-                f"the call may not end in the {deadline - self._now():.2f} s that it has left. A caller's timeout "
-                "includes that wait; @rpc(timeout=) limits only the handler"
-            )
+            raise self._too_late(target, outcome, deadline)
         return outcome
+
+    def _too_late(self, target: Target, wait: float, deadline: float) -> ResourceExhausted:
+        self._on_overload(target)
+        return self._refusal(
+            f"the workers of {target.full_name} are overloaded: after about {wait:.2f} s of waiting for a slot, "
+            f"the call may not end in the {deadline - self._now():.2f} s that it has left. A caller's timeout "
+            "includes that wait; @rpc(timeout=) limits only the handler"
+        )
 
     def _claim(self, grant: Grant) -> None:
         self._woken[grant.node.id] -= 1

@@ -29,7 +29,7 @@ from rpcnet._types.annotations import (
     is_plain_stream,
     is_stream,
     show,
-    stream_item,
+    strip,
 )
 from rpcnet._types.constraints import is_dependency, is_field_info, with_constraints
 from rpcnet._types.fields import read_fields
@@ -220,11 +220,28 @@ def _constrained(function: Callable[..., Any], names: Mapping[str, type], where:
 def _written(function: Callable[..., Any], names: Mapping[str, type], where: str) -> dict[str, Any]:
     """Return the annotations with all their metadata, including a default such as ``Field(ge=1)``."""
     found = _unannotated(function) | _resolve(function, names, where, include_extras=True)
-    found = {name: stream_item(hint, where) if is_stream(hint) else hint for name, hint in found.items()}
+    found = {name: _stream_item(hint, where) if is_stream(hint) else hint for name, hint in found.items()}
     for name, parameter in signature_of(function).parameters.items():
         if name in found and is_field_info(parameter.default):
             found[name] = typing.Annotated[found[name], parameter.default]
     return found
+
+
+def _stream_item(annotation: Any, where: str) -> Any:
+    """Return the annotation of a stream's items.
+
+    Raises:
+        ConfigError: the item type is missing, or it is a generator that receives or returns values.
+    """
+    arguments = typing.get_args(strip(annotation))
+    usual = "Iterator" if is_plain_stream(annotation) else "AsyncIterator"
+    if not arguments:
+        raise ConfigError(f"{where}: {show(annotation)} is not supported: specify what it contains, as in {usual}[str]")
+    if len(arguments) > 1 and strip(arguments[1]) is not type(None):
+        raise ConfigError(f"{where}: {show(annotation)} is not supported: a stream cannot receive values; use {usual}")
+    if len(arguments) > 2 and strip(arguments[2]) is not type(None):
+        raise ConfigError(f"{where}: {show(annotation)} is not supported: a stream has no other result; use {usual}")
+    return arguments[0]
 
 
 def _location(where: str, name: str) -> str:
@@ -240,7 +257,7 @@ def _result(function: Callable[..., Any], hints: Mapping[str, Any], where: str) 
         raise ConfigError(f"{location}: an async generator returns a stream; write AsyncIterator[{show(annotation)}]")
     if inspect.isgeneratorfunction(function) and not streams:
         raise ConfigError(f"{location}: a generator returns a stream; write Iterator[{show(annotation)}]")
-    result = stream_item(annotation, location) if streams else annotation
+    result = _stream_item(annotation, location) if streams else annotation
     check_annotation(result, location)
     return result, streams
 
@@ -260,7 +277,7 @@ def _check_streams(hints: Mapping[str, Any], kind: Kind, where: str) -> None:
     for name, annotation in hints.items():
         if not is_stream(annotation) or is_plain_stream(annotation) is (kind is Kind.THREAD):
             continue
-        location, item = _location(where, name), show(stream_item(annotation, _location(where, name)))
+        location, item = _location(where, name), show(_stream_item(annotation, _location(where, name)))
         if kind is Kind.THREAD:
             raise ConfigError(f"{location}: a plain def runs in a thread; write Iterator[{item}], or async def")
         raise ConfigError(f"{location}: a plain iterator would block the event loop; write AsyncIterator[{item}]")
@@ -317,7 +334,7 @@ def _parameter(parameter: inspect.Parameter, hints: Mapping[str, Any], where: st
     annotation = hints[parameter.name]
     default = default_of(parameter)
     if is_stream(annotation):
-        annotation = stream_item(annotation, location)
+        annotation = _stream_item(annotation, location)
         if default is not Requirement.REQUIRED:
             raise ConfigError(f"{location}: a stream cannot have a default")
     check_annotation(annotation, location)

@@ -82,7 +82,6 @@ __all__ = [
     "sent_literal",
     "shared_types",
     "show",
-    "stream_item",
     "strip",
     "union_members",
     "union_tags",
@@ -263,23 +262,6 @@ def is_plain_stream(annotation: Any) -> bool:
 def _base(annotation: Any) -> Any:
     annotation = strip(annotation)
     return typing.get_origin(annotation) or annotation
-
-
-def stream_item(annotation: Any, where: str) -> Any:
-    """Return the annotation of a stream's items.
-
-    Raises:
-        ConfigError: the item type is missing, or it is a generator that receives or returns values.
-    """
-    arguments = typing.get_args(strip(annotation))
-    usual = "Iterator" if is_plain_stream(annotation) else "AsyncIterator"
-    if not arguments:
-        raise ConfigError(f"{where}: {show(annotation)} is not supported: specify what it contains, as in {usual}[str]")
-    if len(arguments) > 1 and strip(arguments[1]) is not type(None):
-        raise ConfigError(f"{where}: {show(annotation)} is not supported: a stream cannot receive values; use {usual}")
-    if len(arguments) > 2 and strip(arguments[2]) is not type(None):
-        raise ConfigError(f"{where}: {show(annotation)} is not supported: a stream has no other result; use {usual}")
-    return arguments[0]
 
 
 @_cached
