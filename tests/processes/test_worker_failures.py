@@ -211,6 +211,7 @@ async def test_a_cancelled_call_costs_its_worker_only_when_nobody_waits_for_its_
         async with trio.open_nursery() as first:
             first.start_soon(work.endless_batch, 1)
             await until(lambda: node.statistics().waiting_calls["Work"] == 1)
+            await until(lambda: node.statistics().batches)  # a call also waits before its process has seen it
             second.start_soon(work.endless_batch, 1)
             await until(lambda: node.statistics().batches["Work.endless_batch"].calls == 2)
             first.cancel_scope.cancel()
