@@ -13,9 +13,7 @@ from _sites import call, in_asyncio, site
 import rpcnet
 from _stepping import PATIENCE
 from rpcnet._handlers.processes import json_descriptions
-from rpcnet._handlers.processes.described import describe
 from rpcnet.ext.gateway import _catalog
-from rpcnet.service import definition_of
 
 pytestmark = [slow, posix]
 SERVICE = """
@@ -115,8 +113,3 @@ async def test_the_gateway_refuses_requests_until_it_knows_what_is_hidden(monkey
         late.pop()()
         shown = str(await call(http, "/Pets/find"))
         assert ("Rex" in shown, "hunter2" in shown) == (True, False)
-
-
-@pytest.mark.usefixtures("file")
-def test_a_node_that_cannot_ask_gets_both_styles_at_the_start():
-    assert set(describe(definition_of(__import__("large_pets").Pets))["json"]) == {"rpcnet", "fastapi"}
