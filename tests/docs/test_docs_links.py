@@ -31,3 +31,9 @@ def test_every_link_leads_somewhere(document: Path) -> None:
         target = document.parent / where if where else document
         assert target.exists(), link
         assert not anchor or anchor in anchors_of(target), link
+
+
+def test_the_pages_that_the_source_names_exist() -> None:
+    sources = (path.read_text(encoding="utf-8") for path in (ROOT / "rpcnet").rglob("*.py"))
+    pages = {page for source in sources for page in re.findall(r"\bdocs/[\w/-]+\.md", source)}
+    assert {page for page in pages if not (ROOT / page).exists()} == set()
