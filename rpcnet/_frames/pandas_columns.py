@@ -27,7 +27,7 @@ import pyarrow as pa
 from pandas.api.extensions import ExtensionArray, ExtensionDtype
 from pandas.tseries.frequencies import to_offset
 
-from rpcnet._types.arrays import ELEMENTS, pack_array
+from rpcnet._types.arrays import ELEMENTS, name_of, pack_array
 from rpcnet._types.delegation import MAX_HASHED
 from rpcnet._types.time_zones import key_of, zone_keys
 
@@ -51,7 +51,7 @@ _FROM_TEXT: dict[str, Any] = {
 
 def is_numeric(dtype: Any) -> bool:
     """Return whether the columns of a dtype are sent as they are."""
-    return isinstance(dtype, np.dtype) and dtype.name.partition("[")[0] in ELEMENTS
+    return isinstance(dtype, np.dtype) and name_of(dtype).partition("[")[0] in ELEMENTS
 
 
 # --- columns

@@ -1,5 +1,8 @@
 """The frames and series of pandas. Columns and axes are sent separately; see ``pandas_columns.py``."""
 
+from collections.abc import Callable
+from importlib import import_module
+from importlib.util import find_spec
 from typing import Any, NotRequired, TypedDict
 
 import numpy as np
@@ -15,6 +18,8 @@ from .pandas_columns import is_numeric, pack_axis, pack_cell, pack_column, unpac
 
 _WIDE = 50
 """More columns are joined by dtype, which takes a copy: pandas is slow with many separate ones, and warns above 100."""
+_FROM_BLOCKS = find_spec("pandas.api.internals") and import_module("pandas.api.internals").create_dataframe_from_blocks
+"""From pandas 3 on. It takes a tenth of the constructor's time, and neither checks nor converts the values."""
 _Array = np.ndarray[Any, Any]
 
 
@@ -80,7 +85,7 @@ def _check_shape(rows: int, columns: int) -> None:
 def _check_free_values(columns: list[Any]) -> None:
     """Apply the limit of one Arrow table to all columns together."""
     arrow = [column for column in columns if isinstance(column.dtype, pd.ArrowDtype)]
-    if free_values(arrow) > FREE_VALUES and free_values(columns) > FREE_VALUES:  # the first is quicker
+    if arrow and free_values(arrow) > FREE_VALUES and free_values(columns) > FREE_VALUES:  # the first is quicker
         raise ValueError(f"at most {FREE_VALUES} values of all its columns may take no space")
 
 
@@ -88,15 +93,13 @@ def _encode_frame(frame: Any) -> PandasFrame:
     head = _pack_head(frame, pd.DataFrame)
     with naming("the labels of the columns"):
         labels = pack_axis(frame.columns)
-    if len(frame) and frame.shape[1] > _WIDE and is_numeric(frame.dtypes.iloc[0]) and len(set(frame.dtypes)) == 1:
+    if len(frame) and frame.shape[1] > _WIDE and is_numeric((dtypes := _dtypes(frame))[0]) and len(set(dtypes)) == 1:
         return {"pandas": (*head, labels, frame.to_numpy())}
     _check_shape(*frame.shape)
-    columns, items = [], list(frame.items())
-    for label, column in items:
-        with naming(f"column {label!r:.60}"):
-            columns.append(pack_column(column))
-    _check_free_values([column for _, column in items])
-    return {"pandas": (*head, labels, columns)}
+    columns = list(frame._iter_column_arrays())  # noqa: SLF001 - a Series for each would take longer than all the rest
+    packed = _each_column(pack_column, columns, frame.columns)
+    _check_free_values(columns)
+    return {"pandas": (*head, labels, packed)}
 
 
 def _decode_frame(sent: PandasFrame) -> Any:
@@ -108,7 +111,7 @@ def _decode_frame(sent: PandasFrame) -> Any:
         labels = unpack_axis(axis)
     if isinstance(values, list) and len(values) == len(labels):
         _check_shape(len(index), len(values))
-        frame = _frame([_column(one, labels, position) for position, one in enumerate(values)], index, labels)
+        frame = _frame(_each_column(unpack_column, values, labels), index, labels)
     elif isinstance(values, list) or not values.size or not is_numeric(values.dtype) or values.ndim != 2:
         raise ValueError("its values do not match its labels")
     else:
@@ -117,11 +120,13 @@ def _decode_frame(sent: PandasFrame) -> Any:
     return frame
 
 
-def _column(sent: Any, labels: Any, position: int) -> Any:
+def _each_column(convert: Callable[[Any], Any], columns: list[Any], labels: Any) -> list[Any]:
+    converted: list[Any] = []
     try:
-        return unpack_column(sent)
+        converted.extend(map(convert, columns))
     except Exception as error:  # noqa: BLE001 - not `naming`, because a long label may repeat without taking space
-        raise ValueError(f"column {_shown(labels, position)}: {error}") from None
+        raise ValueError(f"column {_shown(labels, len(converted))}: {error}") from None
+    return converted
 
 
 def _shown(labels: Any, position: int) -> str:
@@ -136,16 +141,28 @@ def _shown(labels: Any, position: int) -> str:
 
 def _frame(columns: list[Any], index: Any, labels: Any) -> Any:
     _check_free_values(columns)
+    for column in columns:
+        _check_length(column, index)
+    if _FROM_BLOCKS and len(columns) <= _WIDE and all(map(_is_plain, columns)):
+        return _FROM_BLOCKS([(one[None], np.array([at])) for at, one in enumerate(columns)], index, labels)
     rows = pd.RangeIndex(len(index))  # with the real labels, pandas would align the columns
-    series = {position: _series(column, rows) for position, column in enumerate(columns)}
-    frame = pd.DataFrame(series, rows, copy=len(columns) > _WIDE)
+    kept = (_series(one, rows) if one.dtype == object else one for one in columns)  # it would infer other dtypes
+    frame = pd.DataFrame(dict(enumerate(kept)), rows, copy=len(columns) > _WIDE)
     frame.index, frame.columns = index, labels
     return frame
 
 
-def _series(values: Any, index: Any, name: Any = None) -> Any:
+def _is_plain(column: Any) -> bool:
+    return type(column) is np.ndarray and column.dtype.kind in "biufc"
+
+
+def _check_length(values: Any, index: Any) -> None:
     if len(values) != len(index):
         raise ValueError(f"it has {len(values)} values for {len(index)} labels")
+
+
+def _series(values: Any, index: Any, name: Any = None) -> Any:
+    _check_length(values, index)
     series = pd.Series(values, dtype=object if values.dtype == object else None, name=name, copy=False)
     series.index = index
     return series
@@ -162,13 +179,17 @@ def _decode_series(sent: PandasSeries) -> Any:
         return _series(_json_column(cells_of(sent)), _json_index(sent), _json_label(sent.get("name")))
     attributes, index, name, values = sent["pandas_series"]
     (attributes, index), name = _unpack_head(attributes, index), unpack_cell(name)
-    series = _series(_column(values, [name], 0), index, name)
+    series = _series(_each_column(unpack_column, [values], [name])[0], index, name)
     series.attrs = attributes
     return series
 
 
+def _dtypes(frame: Any) -> Any:
+    return frame._mgr.get_dtypes()  # noqa: SLF001 - `dtypes` would create a Series
+
+
 def _count_objects(value: Any) -> int:
-    dtypes = [value.index.dtype, *(value.dtypes if value.ndim == 2 else [value.dtype])]
+    dtypes = [value.index.dtype, *(_dtypes(value) if value.ndim == 2 else [value.dtype])]
     columns = sum(isinstance(one, np.dtypes.ObjectDType) for one in dtypes) - isinstance(value.index, pd.MultiIndex)
     return len(value) * columns
 

@@ -38,6 +38,7 @@ ELEMENTS = {
 TEXT_ELEMENTS = {"str": "u4", "bytes": "u1", "object": "u1", "string": "u1"}
 """The same for text. The first two have a width, as in ``str[5]``; the others are UTF-8, each followed by ``_END``."""
 ALL_ELEMENTS = ELEMENTS | TEXT_ELEMENTS
+_NAMES = {f"{order}{code}": name for name, code in ELEMENTS.items() if name[0] in "uif" for order in "<>|"}
 _END = b"\xff"
 _WITH_WIDTH = re.compile(r"(?:str|bytes)\[([1-9][0-9]{0,6})\]")
 
@@ -235,7 +236,7 @@ def pack_array(value: Any) -> TypedArray:
         raise ValueError(
             f"expected ndarray, got its subclass {name}, whose own data would be lost; convert it to an ndarray"
         )
-    element = _name_of(value.dtype)
+    element = _element_name(value.dtype)
     by_column = value.flags.f_contiguous and not value.flags.c_contiguous
     flat = (value.T if by_column else numpy.ascontiguousarray(value)).reshape(-1)
     is_little = value.dtype.str[0] != ">"
@@ -243,8 +244,13 @@ def pack_array(value: Any) -> TypedArray:
     return TypedArray(element, data, value.shape, by_column=by_column, is_little=is_little)
 
 
-def _name_of(dtype: Any) -> str:
-    name: str = dtype.name
+def name_of(dtype: Any) -> str:
+    """Return ``dtype.name``, which numpy takes several microseconds to compute."""
+    return _NAMES.get(dtype.str) or dtype.name
+
+
+def _element_name(dtype: Any) -> str:
+    name = name_of(dtype)
     if dtype.kind in "US":
         name = f"str[{dtype.itemsize // 4}]" if dtype.kind == "U" else f"bytes[{dtype.itemsize}]"
     elif dtype.kind == "T" and dtype == type(dtype)():  # without a missing value

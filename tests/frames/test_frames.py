@@ -1,5 +1,6 @@
 """Frames, series and sparse matrices: what arrives, and what the sender and the receiver reject."""
 
+import cProfile
 import dataclasses
 import importlib
 import os
@@ -117,6 +118,13 @@ def test_numbers_are_neither_copied_nor_visited(shape):
     assert found.equals(frame)
 
 
+def test_a_frame_is_converted_without_a_series_for_each_column():
+    frame, profile = sales().astype({"shop": "string"}), cProfile.Profile()
+    for one in (frame, frame[["amount"]]):
+        assert_same(one, profile.runcall(arrived, one))
+    assert pd.Series.__init__.__code__ not in [entry.code for entry in profile.getstats()]
+
+
 def unsupported():
     class Special(pd.DataFrame):
         pass
@@ -129,7 +137,7 @@ def unsupported():
         pd.date_range("2024", periods=1, tz=importlib.import_module("dateutil.tz").tzoffset(None, 60)),
         pd.Categorical([], ["a", *range(1000)]),
     ):
-        yield pd.DataFrame, pd.DataFrame({"odd": column}), "column 'odd'"
+        yield pd.DataFrame, pd.DataFrame({"even": range(len(column)), "odd": column}), "column 'odd'"
     yield pd.Series, pd.Series(0, pd.date_range("2024", periods=2, freq=pd.DateOffset(months=1))), "the index"
     yield pd.Series, pd.Series(0, pd.bdate_range("2024", periods=2, freq="C", weekmask="Mon")), "the index"
     yield pd.DataFrame, Special(), "its subclass Special"

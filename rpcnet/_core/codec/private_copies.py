@@ -123,7 +123,7 @@ class _DeepCopy:
         try:
             sent = custom.encode(value)
             made = custom.decode(self.of(sent))
-            if type(made) is type(value) and difference(custom.encode(made), sent) is None:
+            if type(made) is type(value) and (custom.library_name or difference(custom.encode(made), sent) is None):
                 return made
         except Bulky:
             raise
