@@ -194,6 +194,7 @@ class ClusterClient:
         key = self._caller.checked_key(key)
         target = functools.partial(
             Target,
+            shares_arguments=self._host.config.share_arguments,
             timeout=checked_timeout(timeout),
             where=Selector.parse(where),
             node=node,

@@ -327,6 +327,11 @@ class RpcConfig:
     A single larger request waits until no other is in flight. If answers of more than this size wait for the peer, its
     new calls wait here.
     """
+    share_arguments: bool = attrs.field(default=True, validator=_is_bool)
+    """Whether a large argument that repeats crosses a connection only once. Both sides must allow it.
+
+    Turn it off in a service that passes on the data of several users, whose timing could show that two sent the same.
+    """
     max_metadata_bytes: int = attrs.field(default=8192, validator=_between(0, 1 << 20))
     """Largest encoded metadata of a call."""
     propagate_metadata: Collection[str] = attrs.field(default=(), converter=_names, validator=_are_keys)

@@ -113,7 +113,8 @@ class Connection:
             ConfigError: the class is not a service, or the timeout is wrong.
         """
         encoded = encode_metadata(metadata or {}, self._config.max_metadata_bytes)
-        target = functools.partial(Target, timeout=checked_timeout(timeout), where=_ANYBODY, metadata=encoded)
+        timeout, shares = checked_timeout(timeout), self._config.share_arguments
+        target = functools.partial(Target, timeout=timeout, where=_ANYBODY, metadata=encoded, shares_arguments=shares)
         return cast("T", make_stub(self._caller, service, self._config, target))
 
     @sends_arguments

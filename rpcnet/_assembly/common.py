@@ -126,5 +126,6 @@ def hello_of(
         stream_window_bytes=config.stream_window_bytes,
         tracebacks=config.tracebacks,
         two_way=bool(node_id),
+        keeps_parts=config.share_arguments,
         services=services,
     )

@@ -78,6 +78,7 @@ class MethodsByName:
             node=node,
             key=key,
             wait_for_worker=wait_for_worker,
+            shares_arguments=self._config.share_arguments,
             metadata=encode_metadata(metadata or {}, self._config.max_metadata_bytes),
         )
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import cast
 
 from rpcnet._core.codec.method_codec import MethodCodec
+from rpcnet._core.codec.shared_parts import unshared
 from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet._net.rpc.codec_threads import decoded
 from rpcnet._services.keys import DEFAULT_SPILL_OVER, KeyRule
@@ -39,18 +40,22 @@ class Keys:
     Args:
         codec: that of the method.
         fixed: the key of the stub, which takes the place of a declared one.
+        shares: whether the arguments may share their long parts with those of other calls.
     """
 
-    __slots__ = ("_codec", "are_used", "encode_arguments", "fixed", "rule", "spill_over")
+    __slots__ = ("_codec", "_encode", "are_used", "encode_arguments", "fixed", "rule", "spill_over")
 
-    def __init__(self, codec: MethodCodec, fixed: str | None) -> None:
+    def __init__(self, codec: MethodCodec, fixed: str | None, *, shares: bool = True) -> None:
         self._codec = codec
+        self._encode: Callable[..., bytes] = codec.encode_arguments
+        if not shares:
+            self._encode = lambda *args, **kwargs: unshared(codec.encode_arguments(*args, **kwargs))
         self.fixed: str | None = fixed
         self.rule: KeyRule | None = None
         self.spill_over: int = DEFAULT_SPILL_OVER
         self.are_used: bool = fixed is not None
         """Whether any call may have a key."""
-        self.encode_arguments: Callable[..., bytes] = codec.encode_arguments
+        self.encode_arguments: Callable[..., bytes] = self._encode
         """Works like the method of the codec."""
         self.use(codec.definition.key)
 
@@ -66,7 +71,7 @@ class Keys:
         kwargs: Mapping[str, object],
         may_block: bool = True,  # noqa: FBT001, FBT002 - as in the codec
     ) -> bytes:
-        return _with_key(self._codec.encode_arguments(args, kwargs, may_block), self._key_in(args, kwargs))
+        return _with_key(self._encode(args, kwargs, may_block), self._key_in(args, kwargs))
 
     def _key_in(self, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
         return self._codec.key_in(cast(KeyRule, self.rule), args, kwargs) if self.fixed is None else self.fixed

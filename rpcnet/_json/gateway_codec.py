@@ -12,6 +12,7 @@ import attrs
 
 from rpcnet._core.codec.method_codec import MethodCodec, compile_method
 from rpcnet._core.codec.native import Engine
+from rpcnet._core.codec.shared_parts import unshared
 from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet._core.schemas.contracts import Contract, contract_of, described_service, use_contract
 from rpcnet._core.schemas.schema import MethodSchema, read_description
@@ -112,10 +113,10 @@ class GatewayCodec(VariantCodec):
         if is_separate:
             pairs = zip(self.definition.parameters, args, strict=False)
             args = tuple([self._separate(parameter, value, may_block=may_block) for parameter, value in pairs])
-        body: bytes | Parts = super().encode_arguments(args, kwargs, may_block)
+        # By the timing of a shared argument, one HTTP client could learn what another has sent.
+        body: bytes | Parts = unshared(super().encode_arguments(args, kwargs, may_block))
         head = self._heads[is_separate]
-        # Without the layout, nothing is shared: by its timing, one HTTP client could learn what another has sent.
-        return cast(bytes, Parts(body.content[0]).after(head)) if isinstance(body, Parts) else head + body
+        return cast(bytes, body.after(head)) if isinstance(body, Parts) else head + body
 
     def key_in(self, rule: KeyRule, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
         """Return the key of a call, also from an argument that is still JSON."""

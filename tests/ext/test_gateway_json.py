@@ -442,6 +442,27 @@ async def test_the_page_needs_no_other_host_and_its_files_need_the_token():
         assert (await http.get("/docs/__init__.py", headers=token)).status_code == 404
 
 
+@pytest.mark.slow
+@in_both_styles
+@in_asyncio
+async def test_requests_of_http_clients_share_no_argument(style):
+    @rpcnet.service
+    class Texts:
+        @rpcnet.rpc
+        async def size(self, text: str) -> int:
+            return len(text)
+
+    gateway, text = Gateway(["Texts"], json_style=style), "x" * 200_000
+    async with (
+        rpcnet.ext.asyncio.Node(bind="127.0.0.1:0", services=[Texts()]) as node,
+        rpcnet.ext.asyncio.connect_cluster([node.address]) as client,
+        gateway.serving(client),
+        client_of(gateway) as http,
+    ):
+        assert await asyncio.gather(*(call(http, "/Texts/size", text=text) for _ in range(5))) == [len(text)] * 5
+        assert node.statistics().port.bytes_received > 5 * len(text)
+
+
 # --- invalid calls, and other versions
 
 HEAD = b"\x42\x01\x01"

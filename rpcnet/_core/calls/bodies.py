@@ -357,7 +357,7 @@ class Hello:
     knows_notes: bool = True
     """Whether the sender reads notes, and can send its own calls to another node unless their notes deny that."""
     keeps_parts: bool = True
-    """Whether the sender understands SHARE, SPLICED_CALL and KEEP."""
+    """Whether the sender accepts SHARE, SPLICED_CALL and KEEP."""
     services: tuple[ServiceEntry, ...] = ()
     """The services that the sender offers."""
 

@@ -649,7 +649,7 @@ class ServerSession(Session):
 
     def _on_sharing(self, stream_id: int, stream: InboundStream, frame: Frame) -> None:
         """Handle a frame about shared parts, which early data must not have; see ``shared_arguments.py``."""
-        kind = None if self.link.is_early else frame.kind
+        kind = frame.kind if self._hello.keeps_parts and not self.link.is_early else None
         is_first = stream.kind is StreamKind.CALL and stream.call_id is None
         if kind == FrameKind.KEEP and stream.kind is _LANE:
             self._kept_parts.on_keep(bytes(frame.body))
