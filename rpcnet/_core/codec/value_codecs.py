@@ -27,10 +27,10 @@ from rpcnet.errors import ApplicationError, Internal, InvalidArgument, ResourceE
 from rpcnet.service import MethodDefinition
 
 from .bulky import BULKY_BYTES, Bulky, TooManyValues, is_out_of_memory
-from .cbor import CBOR_ERRORS, MessageSizer, TooLarge, reason
+from .cbor import CBOR_ERRORS, LARGE, MessageSizer, TooLarge, reason
 from .native import DECLINING, Native, decode_long
 from .scalars import Conversion, Mismatch
-from .shared_parts import SHARED_BYTES, with_shared_parts
+from .shared_parts import SHARED_BYTES, join_arguments, with_shared_parts
 from .typed_arrays import Parts
 from .zones import latest_zoned, with_zones
 
@@ -277,11 +277,21 @@ class ArgumentsCodec(ValueCodec):
         ]
 
     def _write(self, packed: Any, *, may_change: bool) -> bytes:
+        if len(packed) > 1 and self._sizer.tally.count >= LARGE:
+            return self._write_each(packed)
         found: bytes | Parts = self._sizer.encode(packed[0] if len(packed) == 1 else packed, may_change=False)
         if isinstance(found, Parts):
             found = found.captured() if len(found) <= self._max_bytes else found
             return cast(bytes, found.after(_ONE) if len(packed) == 1 else found)
         return _ONE + found if len(packed) == 1 else found
+
+    def _write_each(self, packed: Any) -> bytes:
+        written: list[bytes] = []
+        for each in packed:
+            if sum(map(len, written)) > self._max_bytes:
+                raise TooLarge
+            written.append(self._sizer.encode(each))
+        return join_arguments(written)
 
     def _long(self, body: bytes, packed: Any) -> bytes:
         return with_shared_parts(body, lambda index: self._size_of(packed[index]))
