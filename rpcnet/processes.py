@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import io
 import logging
 import math
 import pickle
 from collections.abc import Callable, Mapping, Sequence
+from types import FunctionType
 from typing import Any, Literal
 
 import attrs
 
 from ._services.application import ApplicationConfigError, split_name
-from ._services.scripts import MAIN, name_of_class, running_script
+from ._services.scripts import MAIN, lost_roots, name_of_class, running_script
 from ._util.checks import is_number, is_whole_number
 from ._util.hidden import Hidden, hides_variables
 from ._util.processors import usable_processors
@@ -79,6 +81,8 @@ class ProcessPool:
     """Whether the node starts with all of its processes, and not with the first."""
     _kill_cancelled_after = math.inf
     """A shorter ``kill_after`` that only applies to cancelled handlers."""
+    _launcher: Any = None
+    """A ``Launcher`` that replaces the usual one."""
 
     @hides_variables
     def __init__(
@@ -97,7 +101,6 @@ class ProcessPool:
         apps = _names_of(app)
         if arguments and len(apps) > 1:
             raise ConfigError("arguments: can only be given to a single class")
-        self._script = Hidden(running_script() if any(split_name(each)[0] == MAIN for each in apps) else None)
         for argument, names in (("middleware", middleware), ("client_middleware", client_middleware)):
             for name in () if names is None else names if isinstance(names, (list, tuple)) else [names]:
                 _check_name(argument, name)
@@ -127,12 +130,16 @@ class ProcessPool:
         """The name of the middleware in the worker processes."""
         self.client_middleware: str | Sequence[str] | None = client_middleware
         """The name of their client middleware."""
-        self._set_arguments({} if arguments is None else arguments)
+        pickled = self._set_arguments({} if arguments is None else arguments)
+        names = apps + [name_of_class(each) for each in pickled if each.__module__ == MAIN and not isinstance(app, str)]
+        self._script = Hidden(running_script() if any(each.startswith(f"{MAIN}:") for each in names) else None)
+        self._roots = [] if isinstance(app, str) else lost_roots([*apps, *(str(each.__module__) for each in pickled)])
         self._on_reload: list[Callable[[], None]] = []
 
-    def _set_arguments(self, arguments: Mapping[str, object]) -> None:
-        """Set the arguments of the processes that start from now on."""
-        self._arguments = _pickled(arguments)
+    def _set_arguments(self, arguments: Mapping[str, object]) -> list[Any]:
+        """Set the arguments of the processes that start from now on; return the classes and functions in them."""
+        self._arguments, named = _pickled(arguments)
+        return named
 
     def __repr__(self) -> str:
         """Return the application and the number of processes."""
@@ -149,11 +156,22 @@ class ProcessPool:
             reload()
 
 
-def _pickled(arguments: object) -> Hidden[bytes]:
+def _pickled(arguments: object) -> tuple[Hidden[bytes], list[Any]]:
+    """Return a pickle, and the classes and functions that it refers to by name."""
+    named: list[Any] = []
+
+    class Pickler(pickle.Pickler):
+        def reducer_override(self, value: object) -> Any:
+            if isinstance(value, (type, FunctionType)):
+                named.append(value)
+            return NotImplemented
+
     if not isinstance(arguments, Mapping) or not all(isinstance(name, str) for name in arguments):
         raise ConfigError("arguments: must be a dictionary with the names of parameters as keys")
     try:
-        return Hidden(pickle.dumps(dict(arguments)))
+        with io.BytesIO() as file:
+            Pickler(file).dump(dict(arguments))
+            return Hidden(file.getvalue()), named
     except Exception as error:  # noqa: BLE001 - pickling runs code of the application
         raise ConfigError(f"arguments: cannot be pickled for the worker processes: {error}") from None
 

@@ -97,7 +97,7 @@ class ProcessPools:
                     pool,
                     name,
                     config,
-                    launcher=Launcher(pool.app, self.n_processes),
+                    launcher=pool._launcher or Launcher(pool.app, self.n_processes, pool._roots),  # noqa: SLF001
                     about_node=about_node,
                     draining=draining,
                     on_described=self._serve,

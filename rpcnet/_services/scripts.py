@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import reduce
-from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.machinery import FileFinder, ModuleSpec, SourceFileLoader
 from importlib.util import module_from_spec
 from pathlib import Path
 from typing import NamedTuple
@@ -55,6 +55,22 @@ def running_script() -> Script | None:
     return Script(os.fsencode(path.absolute()), name, [os.fsencode(each) for each in sys.argv])
 
 
+def lost_roots(names: Iterable[str]) -> list[str]:
+    """Return the directories from which some modules were imported, and to which ``sys.path`` no longer leads.
+
+    In a notebook it contains the working directory, which may have changed since the import.
+    """
+    searched = {finder.path for finder in list(sys.path_importer_cache.values()) if isinstance(finder, FileFinder)}
+    lost = set(map(os.path.realpath, searched)) - {os.path.realpath(str(entry)) for entry in sys.path}
+    roots: list[str] = []
+    for name in names:
+        spec = getattr(sys.modules.get(name.partition(":")[0]), "__spec__", None)
+        if spec is not None and spec.has_location:
+            depth = spec.name.count(".") + (spec.submodule_search_locations is not None)
+            roots += map(os.path.realpath, Path(spec.origin).parents[depth : depth + 1])
+    return [root for root in dict.fromkeys(roots) if root in lost]
+
+
 def name_of_class(cls: type) -> str:
     """Return ``"module:attribute"`` for a class.
 
@@ -65,7 +81,7 @@ def name_of_class(cls: type) -> str:
     is_main = module is sys.modules[MAIN]
     if is_main and running_script() is None:
         raise ConfigError(
-            f"{name} is defined in a notebook cell or an interactive session, where worker processes cannot import it: "
+            f"{name} is defined in a notebook cell, a REPL or `python -c`, where worker processes cannot import it: "
             f"put it in a file, as with `%%writefile jobs.py`, and use `from jobs import {name.partition('.')[0]}`"
         )
     if reduce(lambda found, part: getattr(found, part, None), name.split("."), module) is None:

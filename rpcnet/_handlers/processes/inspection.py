@@ -35,11 +35,9 @@ class Inspector:
         self._unsent = b""
         self._is_pending = False
 
-    def open(self, stack: ExitStack) -> socket.socket:
-        """Open the socket until the stack is closed, and return the end for the worker process."""
-        ours, theirs = socket.socketpair()
-        self._socket = stack.enter_context(trio.socket.from_stdlib_socket(ours))
-        return theirs
+    def open(self, sock: socket.socket, stack: ExitStack) -> None:
+        """Use a socket until the stack is closed."""
+        self._socket = stack.enter_context(trio.socket.from_stdlib_socket(sock))
 
     async def ask(self, *arguments: object) -> Any:
         """Return the response of the worker process; None if it has ended. A checkpoint, and safe to cancel."""

@@ -1,4 +1,4 @@
-"""The command line, the environment and the working directory of worker processes.
+"""The command line, the descriptors, the environment and the working directory of worker processes.
 
 The rules of this file:
 
@@ -12,14 +12,20 @@ from __future__ import annotations
 
 import contextlib
 import os
+import socket
 import subprocess
 import sys
+from collections.abc import AsyncGenerator, Sequence
 from pathlib import Path
+from typing import Any
 
 import attrs
+import trio
 
 from rpcnet._util.instruments import auto_instrumentation_path
 from rpcnet._util.processors import usable_processors
+
+from .claims import ClaimIssuer
 
 _MAIN = "rpcnet._assembly.run_worker"
 """A running node still starts this module after an upgrade has replaced the files of rpcnet."""
@@ -39,6 +45,33 @@ class Launch:
     """None for that of the node."""
     path: list[str]
     """Its ``sys.path``."""
+    child: Child | None = None
+    """The process, if it runs already."""
+
+
+class Child:
+    """A worker process that may not run yet, with the node's ends of its descriptors."""
+
+    def __init__(self) -> None:
+        self.process: trio.Process | None = None
+        with contextlib.ExitStack() as stack:
+            pairs = [[stack.enter_context(end) for end in socket.socketpair()] for _ in range(4)]
+            (self.calls, self.log, self.inspection, self.parts), self._theirs = zip(*pairs, strict=True)
+            self.claims = stack.enter_context(contextlib.closing(ClaimIssuer()))
+            self.close = stack.pop_all().close
+
+    async def spawn(self, launch: Launch) -> trio.Process:
+        """Start the process, unless it runs already."""
+        if self.process is None:
+            descriptors = [end.fileno() for end in self._theirs]
+            descriptors.insert(2, self.claims.pipe)
+            command = [*launch.command, *map(str, descriptors)]
+            self.process = await spawn(
+                command, stdin=subprocess.DEVNULL, env=launch.environment, cwd=launch.directory, pass_fds=descriptors
+            )
+            for end in self._theirs:
+                end.close()
+        return self.process
 
 
 class Launcher:
@@ -47,10 +80,11 @@ class Launcher:
     Args:
         app: the name of the application.
         n_processes: the number of worker processes in all pools of the node.
+        roots: directories to search before ``sys.path``.
     """
 
-    def __init__(self, app: str, n_processes: int) -> None:
-        self._app = app
+    def __init__(self, app: str, n_processes: int, roots: Sequence[str] = ()) -> None:
+        self._app, self._roots = app, roots
         self._threads = max(1, usable_processors() // n_processes)
         self._link: tuple[Path, Path] | None = None
         """The working directory through a symbolic link, and where that pointed at first."""
@@ -75,11 +109,55 @@ class Launcher:
             options = [option for option in options if option not in ("-E", "-I")]  # they would ignore that
         if (instrumenting := auto_instrumentation_path()) is not None:  # older versions remove it from the variable
             environment["PYTHONPATH"] = os.pathsep.join(filter(None, (instrumenting, environment.get("PYTHONPATH"))))
-        directory, path = None, [str(entry) for entry in sys.path]
+        directory, path = None, [*self._roots, *map(str, sys.path)]
         if self._link is not None:
             directory = Path(os.path.realpath(self._link[0]))
             path = [_moved(entry, self._link, directory) for entry in path]
         return Launch([sys.executable, *options, "-P", "-m", _MAIN, self._app], environment, directory, path)
+
+
+class EagerLauncher(Launcher):
+    """Starts the processes of a program's only pool before its node, so that their imports overlap with the node's.
+
+    A replacement gets what the first process got. Otherwise a relative path would mean different files in different
+    processes, once the program has changed its directory.
+    """
+
+    def __init__(self, app: str, n_processes: int, roots: Sequence[str]) -> None:
+        super().__init__(app, n_processes, roots)
+        self._launches = list(map(super().launch, range(n_processes)))
+        self._children: dict[int, Child] = {}
+        self._directory: Path | None = None
+        with contextlib.suppress(OSError):  # it was deleted
+            self._directory = Path.cwd()
+
+    def launch(self, index: int) -> Launch:
+        """Return how to start the worker process with a number, or hand over the one that runs."""
+        directory = self._directory if self._directory and self._directory.is_dir() else None
+        return attrs.evolve(self._launches[index], directory=directory, child=self._children.pop(index, None))
+
+    @contextlib.asynccontextmanager
+    async def started(self) -> AsyncGenerator[None, None]:
+        """Start the processes, and kill those that the node has not taken over by the end of a block."""
+        try:
+            with contextlib.suppress(OSError):  # the node tries again, and reports it
+                for index, launch in enumerate(self._launches if sys.platform != "win32" else ()):
+                    child = self._children[index] = Child()
+                    await child.spawn(launch)
+            yield
+        finally:
+            for child in self._children.values():
+                child.close()
+                if child.process is not None:
+                    child.process.kill()
+                    with trio.CancelScope(shield=True):
+                        await child.process.wait()
+
+
+async def spawn(command: Sequence[str], **options: Any) -> trio.Process:
+    """Start a process in a session of its own, which signals to the node's process group do not reach."""
+    options["start_new_session"] = True
+    return await trio.lowlevel.open_process(command, **options)
 
 
 def _interpreter_options() -> list[str]:

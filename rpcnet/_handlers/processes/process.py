@@ -25,8 +25,6 @@ import logging
 import math
 import os
 import signal
-import socket
-import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -50,7 +48,7 @@ from .claims import ClaimIssuer
 from .counters import Batches, ClientCounts, Loaded, read_batches
 from .described import Described
 from .inspection import Inspector
-from .launching import Launch
+from .launching import Child, Launch
 from .logs import log_received
 from .passed_parts import pass_parts
 from .process_socket import OTHER_VERSION, RUN_TIME_UNIT, SOCKET_VERSION, CallHeader, Message, ProcessSocket, message_of
@@ -289,25 +287,13 @@ class WorkerProcess:
                 self._end(code, settings["name"])
 
     async def _spawn(self, launch: Launch, stack: contextlib.ExitStack) -> tuple[trio.Process, ProcessSocket]:
-        with contextlib.ExitStack() as inherited:
-            sockets, descriptors = [], []
-            for _ in ("calls", "log"):
-                ours, theirs = socket.socketpair()
-                sockets.append(ProcessSocket(stack.enter_context(ours), waits=False))
-                descriptors.append(inherited.enter_context(theirs).fileno())
-            self._socket, self._claims = sockets[0], ClaimIssuer()
-            stack.callback(self._claims.close)
-            descriptors.append(self._claims.pipe)
-            descriptors.append(inherited.enter_context(self.inspector.open(stack)).fileno())
-            ours, theirs = socket.socketpair()
-            ours.settimeout(0)
-            self._parts_socket = stack.enter_context(ours)
-            descriptors.append(inherited.enter_context(theirs).fileno())
-            command = [*launch.command, *map(str, descriptors)]
-            self._process = await spawn(
-                command, stdin=subprocess.DEVNULL, env=launch.environment, cwd=launch.directory, pass_fds=descriptors
-            )
-        return self._process, sockets[1]
+        child = stack.enter_context(contextlib.closing(launch.child or Child()))
+        self._socket, self._claims = ProcessSocket(child.calls, waits=False), child.claims
+        self.inspector.open(child.inspection, stack)
+        child.parts.settimeout(0)
+        self._parts_socket = child.parts
+        self._process = await child.spawn(launch)
+        return self._process, ProcessSocket(child.log, waits=False)
 
     async def _receive(self, sock: ProcessSocket) -> None:
         try:
@@ -556,12 +542,6 @@ class WorkerProcess:
         self._waiting_inside, self.batches, self._batch_owners = waiting, read_batches(batches), owners
         if self.stalled_since is not None and not self._claims.unclaimed:
             self.stalled_since = None
-
-
-async def spawn(command: Sequence[str], **options: Any) -> trio.Process:
-    """Start a process in a session of its own, which signals to the node's process group do not reach."""
-    options["start_new_session"] = True
-    return await trio.lowlevel.open_process(command, **options)
 
 
 def _cause_of_exit(code: int) -> str:

@@ -60,10 +60,10 @@ from .counters import Batches, ClientCounts, Loaded, total, total_client, total_
 from .described import Described, changes, use_descriptions
 from .jobs import PoolJobs
 from .json_descriptions import JsonDescriptions
-from .launching import Launcher
+from .launching import Launcher, spawn
 from .logs import log_levels
 from .placement import Placement
-from .process import Job, Route, State, WorkerProcess, spawn
+from .process import Job, Route, State, WorkerProcess
 from .process_socket import Message
 
 log = logging.getLogger("rpcnet.node")

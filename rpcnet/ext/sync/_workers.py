@@ -12,14 +12,15 @@ from __future__ import annotations
 
 import secrets
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncGenerator, Iterable, Mapping
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import NoReturn
 
 import attrs
 
 import rpcnet
-from rpcnet import ClientCall, ConfigError, Middleware, ProcessPool, RetryPolicy, RpcConfig
+from rpcnet import ClientCall, ConfigError, Middleware, ProcessPool, RetryPolicy, RpcConfig, Security
 from rpcnet._assembly.common import checked_config
 from rpcnet._net.security.identity import import_security
 from rpcnet._services.application import check_not_importing
@@ -41,6 +42,18 @@ class _LocalPool(ProcessPool):
 
     _waits_for_all = True
     _kill_cancelled_after = 1.0
+
+    @asynccontextmanager
+    async def served(self, security: Security, config: RpcConfig) -> AsyncGenerator[str, None]:
+        """Start the processes and then their node, and yield its address."""
+        from rpcnet._handlers.processes.launching import EagerLauncher  # noqa: PLC0415 - other clients do not need it
+
+        self._launcher = EagerLauncher(self.app, self.workers, self._roots)
+        async with (
+            self._launcher.started(),
+            rpcnet.Node("local", services=[self], security=security, config=rpcnet.NodeConfig(rpc=config)) as node,
+        ):
+            yield node.address
 
 
 class _OwnWorkers(OwnConnection):
@@ -107,9 +120,8 @@ def start_workers(
         rpcnet.connect_cluster, security=security, config=config, retry=retry, middleware=check_middleware(middleware)
     )
     connect(["127.0.0.1:1"])  # checks the arguments, and connects to nothing
-    node = rpcnet.Node("local", services=[pool], security=security, config=rpcnet.NodeConfig(rpc=config))
-    thread = ClientThread(lambda: node, _PEER)
-    source = _OwnWorkers(lambda: connect([node.address]), thread)
+    thread = ClientThread(partial(pool.served, security, config), _PEER)
+    source = _OwnWorkers(lambda: connect([thread.opened(NEVER)[1]]), thread)
     client = ClusterClient(source, timeout, config)
     try:
         thread.start()

@@ -8,6 +8,7 @@ import gc
 import os
 import pickle
 import re
+import secrets
 import select
 import signal
 import subprocess
@@ -20,6 +21,7 @@ import pytest
 from _shop import Shop
 
 import rpcnet
+from rpcnet._handlers.processes import launching
 from rpcnet.ext.sync import connect_cluster, scatter, start_workers
 
 pytestmark = [pytest.mark.untraced, pytest.mark.skipif(sys.platform != "linux", reason="follows processes by pidfd")]
@@ -192,6 +194,78 @@ def test_a_class_below_the_guard_is_explained(here):
 
 
 @pytest.mark.slow
+def test_an_argument_may_have_a_class_of_the_script_although_the_service_is_in_a_module(here):
+    main = """
+from jobs import Box, Jobs, start_workers
+class Dozens:
+    n = 24
+if __name__ == "__main__":
+    print(start_workers(Jobs, workers=1, arguments={"whole": Dozens()}).call(Jobs.divide, Box(2)))
+"""
+    Path("jobs.py").write_text(JOBS)
+    Path("main.py").write_text(main)
+    assert outputs("main.py") == ("Box(n=12)\n", "")
+    assert "Dozens is defined in a notebook cell, a REPL or `python -c`" in outputs("-c", main)[1]
+
+
+MOVING = """
+import os
+from contextlib import suppress
+import rpcnet.ext.sync
+from farm.places import Places
+
+os.chdir("first")
+with rpcnet.ext.sync.start_workers(Places, workers=1) as cluster:
+    print(cluster.call(Places.here))
+    os.chdir("../second")
+    with suppress(rpcnet.Unavailable):
+        cluster.call(Places.crash)
+    print(cluster.call(Places.here))
+"""
+PLACES = """
+import os, rpcnet
+
+@rpcnet.service(concurrency=1)
+class Places:
+    @rpcnet.rpc
+    def here(self) -> str:
+        return os.path.basename(os.getcwd())
+
+    @rpcnet.rpc
+    def crash(self) -> None:
+        os._exit(1)
+"""
+
+
+@pytest.mark.slow
+def test_a_change_of_directory_gives_no_process_other_code_or_other_files(here):
+    for directory in ("farm", "first/farm", "second"):
+        Path(directory).mkdir(parents=True)
+        Path(directory, "__init__.py").touch()
+    Path("farm/places.py").write_text(PLACES)
+    Path("first/farm/places.py").write_text(PLACES.replace("os.getcwd()", "'other code'"))
+    output, errors = outputs("-c", MOVING)
+    assert output == "first\nfirst\n", errors
+
+
+@pytest.mark.slow
+def test_processes_start_before_their_node_and_end_if_it_cannot(monkeypatch):
+    async def spawn(*args, real=launching.spawn, **kwargs):
+        started.append(await real(*args, **kwargs))
+        return started[-1]
+
+    def fail(*args, **kwargs):
+        raise MemoryError
+
+    started = []
+    monkeypatch.setattr(launching, "spawn", spawn)
+    monkeypatch.setattr(rpcnet.Node, "__init__", fail)
+    with pytest.raises(MemoryError):
+        start_workers(Pids, workers=2)
+    assert [process.returncode for process in started] == [-signal.SIGKILL] * 2
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("number", ["SIGKILL", "SIGINT"])
 def test_a_busy_process_does_not_outlive_its_program(here, number):
     Path("jobs.py").write_text(guarded("with start_workers(Jobs, workers=1) as pool: pool.call(Jobs.hang, 'pipe')"))
@@ -204,7 +278,9 @@ def test_a_busy_process_does_not_outlive_its_program(here, number):
 
 
 @pytest.mark.slow
-def test_all_processes_are_ready_and_belong_to_their_client_alone():
+def test_all_processes_are_ready_and_belong_to_their_client_alone(monkeypatch):
+    monkeypatch.setenv("RPCNET_SECRET", secrets.token_urlsafe(32))  # the stranger below has both
+    monkeypatch.setenv("RPCNET_CLUSTER", "local")
     with start_workers(Pids, Relay, workers=2) as cluster:
         with scatter(cluster.method(Pids.pid), range(2)) as results:
             pids = set(results)
