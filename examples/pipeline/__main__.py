@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import argparse
+import sys
 import tempfile
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
 
+import rpcnet
+
 from .sales import report
+from .tables import BadFile
 
 
 def generate(directory: Path, rows: int) -> Path:
@@ -43,7 +47,10 @@ def main() -> None:
     if min(options.rows, options.chunk_rows) < 1:
         parser.error("--rows and --chunk-rows must be at least 1")
     with tempfile.TemporaryDirectory() as scratch:
-        result = report(options.data or generate(Path(scratch), options.rows), options.seed, options.chunk_rows)
+        try:
+            result = report(options.data or generate(Path(scratch), options.rows), options.seed, options.chunk_rows)
+        except (BadFile, rpcnet.NotFound) as error:
+            sys.exit(str(error))
     result.to_parquet(options.output)
     print(f"{result.head()}\nwrote {len(result)} rows to {options.output}")
 

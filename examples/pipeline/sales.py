@@ -11,6 +11,8 @@ from tqdm import tqdm
 import rpcnet
 from rpcnet.ext.sync import connect_cluster, scatter, start_workers
 
+from .tables import ORDERS, PRODUCTS, read_chunks
+
 KEYS = ["region", "month", "category"]
 
 
@@ -21,7 +23,9 @@ class Sales:
     @rpcnet.rpc(idempotent=True)
     def summarize(self, orders: pd.DataFrame, products: pd.DataFrame) -> pd.DataFrame:
         """Join a chunk of orders with the products, and add it up."""
-        rows = orders.merge(products, on="product", validate="many_to_one")
+        rows = orders.merge(products, on="product", how="left", validate="many_to_one")
+        for product in rows.loc[rows["category"].isna(), "product"]:
+            raise rpcnet.NotFound(f"products.csv lacks the product {product!r}")
         rows["month"] = pd.to_datetime(rows["day"], format="ISO8601").dt.to_period("M")
         rows["cents"] = rows["quantity"] * rows["price_cents"]
         return rows.groupby(KEYS)[["quantity", "cents"]].sum()
@@ -35,11 +39,9 @@ class Sales:
 
 def report(data: Path, seeds: list[str], chunk_rows: int) -> pd.DataFrame:
     """Run both stages: on the cluster of the seeds, or without any on this machine."""
-    products = pd.read_csv(data / "products.csv")
-    with (
-        pd.read_csv(data / "orders.csv", chunksize=chunk_rows) as chunks,
-        connect_cluster(seeds) if seeds else start_workers(Sales) as cluster,
-    ):
+    products = pd.concat(read_chunks(data / "products.csv", PRODUCTS, chunk_rows))
+    chunks = read_chunks(data / "orders.csv", ORDERS, chunk_rows)
+    with connect_cluster(seeds) if seeds else start_workers(Sales) as cluster:
         with scatter(partial(cluster.method(Sales.summarize), products=products), chunks) as results:
             sums = pd.concat(list(tqdm(results, desc="chunks", disable=None)))
         regions = [rows for _, rows in sums.groupby("region")] or [sums]

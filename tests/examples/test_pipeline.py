@@ -65,3 +65,49 @@ def test_three_nodes_give_it_although_the_seed_is_killed_during_a_job(check_pipe
             seed = ["--seed", re.search(r"127\.0\.0\.1:\d+", node.stdout.readline())[0]]
         check_pipeline("--data=.", *seed)
         assert node.poll() == -signal.SIGKILL
+
+
+ORDERS, PRODUCTS = "day,region,product,quantity\n", "product,category,price_cents\n007,toys,50\n"
+
+
+def run_on(directory, orders):
+    pytest.importorskip("pandas")
+    pytest.importorskip("pyarrow")
+    (directory / "orders.csv").write_text(orders, encoding="utf-8")
+    (directory / "products.csv").write_text(PRODUCTS, encoding="utf-8")
+    options = [f"--data={directory}", f"--output={directory / 'sales.parquet'}", "--chunk-rows=1"]
+    command = [sys.executable, "-m", "examples.pipeline", *options]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE, check=False).stderr
+
+
+def test_a_file_from_a_spreadsheet_loses_no_order(tmp_path):
+    orders = "\ufeffDay, Region, Product, Quantity\r\n2025-01-02, NA, 007, 3\r\n,,,\r\n2025-01-03,NA ,007,4\r\n"
+    assert run_on(tmp_path, orders) == ""
+    result = pytest.importorskip("pandas").read_parquet(tmp_path / "sales.parquet")
+    assert result["cents"].droplevel("month").to_dict() == {("NA", "toys"): 350}
+
+
+def test_an_unknown_product_stops_the_pipeline(tmp_path):
+    errors = run_on(tmp_path, f"{ORDERS}2025-01-02,east,007,1\n2025-01-02,east,7,1\n")
+    assert errors.startswith("products.csv lacks the product '7'")
+
+
+@pytest.mark.parametrize(
+    ("orders", "message"),
+    [
+        (f"{ORDERS}2025-01-02,east,007,1\n2025-01-02,,007,1\n", "row 2 below the header has the region ''"),
+        (f"{ORDERS}2025-01-02,east,007,1.000\n", "the quantity '1.000'"),
+        (f"{ORDERS}2025-01-02,east,007,1,000\n", "more cells than the header"),
+        (f"{ORDERS}2025-01-02,east,007,1\n2025-01-02,east,007,1,000\n", "line 3"),
+        (f"{ORDERS}2025-01-02,east,007\n", "the quantity ''"),
+        (f"{ORDERS}01/02/2025,east,007,1\n", "the day '01/02/2025'"),
+        (ORDERS.replace(",", ";"), "one column 'day'"),
+    ],
+)
+def test_a_file_that_needs_a_guess_is_refused(tmp_path, orders, message):
+    pytest.importorskip("pandas")
+    from examples.pipeline import tables  # noqa: PLC0415 - needs pandas
+
+    (path := tmp_path / "orders.csv").write_text(orders)
+    with pytest.raises(tables.BadFile, match=f"orders.csv: .*{message}"):
+        list(tables.read_chunks(path, tables.ORDERS, 1))
