@@ -173,7 +173,7 @@ class Method:
     def __init__(self, binding: _Binding, definition: MethodDefinition, where: Selector = _ANYBODY) -> None:
         self.definition = definition
         self._binding = binding
-        self.timeout = binding.timeout
+        self.timeout: float | None = binding.timeout
         self._where = where
         self._latest: tuple[object, RemoteMethod] | None = None
 
