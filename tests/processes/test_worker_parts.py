@@ -100,8 +100,17 @@ def test_each_claim_goes_either_to_the_worker_or_back_to_the_node():
 
 
 @needs_workers
+def test_a_body_above_the_usual_socket_buffer_leaves_before_the_other_side_reads():
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        sender = ProcessSocket(ours, waits=False)
+        sender.send(RESULT, 1, body=bytes(300_000))
+        assert sender.unsent_bytes == 0
+
+
+@needs_workers
 async def test_a_channel_sends_what_its_socket_did_not_take_and_survives_the_end_of_the_other_side():
-    bodies, received = [os.urandom(size) for size in (10, 3 << 20, 0, 70_000)], []
+    bodies, received = [os.urandom(size) for size in (10, 12 << 20, 0, 70_000)], []
     ours, theirs = socket.socketpair()
     with ours, theirs, trio.fail_after(PATIENCE):
         sender, receiver = ProcessSocket(ours, waits=False), ProcessSocket(theirs, waits=False)

@@ -20,6 +20,7 @@ import marshal
 import socket
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, Self
 
@@ -40,6 +41,8 @@ OLDEST_NODE_VERSION = 1
 OTHER_VERSION = "has a version of rpcnet that does not work with that of its node; restart the node"
 _READ_BYTES = 120 << 10  # the C library maps larger blocks one by one
 _JOIN_BYTES = 64 << 10
+_BUFFER_BYTES = 4 << 20
+"""With the usual 200 KB, the two processes take turns dozens of times for a large body, and a core stays idle."""
 _DONT_WAIT: int = getattr(socket, "MSG_DONTWAIT", 0)  # Windows only imports this file
 _MAX_FRAME_BYTES = (1 << 32) - 1
 """The node has checked the size of requests, and checks that of results when it passes them on."""
@@ -141,6 +144,8 @@ class ProcessSocket:
 
     def __init__(self, sock: socket.socket, *, waits: bool) -> None:
         sock.setblocking(waits)
+        with suppress(OSError):  # Linux reduces a size above its limit, and other systems refuse it
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
         self._socket = sock
         self._reader = FrameReader(_MAX_FRAME_BYTES)
         self._output: deque[bytes | bytearray | memoryview] = deque()
