@@ -184,7 +184,8 @@ class ScatterWindow:
             is_early = self._now() - slot.begun < self._timeout / (4 if self._may_wait < supply.slots else 20)
             self._may_wait = min(max(self._may_wait + (1 if is_early else -1), 0), max(MIN_WINDOW, 2 * supply.room))
         if self._slots[0] is not slot:
-            self._resize(slot, estimated_bytes(slot.item) + estimated_bytes(result))
+            is_kept_anyway = type(self.sized) in (list, tuple)  # which saves up to a millisecond for the estimate
+            self._resize(slot, (0 if is_kept_anyway else estimated_bytes(slot.item)) + estimated_bytes(result))
             if self._is_ordered:
                 slot.is_ahead = True
                 self._ahead += 1

@@ -9,6 +9,7 @@ import trio
 
 import rpcnet
 from rpcnet._clients import scatter_window
+from rpcnet._clients.scatter_farm import Supply
 from rpcnet._util.sizes import estimated_bytes
 from rpcnet.ext import sync
 
@@ -119,6 +120,19 @@ async def test_a_slow_reader_stops_new_calls(simulated_cluster, batch):
 async def test_an_explicit_concurrency_is_exact(simulated_cluster, batch):
     await batch.start(simulated_cluster, [(60, 0)] + [(0, 0)] * 100, concurrency=5)
     assert batch.field.begun == 5
+
+
+@pytest.mark.parametrize(("source", "has_room"), [(list, True), (iter, False)])
+def test_a_finished_item_counts_unless_a_list_keeps_it_anyway(source, has_room):
+    items = [bytes(scatter_window.MAX_BYTES)] * 3
+    window = scatter_window.ScatterWindow(source(items), None, ordered=True, return_errors=False)
+    window.farm.supply = Supply(slots=1, room=1)
+    slots = [scatter_window.Slot(item, b"request") for item in items]
+    for slot in slots:
+        window.add(slot)
+    for slot in slots:
+        window.finish(slot, None)
+    assert (window.room > 0) == has_room
 
 
 class Box:
