@@ -285,6 +285,13 @@ class RpcConfig:
     """Whether an overloaded node refuses calls that would miss their deadline, so that other nodes can take them."""
     max_threads: int = attrs.field(default=40, validator=_between(1, 10_000))
     """Plain ``def`` handlers that run concurrently on this node, each in a thread. Further calls wait."""
+    deadlock_timeout: float | None = attrs.field(
+        default=None, validator=attrs.validators.optional(_between(0.01, 3600))
+    )
+    """Seconds for which all those threads may wait in blocking clients before as many further calls start.
+
+    For recursion through HTTP or a queue. None means 30 seconds, and only calls of other methods.
+    """
     blocked_warning: float = attrs.field(default=1.0, validator=_between(0.001, 3600))
     """Seconds for which a handler may block the event loop before the log names it."""
     max_connections: int = attrs.field(default=4096, validator=_between(1, 1_000_000))

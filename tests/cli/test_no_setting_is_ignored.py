@@ -303,7 +303,7 @@ def keys_of_config(config=None, prefix=""):
     """Yield each field of ``NodeConfig`` and of its parts, with a valid value that is not its default."""
     others = {"join": '"background"', "admins": "[]", "strategy": '"none"', "congestion_control": '"bbr"'}
     others |= {"zone_tag": '"rack"', "method_limits": '{"Printing.count" = 1}', "queue_timeout": 9, "stable_after": 60}
-    others |= {"prefer_zone": '"eu"'}
+    others |= {"prefer_zone": '"eu"', "deadlock_timeout": 9}
     others |= dict.fromkeys(["propagate_metadata", "log_metadata"], '["till"]')
     for name, value in attrs.asdict(config or rpcnet.NodeConfig(), recurse=False).items():
         if name in others:

@@ -233,3 +233,61 @@ def test_a_nested_call_that_has_lost_its_depth_gets_a_thread_after_a_stall(is_pi
         assert 30 < trio.current_time() - begun < 32
 
     run(main)
+
+
+@rpcnet.service
+class Relayed:
+    """Its recursion passes through a queue, and so loses its depth."""
+
+    def __init__(self):
+        self.queue, self.requests = trio.open_memory_channel(100)
+
+    @rpcnet.rpc
+    def depth(self, left: int) -> int:
+        return left and 1 + rpcnet.ext.sync.current_node().call(Relayed.enqueue, left - 1)
+
+    @rpcnet.rpc
+    async def enqueue(self, left: int) -> int:
+        reply, replies = trio.open_memory_channel(1)
+        await self.queue.send((left, reply))
+        return await replies.receive()
+
+
+def recurse_through_a_queue(calls, **settings):
+    results = []
+
+    async def main(cluster):
+        async def ask(left, reply=None):
+            with contextlib.suppress(rpcnet.DeadlineExceeded, rpcnet.ResourceExhausted):
+                (reply.send_nowait if reply else results.append)(await stub.depth(left))
+
+        async def consume():
+            async for request in service.requests:
+                consumers.start_soon(ask, *request)
+
+        service, config = Relayed(), rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_threads=2, **settings))
+        [host] = await cluster.start(services=lambda _: [service], config=config)
+        stub = host.node.stub(Relayed, timeout=10)
+        async with trio.open_nursery() as consumers:
+            consumers.start_soon(consume)
+            async with trio.open_nursery() as callers:
+                for _ in range(calls):
+                    callers.start_soon(ask, 2)
+            consumers.cancel_scope.cancel()
+
+    run(main)
+    return results
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("calls", [2, 8])
+def test_recursion_through_a_queue_finishes_with_a_deadlock_timeout(calls, caplog):
+    assert recurse_through_a_queue(calls, deadlock_timeout=0.2) == [2] * calls
+    assert "deadlock" not in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("calls", [2, 8])
+def test_the_first_call_that_such_recursion_costs_names_the_setting(calls, caplog):
+    assert recurse_through_a_queue(calls) == []
+    assert caplog.text.count("set a short RpcConfig.deadlock_timeout") == 1

@@ -12,7 +12,8 @@ The rules of this file:
   be waiting, also through other nodes. So the deepest call in a cluster always gets a thread.
   Only with ``max_threads=1`` do handlers never overlap.
 * A call loses its depth if it passes through HTTP or a queue. So after a long stall, other methods count as deeper.
-  The same method does not: such a stall looks like a queue behind slow calls, for which the limit must hold.
+  The same method only does with a ``deadlock_timeout``: the node cannot tell such a stall from a queue behind slow
+  calls, for which the limit must hold.
 * A unary handler ends at some time, but a stream may hold its thread forever, and so may a handler whose own call is in
   the queue. So without a ``queue_timeout``, a call only gives up while these two kinds hold all threads.
 """
@@ -126,6 +127,7 @@ class ThreadLimiter:
         """Whether it should do so before any more are started."""
         self._threads = HandlerThreads()
         self._config = config
+        self._stall_seconds = config.deadlock_timeout or _DEADLOCK_AFTER
         self._policy = QueuePolicy(config.max_threads)
         self._limits = defaultdict[int, ConcurrencyLimit](ConcurrencyLimit)
         self._waiting: OrderedDict[ThreadUse, None] = OrderedDict()
@@ -154,7 +156,7 @@ class ThreadLimiter:
     def usage(self) -> tuple[int, int, int, None]:
         """Return the fields of ``Usage`` for this process."""
         used = len(self._running) + len(self._waiting) + len(self._returning)
-        if self._calling and (stalls_at := self._stuck_since() + _DEADLOCK_AFTER) <= trio.current_time():
+        if self._calling and (stalls_at := self._stuck_since() + self._stall_seconds) <= trio.current_time():
             # The calls that the handlers need may wait at their callers, so some more are let into the queue.
             used += sum((use.waits_since or 0.0) >= stalls_at for use in self._waiting) - self.lendable
         return 1, used, 0, None
@@ -200,6 +202,9 @@ class ThreadLimiter:
             except BaseException:
                 self.release(use)
                 raise
+            finally:
+                if use not in self._running and self._released_at <= now and use.refusal != DRAINING:
+                    self._warn_of_stall(use)
         if use.refusal is not None:
             raise overloaded(call, use.refusal)
         while_calling.set(partial(self._while_calling, use))
@@ -335,21 +340,26 @@ class ThreadLimiter:
         return max(self._released_at, *self._calling.values()) if is_stuck else math.inf
 
     def _end_stall(self, stalled: ThreadUse, now: float) -> None:
-        """Treat the waiting calls of a method as nested, unless the handlers that wait are of that method."""
-        if not any(use.number == stalled.number for use in self._calling):
+        """Treat the waiting calls of a method as nested, unless they may just be queued behind slow ones."""
+        if self._config.deadlock_timeout or not any(use.number == stalled.number for use in self._calling):
             depth = 1 + max(use.depth for use in self._calling)
             for use in [each for each in self._waiting if each.number == stalled.number and each.depth < depth]:
                 self._leave_nested(use)
                 use.depth = depth
                 self._nested.setdefault(depth, OrderedDict())[use] = None
             self._grant_free_threads(now)
-        elif stalled in self._waiting and now >= self._warned_at + _WARNING_INTERVAL:
+        elif stalled in self._waiting:
+            self._warn_of_stall(stalled)
+
+    def _warn_of_stall(self, stalled: ThreadUse) -> None:
+        now, since = trio.current_time(), self._stuck_since()
+        if since <= now and now >= self._warned_at + _WARNING_INTERVAL and self._config.max_threads > 1:
             self._warned_at = now
             log.warning(
-                "%s has had no free thread for %g s; %s. If these calls lead back to it through HTTP or a queue, this "
-                "is a deadlock: let them call another method",
+                "%s has had no free thread for %.3g s; %s. If these calls lead back to it through HTTP or a queue, "
+                "this is a deadlock: set a short RpcConfig.deadlock_timeout",
                 stalled.method,
-                _DEADLOCK_AFTER,
+                now - since,
                 str(self),
             )
 
@@ -447,7 +457,7 @@ class ThreadLimiter:
         now, is_reviewed = since, False
         while True:
             is_reviewed = self._review(now) or is_reviewed
-            stalls_at = min(self._stuck_since(), now) + _DEADLOCK_AFTER
+            stalls_at = min(self._stuck_since(), now) + self._stall_seconds
             if now >= stalls_at and self._config.max_threads > 1:
                 self._end_stall(use, now)
             if use not in self._waiting:
@@ -463,7 +473,7 @@ class ThreadLimiter:
                     review_at = grace_ends
             if use in self._waiting:
                 with trio.move_on_at(
-                    min(timeout_at, review_at, stalls_at if now < stalls_at else now + _DEADLOCK_AFTER)
+                    min(timeout_at, review_at, stalls_at if now < stalls_at else now + self._stall_seconds)
                 ):
                     await lot.park()
             now, is_reviewed = trio.current_time(), True
