@@ -92,7 +92,7 @@ class ClusterClient:
             :func:`connect_cluster`.
         balancing: chooses among the matching workers; by default the owner of a key, and otherwise the least busy.
         retry: when a failed attempt is retried.
-        hedge: when a slow call is also sent to a second worker; by default, only if its node seems broken.
+        hedge: when a slow call is also sent to a second worker; by default, never.
         breaker: fixed numbers of failures that eject a worker; by default, only those that fail more than others are.
         limit: how many calls may be in flight on each worker, and how many may wait; None for the workers' own limits.
         middleware: runs around every call of this client, the outermost first; see :class:`Middleware`.

@@ -95,6 +95,9 @@ class _Options:
     log_metadata: LogMetadataOption = None
     access_log: AccessLogOption = None
     prefer_zone: PreferZoneOption = None
+    hedge: Annotated[
+        bool, typer.Option("--hedge", help="Send a slow idempotent call to a second worker too; meant for reads.")
+    ] = False
     max_metadata_bytes: Annotated[
         int, _limit("--max-metadata-bytes", "N", "The size of the forwarded headers; nodes have this limit too.")
     ] = rpcnet.RpcConfig().max_metadata_bytes
@@ -181,9 +184,10 @@ def gateway(
         split_seeds(options.seeds) or (LOCAL,),
         rpcnet.RpcConfig(max_metadata_bytes=options.max_metadata_bytes, prefer_zone=options.prefer_zone),
     )
+    connect = functools.partial(connect_cluster, seeds, security=security, config=config, middleware=middleware)
     try:
         code = server.run(
-            functools.partial(connect_cluster, seeds, security=security, config=config, middleware=middleware),
+            functools.partial(connect, hedge=rpcnet.HedgePolicy() if options.hedge else None),
             beside=_metrics(application, options.metrics, middleware, security),
             started=lambda url: typer.echo(f"{url} offers {', '.join(expose)}"),
             waiting=lambda line: typer.echo(printable(line), err=True),

@@ -1,5 +1,7 @@
 """A service that says where it runs."""
 
+import trio
+
 import rpcnet
 
 
@@ -17,3 +19,9 @@ class Zoned:
     async def read(self) -> None:
         if rpcnet.current_node().name == "b":
             raise OSError("no space left on device")
+
+    @rpcnet.rpc(idempotent=True)
+    async def look_up(self, hangs_on: str) -> str:
+        if (name := rpcnet.current_node().name) == hangs_on:
+            await trio.sleep_forever()
+        return name

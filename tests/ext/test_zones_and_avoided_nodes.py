@@ -47,3 +47,22 @@ def test_a_gateway_and_a_worker_process_prefer_a_zone_and_operators_see_a_broken
         eventually(lambda: answers("read") == {"null"})
         assert 'rpcnet_gateway_avoided{method="Zoned.read",peer="b"' in httpx.get(metrics, trust_env=False).text
         eventually(lambda: answers("read") and "callers avoid b for Zoned.read" in top())
+
+
+@pytest.mark.slow
+@posix
+def test_a_gateway_that_hedges_gets_the_response_of_a_second_worker():
+    with ExitStack() as stack:
+        command = ("run", "_zoned:Zoned", "--bind=127.0.0.1:0", "--json")
+        seed = json.loads(stack.enter_context(started(*command, "--name=a"))[1])["address"]
+        stack.enter_context(started(*command, "--name=b", "--seed", seed))
+        _, line = stack.enter_context(
+            started("gateway", "--seed", seed, "--expose=Zoned", "--bind=127.0.0.1:0", "--hedge")
+        )
+        http = stack.enter_context(client_of(line.split()[0]))
+
+        def answers(hangs_on):
+            return {http.post("/Zoned/look_up", json={"hangs_on": hangs_on}).text for _ in range(30)}
+
+        eventually(lambda: answers("") == {'"a"', '"b"'})
+        assert answers("a") == {'"b"'}
