@@ -44,7 +44,7 @@ from rpcnet._types.input_keys import copied_data
 from rpcnet._types.pydantic_classes import class_parts, encoders_of, validates_by_name
 from rpcnet._types.pydantic_kinds import has_validator, is_root_model
 from rpcnet._types.rows import is_row_class
-from rpcnet._types.validator_runs import checked_result
+from rpcnet._types.validator_runs import checked_result, isolated
 
 from .libraries import (
     adapter_of,
@@ -55,7 +55,7 @@ from .libraries import (
     written_fields,
 )
 from .readers import PydanticReader
-from .text_inputs import Text, filled, read_in_both_forms
+from .text_inputs import SkippedCheck, Text, check_inner_objects, filled, read_in_both_forms
 
 _Convert = Callable[[Any], Any]
 _warn_once = functools.lru_cache(maxsize=1024)(logging.getLogger("rpcnet.rpc").warning)
@@ -89,10 +89,13 @@ def _fields_seen_as_input(described: Annotation) -> frozenset[str]:
     return frozenset(name for name in fields_of(described) if schema.shows_input_of(name))
 
 
+def _has_one_validator(cls: type) -> bool:
+    """Return whether a validator can get objects without a second one missing their dicts."""
+    return has_validator(cls) and sum(map(gets_input, class_parts(cls))) < 2
+
+
 def _fields_for_objects(described: Annotation) -> set[str]:
-    """Return the fields whose classes may come as objects: no second validator could miss their dicts."""
-    if not has_validator(described.type) or sum(map(gets_input, class_parts(described.type))) > 1:
-        return set()
+    """Return the fields that have classes, which stubs send as objects."""
     fields = fields_of(described).items()
     return {name for name, one in fields if any(part.form is Form.CLASS for part in parts(one.annotation))}
 
@@ -100,8 +103,10 @@ def _fields_for_objects(described: Annotation) -> set[str]:
 class _ModelConversions(Conversions):
     """Lets pydantic create its classes from JSON data."""
 
-    def __init__(self, max_depth: int, max_bytes: int) -> None:
+    def __init__(self, max_depth: int, max_bytes: int, *, tries_objects: bool = True) -> None:
         super().__init__(max_depth, max_bytes)
+        # If both forms of a field tried objects, each level of a recursive class could double the work.
+        self._for_data = type(self)(max_depth, max_bytes, tries_objects=False) if tries_objects else self
         self._adapter = functools.cache(lambda described: adapter_of(described.type))
         self._converters = functools.cache(self._field_converters)
         self._reader = functools.cache(_reader)
@@ -118,14 +123,32 @@ class _ModelConversions(Conversions):
         return Conversion(usual.exact, usual.pack, unpack) if described.form is Form.CLASS else usual
 
     def _validated(self, packed: Any, described: Annotation, seen: frozenset[str]) -> Any:
-        inner = seen & self._inner(described)
+        inner, read = seen & self._inner(described), self._reader(described).read
         data = self._object(copied_data(packed) if inner else packed, described, seen)
+        tries_objects = inner and self._for_data is not self
+        read = isolated(read, data) if tries_objects else read
         try:
-            return read_in_both_forms(self._reader(described).read, data)
+            made = read_in_both_forms(read, data)
+            if tries_objects and (objects := self._objects(packed, described, inner)):
+                check_inner_objects(read, data, objects, made)
         except Mismatch as mismatch:
-            if not inner or not _needs_object(mismatch.__cause__):
-                raise Mismatch(f"{described.type.__name__} rejects it: {mismatch.problem}", mismatch.path) from None
-        return self._validated(packed, described, seen - inner)
+            if inner and _needs_object(mismatch.__cause__) and _has_one_validator(described.type):
+                return self._validated(packed, described, seen - inner)
+            raise type(mismatch)(f"{described.type.__name__} rejects it: {mismatch.problem}", mismatch.path) from None
+        return made
+
+    def _objects(self, packed: Any, described: Annotation, names: frozenset[str]) -> dict[str, Any]:
+        """Return those of some fields that are valid on their own, as a stub would send them."""
+        given, found = {"root": packed} if is_root_model(described.type) else packed, {}
+        for name, convert in self._converters(described, frozenset()).items():
+            try:
+                if name in names and given.get(name) is not None:
+                    found[name] = convert(copied_data(given[name]))
+            except SkippedCheck as mismatch:
+                raise mismatch.inside(f".{name}") from None
+            except Mismatch:  # a validator around it completes it
+                continue
+        return found
 
     def _value(self, annotation: Any, packed: Any) -> Any:
         return self.of(annotation).unpack(packed, None)
@@ -199,10 +222,11 @@ class _ModelConversions(Conversions):
         encoders = encoders_of(described.type) if has_validator(described.type) else {}
 
         def converter(name: str, annotation: Any) -> _Convert:
+            own = self._for_data if seen and name in seen else self
             if name in encoders and not fields_of(described)[name].delegate:
-                return lambda packed: encoders[name](self._value(annotation, packed))
+                return lambda packed: encoders[name](own._value(annotation, packed))  # noqa: SLF001 - of this class
             is_data = (seen is None or name in seen) and not needs_objects(written.get(name))
-            return functools.partial(self._data if is_data else self._value, annotation)
+            return functools.partial(own._data if is_data else own._value, annotation)  # noqa: SLF001
 
         return {name: converter(name, one.annotation) for name, one in fields_of(described).items() if one.argument}
 
@@ -210,10 +234,10 @@ class _ModelConversions(Conversions):
 class InputConversions(_ModelConversions):
     """Unpacks the arguments of JSON calls."""
 
-    def __init__(self, max_depth: int, max_bytes: int) -> None:
-        super().__init__(max_depth, max_bytes)
+    def __init__(self, max_depth: int, max_bytes: int, *, tries_objects: bool = True) -> None:
+        super().__init__(max_depth, max_bytes, tries_objects=tries_objects)
         # With these conversions, each level of a recursive class could double the work.
-        once = _ModelConversions(max_depth, max_bytes)
+        once = _ModelConversions(max_depth, max_bytes, tries_objects=False)
         self._as_data, self._as_object = once._data, once._value  # noqa: SLF001 - of this file
         self._checking_reader = functools.cache(_checking_reader)
 

@@ -5,21 +5,30 @@ The rules of this file:
 * The text comes first. Objects only replace it if a validator cannot read it at all.
 * Then each type is tried as objects, and what validators do to those counts too.
 * It does not count if they do the same to a made-up object: they only take text.
+* Inner models are dicts. If validators would refuse or change a value only as an object, the request is refused.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import attrs
 
+from rpcnet._core.codec.copies import copied
 from rpcnet._core.codec.scalars import Mismatch
 from rpcnet._types.core_schemas import containers_in
-from rpcnet._types.validator_runs import LOOKUP_ERRORS, differences, differing_paths, error_types, isolated, outcome
-
-from .libraries import pydantic
+from rpcnet._types.pydantic_kinds import is_root_model
+from rpcnet._types.validator_runs import (
+    LOOKUP_ERRORS,
+    differences,
+    differing_paths,
+    error_details,
+    error_types,
+    isolated,
+    outcome,
+)
 
 _OTHER_FORMAT = re.compile(r"time data .* does not match format|unconverted data remains|not enough values to unpack")
 """The errors of ``strptime``, and of ``day, month, year = text.split(".")``."""
@@ -31,6 +40,20 @@ class Text:
 
     data: str | int
     value: Any
+
+
+class SkippedCheck(Mismatch):
+    """A validator would refuse or change an inner model if it got the object."""
+
+
+@attrs.frozen(eq=False)
+class _Unknown:
+    """Stands in for an object, without its class and its attributes."""
+
+    _value: Any
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._value)
 
 
 def filled(data: Any, objects: Mapping[Text, Any]) -> Any:
@@ -71,19 +94,45 @@ def read_in_both_forms(read: Callable[[Any], Any], data: Any) -> Any:
     return made
 
 
+def check_inner_objects(read: Callable[[Any], Any], data: Any, objects: dict[str, Any], made: Any) -> None:
+    """Raise ``SkippedCheck`` if validators only act on these fields as objects, given what they made of the data."""
+
+    def run(fields: dict[str, Any]) -> Any:
+        return outcome(read_in_both_forms, read, fields.get("root", data) if is_root else data | fields)
+
+    is_root = is_root_model(type(made))
+    other = run(copied(objects, {}))
+    if isinstance(other, Exception):
+        if isinstance(other, Mismatch) and _refuses(other, run, _unknown(objects)):
+            raise SkippedCheck(other.problem, other.path)
+        return
+    found = differences(made, other, objects["root"] if is_root else objects)
+    changed = [each for each in found if each.was_sent and each.changes() == (False, True)]
+    if changed and differing_paths(other, run(_unknown(objects))):
+        raise SkippedCheck(
+            f'validators change {changed[0].field!r:.40} in an object, but not in a dict; use the mode "after"'
+        )
+
+
+def _unknown(value: Any) -> Any:
+    if type(value) is dict:
+        return {key: _unknown(inner) for key, inner in value.items()}
+    if type(value) is list:
+        return list(map(_unknown, value))
+    return value if value is None or type(value) in (str, int, float, bool) else _Unknown(value)
+
+
 def _counts(made: Any, other: Any, objects: dict[Text, Any], run: Callable[[dict[Text, Any]], Any]) -> bool:
     """Return whether validators have refused or changed one of these objects, but not its text."""
     if isinstance(other, Exception):
-        if isinstance(_cause(other), LOOKUP_ERRORS) or isinstance(run({}), Exception):  # a token may only be valid once
-            return False
-        return not error_types(_cause(other)) <= error_types(_cause(run(dict.fromkeys(objects, object()))))
+        return _refuses(other, run, dict.fromkeys(objects, object()))
     found = {each.path: str(each.one) for each in differences(made, other)}
     changed = set(found.values()).intersection(map(str, objects.values() if found else ()))
     if not changed:
         return False
     made_up = {text: object() for text, value in objects.items() if str(value) in changed}
     error = _cause(run(made_up))
-    passed = {id(one["input"]) for one in _details(error)}
+    passed = {id(one["input"]) for one in error_details(error)}
     if not isinstance(error, LOOKUP_ERRORS) and not passed.issuperset(map(id, made_up.values())):
         return False
     if {path for path, one in found.items() if one not in changed} - differing_paths(made, run({})):
@@ -91,8 +140,15 @@ def _counts(made: Any, other: Any, objects: dict[Text, Any], run: Callable[[dict
     return True
 
 
+def _refuses(error: Exception, run: Callable[[dict[Any, Any]], Any], made_up: dict[Any, Any]) -> bool:
+    """Return whether the error of a run with objects is about their values."""
+    if isinstance(_cause(error), LOOKUP_ERRORS) or isinstance(run({}), Exception):  # a token may only be valid once
+        return False
+    return not error_types(_cause(error)) <= error_types(_cause(run(made_up)))
+
+
 def _cannot_read(made: Any) -> bool:
-    errors = [_cause(one.get("ctx", {}).get("error")) for one in _details(_cause(made))]
+    errors = [_cause(one.get("ctx", {}).get("error")) for one in error_details(_cause(made))]
     return isinstance(_cause(made), (TypeError, AttributeError)) or any(_OTHER_FORMAT.match(str(one)) for one in errors)
 
 
@@ -101,7 +157,3 @@ def _cause(made: Any) -> Any:
     while type(made) in (Mismatch, ValueError) and made.__context__ is not None:
         made = made.__context__
     return made
-
-
-def _details(error: Any) -> list[Any]:
-    return error.errors(include_url=False) if isinstance(error, pydantic().ValidationError) else []

@@ -59,6 +59,8 @@ class InputKeys:
         parses_text = any(part["type"] == "json" for part in schema_parts(schema.root))
         self._kinds = {dict, list, tuple, *((str, bytes) if parses_text else ())}
         self.takes_names = any(part.get("config", {}).get("validate_by_name") for part in schema_parts(schema.root))
+        self.has_custom_init = any(part.get("custom_init") for part in schema_parts(schema.root))
+        self.has_wrap = any(part["type"] == "function-wrap" for part in schema_parts(schema.root))
         self._shapes: dict[int, list[_Shape]] = {}
 
     @functools.cached_property
@@ -80,6 +82,15 @@ class InputKeys:
         """
         rename = functools.partial(_Shape.rename, is_by_name=is_by_name, keeps_names=keeps_names)
         return self.with_keys(data, rename, is_by_name=is_by_name)
+
+    def with_alias(self, data: Any, name: str) -> Any:
+        """Return data in which the fields with one name have their alias."""
+
+        def rename(shape: _Shape, value: dict[Any, Any]) -> dict[Any, Any]:
+            own = {name: value.pop(name)} if name in value else {}
+            return value | shape.rename(own, is_by_name=False, keeps_names=False)
+
+        return self.with_keys(data, rename)
 
     def by_names(self, data: Any) -> Any:
         """Return data with each field under its name, as in the validated objects."""

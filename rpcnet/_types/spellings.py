@@ -7,21 +7,36 @@ The rules of this file:
 * If the runs disagree, two probes with both keys show which ones the validators look up.
 * An error refuses the data, unless the validators have only missed their spelling.
 * Each difference between the results speaks for one run. If both runs are needed, the data is refused.
+* No probe sees a regular expression, or a lookup in a serialized copy. If those drop a field in one run, that is a
+  removal if they keep another key of that spelling, or a made-up one. Otherwise it may be an allowlist of the other.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib
+import operator
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from .core_schemas import parsed_text
 from .input_keys import InputKeys, copied_data
-from .validator_runs import ABSENT, LOOKUP_ERRORS, Difference, differences, differing_paths, error_types, outcome
+from .validator_runs import (
+    ABSENT,
+    LOOKUP_ERRORS,
+    Difference,
+    differences,
+    differing_paths,
+    error_details,
+    error_types,
+    outcome,
+)
 
 _KEY_ERRORS = {"missing", "extra_forbidden", "unexpected_keyword_argument"}
 """The errors of pydantic that are about keys rather than values."""
+_MADE_UP = "made_Up"
+"""A key that no allowlist of names or of aliases admits."""
 
 
 class _WatchedKey(str):  # noqa: SLOT000 - a subclass of str cannot have slots
@@ -33,7 +48,7 @@ class _WatchedKey(str):  # noqa: SLOT000 - a subclass of str cannot have slots
     def _test(self, method: Callable[..., Any], other: Any, *rest: Any) -> bool:
         is_found = method(self, other, *rest) is True
         if is_found and type(other) is not _WatchedKey and (method, other) != (str.__contains__, "_"):
-            self.probe.asked.update(self.fields)
+            self.probe.record(self.fields)
         return is_found
 
     def _convert(self, method: Callable[..., str], *rest: Any) -> str:
@@ -58,16 +73,22 @@ class _Probe:
     """A run with both keys. pydantic reads one of them, so only validators touch the other."""
 
     def __init__(self, keys: InputKeys, validate: Callable[..., Any], data: Any, *, by_alias: bool) -> None:
-        self.asked, self.rewritten = set[str](), set[str]()
+        self.asked, self.repeated, self.rewritten = set[str](), set[str](), set[str]()
+        self._found = set[int]()
         both = keys.with_both(data, self.watched, adds_aliases=by_alias)
-        self.asked.clear()
-        options = {} if importlib.import_module("pydantic").VERSION.startswith("2.11.") else {"extra": "ignore"}
+        self.asked, self.repeated, self._found = set(), set(), set()
+        options = {} if _is_old_pydantic() else {"extra": "ignore"}
         self.made = outcome(validate, both, by_alias=by_alias, by_name=not by_alias, **options)
 
     def watched(self, text: str, fields: list[str]) -> str:
         key = _WatchedKey(text)
         key.probe, key.fields = self, fields
         return key
+
+    def record(self, fields: list[str]) -> None:
+        """Note a lookup of the key that has this list, which its converted copies share."""
+        (self.repeated if id(fields) in self._found else self.asked).update(fields)
+        self._found.add(id(fields))
 
 
 class _Run(NamedTuple):
@@ -78,6 +99,12 @@ class _Run(NamedTuple):
     """The outcome if validators get both keys, and pydantic reads this one."""
     asked: set[str]
     """The fields that validators look up in this spelling, or whose other key they spoil, as with ``lower()``."""
+    repeated: set[str]
+    """Those whose key is looked up more than once, and so not only by pydantic."""
+
+    @property
+    def result(self) -> Any:
+        return self.probed if _failed(self.made) else self.made
 
 
 class Spellings:
@@ -94,6 +121,8 @@ class Spellings:
         self._keys, self._validate, self._is_by_name = keys, validate, is_by_name
         self._aliased = keys.renamed(data, is_by_name=is_by_name, keeps_names=False)
         self._named = keys.renamed(data, is_by_name=True, keeps_names=True) if is_by_name else data
+        # Below a custom __init__, or a wrap validator of pydantic 2.11, a probe reads every key that the class takes.
+        self._reads_both = keys.takes_names and (keys.has_custom_init or (keys.has_wrap and _is_old_pydantic()))
 
     @functools.cached_property
     def _strays(self) -> set[str]:
@@ -109,11 +138,10 @@ class Spellings:
             return first
         by_alias = _Probe(self._keys, self._validate, self._named, by_alias=True)
         by_name = _Probe(self._keys, self._validate, self._aliased, by_alias=False)
-        aliases = _Run(first, by_alias.made, by_name.asked | (by_alias.rewritten - by_alias.asked))
-        names = _Run(second, by_name.made, by_alias.asked | (by_name.rewritten - by_name.asked))
-        if not _failed(first) and not names.asked and not self._keys.takes_names:  # noqa: SIM102
-            if not _failed(second) or _failed(outcome(self._with_aliases)):  # a token may only be valid once
-                return first
+        aliases = _Run(first, by_alias.made, by_name.asked | (by_alias.rewritten - by_alias.asked), by_name.repeated)
+        names = _Run(second, by_name.made, by_alias.asked | (by_name.rewritten - by_name.asked), by_alias.repeated)
+        if not _failed(first) and not names.asked and not self._keys.takes_names and self._ignores(names, aliases):
+            return first
         if _failed(first) and _failed(second):
             raise second if names.asked and not aliases.asked else first
         if _failed(first):
@@ -123,6 +151,8 @@ class Spellings:
             if is_invalid or (error_types(first) & _KEY_ERRORS and (self._strays or not names.asked)):
                 raise first
             _excuse(aliases, names, knows_keys=names.asked >= self._names_in(self._named))
+            for field in sorted(names.asked & aliases.asked) if self._reads_both else ():
+                self._check_alias(field, second)
         elif _failed(second):
             # Validators that also refuse a made-up key do not check a name: they refuse every key but the aliases.
             odd = self._keys.with_keys(self._aliased, lambda shape, it: it | {"made_up": 0} if shape.fields else it)
@@ -134,6 +164,36 @@ class Spellings:
         may_add_names = self._is_by_name and not self._strays
         return self._validate(copied_data(self._aliased), by_name=may_add_names or None)
 
+    def _ignores(self, names: _Run, aliases: _Run) -> bool:
+        """Return whether validators in which no probe has seen a name also leave the values of names alone."""
+        if _failed(names.made):
+            return _failed(outcome(self._with_aliases))  # a token may only be valid once
+        judge = self._judge(aliases, names)
+        for each in differences(aliases.made, names.made, judge.sent):
+            if each.was_sent and each.field in judge.respelled and each.field not in aliases.asked:
+                needed = judge.needed_for(each)
+                if needed is names or (needed is None and each.one is ABSENT):
+                    return False
+        return True
+
+    def _check_alias(self, field: str, made: Any) -> None:
+        """Refuse the data if validators that need names change a field when only that has its alias."""
+        mixed = outcome(self._validate, copied_data(self._keys.with_alias(self._named, field)), by_name=True)
+        found = () if _failed(mixed) else differences(mixed, made, self._keys.by_names(self._named))
+        if any(each.field == field and each.was_sent and each.changes() == (True, False) for each in found):
+            raise _refusal(field)
+
+    def _keeps_unknown_keys(self, field: str) -> bool:
+        """Return whether a made-up key beside a field reaches pydantic."""
+        odd = self._keys.with_keys(self._aliased, lambda shape, it: it | {_MADE_UP: 0} if field in shape.fields else it)
+        made = outcome(self._validate, copied_data(odd), by_name=True, extra="forbid")  # unknown to pydantic 2.11
+        return any(one["loc"][-1:] == (_MADE_UP,) for one in error_details(made))
+
+    def _judge(self, aliases: _Run, names: _Run) -> _Judge:
+        sent, respelled = self._keys.by_names(self._named), self._names_in(self._named)
+        keeps_unknown = functools.cache(self._keeps_unknown_keys)
+        return _Judge((aliases, names), sent, respelled, keeps_unknown, reads_both=self._reads_both)
+
     def _is_intact(self, made: Any, fields: set[str]) -> bool:
         """Return whether an object has everything that was sent, and these fields unchanged."""
         changes = (each for each in differences(self._named, made) if each.one is not ABSENT)
@@ -143,13 +203,13 @@ class Spellings:
         return self._keys.aliased_names.intersection(_keys_in(data))
 
     def _chosen(self, aliases: _Run, names: _Run, *, prefers_names: bool) -> Any:
-        first, second = (run.probed if _failed(run.made) else run.made for run in (aliases, names))
+        first, second = aliases.result, names.result
         valid = [run for run in (aliases, names) if not _failed(run.made)]
         if _failed(first) or _failed(second):
             return valid[0].made
         unstable = functools.cache(lambda: differing_paths(first, outcome(self._with_aliases)))  # such as a salt
-        judge = _Judge(aliases, names, (first, second), self._names_in(self._named), takes_names=self._keys.takes_names)
-        for each in differences(first, second, self._keys.by_names(self._named)):
+        judge = self._judge(aliases, names)
+        for each in differences(first, second, judge.sent):
             if each.is_extra and (_failed(aliases.made) or _failed(names.made)):  # a probe does not have the right ones
                 continue
             needed = names if prefers_names and not differing_paths(each.other, each.sent) else judge.needed_for(each)
@@ -168,26 +228,56 @@ class _Judge:
     """Finds the run in which validators have seen a value."""
 
     def __init__(
-        self, aliases: _Run, names: _Run, results: tuple[Any, Any], respelled: set[str], *, takes_names: bool
+        self,
+        runs: tuple[_Run, _Run],
+        sent: Any,
+        respelled: set[str],
+        keeps_unknown_keys: Callable[[str], bool],
+        *,
+        reads_both: bool,
     ) -> None:
-        self._runs, self._respelled, self._takes_names = (aliases, names), respelled, takes_names
-        self._unconfirmed = [
-            differing_paths(one, aliases.probed) | differing_paths(one, names.probed) for one in results
-        ]
+        self._runs, self.sent, self.respelled = runs, sent, respelled
+        self._keeps_unknown_keys, self._reads_both = keeps_unknown_keys, reads_both
+        self._unconfirmed = [{path for one in runs for path in differing_paths(run.result, one.probed)} for run in runs]
+        self._lost = functools.cache(
+            lambda at: {each.path for each in differences(sent, runs[at].result) if each.other is ABSENT}
+        )
+        probed = [differences(run.result, run.probed, sent) for run in runs]
+        self._missed = [{each.path for each in found if each.other is ABSENT or each.changes()[0]} for found in probed]
+        """Where a run has only changed a value because validators missed the other key."""
 
     def needed_for(self, found: Difference) -> _Run | None:
         """Return the run that is right about a difference; None if that is not evident."""
         places = [found.path[:length] for length in range(len(found.path) + 1)]
-        is_derived = found.field not in self._respelled
-        # Below a custom __init__, or a wrap validator of pydantic 2.11, a probe reads every key that the class takes.
-        can_confirm = not found.is_extra and (is_derived or not self._takes_names)
+        is_derived = found.field not in self.respelled
+        can_confirm = not found.is_extra and (is_derived or not self._reads_both)
         is_confirmed = [can_confirm and paths.isdisjoint(places) for paths in self._unconfirmed]
         was_asked = [bool(run.asked) if is_derived else found.field in run.asked for run in self._runs]
+        has_seen = [can_confirm and found.was_sent and found.path not in paths for paths in self._missed]
         has_changed = found.changes() if found.was_sent else (False, False)
-        for for_aliases, for_names in (is_confirmed, was_asked, has_changed):
+        if found.was_sent and not is_derived and not any(is_confirmed) and (without := self._drops_unseen(found)):
+            return without if self._keeps_others(without, found) else None
+        for for_aliases, for_names in (is_confirmed, was_asked, has_seen, has_changed):
             if for_aliases != for_names:
                 return self._runs[for_names]
         return None
+
+    def _drops_unseen(self, found: Difference) -> _Run | None:
+        """Return the run that has lost a field, if validators are not known to look it up."""
+        if found.one is not ABSENT and found.other is not ABSENT:
+            return None
+        without, other = self._runs if found.one is ABSENT else reversed(self._runs)
+        is_seen = found.field in without.asked or found.field in (other.repeated if self._reads_both else other.asked)
+        return None if is_seen else without
+
+    def _keeps_others(self, run: _Run, lost: Difference) -> bool:
+        """Return whether another key of its spelling, or a made-up one, gets past the validators that drop a field."""
+        with contextlib.suppress(LookupError, TypeError):  # a validator has reshaped the data
+            around = functools.reduce(operator.getitem, lost.path[:-1], self.sent)
+            beside = self.respelled.intersection(around)
+            if any((*lost.path[:-1], name) not in self._lost(run is self._runs[1]) for name in beside):
+                return True
+        return self._keeps_unknown_keys(lost.field)
 
 
 def _excuse(failed: _Run, other: _Run, *, knows_keys: bool) -> None:
@@ -213,9 +303,14 @@ def _keys_in(data: Any) -> Iterator[Any]:
             waiting.append(parsed_text(found))
 
 
+def _is_old_pydantic() -> bool:
+    return bool(importlib.import_module("pydantic").VERSION.startswith("2.11."))
+
+
 def _failed(made: Any) -> bool:
     return isinstance(made, Exception)
 
 
 def _refusal(field: Any) -> ValueError:
-    return ValueError(f"validators treat {field!r:.40} differently with names and with aliases; keep to one spelling")
+    remedy = 'keep to one spelling, or use the mode "after"'
+    return ValueError(f"validators treat {field!r:.40} differently with names and with aliases; {remedy}")

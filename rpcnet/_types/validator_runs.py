@@ -89,11 +89,17 @@ def _cloned(value: Any, copies: dict[int, Any]) -> Any:
     return copies.get(id(value), [value])[-1]
 
 
+def error_details(made: Any) -> list[Any]:
+    """Return pydantic's errors in an outcome."""
+    is_invalid = isinstance(made, importlib.import_module("pydantic_core").ValidationError)
+    return made.errors(include_url=False) if is_invalid else []
+
+
 def error_types(made: Any) -> set[str]:
     """Return the kinds of errors in an outcome."""
-    if isinstance(made, importlib.import_module("pydantic_core").ValidationError):
-        return {one["type"] for one in made.errors(include_url=False, include_input=False)}
-    return {type(made).__name__} if isinstance(made, Exception) else set()
+    if not isinstance(made, Exception):
+        return set()
+    return {one["type"] for one in error_details(made)} or {type(made).__name__}
 
 
 def checked_result(usual: Any, other: Any, sent: Any) -> Any:
