@@ -2,6 +2,7 @@
 
 An ordinary call has typed values, a deadline, and a choice of two workers. The client and both workers run in one
 process, on the simulated network, in virtual time and with a fixed seed. Only the calls after a warm-up are counted.
+One case has real sockets, an asyncio caller and plain handlers instead, to count what a simulation replaces.
 
 ``perf stat`` counts if the processor's counters are readable, as the difference between a run with the calls and one
 without. Otherwise ``valgrind`` counts, and the run switches it on and off. The figures are compared with those in
@@ -12,6 +13,7 @@ means that a figure is more than 10 % above its baseline.
 from __future__ import annotations
 
 import argparse
+import asyncio
 import contextlib
 import functools
 import gc
@@ -20,14 +22,17 @@ import math
 import os
 import platform
 import re
+import secrets
 import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
 from pathlib import Path
+from unittest import mock
 
 import attrs
 import trio
@@ -36,6 +41,7 @@ from harness.messages import Item, Order, Row
 from harness.workloads import PEERS
 
 import rpcnet
+import rpcnet.ext.asyncio
 from rpcnet._util.observers import run_observer
 from rpcnet.testing import SimulatedCluster
 from rpcnet.testing import run as simulate
@@ -46,6 +52,12 @@ TOLERANCE = 0.1
 SEED = 1
 TIMEOUT = 10.0
 """Seconds until the deadline of each call."""
+REAL = "real"
+"""The load that runs on real sockets."""
+SECONDS_PER_CALL = 0.0003
+"""About what such a call takes without valgrind."""
+PATIENCE = 300.0
+"""Real seconds that nothing takes, even under valgrind."""
 
 
 @attrs.frozen
@@ -55,7 +67,7 @@ class Case:
     name: str
     """Its name in the baseline."""
     load: str
-    """What is counted: a key of ``LOADS``."""
+    """What is counted: a key of ``LOADS``, or ``REAL``."""
     in_flight: int
     """Calls at a time."""
     warm_up: int
@@ -71,6 +83,7 @@ CASES = (
     Case("rows, 1 in flight", "rows", 1, 4, 8),
     Case("a row in a stream", "stream", 1, 500, 3000),
     Case("get in a scatter of 32", "scatter", 32, 320, 1280),
+    Case("plain get, asyncio, real UDP", REAL, 1, 50, 200),
 )
 Counter = Callable[[Case], int]
 """Returns the instructions of a case's calls."""
@@ -107,6 +120,49 @@ class Store:
             yield make_row(number)
 
 
+@rpcnet.service
+class PlainStore:
+    """The service on real sockets, whose handler runs in a thread."""
+
+    @rpcnet.rpc(idempotent=True)
+    def get(self, key: str, version: int) -> str:
+        """Return the value of a key."""
+        return f"{key}@{version}"
+
+
+async def play_on_sockets(case: Case, *, switches_valgrind: bool) -> None:
+    """Make the calls of a case from asyncio, over loopback.
+
+    Valgrind and other programs slow it down, and real timers would then change the count by a third. So the clocks of
+    both loops advance by a fixed step for each call, and no thread is interrupted or counts as slow.
+    """
+    security, now = rpcnet.Security.shared_secret(secrets.token_urlsafe(32)), time.perf_counter()
+
+    def clock() -> float:
+        return now
+
+    async def load(count: int) -> None:
+        nonlocal now
+        for number in range(count):
+            now += SECONDS_PER_CALL
+            await _get(store, number)
+
+    sys.setswitchinterval(PATIENCE)
+    async with contextlib.AsyncExitStack() as stack:  # closing needs the real clock
+        with (
+            mock.patch("trio._core._run.perf_counter", clock),
+            mock.patch.object(asyncio.get_running_loop(), "time", clock),
+            mock.patch("rpcnet._handlers.threads.handler_threads._SHORT_WAIT", PATIENCE),
+        ):
+            server = await stack.enter_async_context(rpcnet.ext.asyncio.Server([PlainStore()], security=security))
+            connection = await stack.enter_async_context(rpcnet.ext.asyncio.connect(server.address, security=security))
+            store = connection.stub(PlainStore, timeout=TIMEOUT)
+            gc.collect()
+            await load(case.warm_up)
+            with _counted(switches_valgrind=switches_valgrind):
+                await load(case.calls)
+
+
 def play(case: Case, *, switches_valgrind: bool) -> None:
     """Make the calls of a case in a simulation; this is what is counted."""
 
@@ -118,11 +174,8 @@ def play(case: Case, *, switches_valgrind: bool) -> None:
         load = functools.partial(LOADS[case.load], client.node.stub(Store), case.in_flight)
         gc.collect()  # otherwise the imports decide whether a collection of their objects is counted
         await load(case.warm_up)
-        if switches_valgrind:
-            _switch("on")
-        await load(case.calls)
-        if switches_valgrind:
-            _switch("off")
+        with _counted(switches_valgrind=switches_valgrind):
+            await load(case.calls)
 
     simulate(scenario, seed=SEED, stuck_after=None)  # under valgrind on a busy machine, imports can take minutes
 
@@ -180,6 +233,15 @@ LOADS: dict[str, Callable[[Store, int, int], Awaitable[None]]] = {
     "scatter": _scatter,
 }
 """Each takes the stub, the number of calls in flight, and the number of calls or values."""
+
+
+@contextlib.contextmanager
+def _counted(*, switches_valgrind: bool) -> Iterator[None]:
+    if switches_valgrind:
+        _switch("on")
+    yield
+    if switches_valgrind:
+        _switch("off")
 
 
 def _switch(instrumentation: str) -> None:
@@ -290,7 +352,11 @@ def main() -> None:
     parser.add_argument("--switches-valgrind", action="store_true", help="with --play: only the calls are counted")
     options = parser.parse_args()
     if options.play:
-        play(Case(**json.loads(options.play)), switches_valgrind=options.switches_valgrind)
+        case = Case(**json.loads(options.play))
+        if case.load == REAL:
+            asyncio.run(play_on_sockets(case, switches_valgrind=options.switches_valgrind))
+        else:
+            play(case, switches_valgrind=options.switches_valgrind)
         return
     counter = find_counter()
     if counter is None:
