@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from .choosing import covering_all_pairs, sample
-from .table import DIMENSIONS, MEANINGLESS, UNSUPPORTED, Case
+from .table import DIMENSIONS, MEANINGLESS, UNSUPPORTED, WITHOUT_FRAMES, Case
 from .test_combinations import chosen_cases
 
 pytestmark = pytest.mark.untraced
@@ -45,13 +45,18 @@ def check_all_pairs(cases, dimensions):
 
 
 def test_the_short_run_has_every_possible_pair():
-    check_all_pairs(chosen_cases(has_native=True)[0], DIMENSIONS)
+    check_all_pairs(chosen_cases(has_native=True)[0], WITHOUT_FRAMES)
+
+
+@pytest.mark.slow
+def test_the_long_run_adds_every_possible_pair_of_frames():
+    check_all_pairs(set.union(*chosen_cases(has_native=True)), DIMENSIONS)
 
 
 @pytest.mark.slow
 def test_without_the_native_engine_aioquic_gets_every_possible_pair():
     cases = [case for case in chosen_cases(has_native=False)[0] if case.engine != "native"]
-    check_all_pairs(cases, DIMENSIONS | {"engine": ["aioquic"]})
+    check_all_pairs(cases, WITHOUT_FRAMES | {"engine": ["aioquic"]})
 
 
 @pytest.mark.slow
