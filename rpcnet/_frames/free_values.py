@@ -1,16 +1,21 @@
-"""Counts the values of a whole frame that take no space, such as nulls and ranges, without expanding them."""
+"""Measures how a frame would grow, without expanding it: by nulls and ranges, which take no space, and repetition."""
 
 from __future__ import annotations
 
+import json
 import math
+import operator
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
-from .arrow_headers import VALUES_PER_BYTE
+from rpcnet._util.json_budget import VALUE_BYTES, spend_on_json
 
-_FREE_IN_JSON = 4096
+from .arrow_headers import VALUES_PER_BYTE
+from .common import json_cell
+
+_LONGEST_ESCAPE = 6
 
 
 def free_values(value: Any) -> int:
@@ -28,6 +33,8 @@ def free_values(value: Any) -> int:
 
 def _in_array(array: Any) -> int:
     """Count for numpy or pandas."""
+    if hasattr(type(array), "levels"):  # its tuples would repeat them
+        return free_values(list(array.codes))
     if hasattr(array.dtype, "pyarrow_dtype"):
         return free_values(pa.array(getattr(array, "array", array)))
     if isinstance(array.dtype, np.dtypes.ObjectDType) and array.size:
@@ -35,18 +42,72 @@ def _in_array(array: Any) -> int:
     return int(math.prod(length or 1 for length in array.shape) - VALUES_PER_BYTE * array.nbytes)
 
 
-def _arrow_values(array: Any) -> int:
+def _inner(array: Any) -> list[Any]:
+    """Return the arrays that an Arrow array consists of."""
     kind = array.type
     if pa.types.is_dictionary(kind):
-        inner = [array.dictionary]
-    elif pa.types.is_struct(kind) or pa.types.is_union(kind):
-        inner = list(map(array.field, range(kind.num_fields)))
-    else:
-        inner = [array.values] if kind.num_fields else []
-    return len(array) + sum(map(_arrow_values, inner))
+        return [array.dictionary]
+    if pa.types.is_struct(kind) or pa.types.is_union(kind):
+        return list(map(array.field, range(kind.num_fields)))
+    return [array.values] if kind.num_fields else []
 
 
-def check_for_json(count: int) -> None:
-    """Reject a frame with so many free values that a short message would become a huge text."""
-    if count > _FREE_IN_JSON:
-        raise ValueError(f"in JSON, at most {_FREE_IN_JSON} values may take no space; cast null columns to a type")
+def _arrow_values(array: Any) -> int:
+    return len(array) + sum(map(_arrow_values, _inner(array)))
+
+
+def repeated_bytes(value: Any) -> int:
+    """Return the size of what is sent once, but written in many rows: categories, levels and the names of fields."""
+    if isinstance(value, (list, tuple, dict, pa.ChunkedArray)):
+        parts = value.values() if isinstance(value, dict) else getattr(value, "chunks", value)
+        return sum(map(repeated_bytes, parts))
+    if isinstance(value, pa.Array):
+        return _arrow_bytes(value, is_repeated=False)
+    if not getattr(value, "ndim", 0):
+        return 0
+    if hasattr(type(value), "levels"):
+        return sum(map(_label_bytes, value.levels, value.codes))
+    if hasattr(value.dtype, "categories"):
+        return _label_bytes(value.dtype.categories, getattr(value, "array", value).codes)
+    if hasattr(value.dtype, "pyarrow_dtype"):
+        return repeated_bytes(pa.array(getattr(value, "array", value)))
+    return sum(map(repeated_bytes, np.asarray(value).flat)) if isinstance(value.dtype, np.dtypes.ObjectDType) else 0
+
+
+def _label_bytes(labels: Any, codes: Any) -> int:
+    """Return the size of the labels that codes stand for. A negative code is a missing value."""
+    used, counts = np.unique(codes[codes >= 0], return_counts=True)
+    cells = json_cell([labels[at].as_py() for at in used] if isinstance(labels, pa.Array) else labels.take(used))
+    return sum(map(operator.mul, map(_cell_bytes, cells), counts.tolist()))
+
+
+def _cell_bytes(cell: Any) -> int:
+    if isinstance(cell, dict):
+        cell = [*cell, *cell.values()]
+    if isinstance(cell, list):
+        return VALUE_BYTES + sum(map(_cell_bytes, cell))
+    return 2 * len(cell) if isinstance(cell, bytes) else len(json.dumps(cell))
+
+
+def _arrow_bytes(array: Any, *, is_repeated: bool) -> int:
+    """Return an upper bound of the repeated bytes. If the array is repeated itself, that is all of it."""
+    kind, inner = array.type, _inner(array)
+    own = VALUE_BYTES * len(array) if is_repeated else 0
+    if not inner:
+        return own + _LONGEST_ESCAPE * int(array.get_total_buffer_size()) * is_repeated
+    positions = np.zeros(0, int)
+    if pa.types.is_struct(kind):
+        own += len(array) * sum(_cell_bytes(field.name) for field in kind)
+    elif pa.types.is_dictionary(kind):
+        positions = np.asarray(array.indices.drop_null()).astype(np.int64)
+        if not _inner(inner[0]):
+            return own + _label_bytes(inner[0], positions)
+    elif getattr(kind, "mode", "") == "dense" and len(array):
+        positions = np.asarray(array.offsets).astype(np.int64) << 8 | np.asarray(array.type_codes)
+    times = int(np.unique(positions, return_counts=True)[1].max(initial=1))
+    return own + times * sum(_arrow_bytes(one, is_repeated=is_repeated or times > 1) for one in inner)
+
+
+def spend_on(parts: list[Any]) -> None:
+    """Count the columns and axes of a frame against the budget of its JSON."""
+    spend_on_json(values=free_values(parts), repeated_bytes=repeated_bytes(parts))

@@ -13,7 +13,7 @@ from rpcnet._types.custom_types import CustomType, JsonForm
 
 from .arrow_headers import FREE_VALUES, MAX_FIELDS
 from .common import cells_of, check_class, columns_of, common_type, json_cell, naming
-from .free_values import check_for_json, free_values
+from .free_values import free_values, spend_on
 from .pandas_columns import is_numeric, pack_axis, pack_cell, pack_column, unpack_axis, unpack_cell, unpack_column
 
 _WIDE = 50
@@ -96,7 +96,7 @@ def _encode_frame(frame: Any) -> PandasFrame:
     if len(frame) and frame.shape[1] > _WIDE and is_numeric((dtypes := _dtypes(frame))[0]) and len(set(dtypes)) == 1:
         return {"pandas": (*head, labels, frame.to_numpy())}
     _check_shape(*frame.shape)
-    columns = list(frame._iter_column_arrays())  # noqa: SLF001 - a Series for each would take longer than all the rest
+    columns = _arrays(frame)
     packed = _each_column(pack_column, columns, frame.columns)
     _check_free_values(columns)
     return {"pandas": (*head, labels, packed)}
@@ -184,6 +184,10 @@ def _decode_series(sent: PandasSeries) -> Any:
     return series
 
 
+def _arrays(frame: Any) -> list[Any]:
+    return list(frame._iter_column_arrays())  # noqa: SLF001 - a Series for each would take longer than all the rest
+
+
 def _dtypes(frame: Any) -> Any:
     return frame._mgr.get_dtypes()  # noqa: SLF001 - `dtypes` would create a Series
 
@@ -198,14 +202,14 @@ def _count_objects(value: Any) -> int:
 
 
 def _frame_json(frame: Any) -> FrameRows:
-    check_for_json(free_values([frame.columns, frame.index, *(column for _, column in frame.items())]))
+    spend_on([frame.columns, frame.index, *_arrays(frame)])
     columns = [json_cell(column) for _, column in frame.items()]
     rows = [[column[row] for column in columns] for row in range(len(frame))]
     return {"columns": json_cell(frame.columns), "index": json_cell(frame.index), "data": rows}
 
 
 def _series_json(series: Any) -> SeriesValues:
-    check_for_json(free_values([series.name, series.index, series]))
+    spend_on([series.name, series.index, series])
     return {"name": json_cell(series.name), "index": json_cell(series.index), "data": json_cell(series)}
 
 

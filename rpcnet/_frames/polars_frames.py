@@ -4,24 +4,30 @@ Polars only gets the types and the metadata that it writes itself. It would expa
 lists, far beyond the size of the message.
 """
 
+import contextlib
 import re
+from collections.abc import Iterable
 from typing import Any, NotRequired, TypedDict
 
 import polars as pl
 import pyarrow as pa
 
 from rpcnet._types.custom_types import CustomType, JsonForm
+from rpcnet._util.json_budget import spend_on_json
 
 from .arrow_headers import VALUES_PER_BYTE
 from .arrow_tables import decode_table, encode_table, fields_in
 from .common import cells_of, check_class, columns_of, common_type, json_cell, naming
-from .free_values import check_for_json, free_values
+from .free_values import free_values, repeated_bytes
 
 _KINDS = "null boolean integer floating decimal128 date32 time64 timestamp duration large_string large_binary"
 _IS_KNOWN = [getattr(pa.types, f"is_{kind}") for kind in (*_KINDS.split(), "large_list", "fixed_size_list", "struct")]
 _METADATA = re.compile(rb"_PL_(ENUM_VALUES|CATEGORICAL)[0-9]*")
+_VERSION = tuple(map(int, pl.__version__.split(".")[:2]))
+_FREE_IN_COPY = 100_000
+"""Polars takes over 100 bytes for each null that it copies into an ``Array``."""
 
-if tuple(map(int, pl.__version__.split(".")[:2])) < (1, 35):  # in older ones, some frames change on their way to Arrow
+if _VERSION < (1, 35):  # in older ones, some frames change on their way to Arrow
     raise ImportError("Polars is older than 1.35")
 
 
@@ -69,12 +75,21 @@ def _encode(frame: Any) -> memoryview:
 
 def _table(series: Any) -> Any:
     """Return a table with one column, if Polars reads that back with the same dtype."""
-    if series.dtype.is_nested():  # Polars 1 exports a slice of structs with the wrong offset
-        series = series.gather(pl.int_range(len(series), eager=True))
-    single = None if series.dtype == pl.Object else series.to_frame().rechunk().to_arrow()
+    single = None if series.dtype == pl.Object else _exported(series)
     if single is None or _series(single.slice(0, 0)).dtype != series.dtype:
         raise TypeError(f"the dtype {series.dtype} is not supported; convert it with cast()")
     return single
+
+
+def _exported(series: Any) -> Any:
+    if series.dtype.is_nested() and _VERSION < (2, 2):  # older ones export slices with wrong offsets, so copy it
+        count = 0
+        with contextlib.suppress(pa.ArrowException):
+            count = free_values(series.to_arrow())
+        if count > _FREE_IN_COPY:
+            raise ValueError(f"before Polars 2.2, at most {_FREE_IN_COPY} of its values may take no space")
+        series = series.gather(pl.int_range(len(series), eager=True))
+    return series.to_frame().rechunk().to_arrow()
 
 
 def _decode(stream: memoryview) -> list[Any]:
@@ -131,15 +146,20 @@ def _from_json(cells: list[Any], name: str) -> Any:
         return pl.Series(name, cells, pl.Null if kind is object else kind)
 
 
-def _free_values(series: Any) -> int:
-    if not series.dtype.is_nested():
-        return len(series) * (1 if series.dtype == pl.Null else -VALUES_PER_BYTE)
-    with naming(f"column {series.name!r:.60}"):
-        return free_values(series.to_arrow())
+def _spend_on(columns: Iterable[Any]) -> None:
+    values = repeated = 0
+    for series in columns:
+        if series.dtype.is_nested() or series.dtype in (pl.Categorical, pl.Enum):
+            with naming(f"column {series.name!r:.60}"):
+                array = _exported(series).column(0)
+                values, repeated = values + free_values(array), repeated + repeated_bytes(array)
+        else:
+            values += len(series) * (1 if series.dtype == pl.Null else -VALUES_PER_BYTE)
+    spend_on_json(values=values, repeated_bytes=repeated)
 
 
 def _series_json(series: Any) -> ColumnValues:
-    check_for_json(_free_values(series))
+    _spend_on([series])
     return _column_json(series)
 
 
@@ -151,7 +171,7 @@ def _column_json(series: Any) -> ColumnValues:
 
 
 def _frame_json(frame: Any) -> TableRows:
-    check_for_json(sum(map(_free_values, frame)))
+    _spend_on(frame)
     columns = [_column_json(series)["data"] for series in frame]
     return {"columns": frame.columns, "data": list(map(list, zip(*columns, strict=True)))}
 

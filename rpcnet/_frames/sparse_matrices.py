@@ -8,6 +8,8 @@ import scipy.sparse
 
 from rpcnet._types.custom_types import CustomType
 
+from .arrow_headers import FREE_VALUES, VALUES_PER_BYTE
+
 
 class SparseMatrix(TypedDict):
     """A sparse matrix. Its positions are ``indices`` and ``indptr``; for COO, the coordinates in each dimension."""
@@ -23,13 +25,15 @@ def _encode(cls: Any, matrix: Any) -> SparseMatrix:
         raise TypeError(f"its subclass {type(matrix).__name__} would be lost; convert it, or use register_type")
     count = matrix.nnz  # the arrays may have spare room
     positions = matrix.coords if matrix.format == "coo" else (matrix.indices[:count], matrix.indptr)
-    return {"format": matrix.format, "shape": matrix.shape, "data": matrix.data[:count], "positions": tuple(positions)}
+    _check_shape(matrix.shape, data := matrix.data[:count], positions)
+    return {"format": matrix.format, "shape": matrix.shape, "data": data, "positions": tuple(positions)}
 
 
 def _decode(cls: Any, sent: SparseMatrix) -> Any:
     form, shape, data, positions = sent["format"], sent["shape"], sent["data"], sent["positions"]
     if not cls.__name__.startswith(form) or data.dtype.kind not in "biufc" or not shape:
         raise ValueError(f"got {form} of {data.dtype} in {len(shape)} dimensions")
+    _check_shape(shape, data, positions)
     if form == "coo":
         for coordinates, size in zip(positions, shape, strict=True):
             _check_indices(coordinates, size, len(data))
@@ -39,6 +43,13 @@ def _decode(cls: Any, sent: SparseMatrix) -> Any:
     if not len(starts) or starts[0] or starts[-1] != len(data) or (starts[1:] < starts[:-1]).any():
         raise ValueError("indptr must rise from 0 to the number of values")
     return cls((data, indices, starts), shape=shape)
+
+
+def _check_shape(shape: tuple[int, ...], data: Any, positions: Any) -> None:
+    """Limit each dimension, because ``tocsr``, ``tocsc`` and ``sum`` allocate an array of that length."""
+    most = FREE_VALUES + VALUES_PER_BYTE * (len(data) + sum(map(len, positions)))
+    if max(shape) > most:
+        raise ValueError(f"with {len(data)} values, a dimension may have the size {most}; send its arrays instead")
 
 
 def _check_indices(indices: Any, size: int, count: int) -> None:

@@ -20,7 +20,7 @@ import attrs
 
 from rpcnet._types.aliases import QUALIFIERS, alias_value, filled, is_alias
 from rpcnet._types.annotations import CACHE_CLEARERS, Annotation, Form, fields_of, parts, written_hints
-from rpcnet._types.arrays import is_array, python_number
+from rpcnet._types.arrays import is_array, nested_lists, python_number
 from rpcnet._types.constraints import is_field_info
 from rpcnet._types.core_schemas import CoreSchema, is_foreign_hook, schema_parts
 from rpcnet._types.custom_types import custom_type_of
@@ -255,7 +255,7 @@ def unknown_value(value: Any) -> Any:
     if (custom := custom_type_of(value)) is not None:
         return str(value) if custom.is_secret else (custom.json.write if custom.json else custom.encode)(value)
     if is_array(value) or python_number(value) is not value:
-        return value.tolist()
+        return nested_lists(value)
     if isinstance(value, memoryview):
         return bytes(value)
     raise TypeError(f"pydantic has no JSON for {type(value).__name__}")

@@ -29,6 +29,7 @@ from rpcnet._core.codec.scalars import Mismatch
 from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet._core.schemas.schema import describe_type
 from rpcnet._types.annotations import Forwarded, class_fields, describe
+from rpcnet._util.json_budget import JsonBudget
 from rpcnet.errors import ApplicationError, InvalidArgument, ResourceExhausted
 from rpcnet.service import MethodDefinition, Parameter
 
@@ -165,6 +166,10 @@ class NodeCodec(VariantCodec):
         size = len(self.result.encode(value, may_block, False))  # noqa: FBT003 - keywords are slower
         if size > _LONG_BYTES and not may_block:
             raise Bulky
+        with JsonBudget(self.definition.full_name, size, self._limit):
+            return self._result_as_json(value, size, may_block=may_block)
+
+    def _result_as_json(self, value: object, size: int, *, may_block: bool) -> bytes:
         if self._streams_bytes:
             return self._untyped.encode_result(str(self._write(value)).encode())
         if self._dump is not None:
@@ -221,7 +226,8 @@ class NodeCodec(VariantCodec):
         declared = self._declared(error)
         if declared not in self._error_writers:
             self._error_writers[declared] = Writers(self._style).of(declared, declared)
-        return found[0], self._embedded(json_text(self._error_writers[declared](error), self._style), "error")
+        with JsonBudget(self.definition.full_name, len(found[1]), self._limit):
+            return found[0], self._embedded(json_text(self._error_writers[declared](error), self._style), "error")
 
     def message_of(self, error: ApplicationError) -> str:
         """Return the message of a declared error. If that is its repr, fields that may hide something are left out."""

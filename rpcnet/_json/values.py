@@ -41,7 +41,7 @@ from rpcnet._core.codec.collisions import MAX_COLLISIONS, Colliding, check_eleme
 from rpcnet._core.codec.durations import duration_text, read_duration
 from rpcnet._core.schemas.schema import ABSENT, MethodSchema, TypeSchema, every_type
 from rpcnet._core.schemas.wire_forms import Side, show
-from rpcnet._types.arrays import ELEMENTS, is_array, python_number
+from rpcnet._types.arrays import ELEMENTS, is_array, nested_lists, python_number
 from rpcnet._types.fields import UNSET_KEY
 
 from .invalid import InvalidInput
@@ -123,8 +123,8 @@ def _plain_array(value: Any, *, keeps_floats: bool) -> Any:
         if value.dtype.kind in "cmM":  # complex numbers, durations and dates
             value = value.astype(str)
         elif value.dtype.kind in "biuf" and sys.modules["numpy"].isfinite(value).all():
-            return value.tolist()
-    return plain(value.tolist(), keeps_floats=keeps_floats)
+            return nested_lists(value)
+    return plain(nested_lists(value), keeps_floats=keeps_floats)
 
 
 def is_large(value: object) -> bool:

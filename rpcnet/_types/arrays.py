@@ -12,6 +12,8 @@ The rules of this file:
 from __future__ import annotations
 
 import array
+import itertools
+import operator
 import re
 import sys
 import types
@@ -20,6 +22,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import attrs
+
+from rpcnet._util.json_budget import spend_on_json
 
 from .aliases import MAX_NESTING, without_alias
 from .fields import Unsupported
@@ -198,6 +202,13 @@ def is_array(value: object) -> bool:
     """Return whether a value is one of the supported arrays."""
     numpy = sys.modules.get("numpy")
     return isinstance(value, array.array) or (numpy is not None and isinstance(value, numpy.ndarray))
+
+
+def nested_lists(value: Any) -> Any:
+    """Return ``value.tolist()`` for JSON. An array without elements can have any number of rows."""
+    if not getattr(value, "size", 1):
+        spend_on_json(values=sum(itertools.accumulate(value.shape, operator.mul)))
+    return value.tolist()
 
 
 def python_number(value: Any) -> Any:

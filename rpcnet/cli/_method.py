@@ -23,6 +23,7 @@ from rpcnet._json.descriptions import Unreadable, read_method, read_service
 from rpcnet._json.values import InvalidInput, Values, read_json
 from rpcnet._types.custom_types import WITH_JSON_FORM, library_type
 from rpcnet._types.fields import Unsupported
+from rpcnet._util.json_budget import JsonBudget
 from rpcnet._util.text import decode_text
 from rpcnet.service import Shape
 
@@ -203,11 +204,14 @@ class DescribedMethod:
             raise InvalidInput(f"{self.method.full_name}: line {number} of standard input: {problem}") from None
 
     async def _print(self, result: object) -> None:
-        await print_json(self.values.to_json(result, self.method.result))
+        with JsonBudget(self.method.full_name):
+            data = self.values.to_json(result, self.method.result)
+        await print_json(data)
 
     def _declared(self, error: rpcnet.ApplicationError) -> Declared:
         name, declared = type(error).__name__, self.method.errors[type(error).__name__].fields
-        fields = {field.name: self.values.to_json(getattr(error, field.name), field.type) for field in declared}
+        with JsonBudget(self.method.full_name):
+            fields = {one.name: self.values.to_json(getattr(error, one.name), one.type) for one in declared}
         if "message" not in fields:
             error.message = f"{name}({', '.join(f'{field}={to_line(value)}' for field, value in fields.items())})"
         return Declared(error, fields)

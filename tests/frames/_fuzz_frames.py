@@ -1,4 +1,4 @@
-"""Feeds damaged messages to the decoders under a memory limit: ``python _fuzz_frames.py SEED COUNT``. Needs Linux."""
+"""Decodes damaged messages and writes their JSON under a memory limit: ``python _fuzz_frames.py SEED COUNT``."""
 
 import contextlib
 import faulthandler
@@ -6,12 +6,11 @@ import resource
 import sys
 import time
 import warnings
-from pathlib import Path
 from random import Random
 from typing import Any
 
 import numpy as np
-from _samples import all_values, arrived, codec_of, encoded, pl
+from _samples import all_values, arrived, as_json, codec_of, encoded, memory_limit, pl
 
 import rpcnet
 
@@ -66,6 +65,15 @@ def use(value):
             repr(value)
 
 
+def json_problem(value):
+    """Return why a value has no JSON. Python lacks some values, such as the year 10,000."""
+    try:
+        as_json(value)
+    except (rpcnet.ResourceExhausted, ValueError, TypeError, OverflowError) as error:
+        return str(error)
+    return ""
+
+
 def peak():
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
@@ -77,8 +85,6 @@ def main(seed, count):
         by_library.setdefault(type(value).__module__.partition(".")[0], []).append((type(value), encoded(value)))
     parts = (places(codec_of(Any).decode_arguments(body)) for _, body in by_library["pandas"])
     others = [container[key] for each in parts for container, key in each]
-    limit = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize() + (2 << 30)
-    resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
     for number in range(count):
         cls, body = rng.choice(by_library[rng.choice([*by_library, "pandas", "pandas", "pandas", "polars"])])
         body = damaged(rng, body, others)
@@ -86,6 +92,7 @@ def main(seed, count):
         try:
             (value,) = codec_of(cls).decode_arguments(body)
             accepted += 1
+            problem = json_problem(value)
         except rpcnet.InvalidArgument as error:
             problem = str(error)
         case = number, cls, problem, body.hex()
@@ -99,4 +106,5 @@ def main(seed, count):
 if __name__ == "__main__":
     faulthandler.enable()
     warnings.simplefilter("ignore")
-    main(*map(int, sys.argv[1:]))
+    with memory_limit():
+        main(*map(int, sys.argv[1:]))

@@ -1,15 +1,20 @@
 """Frames, tables and matrices for tests, and the strictest comparison that their libraries have."""
 
+import contextlib
 import datetime as dt
 import decimal
 import functools
+import importlib
 import uuid
+from pathlib import Path
 from zoneinfo import ZoneInfo
 
 import numpy as np
 import pytest
 
 from rpcnet._core.codec.method_codec import compile_method
+from rpcnet._json.node_codec import NodeCodec
+from rpcnet._json.styles import Style
 from rpcnet._net.quic.engines import native_codec
 from rpcnet.service import MethodDefinition, Parameter, Shape
 
@@ -38,6 +43,25 @@ def encoded(value, annotation=None):
 
 def arrived(value, annotation=None):
     return codec_of(annotation or type(value)).decode_arguments(encoded(value, annotation))[0]
+
+
+def as_json(value, annotation=None, style=Style.RPCNET):
+    """Return what a node answers to the gateway."""
+    method = codec_of(annotation or type(value)).definition
+    return NodeCodec(method, style, max_depth=64, max_bytes=128 << 20, engine=None).encode_result(value)
+
+
+@contextlib.contextmanager
+def memory_limit():
+    """Let the address space grow by 2 GiB. This needs Linux."""
+    resource = importlib.import_module("resource")
+    used = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
+    before = resource.getrlimit(resource.RLIMIT_AS)
+    resource.setrlimit(resource.RLIMIT_AS, (used + (2 << 30), before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_AS, before)
 
 
 def assert_same(sent, found):

@@ -1,8 +1,10 @@
 """Frames, series and sparse matrices: what arrives, and what the sender and the receiver reject."""
 
+import contextlib
 import cProfile
 import dataclasses
 import importlib
+import itertools
 import os
 import subprocess
 import sys
@@ -15,7 +17,7 @@ from typing import Annotated, Any, NewType
 import numpy as np
 import pydantic
 import pytest
-from _samples import all_values, arrived, assert_same, codec_of, encoded, objects, pa, pd, pl, sparse
+from _samples import all_values, arrived, assert_same, codec_of, encoded, memory_limit, objects, pa, pd, pl, sparse
 
 import rpcnet
 from rpcnet._core.codec.private_copies import OuterCopy, copy_of_arguments
@@ -142,6 +144,7 @@ def unsupported():
     yield pd.Series, pd.Series(0, pd.bdate_range("2024", periods=2, freq="C", weekmask="Mon")), "the index"
     yield pd.DataFrame, Special(), "its subclass Special"
     yield pd.DataFrame, sales().set_flags(allows_duplicate_labels=False), "its flags"
+    yield sparse.coo_array, sparse.coo_array((1 << 40, 1)), "with 0 values, a dimension may have the size 33554432"
     yield pl.DataFrame, pl.DataFrame({"odd": [object()]}), "column 'odd'"
     yield pl.Series, pl.Series("odd", [1], pl.Int128), "column 'odd'"
 
@@ -211,6 +214,8 @@ def invalid_messages():
     matrix = {"format": "csr", "shape": [2, 1], "data": one, "positions": [one, np.array([0, 1, 1])]}
     yield sparse.csr_array, matrix, "within the shape"
     yield sparse.csc_array, matrix, "got csr"
+    yield sparse.csr_array, matrix | {"shape": [2, 1 << 40]}, "a dimension may have"
+    yield sparse.coo_array, matrix | {"format": "coo", "shape": [1 << 40, 2], "positions": [one, one]}, "a dimension"
     yield sparse.csr_array, matrix | {"data": one[:0], "positions": [one[:0], np.array([0, 9, 0])]}, "must rise"
 
 
@@ -218,6 +223,46 @@ def test_the_receiver_rejects_what_is_unsafe_to_use():
     for cls, data, problem in invalid_messages():
         with pytest.raises(rpcnet.InvalidArgument, match=f"not a valid {cls.__name__}: .*{problem}"):
             codec_of(cls).decode_arguments(encoded(data, Any))
+
+
+needs_polars_2 = pytest.mark.skipif(pl.__version__.startswith("1."), reason="Polars 1 cannot export some of these")
+
+
+@needs_polars_2
+def test_slices_of_nested_polars_columns_arrive():
+    rows = [{"a": row, "b": [{"c": str(row)}, None]} if row % 3 else None for row in range(20)]
+    pairs = [[row, row] if at % 4 else None for at, row in enumerate(rows)]
+    numbers = pl.Series([[at, None] if at % 4 else None for at in range(20)], dtype=pl.Array(pl.Int8, 2))
+    structs = pl.Series(rows)
+    for series in (
+        structs,
+        pl.Series(pairs),
+        pl.Series(pairs).list.to_array(2),
+        pl.DataFrame({"x": structs}).to_struct(),
+        numbers,
+    ):
+        for start, stop in itertools.product((0, 1, 8, 9), (10, 20)):
+            assert arrived(series[start:stop]).to_list() == series.to_list()[start:stop]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the memory limit needs Linux")
+def test_nulls_are_not_expanded_when_they_are_sent_on():
+    nulls = pa.nulls(16_000_000)
+    columns = [pa.StructArray.from_arrays([nulls], ["a"]), pa.FixedSizeListArray.from_arrays(nulls, 1)]
+    refusal = pytest.raises(rpcnet.InvalidArgument, match="take no space")
+    values, start = list(map(pl.from_arrow, columns)) * 50, time.process_time()
+    with memory_limit(), refusal if pl.__version__.startswith("1.") else contextlib.nullcontext():
+        assert len(encoded(values, list[pl.Series])) < 100_000
+    assert time.process_time() - start < 2
+
+
+def test_large_sparse_matrices_arrive():
+    few, many = np.arange(1000), np.arange(1_000_000)
+    hashed = sparse.coo_array((few, (few * 10_000, few * 1000)), shape=(10**7, 1 << 20))
+    graph = sparse.coo_array((many, (many * 80, many)), shape=(80_000_000,) * 2)
+    for matrix in (hashed, hashed.tocsr(), hashed.tocsc(), graph):
+        found = arrived(matrix)
+        assert (found.shape, found.data.sum()) == (matrix.shape, matrix.data.sum())
 
 
 def test_categories_whose_hashes_collide_take_no_quadratic_time():

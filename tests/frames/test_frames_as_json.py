@@ -1,8 +1,10 @@
 """Frames and their companions through the gateway and ``rpcnet call``."""
 
 import asyncio
+import decimal
 import json
 import sys
+import time
 from typing import Any
 
 import httpx
@@ -11,16 +13,16 @@ import numpy as np
 import pydantic
 import pytest
 import trio
-from _samples import all_values, pa, pd, pl, sparse
+from _samples import all_values, arrived, as_json, codec_of, memory_limit, objects, pa, pd, pl, sparse
 from numpy.typing import NDArray
 
 import rpcnet
 import rpcnet.ext.asyncio
 from _stepping import PATIENCE, run_program
 from rpcnet._frames import pandas_columns, pandas_frames
+from rpcnet._json.bodies import DATA, embedded
 from rpcnet._json.styles import Style
 from rpcnet._json.text import json_text
-from rpcnet._json.writers import Writers
 from rpcnet.ext.gateway import Gateway
 
 pytestmark = pytest.mark.slow
@@ -48,6 +50,14 @@ class Data:
     @rpcnet.rpc
     async def numbers(self) -> tuple[int, bool, int | None, dict[int, Any]]:
         return np.int8(1), np.True_, np.int64(2), {np.uint8(3): np.float32(0.5)}
+
+    @rpcnet.rpc
+    async def repetitive(self) -> pd.Series:
+        return long_category()[:2000]
+
+    @rpcnet.rpc
+    async def empty(self) -> tuple[bytes, list[np.ndarray]]:
+        return bytes(100_000), [np.empty((1 << 20, 0))] * 3  # so long that the gateway writes it
 
     @rpcnet.rpc
     async def summary(self) -> Summary:
@@ -85,6 +95,9 @@ def test_the_gateway_reads_and_writes_rows(style):
             assert (await http.post("/Data/echo", json={"value": EVERYTHING})).json() == EVERYTHING
             assert (await http.post("/Data/numbers", json={})).json() == [1, True, 2, {"3": 0.5}]
             assert (await http.post("/Data/summary", json={})).json() == {"figures": {"count": 1}}
+            for name in ("repetitive", "empty"):
+                response = await http.post(f"/Data/{name}", json={})
+                assert (response.status_code, "too many repeated labels" in response.text) == (500, True), response.text
             for problem, fields in INVALID.items():
                 response = await http.post("/Data/echo", json={"value": EVERYTHING | fields})
                 assert (response.status_code, problem in response.text) == (400, True), response.text
@@ -100,7 +113,7 @@ def test_the_gateway_reads_and_writes_rows(style):
 
 
 def written(value):
-    return json.loads(json_text(Writers(Style.RPCNET).of(type(value), type(value))(value), Style.RPCNET))
+    return json.loads(json_text_of(value))
 
 
 def test_every_frame_has_a_json_form():
@@ -116,22 +129,83 @@ def nulls(count):
     return pd.arrays.ArrowExtensionArray(pa.nulls(count))
 
 
-def test_values_without_space_are_not_expanded():
-    nested = pa.LargeListArray.from_arrays([0, 20_000], pa.nulls(20_000))
-    for value in [
-        pd.DataFrame(index=range(20_000)),
-        pd.DataFrame({label: nulls(1000) for label in range(20)}),
-        pd.Series(pd.arrays.ArrowExtensionArray(nested)),
-        pd.Series([{"a": nulls(20_000)}]),
-        pd.Series([{"a": np.empty((20_000, 0))}]),
-        pl.from_arrow(nested),
-        pl.DataFrame({str(label): [None] * 1000 for label in range(20)}),
+ROWS_OF_ONE, LONG, MANY = np.zeros(100_000, np.int8), "a" * 100_000, 30_000_000
+
+
+def long_category():
+    return pd.Series(pd.Categorical.from_codes(ROWS_OF_ONE, [LONG]))
+
+
+def expanding_values():
+    """Yield values of at most 1 MB that take gigabytes as JSON."""
+    dictionary = pa.DictionaryArray.from_arrays(ROWS_OF_ONE, [LONG])
+    in_both = [
+        dictionary,
+        pa.LargeListArray.from_arrays([0, len(dictionary)], dictionary),
+        pa.LargeListArray.from_arrays([0, MANY], pa.nulls(MANY)),
+        pa.StructArray.from_arrays([ROWS_OF_ONE], [LONG]),
+        pa.nulls(MANY),
+    ]
+    for array in in_both if not pl.__version__.startswith("1.") else [dictionary]:  # which cannot send all of them
+        yield from (pl.from_arrow(array), pl.from_arrow(array).to_frame())
+    yield pl.Series([LONG], dtype=pl.Enum([LONG]))[ROWS_OF_ONE]
+    for array in [
+        *in_both,
+        pa.DictionaryArray.from_arrays(ROWS_OF_ONE, [LONG.encode()]),
+        pa.DictionaryArray.from_arrays(ROWS_OF_ONE, [[LONG]]),
+        pa.DictionaryArray.from_arrays(ROWS_OF_ONE, [[None] * 10_000]),
+        pa.UnionArray.from_dense(pa.array(ROWS_OF_ONE), pa.array(ROWS_OF_ONE, pa.int32()), [pa.array([LONG])]),
     ]:
-        with pytest.raises(ValueError, match="take no space"):
-            written(value)
-    table = pa.table({"a": range(8000), "b": pa.nulls(8000)})
-    for value in (pl.from_arrow(table), table.to_pandas(types_mapper=pd.ArrowDtype)):
-        assert written(value)["data"][-1] == [7999, None]
+        column = pd.arrays.ArrowExtensionArray(array)
+        yield from (pd.DataFrame({"a": column}), objects({"a": column}))
+    for label in (LONG, LONG.encode(), ((),) * 10_000, decimal.Decimal("1" * 100_000)):
+        labels = pd.Index(objects(label))
+        column = pd.Categorical.from_codes(ROWS_OF_ONE, labels)
+        yield from (pd.Series(column), objects([column]), pd.Series(ROWS_OF_ONE, column))
+        yield pd.DataFrame(ROWS_OF_ONE[None], columns=pd.MultiIndex([labels], [ROWS_OF_ONE]))
+    yield from (pd.DataFrame(index=range(MANY)), pd.DataFrame({label: nulls(100_000) for label in range(300)}))
+    yield from (objects(np.empty((MANY, 0))), np.empty((1 << 40, 0)), np.empty((1 << 20, 1 << 20, 0), "M8[s]"))
+
+
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="the memory limit needs Linux")
+
+
+@needs_linux
+def test_a_short_message_never_becomes_a_huge_text():
+    with memory_limit():
+        for value in map(arrived, expanding_values()):
+            start = time.process_time()
+            with pytest.raises(rpcnet.ResourceExhausted, match="too many repeated labels"):
+                json_text_of(value)
+            assert time.process_time() - start < 2
+
+
+def json_text_of(value, annotation=None, style=Style.RPCNET):
+    """Return what the gateway writes. It gets long results as plain data."""
+    body = bytes(as_json(value, annotation, style))
+    return embedded(body) or json_text(codec_of(Any).decode_result(body[len(DATA) :]), style)
+
+
+@needs_linux
+@pytest.mark.parametrize("style", Style)
+def test_all_values_of_a_message_share_the_budget(style):
+    class Report(pydantic.BaseModel):
+        parts: list[Any]
+
+    for one in (long_category()[:100], pd.DataFrame(index=range(100_000)), np.empty((100_000, 0))):
+        assert len(json_text_of([one], list[type(one)], style)) > 100_000
+        with memory_limit(), pytest.raises(rpcnet.ResourceExhausted, match="too many repeated labels"):
+            json_text_of([one] * 100, list[type(one)], style)
+    with memory_limit(), pytest.raises(rpcnet.ResourceExhausted, match="too many repeated labels"):
+        json_text_of(Report(parts=[np.empty((100_000, 0))] * 1000), style=style)
+
+
+def test_ordinary_categories_and_nulls_are_written():
+    codes = np.arange(30_000) % 1000 // 999
+    names = pa.DictionaryArray.from_arrays(pa.array(1 - codes, pa.int8()), ["b" * 10_000, "a" * 600])
+    table = pa.table({"name": names, "none": pa.nulls(len(codes))})
+    for value in (pl.from_arrow(table), table.to_pandas(types_mapper=pd.ArrowDtype), table.to_pandas()):
+        assert json.loads(json_text_of(value))["data"][-2:] == [["a" * 600, None], ["b" * 10_000, None]]
 
 
 def test_all_columns_share_the_limit_on_values_without_space():
@@ -144,13 +218,15 @@ def test_all_columns_share_the_limit_on_values_without_space():
 
 
 async def test_the_command_line_prints_rows_or_names_the_missing_library():
-    async def call(prelude):
+    async def call(prelude, *words):
         program = f"import sys, rpcnet.__main__; {prelude}; rpcnet.__main__.main()"
-        words = ["call", "--node", str(server.address), "Data.echo", f"value={json.dumps(EVERYTHING)}"]
-        command = [sys.executable, "-c", program, *words]
+        words = words or ("Data.echo", f"value={json.dumps(EVERYTHING)}")
+        command = [sys.executable, "-c", program, "call", "--node", str(server.address), *words]
         return await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
 
     async with rpcnet.Server([Data()], bind="127.0.0.1:0") as server:
         done = await call("pass")
         assert json.loads(done.stdout or "0") == EVERYTHING, done.stderr
+        refused = (await call("pass", "Data.repetitive")).stderr
+        assert (b"too many repeated labels" in refused, b"Traceback" in refused) == (True, False), refused
         assert b"rpcnet's extra" in (await call("sys.modules.update(pandas=None, polars=None)")).stderr

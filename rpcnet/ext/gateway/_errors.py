@@ -22,6 +22,7 @@ from starlette.responses import Response
 from starlette.types import Message, Send
 
 from rpcnet._json.invalid import InvalidInput
+from rpcnet._util.json_budget import TOO_REPETITIVE
 from rpcnet.errors import NodeCrashed, NoWorkers, ResourceExhausted, RpcNetError, Status, StatusError
 
 log = logging.getLogger("rpcnet.gateway")
@@ -172,7 +173,7 @@ def is_own_error(error: StatusError) -> bool:
 
 def _is_about_size(error: ResourceExhausted) -> bool:
     """Return whether a message was too large. Only the text tells that from an overload, which has the same status."""
-    return "max_message_bytes" in error.message or "max_metadata_bytes" in error.message
+    return any(text in error.message for text in ("max_message_bytes", "max_metadata_bytes", TOO_REPETITIVE))
 
 
 def _too_large(error: ResourceExhausted, path: str) -> HttpError:
@@ -180,5 +181,7 @@ def _too_large(error: ResourceExhausted, path: str) -> HttpError:
     log.warning("%r failed with %s: %r", path, type(error).__name__, str(error))
     if "max_metadata_bytes" in error.message:
         return HttpError(error.status, "the forwarded headers are larger than the limit max_metadata_bytes", 431)
+    if TOO_REPETITIVE in error.message:
+        return HttpError(error.status, TOO_REPETITIVE, 500)
     what, http_status = ("result", 500) if _RESULT.search(error.message) else ("request", 413)
     return HttpError(error.status, f"the {what} is larger than the service's limit max_message_bytes", http_status)

@@ -24,6 +24,7 @@ from rpcnet._json.services import JsonService
 from rpcnet._json.styles import Style
 from rpcnet._json.text import json_text
 from rpcnet._json.values import Values, is_large
+from rpcnet._util.json_budget import JsonBudget
 from rpcnet.service import Shape
 
 from ._errors import declared_error
@@ -87,13 +88,15 @@ class Method:
         """Return a result, or an item of a stream, as JSON on one line."""
         if type(result) is JsonText:
             return result.text
-        data = self.values.to_json(result, self.description.result) if self.is_of_older_node else result
-        return json_text(data, self.style)
+        with JsonBudget(self.description.full_name):
+            data = self.values.to_json(result, self.description.result) if self.is_of_older_node else result
+            return json_text(data, self.style)
 
     def explained(self, error: rpcnet.ApplicationError) -> Exception:
         """Return a declared error for the client."""
         fields = vars(error).get(JSON_FIELDS)
         if fields is None:
             declared = self.description.errors[type(error).__name__].fields
-            fields = {field.name: self.values.to_json(getattr(error, field.name), field.type) for field in declared}
+            with JsonBudget(self.description.full_name):
+                fields = {one.name: self.values.to_json(getattr(error, one.name), one.type) for one in declared}
         return declared_error(error, self.description.service, fields)
