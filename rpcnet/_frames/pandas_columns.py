@@ -102,6 +102,7 @@ def unpack_column(sent: Any) -> Any:
             labels = _unpack_level(categories)
             if labels.hasnans:
                 raise ValueError("a category is missing")
+            labels._cache["is_unique"] = True  # noqa: SLF001 - or pandas 2.2 would hash them all the same
             dtype = pd.CategoricalDtype._from_fastpath(labels, ordered)  # noqa: SLF001 - the constructor hashes them
             return pd.Categorical.from_codes(_codes(codes, labels), dtype=dtype)
         case ["zoned", instants, list(zone)]:
