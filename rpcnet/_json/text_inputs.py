@@ -19,7 +19,7 @@ import attrs
 from rpcnet._core.codec.copies import copied
 from rpcnet._core.codec.scalars import Mismatch
 from rpcnet._types.core_schemas import containers_in
-from rpcnet._types.pydantic_kinds import is_root_model
+from rpcnet._types.pydantic_kinds import is_pydantic_model, is_root_model
 from rpcnet._types.validator_runs import (
     LOOKUP_ERRORS,
     differences,
@@ -108,7 +108,8 @@ def check_inner_objects(read: Callable[[Any], Any], data: Any, objects: dict[str
         return
     found = differences(made, other, objects["root"] if is_root else objects)
     changed = [each for each in found if each.was_sent and each.changes() == (False, True)]
-    if changed and differing_paths(other, run(_unknown(objects))):
+    # The validators of the inner model may only have run a second time, as after `model_dump()`.
+    if changed and all(differing_paths(other, run(form(objects))) for form in (_unknown, _as_dicts)):
         raise SkippedCheck(
             f'validators change {changed[0].field!r:.40} in an object, but not in a dict; use the mode "after"'
         )
@@ -120,6 +121,14 @@ def _unknown(value: Any) -> Any:
     if type(value) is list:
         return list(map(_unknown, value))
     return value if value is None or type(value) in (str, int, float, bool) else _Unknown(value)
+
+
+def _as_dicts(value: Any) -> Any:
+    if is_root_model(type(value)):
+        return _as_dicts(value.root)
+    if type(value) is dict or is_pydantic_model(type(value)):
+        return {key: _as_dicts(inner) for key, inner in (value.items() if type(value) is dict else value)}
+    return list(map(_as_dicts, value)) if type(value) is list else copied(value, {})
 
 
 def _counts(made: Any, other: Any, objects: dict[Text, Any], run: Callable[[dict[Text, Any]], Any]) -> bool:

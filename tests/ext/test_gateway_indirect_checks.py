@@ -167,6 +167,21 @@ async def test_a_check_of_an_inner_object_is_not_skipped_in_the_default_style(ki
     assert response.is_success or expected in response.json()["message"]
 
 
+@pytest.mark.parametrize("revalidates", [False, True])
+@in_asyncio
+async def test_validating_an_inner_object_again_is_no_check_that_was_skipped(revalidates):
+    class Login(BaseModel, revalidate_instances="always" if revalidates else "never"):
+        password: Annotated[str, pydantic.AfterValidator(lambda text: f"hash of {text}")]
+
+    class User(BaseModel):
+        login: Annotated[Login, pydantic.BeforeValidator(lambda it: it if revalidates else dump(it))]
+
+    dump = INNER["dumps the object"][0]
+    user = await arrived(User, {"login": {"password": "a"}})
+    assert isinstance(user, User), user
+    assert user.login.password == "hash of a"
+
+
 @attrs.define
 class Link:
     chain: "Chain | None" = None
