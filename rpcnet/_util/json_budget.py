@@ -24,13 +24,14 @@ class JsonBudget:
     Args:
         name: that of the method, for the error.
         size: the encoded size of the message, if it is known.
-        most: the size limit of a message.
+        most: the size limit of a message. A low one does not count, because values weigh more than their text.
     """
 
     __slots__ = ("_limit", "_name", "_spent", "_token")
 
     def __init__(self, name: str, size: int = _DEFAULT_BYTES, most: int = _DEFAULT_BYTES) -> None:
-        self._name, self._spent, self._limit = name, 0, min(most, _BASE_BYTES + _BYTES_PER_BYTE * size)
+        self._name, self._spent = name, 0
+        self._limit = max(_BASE_BYTES, min(most, _BASE_BYTES + _BYTES_PER_BYTE * size))
 
     def __enter__(self) -> None:
         self._token = _current.set(self)

@@ -21,6 +21,7 @@ import rpcnet.ext.asyncio
 from _stepping import PATIENCE, run_program
 from rpcnet._frames import pandas_columns, pandas_frames
 from rpcnet._json.bodies import DATA, embedded
+from rpcnet._json.node_codec import NodeCodec
 from rpcnet._json.styles import Style
 from rpcnet._json.text import json_text
 from rpcnet.ext.gateway import Gateway
@@ -198,6 +199,11 @@ def test_all_values_of_a_message_share_the_budget(style):
             json_text_of([one] * 100, list[type(one)], style)
     with memory_limit(), pytest.raises(rpcnet.ResourceExhausted, match="too many repeated labels"):
         json_text_of(Report(parts=[np.empty((100_000, 0))] * 1000), style=style)
+
+
+def test_a_low_size_limit_admits_empty_arrays_whose_json_fits():
+    codec = NodeCodec(codec_of(np.ndarray).definition, Style.RPCNET, max_depth=64, max_bytes=1 << 16, engine=None)
+    assert json.loads(embedded(bytes(codec.encode_result(np.empty((2000, 0)))))) == [[]] * 2000
 
 
 def test_ordinary_categories_and_nulls_are_written():
