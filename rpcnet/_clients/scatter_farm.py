@@ -7,6 +7,8 @@ The rules of this file:
 * Slots are polled, because they change without any call ending. The first polls wait for connections, and are frequent.
 * Under a timeout, free slots only count while the requests on their way need less than a quarter of that time, and
   none has taken longer: connections do not share a link equally, and new uploads can starve an old one.
+* Meanwhile the other workers are probed. If none is delayed, the slow uploads use other links, and do not count.
+* Under a timeout, a worker has no more slots than requests fit into its ``max_request_bytes``.
 """
 
 from __future__ import annotations
@@ -18,13 +20,17 @@ from typing import NamedTuple, Protocol
 
 import attrs
 
+from rpcnet._core.scheduling.backlog import RemoteSlots
 from rpcnet._core.scheduling.transfers import ASSUMED_RATE
+from rpcnet._net.pump import PortPump
 from rpcnet._net.rpc.client_session import ClientSession
 
 from .targets import Target
 
 _FIRST_INTERVAL, _LONGEST_INTERVAL = 0.01, 0.25
-_MAX_STAGES, _SHORT_BYTES = 16, 32 << 10
+_MAX_STAGES, _MAX_PROBES, _SHORT_BYTES = 16, 32, 32 << 10
+_SUSPECTED_FOR = 10.0
+"""Seconds after a late answer to a probe in which a worker is taken to be behind the slow link."""
 _TIME_TO_CONNECT = 3.0
 """Seconds after which a method whose workers have not answered is taken to have no slots."""
 
@@ -37,7 +43,7 @@ class Supply(NamedTuple):
     room: int = 0
     """The slots, and the calls that are prefetched."""
     sure_slots: int = 0
-    """With one for each worker without a connection."""
+    """Those that requests can reach, with one for each worker without a connection."""
     in_flight: int = 0
     request_bytes: int = 0
     """The size of a call that has waited lately."""
@@ -50,6 +56,7 @@ class Supply(NamedTuple):
 
 class _Caller(Protocol):
     unsent: dict[Callable[[], int], Target]
+    pump: PortPump
 
     def connections(self, target: Target) -> list[ClientSession | None] | None: ...
     def call_later(self, seconds: float, function: Callable[[], None]) -> None: ...
@@ -65,6 +72,8 @@ class Farm:
     """That of all stages; None until the first worker of a scattered method has answered."""
     rate: float = ASSUMED_RATE
     """The bytes that were sent in about the last second."""
+    request_bytes: int = 0
+    """The size of the latest item's request, if it is known."""
     total: int = 0
     """The number of items, if it is known."""
     taken: int = 0
@@ -132,19 +141,42 @@ class _Stage:
         }
         if not found:
             return Supply() if any(workers) else None
+        now = self.caller.pump.clock.current_time()
         known = sum([each.slots or 1 for each in found.values()])
         sending = [id(session) for session in found if session.unsent_bytes > _SHORT_BYTES]
-        self.sending_since = {each: self.sending_since.get(each, self.age) for each in sending}
+        self.sending_since = {each: self.sending_since.get(each, now) for each in sending}
+        apart = set() if self.target.timeout is None else self._slow_on_their_own(found, now)
+        size = self.farm.request_bytes or max([each.request_bytes for each in found.values()])
+        sure = sum(
+            [
+                min(slots.slots or 1, slots.in_flight if each in apart else each.calls_that_fit(self.target.name, size))
+                for each, slots in found.items()
+            ]
+        )
+        others = [session for session in found if session not in apart]
         return Supply(
             slots=known * len(workers) // len(found),
             room=sum([each.room or 1 for each in found.values()]) * len(workers) // len(found),
-            sure_slots=known + len(workers) - len(found),
+            sure_slots=sure + len(workers) - len(found),
             in_flight=sum([each.in_flight for each in found.values()]),
             request_bytes=max([each.request_bytes for each in found.values()]),
-            unsent_bytes=sum([session.unsent_bytes for session in found]),
+            unsent_bytes=sum([session.unsent_bytes for session in others]),
             sent_bytes=sum([session.link.acknowledged_bytes for session in found]),
-            sending_for=self.age - min(self.sending_since.values(), default=self.age),
+            sending_for=now - min([self.sending_since.get(id(session), now) for session in others]),
         )
+
+    def _slow_on_their_own(self, found: dict[ClientSession, RemoteSlots], now: float) -> set[ClientSession]:
+        """Return the connections with slow uploads if those delay no other, and probe the others to find that out."""
+        since = self.sending_since
+        idle = [session for session in found if id(session) not in since]
+        slow = {session for session in found if since.get(id(session), now) <= now - _LONGEST_INTERVAL}
+        latest = max([since[id(session)] for session in slow], default=now)
+        unproved = [session for session in idle if not session.path.passes(latest)]
+        for session in unproved[:_MAX_PROBES]:
+            if since or (self.farm.request_bytes > _SHORT_BYTES and session.path.usual == math.inf):
+                found[session].probe()
+        is_clear = idle and not unproved and all(each.path.late_at < now - _SUSPECTED_FOR for each in idle)
+        return slow if is_clear else set()
 
     def poll(self) -> None:
         farm, caller = self.farm, self.caller

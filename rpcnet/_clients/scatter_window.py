@@ -165,6 +165,7 @@ class ScatterWindow:
             self._resize(slot, _running_bytes(slot))
             if self._timeout is not None:
                 slot.begun = self._now()
+                self.farm.request_bytes = 0 if callable(slot.request) else len(slot.request)
         if self._is_ordered and not self.has_failed:
             self._slots.append(slot)
 

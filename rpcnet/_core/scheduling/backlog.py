@@ -5,6 +5,7 @@ The rules of this file:
 * A caller sends a node no more calls than it has room for. The others wait in a :class:`Backlog`, one for all calls
   that can use the same workers. While any wait, a node's slots are only reached through its offers.
 * An offer goes to the oldest call that fits. One that no call can use is declined immediately.
+* So is one for a call whose upload has to wait for others. The next review asks that node again.
 * A node learns the size of requests from the first one. Until then, the caller wants few offers for large ones.
 * A backlog first asks the worker that the strategy prefers. It asks more when they are full, as it grows, and as time
   passes, and every worker that joins. So one call costs a few messages in a cluster of any size.
@@ -104,6 +105,8 @@ class QueuedCall:
     number: int = 0
     size: int = 0
     """The bytes of its arguments."""
+    admit: Callable[[NodeInfo], bool] | None = None
+    """Returns whether its upload to a node may begin, which it then does."""
 
     def __lt__(self, other: QueuedCall) -> bool:
         """Return whether it is older."""
@@ -184,13 +187,21 @@ class RemoteSlots:
             node = self.backlogs[backlog]
             if backlog.workers.is_at_limit(node):
                 backlog.on_worker(node)
+            elif (admit := backlog.oldest().admit) is not None and not admit(node):
+                backlog.drop(node.id)
             else:
                 self.in_flight += 1
                 self.request_bytes = backlog.oldest().size
                 left -= 1
                 backlog.grant(Grant(node, self))
-        if left:
+        if left or (self._told.wanted and not self.backlogs):
             self.tell(declined=left)
+
+    def probe(self) -> None:
+        """Ask for an offer, only to see how soon it comes."""
+        if not self._told.wanted:
+            self._told = Demand(1)
+            self._send(self._told)
 
     def release(self, *, declines: bool = False) -> None:
         """End a call; ``declines`` says that it had an offer, and was not sent."""
@@ -287,7 +298,7 @@ class Backlog:
         if not self._calls:
             self.wanted = self.reported = 0
             for node_id in reversed(list(self._considered)):
-                self._drop(node_id)
+                self.drop(node_id)
 
     def oldest(self) -> QueuedCall:
         """Return the next call; there must be one."""
@@ -322,7 +333,7 @@ class Backlog:
             known, current = {node.id for node in before}, {node.id for node in self._nodes}
             for node in nodes:
                 if node.id not in current:
-                    self._drop(node.id)
+                    self.drop(node.id)
             joined = [node for node in self._nodes if node.id not in known]
             nodes = [node for node in self._nodes if node.id in self._considered] + joined[:_QUICK_WIDTH]
         for node in nodes:
@@ -352,7 +363,7 @@ class Backlog:
     def _consider(self, node: NodeInfo) -> None:
         reach, is_at_limit = self.workers.reach(node), self.workers.is_at_limit(node)
         if node.id in self._considered and (is_at_limit or self._considered[node.id][1] is not reach):
-            self._drop(node.id)
+            self.drop(node.id)
         self._considered[node.id] = node, reach
         if is_at_limit:
             return
@@ -363,7 +374,8 @@ class Backlog:
             self._asked[reach], reach.backlogs[self] = None, node
             reach.tell()
 
-    def _drop(self, node_id: str) -> None:
+    def drop(self, node_id: str) -> None:
+        """Stop asking a worker, until it is considered again."""
         _, reach = self._considered.pop(node_id)
         self._direct.pop(node_id, None)
         if isinstance(reach, RemoteSlots) and reach in self._asked:

@@ -15,7 +15,7 @@ class ByteSemaphore:
     """
 
     def __init__(self, size: int) -> None:
-        self._size = size
+        self.size: int = size
         self._taken = 0
         self._waiting: deque[tuple[int, trio.Event]] = deque()
         self._is_open = True
@@ -47,7 +47,7 @@ class ByteSemaphore:
         self._serve()
 
     def _fits(self, amount: int) -> bool:
-        return not self._is_open or self._taken == 0 or self._taken + amount <= self._size
+        return not self._is_open or self._taken == 0 or self._taken + amount <= self.size
 
     def _serve(self) -> None:
         while self._waiting and self._fits(self._waiting[0][0]):

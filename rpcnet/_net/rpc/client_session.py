@@ -46,6 +46,7 @@ from rpcnet._core.codec.shared_parts import Layout, LongPart, layout_of
 from rpcnet._core.codec.typed_arrays import Parts, as_parts
 from rpcnet._core.scheduling.backlog import RemoteSlots
 from rpcnet._core.scheduling.messages import Demand, decode_offer, encode_demand
+from rpcnet._core.scheduling.transfers import Path
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.endpoint import (
     CLOSE_HANDSHAKE_TIMEOUT,
@@ -117,6 +118,7 @@ class ClientSession(Session):
         """The server's description of each method, by the names of its service and of itself."""
         self.slots: dict[int, RemoteSlots] = {}
         """The slots of the methods that have been called, by number."""
+        self.path: Path = Path()
         self.reads_notes: bool = False
         self._lanes: list[int] = []
         self._lane, self._max_calls = -1, 0
@@ -189,7 +191,24 @@ class ClientSession(Session):
             self.slots[method.number] = RemoteSlots(method.slots, partial(self._send_demand, method.number))
         return self.slots.get(method.number)
 
+    @property
+    def output(self) -> tuple[int, int]:
+        """The bytes that the server has acknowledged, and those that it still can."""
+        unsent = self.unsent_bytes if self._closed is None else 0  # first, because it updates the other
+        return self.link.acknowledged_bytes, unsent
+
+    def bytes_to_send(self, body: bytes) -> int:
+        """Return the size of a request without the parts that the server has."""
+        layout, parts = layout_of(body), self._sent_parts
+        return len(body) - (0 if layout is None or parts is None else parts.confirmed_bytes(layout))
+
+    def calls_that_fit(self, name: tuple[str, str], size: int) -> int:
+        """Return for how many requests of a size and a method the server has room, at most."""
+        room = self._request_bytes.size
+        return room * self.methods[name].processes // min(max(size, 1), room)
+
     def _send_demand(self, number: int, demand: Demand) -> None:
+        self.path.on_demand(number, demand.wanted, self._pump.clock.current_time())
         self._write_in_order(encode_demand(number, demand))
 
     def _send_keep(self, body: bytes) -> None:
@@ -611,6 +630,7 @@ class ClientSession(Session):
             self._on_own_stream(stream_id, stream, frame)
             return
         if kind == FrameKind.OFFER and stream.kind is StreamKind.LANE and frame.a in self.slots:
+            self.path.on_offer(frame.a, self.round_trip, self.unsent_bytes, self._pump.clock.current_time())
             self.slots[frame.a].on_offer(decode_offer(frame))
             return
         error = None

@@ -13,7 +13,7 @@ from rpcnet._core.calls.queue_policy import QueuePolicy
 from rpcnet._core.scheduling.backlog import Backlog, QueuedCall, RemoteSlots
 from rpcnet._core.scheduling.messages import Demand, Offer
 from rpcnet._core.scheduling.slots import Capacity, SlotScheduler, Verdict
-from rpcnet._core.scheduling.transfers import Results, Uploads
+from rpcnet._core.scheduling.transfers import Path, Results, Uplink, Uploads
 
 FULL, FREE, MANY = Capacity(1, 0, 0), Capacity(1, 1, 1), Capacity(8, 8, 8)
 MB = 1_000_000
@@ -107,6 +107,76 @@ def test_a_caller_wants_one_offer_until_the_node_has_seen_a_large_request():
     for wanted in ([1], [1, 8]):
         slots.on_offer(Offer(1, 8, 8, 0))
         assert [demand.wanted for demand in told] == wanted
+
+
+class Line:
+    def __init__(self):
+        self.path, self.output = Path(), (0, 0)
+        self.answer(-1, 0.03)
+
+    def answer(self, asked_at, seconds):
+        for wanted, at in [(1, asked_at), (2, asked_at + seconds / 2)]:
+            self.path.on_demand(0, wanted, at)
+        for at in (asked_at + seconds, asked_at + 9):  # only the first offer is immediate
+            self.path.on_offer(0, 0.03, self.output[1], at)
+        self.path.on_demand(0, 0, asked_at + seconds)
+
+
+def test_an_upload_waits_for_those_that_need_much_of_its_time():
+    uplink, one, other = Uplink(), Line(), Line()
+    assert [uplink.admit(line, MB, 6, 0) for line in (one, other, one)] == [True, False, True]
+    one.output = 0, MB
+    assert [uplink.admit(other, size, 6, 0.1) for size in (MB, 1000)] == [False, True]
+    assert uplink.admit(other, MB, 9, 0.1)
+    one.output = MB // 2, MB // 2
+    assert uplink.admit(Line(), MB, 6, 0.5)
+
+
+def test_a_fast_link_carries_more_uploads_together():
+    uplink, one = Uplink(), Line()
+    uplink.admit(one, 100 * MB, 6, 0)
+    one.output = 60 * MB, 40 * MB
+    assert uplink.admit(Line(), MB, 6, 0.5)
+
+
+@pytest.mark.parametrize(
+    ("answers", "unsent", "passes"),
+    [
+        ({0.1: 0.03}, 0, False),
+        ({0.3: 0.03}, 0, True),
+        ({0.3: 0.03, 0.5: 0.1}, 0, False),
+        ({0.3: 0.03, 0.5: 0.1}, MB, True),
+        ({0.3: 0.1, 0.5: 0.03}, 0, True),
+        ({0.3: 0.1, 0.5: 0.1, 2: 0.03}, 0, False),
+        ({0.3: 0.1, 0.5: 0.1, 4: 0.03}, 0, True),
+        ({0.3: 0.1, 31: 0.1}, 0, True),
+    ],
+)
+def test_a_node_that_answers_as_usual_does_not_wait_for_a_slow_upload(answers, unsent, passes):
+    uplink, slow, other = Uplink(), Line(), Line()
+    uplink.admit(slow, MB, 6, 0)
+    slow.output, other.output = (0, MB), (0, unsent)
+    for asked_at, seconds in answers.items():
+        other.answer(asked_at, seconds)
+    assert uplink.admit(other, MB, 6, max(answers) + 0.1) == passes
+
+
+def test_the_offer_for_a_waiting_upload_or_a_probe_is_declined():
+    told, woken, node, answers = [], [], info("a"), iter([False, True])
+    slots = RemoteSlots(SlotRule(SlotKind.CONCURRENCY, 1), told.append)
+    workers = SimpleNamespace(usable=lambda: (node,), reach=lambda _: slots, is_at_limit=lambda _: False, in_flight=id)
+    for _ in range(2):
+        slots.probe()
+    slots.on_offer(Offer(0, 1, 1, 0))
+    assert told == [Demand(1), Demand(0)]
+    backlog = Backlog(workers, Random(0), QueuePolicy(1))
+    backlog.add(QueuedCall(0, 6, 0, woken.append, size=MB, admit=lambda _: next(answers)))
+    slots.on_offer(Offer(1, 1, 1, 0))
+    assert (woken, told[-1]) == ([], Demand(0, declined=1))
+    backlog.review(0.1)
+    assert told[-1].wanted == 1
+    slots.on_offer(Offer(1, 1, 1, 0))
+    assert [grant.node for grant in woken] == [node]
 
 
 @pytest.mark.slow

@@ -53,3 +53,16 @@ async def test_uploads_to_many_nodes_do_not_all_end_late(simulated_cluster):
     simulated_cluster.set_latency(farm.callers, None, 0.015, both_ways=True)
     work = partial(farm.client.stub(Jobs, timeout=6).work, 0, 1)
     assert await timed(work, [rng.randbytes(1_000_000) for _ in range(10)]) < 11
+
+
+async def test_one_slow_link_does_not_pause_the_other_workers(simulated_cluster):
+    farm, rng = await Farm.make(simulated_cluster, 1, 1, 1, 1), Random(0)
+    simulated_cluster.set_bandwidth(farm.callers, next(iter(farm.workers)), 300_000)
+    work = partial(farm.client.stub(Jobs, timeout=16).work, 0, 4.1)
+    assert await timed(work, [rng.randbytes(330_000) for _ in range(13)]) < 18
+
+
+async def test_no_job_waits_for_the_room_that_the_copies_of_its_argument_take(simulated_cluster):
+    farm = await Farm.make(simulated_cluster, 8, max_request_bytes=400_000)
+    work = partial(farm.client.stub(Jobs, timeout=1.2).work, seconds=0.8, data=bytes(160_000))
+    assert await timed(work, range(12)) < 5.2  # two at a time

@@ -1,6 +1,7 @@
 """Transfers overlap with work, and a job that has travelled early still runs once. See ``benchmarks/links.py``."""
 
 import runpy
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -82,3 +83,32 @@ async def test_a_repeated_argument_fills_many_slots_soon_after_its_upload(simula
     async with rpcnet.scatter(work, range(64)):
         await trio.sleep(3)
         assert farm.running.total() == 32
+
+
+async def ends_within(farm, seconds, size):
+    """Start a job of a second for each worker, and return when those ended that did not time out."""
+
+    async def call(job):
+        with suppress(rpcnet.DeadlineExceeded):
+            await farm.client.stub(Jobs, timeout=seconds).once(job, 1, Random(job).randbytes(size))
+            ends.append(trio.current_time() - begun)
+
+    farm.cluster.set_latency(farm.callers, None, 0.015, both_ways=True)
+    begun, ends = trio.current_time(), []
+    async with trio.open_nursery() as nursery:
+        for job in range(len(farm.workers)):
+            nursery.start_soon(call, job)
+    return ends
+
+
+async def test_uploads_over_one_link_take_turns_so_that_not_all_are_late(simulated_cluster):
+    farm = await Farm.make(simulated_cluster, *[1] * 8)
+    simulated_cluster.set_bandwidth(farm.callers, None, 5e6)
+    assert len(await ends_within(farm, 5, 500_000)) >= 2  # together, the uploads take 7 s
+
+
+async def test_uploads_over_separate_links_do_not_wait_for_each_other(simulated_cluster):
+    farm = await Farm.make(simulated_cluster, 1, 1, 1)
+    for worker in farm.workers:
+        simulated_cluster.set_bandwidth(farm.callers, worker, 2e6)
+    assert len(await ends_within(farm, 4.5, 600_000)) == 3  # each upload takes 2.5 s
