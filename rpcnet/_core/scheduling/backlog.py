@@ -292,6 +292,7 @@ class Backlog:
         if call not in self._calls:
             return
         del self._calls[call]
+        call.admit = None  # it has the arguments, and the heap may keep the call
         self._with_deadline -= call.deadline != math.inf
         if len(self._heap) > 2 * len(self):
             self._heap = sorted(self._calls)
