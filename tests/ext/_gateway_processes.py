@@ -50,7 +50,9 @@ def started(*arguments: str, prelude: str = "", **streams) -> Iterator[tuple[sub
         process = Forked(["rpcnet", *arguments], here, ENVIRONMENT)
     with process:
         try:
-            yield process, process.stdout.readline()
+            while "starting" in (line := process.stdout.readline()):  # only on a slow machine
+                pass
+            yield process, line
         finally:
             process.terminate()
             process.wait(PATIENCE)

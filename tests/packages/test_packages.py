@@ -192,7 +192,9 @@ def check_served_example(place: Place) -> None:
             options = {"cwd": place.directory, "env": os.environ | variables, "stdout": subprocess.PIPE, "text": True}
             process = stack.enter_context(subprocess.Popen([place.bin / program, *words], **options))
             stack.callback(process.terminate)
-            return re.search(r"127\.0\.0\.1:\d+", process.stdout.readline())[0]
+            while (line := process.stdout.readline()).startswith("starting:"):  # only on a slow machine
+                pass
+            return re.search(r"127\.0\.0\.1:\d+", line)[0]
 
         first, second, gateway = servers.splitlines()
         seed = start(f"{first} --bind 127.0.0.1:0")
