@@ -16,7 +16,7 @@ import contextlib
 import functools
 import importlib
 import operator
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from rpcnet._util.introspection import signature_of
@@ -43,12 +43,17 @@ def input_keys(schema: CoreSchema) -> InputKeys | None:
 
 def has_ambiguous_keys(parts: Sequence[Schema]) -> bool:
     """Return whether the alias of a field is the name of another one."""
-    return any(
-        path[0] != name and path[0] in fields
+    return bool(_ambiguous_keys(parts))
+
+
+def _ambiguous_keys(parts: Iterable[Schema]) -> set[Any]:
+    return {
+        path[0]
         for fields in map(field_schemas, parts)
         for name, field in fields.items()
         for path in input_paths(name, field)
-    )
+        if path[0] != name and path[0] in fields
+    }
 
 
 class InputKeys:
@@ -68,6 +73,11 @@ class InputKeys:
         """The names of all fields that have an alias, at any depth."""
         fields = (item for part in schema_parts(self._schema.root) for item in field_schemas(part).items())
         return {name for name, field in fields if any(path != [name] for path in input_paths(name, field))}
+
+    @functools.cached_property
+    def ambiguous_names(self) -> set[str]:
+        """The names that are also the alias of another field of their class."""
+        return _ambiguous_keys(schema_parts(self._schema.root))
 
     def renamed(self, data: Any, *, is_by_name: bool, keeps_names: bool) -> Any:
         """Return data that pydantic reads with the settings of its classes.
