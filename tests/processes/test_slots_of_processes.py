@@ -108,6 +108,8 @@ async def test_a_drain_hands_back_only_those_calls_in_a_worker_process_that_can_
 class Rooms:
     @rpcnet.rpc(concurrency=1, key="room")
     def job(self, name: str, room: str | None = None) -> None:
+        with (folder() / "order").open("a") as order:
+            print(name, file=order)
         run_job(name)
 
     @rpcnet.rpc(concurrency=1)
@@ -154,7 +156,7 @@ async def test_a_frozen_process_has_no_slots_and_its_job_is_next(limits):
         (folder() / "go").touch()
         await until(lambda: len(ended) == 2)
         os.kill(idle, signal.SIGCONT)
-    assert ended == ["second", "third"]
+    assert (folder() / "order").read_text().split() == ["first", "second", "third"]
 
 
 async def test_calls_that_wait_for_the_owner_of_their_key_leave_other_slots_free():
