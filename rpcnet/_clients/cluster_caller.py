@@ -103,6 +103,23 @@ class Host(Protocol):
 class ClusterCaller(HedgingCaller):
     """Makes the calls of a :class:`ClusterClient`, which describes the arguments."""
 
+    __slots__ = (  # for speed, as in `ServerSession`
+        "_active",
+        "_balancing",
+        "_compatibility",
+        "_counts",
+        "_has_strategy",
+        "_host",
+        "_lane_limit",
+        "_limit",
+        "_owners",
+        "_registry",
+        "_strategy_uses_keys",
+        "_view",
+        "_warns_of_keys",
+        "waiting",
+    )
+
     def __init__(
         self,
         host: Host,

@@ -117,6 +117,8 @@ class PortPump(Corkable):
         connected: returns the remote addresses of all connections, dialled or verified.
     """
 
+    __slots__ = ("_port", "_quic", "_quic_dirty", "_timer", "_writers")  # for speed, as in `ServerSession`
+
     busy: bool
 
     def __init__(

@@ -108,6 +108,40 @@ class LargeCall(NamedTuple):
 class ClientSession(Session):
     """The calling side of one connection: the side that dialled or, on a two-way connection, also the other one."""
 
+    __slots__ = (  # for speed, as in `ServerSession`
+        "_blocked",
+        "_calls",
+        "_cancelled",
+        "_cancelled_streams",
+        "_flush_after",
+        "_incomplete",
+        "_lane",
+        "_lane_limit",
+        "_lanes",
+        "_max_calls",
+        "_measured",
+        "_measured_since",
+        "_next_lanes",
+        "_on_end",
+        "_opened",
+        "_reported_load",
+        "_request_bytes",
+        "_sent_parts",
+        "_skip_count",
+        "_to_skip",
+        "is_draining",
+        "is_open",
+        "is_two_way",
+        "liveness",
+        "load_estimator",
+        "methods",
+        "path",
+        "reads_notes",
+        "slots",
+        "verdicts",
+        "was_open",
+    )
+
     def __init__(self, pump: PortPump, config: RpcConfig, hello: Hello, *, on_end: Callable[[], object]) -> None:
         super().__init__(pump, config, hello)
         self._on_end = on_end

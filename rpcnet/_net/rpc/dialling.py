@@ -86,6 +86,8 @@ class Pause(enum.Enum):
 class DialledSession(EarlyClientSession):
     """The dialling side of a connection, with details of the dial."""
 
+    __slots__ = ("_has_expired", "_on_open", "dialled_at", "has_failed", "is_abandoned", "is_to_member", "key")
+
     def __init__(
         self,
         key: DialKey,
