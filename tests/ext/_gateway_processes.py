@@ -50,7 +50,7 @@ def started(*arguments: str, prelude: str = "", **streams) -> Iterator[tuple[sub
         process = Forked(["rpcnet", *arguments], here, ENVIRONMENT)
     with process:
         try:
-            while "starting" in (line := process.stdout.readline()):  # only on a slow machine
+            while "starting: live" in (line := process.stdout.readline()):  # only on a slow machine
                 pass
             yield process, line
         finally:
