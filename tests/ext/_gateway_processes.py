@@ -50,8 +50,8 @@ def started(*arguments: str, prelude: str = "", **streams) -> Iterator[tuple[sub
         process = Forked(["rpcnet", *arguments], here, ENVIRONMENT)
     with process:
         try:
-            while "starting: live" in (line := process.stdout.readline()):  # only on a slow machine
-                pass
+            while "starting" in (line := process.stdout.readline()) and " waits: " not in line:
+                pass  # only on a slow machine
             yield process, line
         finally:
             process.terminate()
