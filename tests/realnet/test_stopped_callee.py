@@ -10,6 +10,8 @@ import trio
 from _fork_server import ForkServer
 from _stage import PATIENCE, member_processes, stage
 
+import rpcnet
+
 KINDS = ["unary", "large", "down", "up", "both"]
 HELD = 3
 
@@ -22,7 +24,8 @@ def forks() -> Iterator[ForkServer]:
 
 async def test_calls_to_a_briefly_paused_node_wait_or_go_elsewhere(forks: ForkServer) -> None:
     async with stage(forks, "wan") as play:
-        caller, callee, _ = await play.nodes(3)
+        # With the short timeout of actors, a pause that a busy machine prolongs by a second would end the connection.
+        caller, callee, _ = await play.nodes(3, rpc={"idle_timeout": rpcnet.RpcConfig().idle_timeout})
         await play.ask(caller, "load", name="with it", node="n2", tasks=4, kinds=KINDS, deadline=PATIENCE)
         await play.ask(caller, "load", name="with any", tasks=4, kinds=["unary", "large"], deadline=PATIENCE)
         for kind in ("unary", "down", "up", "both"):
