@@ -106,10 +106,12 @@ def check_inner_objects(read: Callable[[Any], Any], data: Any, objects: dict[str
         if isinstance(other, Mismatch) and _refuses(other, run, _unknown(objects)):
             raise SkippedCheck(other.problem, other.path)
         return
-    found = differences(made, other, objects["root"] if is_root else objects)
-    changed = [each for each in found if each.was_sent and each.changes() == (False, True)]
+    sent = objects["root"] if is_root else objects
+    changed = [each for each in differences(made, other, sent) if each.was_sent and each.changes() == (False, True)]
+    if not changed or not differing_paths(other, run(_unknown(objects))):
+        return
     # The validators of the inner model may only have run a second time, as after `model_dump()`.
-    if changed and all(differing_paths(other, run(form(objects))) for form in (_unknown, _as_dicts)):
+    if any(each.was_sent for each in differences(other, run(_as_dicts(objects)), sent)):
         raise SkippedCheck(
             f'validators change {changed[0].field!r:.40} in an object, but not in a dict; use the mode "after"'
         )

@@ -172,6 +172,7 @@ async def test_a_check_of_an_inner_object_is_not_skipped_in_the_default_style(ki
 async def test_validating_an_inner_object_again_is_no_check_that_was_skipped(revalidates):
     class Login(BaseModel, revalidate_instances="always" if revalidates else "never"):
         password: Annotated[str, pydantic.AfterValidator(lambda text: f"hash of {text}")]
+        remember: bool = False
 
     class User(BaseModel):
         login: Annotated[Login, pydantic.BeforeValidator(lambda it: it if revalidates else dump(it))]
