@@ -10,7 +10,9 @@ The rules of this file:
 
 from __future__ import annotations
 
+import copy
 import re
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -32,6 +34,7 @@ from rpcnet._types.validator_runs import (
 
 _OTHER_FORMAT = re.compile(r"time data .* does not match format|unconverted data remains|not enough values to unpack")
 """The errors of ``strptime``, and of ``day, month, year = text.split(".")``."""
+_CONTAINERS = (list, tuple, set, frozenset, deque)
 
 
 @attrs.frozen(eq=False)
@@ -118,19 +121,25 @@ def check_inner_objects(read: Callable[[Any], Any], data: Any, objects: dict[str
 
 
 def _unknown(value: Any) -> Any:
-    if type(value) is dict:
-        return {key: _unknown(inner) for key, inner in value.items()}
-    if type(value) is list:
-        return list(map(_unknown, value))
+    """Replace the objects, and keep the classes of their containers, which validators may check too."""
+    if isinstance(value, dict):
+        made = copy.copy(value)
+        for key, inner in value.items():
+            made[key] = _unknown(inner)
+        return made
+    if isinstance(value, _CONTAINERS):
+        return getattr(value, "_make", type(value))(map(_unknown, value))  # a named tuple has `_make`
     return value if value is None or type(value) in (str, int, float, bool) else _Unknown(value)
 
 
 def _as_dicts(value: Any) -> Any:
     if is_root_model(type(value)):
         return _as_dicts(value.root)
-    if type(value) is dict or is_pydantic_model(type(value)):
-        return {key: _as_dicts(inner) for key, inner in (value.items() if type(value) is dict else value)}
-    return list(map(_as_dicts, value)) if type(value) is list else copied(value, {})
+    if is_pydantic_model(type(value)):
+        value = vars(value) | (value.model_extra or {})
+    if isinstance(value, dict):
+        return {key: _as_dicts(inner) for key, inner in value.items()}
+    return list(map(_as_dicts, value)) if isinstance(value, _CONTAINERS) else copied(value, {})
 
 
 def _counts(made: Any, other: Any, objects: dict[Text, Any], run: Callable[[dict[Text, Any]], Any]) -> bool:

@@ -172,8 +172,8 @@ class Spellings:
         for each in differences(aliases.made, names.made, judge.sent):
             if each.was_sent and each.field in judge.respelled and each.field not in aliases.asked:
                 needed = judge.needed_for(each)
-                # The run with names reads an ambiguous key for two fields, so the other run has not lost one.
-                is_lost = each.one is ABSENT and each.field not in self._keys.ambiguous_names
+                # The run with names reads an ambiguous key for two fields, which probes cannot show in pydantic 2.11.
+                is_lost = each.one is ABSENT and not (_is_old_pydantic() and each.field in self._keys.ambiguous_names)
                 if needed is names or (needed is None and is_lost):
                     return False
         return True

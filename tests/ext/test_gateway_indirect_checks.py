@@ -1,5 +1,6 @@
 """Validators that find a value indirectly: by a regular expression, in a copy, in ``__init__``, or by its class."""
 
+import collections
 import datetime as dt
 import json
 import os
@@ -20,6 +21,7 @@ from test_gateway_validators import (
     ONE_SPELLING,
     TIMES,
     Profile,
+    Swapped,
     arrived,
     checked_by,
     guarded,
@@ -167,12 +169,56 @@ async def test_a_check_of_an_inner_object_is_not_skipped_in_the_default_style(ki
     assert response.is_success or expected in response.json()["message"]
 
 
+class Badge(BaseModel, frozen=True):
+    is_admin: bool = False
+
+
+ADMIN = {"is_admin": True}
+CONTAINERS = {
+    "tuple": (lambda one: tuple[one, ...], [ADMIN]),
+    "pair": (lambda one: tuple[one, int], [ADMIN, 1]),
+    "set": (lambda one: set[one], [ADMIN]),
+    "frozenset": (lambda one: frozenset[one], [ADMIN]),
+    "deque": (lambda one: collections.deque[one], [ADMIN]),
+    "OrderedDict": (lambda one: collections.OrderedDict[str, one], {"a": ADMIN}),
+    "defaultdict": (lambda one: collections.defaultdict[str, list[one]], {"a": [ADMIN]}),
+}
+
+
+@pytest.mark.parametrize("kind", CONTAINERS)
+@in_asyncio
+async def test_inner_objects_are_checked_in_every_container(kind):
+    annotate, value = CONTAINERS[kind]
+    checks = [INNER[name][0] for name in ("refuses an attribute", "demands a dict", "dumps the object")]
+    checks.append(lambda it: Badge() if isinstance(it, Badge) else it)
+    classes = [
+        pydantic.create_model("Team", badges=annotate(Annotated[Badge, pydantic.BeforeValidator(check)]))
+        for check in checks
+    ]
+    async with site(service_of(classes, received := [], has_routes=False)[0], "rpcnet") as (http, _):
+        responses = [await http.post(f"/Users/m{at}", json={"value": {"badges": value}}) for at in range(4)]
+    assert "not allowed" in responses[0].text
+    assert "in an object, but not in a dict" in responses[3].text
+    assert received == [cls.model_validate({"badges": value}) for cls in classes[1:3]]
+
+
+@pytest.mark.skipif(pydantic.VERSION.startswith("2.11."), reason="this pydantic cannot tell it from swapped names")
+@in_asyncio
+async def test_a_dropped_field_is_noticed_although_another_class_has_its_name_as_an_alias():
+    base = pydantic.create_model("Outer", one=(int, pydantic.Field(0, alias="ONE")), inner=(Swapped | None, None))
+    cls = checked_by(lambda data: {key: value for key, value in serialized(data).items() if key.islower()}, base)
+    assert "keep to one spelling" in await arrived(cls, {"one": 1})
+
+
 @pytest.mark.parametrize("revalidates", [False, True])
 @in_asyncio
 async def test_validating_an_inner_object_again_is_no_check_that_was_skipped(revalidates):
     class Login(BaseModel, revalidate_instances="always" if revalidates else "never"):
         password: Annotated[str, pydantic.AfterValidator(lambda text: f"hash of {text}")]
         remember: bool = False
+
+        def __iter__(self):
+            return iter([1, 2])
 
     class User(BaseModel):
         login: Annotated[Login, pydantic.BeforeValidator(lambda it: it if revalidates else dump(it))]
