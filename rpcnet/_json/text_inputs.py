@@ -11,8 +11,9 @@ The rules of this file:
 from __future__ import annotations
 
 import copy
+import dataclasses
 import re
-from collections import deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -35,6 +36,8 @@ from rpcnet._types.validator_runs import (
 _OTHER_FORMAT = re.compile(r"time data .* does not match format|unconverted data remains|not enough values to unpack")
 """The errors of ``strptime``, and of ``day, month, year = text.split(".")``."""
 _CONTAINERS = (list, tuple, set, frozenset, deque)
+"""Their subclasses, such as named tuples, count as objects."""
+_DICTS = (dict, OrderedDict, defaultdict)
 
 
 @attrs.frozen(eq=False)
@@ -122,13 +125,13 @@ def check_inner_objects(read: Callable[[Any], Any], data: Any, objects: dict[str
 
 def _unknown(value: Any) -> Any:
     """Replace the objects, and keep the classes of their containers, which validators may check too."""
-    if isinstance(value, dict):
+    if type(value) in _DICTS:
         made = copy.copy(value)
         for key, inner in value.items():
             made[key] = _unknown(inner)
         return made
-    if isinstance(value, _CONTAINERS):
-        return getattr(value, "_make", type(value))(map(_unknown, value))  # a named tuple has `_make`
+    if type(value) in _CONTAINERS:
+        return type(value)(map(_unknown, value))
     return value if value is None or type(value) in (str, int, float, bool) else _Unknown(value)
 
 
@@ -136,10 +139,15 @@ def _as_dicts(value: Any) -> Any:
     if is_root_model(type(value)):
         return _as_dicts(value.root)
     if is_pydantic_model(type(value)):
-        value = vars(value) | (value.model_extra or {})
-    if isinstance(value, dict):
+        fields = type(value).model_fields
+        value = {name: inner for name, inner in vars(value).items() if name in fields} | (value.model_extra or {})
+    elif dataclasses.is_dataclass(value):
+        value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value) if field.init}
+    elif isinstance(value, tuple) and hasattr(value, "_asdict"):
+        value = value._asdict()
+    if type(value) in _DICTS:
         return {key: _as_dicts(inner) for key, inner in value.items()}
-    return list(map(_as_dicts, value)) if isinstance(value, _CONTAINERS) else copied(value, {})
+    return list(map(_as_dicts, value)) if type(value) in _CONTAINERS else copied(value, {})
 
 
 def _counts(made: Any, other: Any, objects: dict[Text, Any], run: Callable[[dict[Text, Any]], Any]) -> bool:

@@ -82,7 +82,9 @@ def _cloned(value: Any, copies: dict[int, Any]) -> Any:
         names = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "__dataclass_fields__", None)
         names = names or (attrs.fields_dict(kind) if attrs.has(kind) else ())
         if names or isinstance(value, (dict, set, collections.deque)) or is_array(value):
-            _, made = copies[id(value)] = value, copy.copy(value)  # the original keeps its id taken
+            if isinstance(made := outcome(copy.copy, value), Exception):  # such as a dict that forbids changes
+                return value
+            copies[id(value)] = value, made  # the original keeps its id taken
             for name, inner in (stored or {name: getattr(value, name, None) for name in names}).items():
                 if name in names and (own := _cloned(inner, copies)) is not inner:
                     object.__setattr__(made, name, own)

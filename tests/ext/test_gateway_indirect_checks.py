@@ -1,14 +1,16 @@
 """Validators that find a value indirectly: by a regular expression, in a copy, in ``__init__``, or by its class."""
 
 import collections
+import dataclasses
 import datetime as dt
+import functools
 import json
 import os
 import re
 import subprocess
 import sys
 from pathlib import Path
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar, NamedTuple
 
 import attrs
 import pydantic
@@ -202,6 +204,45 @@ async def test_inner_objects_are_checked_in_every_container(kind):
     assert received == [cls.model_validate({"badges": value}) for cls in classes[1:3]]
 
 
+class Constants(dict):
+    def __setitem__(self, key, value):
+        raise TypeError("frozen")
+
+
+rpcnet.register_type(Constants, sent_as=dict[str, int], encode=dict, decode=Constants)
+
+
+@in_asyncio
+async def test_a_value_that_cannot_be_copied_is_accepted_beside_an_inner_model():
+    class Job(BaseModel, arbitrary_types_allowed=True):
+        badge: Badge
+        constants: Constants
+
+    found = await arrived(checked_by(lambda data: data, Job), {"badge": ADMIN, "constants": {"a": 1}})
+    assert (found.badge, found.constants) == (Badge(is_admin=True), {"a": 1})
+
+
+class Grant(NamedTuple):
+    is_admin: bool
+
+
+@dataclasses.dataclass
+class Permit:
+    is_admin: bool
+
+
+@pytest.mark.parametrize("inner", [Grant, Permit])
+@pytest.mark.parametrize("expected", ["not allowed", "in an object, but not in a dict"])
+@in_asyncio
+async def test_named_tuples_and_dataclasses_are_checked_as_objects(inner, expected):
+    def check(it):
+        return unless(it.is_admin and expected == "not allowed", inner(False)) if isinstance(it, inner) else it
+
+    cls = pydantic.create_model("Team", own=Annotated[inner, pydantic.BeforeValidator(check)])
+    assert (await arrived(cls, {"own": {"is_admin": False}})).own == inner(False)
+    assert expected in await arrived(cls, {"own": ADMIN})
+
+
 @pytest.mark.skipif(pydantic.VERSION.startswith("2.11."), reason="this pydantic cannot tell it from swapped names")
 @in_asyncio
 async def test_a_dropped_field_is_noticed_although_another_class_has_its_name_as_an_alias():
@@ -213,9 +254,16 @@ async def test_a_dropped_field_is_noticed_although_another_class_has_its_name_as
 @pytest.mark.parametrize("revalidates", [False, True])
 @in_asyncio
 async def test_validating_an_inner_object_again_is_no_check_that_was_skipped(revalidates):
-    class Login(BaseModel, revalidate_instances="always" if revalidates else "never"):
+    class Login(BaseModel, extra="forbid", revalidate_instances="always" if revalidates else "never"):
         password: Annotated[str, pydantic.AfterValidator(lambda text: f"hash of {text}")]
         remember: bool = False
+
+        @functools.cached_property
+        def length(self):
+            return len(self.password)
+
+        def model_post_init(self, _):
+            assert revalidates or self.length  # pydantic itself would revalidate the cached value
 
         def __iter__(self):
             return iter([1, 2])
