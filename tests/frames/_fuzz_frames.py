@@ -71,6 +71,10 @@ def json_problem(value):
         as_json(value)
     except (rpcnet.ResourceExhausted, ValueError, TypeError, OverflowError) as error:
         return str(error)
+    except NotImplementedError as error:  # from pandas, if such a year has a time zone
+        if not isinstance(error.__cause__, ValueError | OverflowError):
+            raise
+        return str(error)
     return ""
 
 
