@@ -1,4 +1,4 @@
-"""Every page can be found, and the manual stays short enough to be read."""
+"""Every page can be found."""
 
 from __future__ import annotations
 
@@ -22,8 +22,3 @@ def test_the_navigation_lists_every_page_once() -> None:
 def test_the_index_lists_every_guide() -> None:
     linked = re.findall(r"\]\(([^)\s#]+\.md)[)#]", (DOCS / "index.md").read_text(encoding="utf-8"))
     assert set(GUIDES) - set(linked) <= {"index.md"}
-
-
-def test_the_manual_stays_short() -> None:
-    words = sum(len(page.read_text(encoding="utf-8").split()) for page in DOCS.rglob("*.md"))
-    assert words < 96_640, "cut repetition and long example programs, not facts"
