@@ -1,13 +1,20 @@
-"""Reads the CSV files. Left to guess types, pandas would drop the region "NA", and every row with an empty key."""
+"""Reads the CSV files, and refuses what it would have to guess.
+
+``pandas.read_csv`` would drop the region "NA" and rename a repeated column. In chunks, pandas 2 also drops the surplus
+cells of some rows, so that the quantity 1,200 becomes 1.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import csv
+from collections.abc import Iterable, Iterator
+from itertools import islice
 from pathlib import Path
+from typing import TextIO
 
 import pandas as pd
 
-TEXT = r"(?s).+", "a text"
+TEXT = r"[^\r\n]+", "a text on one line"
 WHOLE = r"-?[0-9]{1,9}", "a whole number of up to nine digits, without separators"
 DATE = r"[0-9]{4}-[0-9]{2}-[0-9]{2}([ T][0-9:.]+)?", "a date like 2025-12-31"
 ORDERS = {"day": DATE, "region": TEXT, "product": TEXT, "quantity": WHOLE}
@@ -21,22 +28,49 @@ class BadFile(Exception):
 def read_chunks(path: Path, columns: dict[str, tuple[str, str]], size: int) -> Iterator[pd.DataFrame]:
     """Yield the rows of a file, whose columns must each match a pattern."""
     try:
-        with pd.read_csv(path, dtype=str, na_filter=False, chunksize=size) as chunks:
-            for chunk in chunks:
-                yield _checked(chunk.rename(columns=lambda name: name.strip().lower()), columns)
+        with path.open(encoding="utf-8-sig", newline="") as file:
+            rows = _rows(file)
+            header = _header(next(rows, (0, ()))[1], columns)
+            yield _checked(dict(islice(rows, size)), header, columns)  # even without rows
+            while chunk := dict(islice(rows, size)):
+                yield _checked(chunk, header, columns)
     except (OSError, ValueError) as error:
-        header = ",".join(columns)
-        raise BadFile(f"{path}: {str(error).strip()}\nexpected UTF-8, commas, and the first line {header}") from None
+        raise BadFile(f"{path}: {error}\nexpected UTF-8, commas, and the first line {','.join(columns)}") from None
 
 
-def _checked(chunk: pd.DataFrame, columns: dict[str, tuple[str, str]]) -> pd.DataFrame:
-    if missing := [name for name in columns if list(chunk).count(name) != 1]:
-        raise ValueError(f"there must be one column {missing[0]!r}, but the columns are {list(chunk)}")
-    if not pd.api.types.is_integer_dtype(chunk.index):  # pandas takes surplus cells for an index
-        raise ValueError("the rows have more cells than the header")
-    rows = pd.DataFrame({name: chunk[name].str.strip() for name in columns})
-    rows = rows[(rows != "").any(axis="columns")]  # spreadsheets save empty rows as commas
+def _rows(file: TextIO) -> Iterator[tuple[int, tuple[str, ...]]]:
+    """Yield the line on which each row starts, and as many cells as the first row has."""
+    reader, line, width = csv.reader(file, strict=True, skipinitialspace=True), 1, 0
+    try:
+        for cells in reader:
+            if "".join(cells).strip():  # spreadsheets save empty rows as commas
+                width = width or len(cells)
+                if len(cells) > width:
+                    raise ValueError(f"line {line} has more cells than the header")
+                # Everything between two lone quotation marks is one cell, with the commas of the rows in it.
+                if reader.line_num > line and any(_has_rows(cell, width) for cell in cells):
+                    raise ValueError(f"a quotation mark joins the lines {line} to {reader.line_num} into one row")
+                yield line, tuple(cells) + ("",) * (width - len(cells))
+            line = reader.line_num + 1
+    except csv.Error as error:
+        raise ValueError(f"check the quotation marks from line {line} on: {error}") from None
+
+
+def _has_rows(cell: str, width: int) -> bool:
+    return ("\n" in cell or "\r" in cell) and cell.count(",") >= width - 1
+
+
+def _header(cells: tuple[str, ...], columns: Iterable[str]) -> list[str]:
+    header = [name.strip().lower() for name in cells]
+    if wrong := [name for name in columns if header.count(name) != 1]:
+        raise ValueError(f"there must be one column {wrong[0]!r}, but the columns are {header}")
+    return header
+
+
+def _checked(chunk: dict[int, tuple[str, ...]], header: list[str], columns: dict[str, tuple[str, str]]) -> pd.DataFrame:
+    cells = pd.DataFrame(list(chunk.values()), index=list(chunk), columns=header, dtype=str)
+    rows = pd.DataFrame({name: cells[name].str.strip() for name in columns})
     for name, (pattern, meaning) in columns.items():
-        for index, value in rows.loc[~rows[name].str.fullmatch(pattern), name].items():
-            raise ValueError(f"row {index + 1} below the header has the {name} {value!r}, which is not {meaning}")
-    return rows.astype({name: "int64" for name, kind in columns.items() if kind is WHOLE})
+        for line, value in rows.loc[~rows[name].str.fullmatch(pattern), name].items():
+            raise ValueError(f"line {line} has the {name} {value!r}, which is not {meaning}")
+    return rows.astype({name: "int64" for name, kind in columns.items() if kind is WHOLE}).reset_index(drop=True)

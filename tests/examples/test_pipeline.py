@@ -95,13 +95,18 @@ def test_an_unknown_product_stops_the_pipeline(tmp_path):
 @pytest.mark.parametrize(
     ("orders", "message"),
     [
-        (f"{ORDERS}2025-01-02,east,007,1\n2025-01-02,,007,1\n", "row 2 below the header has the region ''"),
+        (f"{ORDERS}2025-01-02,east,007,1\n2025-01-02,,007,1\n", "line 3 has the region ''"),
         (f"{ORDERS}2025-01-02,east,007,1.000\n", "the quantity '1.000'"),
         (f"{ORDERS}2025-01-02,east,007,1,000\n", "more cells than the header"),
         (f"{ORDERS}2025-01-02,east,007,1\n2025-01-02,east,007,1,000\n", "line 3"),
         (f"{ORDERS}2025-01-02,east,007\n", "the quantity ''"),
         (f"{ORDERS}01/02/2025,east,007,1\n", "the day '01/02/2025'"),
         (ORDERS.replace(",", ";"), "one column 'day'"),
+        ("", "one column 'day'"),
+        (f"quantity,{ORDERS}1,2025-01-02,east,007,2\n", "one column 'quantity'"),
+        (ORDERS + '2025-01-02,",007,1\n' * 2, "joins the lines 2 to 3"),
+        (f"note,{ORDERS}" + '",2025-01-02,east,007,1\n' * 2, "joins the lines 2 to 3"),
+        (f'{ORDERS}\n2025-01-02,"east,007,1\n2025-01-02,east,007,1\n', "quotation marks from line 3"),
     ],
 )
 def test_a_file_that_needs_a_guess_is_refused(tmp_path, orders, message):
@@ -111,3 +116,15 @@ def test_a_file_that_needs_a_guess_is_refused(tmp_path, orders, message):
     (path := tmp_path / "orders.csv").write_text(orders)
     with pytest.raises(tables.BadFile, match=f"orders.csv: .*{message}"):
         list(tables.read_chunks(path, tables.ORDERS, 1))
+
+
+def test_quoted_cells_and_files_without_rows_are_read(tmp_path):
+    pytest.importorskip("pandas")
+    from examples.pipeline import tables  # noqa: PLC0415 - needs pandas
+
+    (path := tmp_path / "orders.csv").write_text(f'note,{ORDERS}"ring,\nthen wait",2025-01-02, "a, b",5" nail,1\n')
+    (chunk,) = tables.read_chunks(path, tables.ORDERS, 1)
+    assert chunk.to_numpy().tolist() == [["2025-01-02", "a, b", '5" nail', 1]]
+    path.write_text(ORDERS)
+    (chunk,) = tables.read_chunks(path, tables.ORDERS, 1)
+    assert chunk.shape == (0, 4)
