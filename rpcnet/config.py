@@ -22,6 +22,7 @@ from .quorum import KeepMajority, KeepOldest, LeaseQuorum, QuorumStrategy, Stati
 
 __all__ = ["DetectorConfig", "GossipConfig", "NodeConfig", "PartitionConfig", "RpcConfig", "SupervisionConfig"]
 
+HIGHEST_MESSAGE_BYTES = 1 << 30
 _LEAST_HANDSHAKE_BYTES = 32 << 10
 
 
@@ -246,7 +247,7 @@ class DetectorConfig:
 class RpcConfig:
     """Limits of the RPC layer. All are enforced before anything is decoded."""
 
-    max_message_bytes: int = attrs.field(default=128 << 20, validator=_between(1024, 1 << 30))
+    max_message_bytes: int = attrs.field(default=128 << 20, validator=_between(1024, HIGHEST_MESSAGE_BYTES))
     """Largest encoded request, result or stream item. Send larger data as a stream.
 
     Encoding stops soon after this size. The limit only takes memory for data that has arrived.

@@ -23,6 +23,7 @@ from typing import Any, cast
 import attrs
 
 from rpcnet._core.codec.bulky import Bulky
+from rpcnet._core.codec.cbor import size_advice
 from rpcnet._core.codec.method_codec import MethodCodec, compile_method
 from rpcnet._core.codec.native import Engine, NativeCodecs
 from rpcnet._core.codec.scalars import Mismatch
@@ -210,7 +211,7 @@ class NodeCodec(VariantCodec):
         if len(body) > self._limit:
             raise ResourceExhausted(
                 f"{self.definition.full_name}: the JSON of the {what} has {len(body)} bytes, at most {self._limit} are "
-                "allowed; send a stream of smaller parts, or raise max_message_bytes in the RpcConfig of both sides"
+                f"allowed; {size_advice(self._limit)}"
             )
         return body
 

@@ -23,7 +23,7 @@ from typing import TypeAlias, cast
 import attrs
 import cbor2
 
-from rpcnet._core.codec.cbor import reader
+from rpcnet._core.codec.cbor import reader, size_advice
 from rpcnet._core.codec.typed_arrays import Parts, ReceivedParts, drop_start
 from rpcnet._services.keys import KeyRule
 from rpcnet.errors import Hop, InvalidArgument, ProtocolError, ResourceExhausted, StatusError, error_for_status
@@ -66,8 +66,7 @@ def size_error(what: str, size: int, limit: int, peer: str | None) -> ResourceEx
         peer: the name of the other side.
     """
     return ResourceExhausted(
-        f"{what} of {size} bytes is above the limit of {limit} on the connection with {peer}; send a stream of smaller "
-        "parts, or raise RpcConfig.max_message_bytes on both sides"
+        f"{what} of {size} bytes is above the limit of {limit} on the connection with {peer}; {size_advice(limit)}"
     )
 
 

@@ -29,6 +29,7 @@ import cbor2
 
 from rpcnet._types.models import CYCLE
 from rpcnet._util.tally import Tally
+from rpcnet.config import HIGHEST_MESSAGE_BYTES
 
 from .bulky import (
     BULKY_BYTES,
@@ -356,6 +357,13 @@ def reader(
         return load(body) if is_simple else load_long(bytes(body))
 
     return read
+
+
+def size_advice(limit: int) -> str:
+    """Return what to do about a message above a limit. The gateway recognizes the name of the setting."""
+    if limit >= HIGHEST_MESSAGE_BYTES:
+        return "send a stream of smaller parts, or the path of a file: max_message_bytes cannot be higher"
+    return "send a stream of smaller parts, or raise max_message_bytes in the RpcConfig of both sides"
 
 
 def reason(error: BaseException) -> str:

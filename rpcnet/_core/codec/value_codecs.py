@@ -27,14 +27,13 @@ from rpcnet.errors import ApplicationError, Internal, InvalidArgument, ResourceE
 from rpcnet.service import MethodDefinition
 
 from .bulky import BULKY_BYTES, Bulky, TooManyValues, is_out_of_memory
-from .cbor import CBOR_ERRORS, LARGE, MessageSizer, TooLarge, reason
+from .cbor import CBOR_ERRORS, LARGE, MessageSizer, TooLarge, reason, size_advice
 from .native import DECLINING, Native, decode_long
 from .scalars import Conversion, Mismatch
 from .shared_parts import SHARED_BYTES, join_arguments, with_shared_parts
 from .typed_arrays import Parts
 from .zones import latest_zoned, with_zones
 
-_LARGER = "send a stream of smaller parts, or raise max_message_bytes in the RpcConfig of both sides"
 _ONE = b"\x81"
 """The header of an array with one element. Prepending it gives the same bytes as encoding a list, in half the time."""
 _MOST = b"\x97"
@@ -161,13 +160,13 @@ class ValueCodec(ABC):
 
     def _over_limit(self, subject: str, size: int | None, *, never_ran: bool = False) -> RpcNetError:
         shown = f"more than {self._max_bytes}" if size is None else size
-        message = f"{self._name}: the {subject} {shown} bytes, at most {self._max_bytes} are allowed; {_LARGER}"
-        return ResourceExhausted(message, never_ran=never_ran)
+        message = f"{self._name}: the {subject} {shown} bytes, at most {self._max_bytes} are allowed"
+        return ResourceExhausted(f"{message}; {size_advice(self._max_bytes)}", never_ran=never_ran)
 
     def _exhausted(self, what: str, error: BaseException) -> RpcNetError | None:
         """Return the error for a message that needs too much memory; None if that is not the cause of ``error``."""
         if isinstance(error, TooManyValues):
-            problem = f"{error} in the {what}; {_LARGER}"
+            problem = f"{error} in the {what}; {size_advice(self._max_bytes)}"
         elif is_out_of_memory(error):
             problem = f"not enough memory to convert the {what}; send a stream of smaller parts"
         else:

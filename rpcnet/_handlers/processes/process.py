@@ -492,7 +492,8 @@ class WorkerProcess:
                 stream.grant(frame.b)
             elif kind == RESULT:
                 if frame.b and (call := self._origins[call_id][1]).arrived_at is not None:
-                    call.started_at = trio.current_time() - frame.b * RUN_TIME_UNIT
+                    # The node's clock may have stood still while the handler ran.
+                    call.started_at = max(trio.current_time() - frame.b * RUN_TIME_UNIT, call.arrived_at)
                 self._end_call(call_id, None)
                 stream.succeed(for_sending(frame.body))
             else:

@@ -62,6 +62,10 @@ class OwnConnection:
     """
 
     _simulated: SimulatedClients | None = None
+    _skips_pauses = False
+    """Whether the client's time stands still while the program does. A server elsewhere would not wait."""
+    _is_finalizing = staticmethod(sys.is_finalizing)
+    """For ``__del__``, which may run when the globals of modules have been cleared."""
 
     def __init__(self, opener: Opener, peer: str) -> None:
         self._opener = opener
@@ -73,6 +77,11 @@ class OwnConnection:
         return self._peer
 
     def __del__(self) -> None:
+        if not self._is_finalizing():
+            self._abandon()
+
+    def _abandon(self) -> None:
+        """Begin to close a connection that nobody refers to."""
         if self._thread is not None:
             self._thread.stop()
 
@@ -89,7 +98,7 @@ class OwnConnection:
                 if self._is_closed:
                     raise Unavailable("the client has been closed", never_ran=True)
                 if (thread := self._thread) is None or not thread.is_usable:
-                    thread = ClientThread(self._opener, self._peer)
+                    thread = ClientThread(self._opener, self._peer, skips_pauses=self._skips_pauses)
                     thread.start()
                     self._thread = thread
         return thread.opened(until)

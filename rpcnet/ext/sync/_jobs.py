@@ -32,6 +32,7 @@ from rpcnet._util.threads import current_turn
 from rpcnet._util.tracebacks import clear_own_frames
 from rpcnet.errors import DeadlineExceeded, Unavailable
 
+from ._pauses import PausingClock
 from ._simulated import TurnMailbox
 
 NEVER = float("inf")
@@ -107,10 +108,13 @@ class ThreadBridge:
         token: the token of the run.
         thread: its thread.
         pid: its process.
+        clock: its clock, if the pauses of the program do not count towards deadlines.
     """
 
-    def __init__(self, token: trio.lowlevel.TrioToken, thread: int, pid: int) -> None:
-        self.token = token
+    def __init__(
+        self, token: trio.lowlevel.TrioToken, thread: int, pid: int, clock: PausingClock | None = None
+    ) -> None:
+        self.token, self.clock = token, clock
         self._thread = thread
         self._pid = pid
         self._jobs: deque[Job] = deque()
@@ -209,7 +213,7 @@ class Job:
     def __init__(self, bridge: ThreadBridge, name: str, until: float, mailbox: Mailbox | None = None) -> None:
         self.bridge = bridge
         self.name = name
-        self.until = until
+        self._until = until if bridge.clock is None else until - bridge.clock.paused()
         self.mailbox: Mailbox = mailbox or new_mailbox()
         self.is_over = False
         self.value: Any = None
@@ -217,6 +221,11 @@ class Job:
         self._context = copy_context()
         self._turn = current_turn()
         self._scope: trio.CancelScope | None = None
+
+    @property
+    def until(self) -> float:
+        """Its deadline, which a pause of the program may postpone."""
+        return self._until if self.bridge.clock is None else self._until + self.bridge.clock.paused()
 
     # --- in the calling thread
 

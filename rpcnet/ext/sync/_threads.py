@@ -33,6 +33,7 @@ from rpcnet._util.trio_internals import forget_idle_threads
 from rpcnet.errors import ConfigError, JoinError, StatusError, Unavailable
 
 from ._jobs import ThreadBridge, closed_error, next_wait
+from ._pauses import PausingClock
 
 log = logging.getLogger("rpcnet.client")
 Opener = Callable[[], AbstractAsyncContextManager[Any]]
@@ -63,13 +64,15 @@ class ClientThread:
     Args:
         opener: returns the block.
         peer: what it connects to, for errors.
+        skips_pauses: whether its time stands still while the program does.
     """
 
-    def __init__(self, opener: Opener, peer: str) -> None:
+    def __init__(self, opener: Opener, peer: str, *, skips_pauses: bool = False) -> None:
         _check_gevent()
         _check_uwsgi()
         self._opener = opener
         self._peer = peer
+        self._clock = PausingClock() if skips_pauses else None
         self._pid = os.getpid()
         self._environment = _RecordingEnvironment()
         self._scope = trio.CancelScope()
@@ -122,7 +125,7 @@ class ClientThread:
 
     def _run(self) -> None:
         try:
-            trio.run(self._stay)
+            trio.run(self._stay, clock=self._clock)
         except BaseException as error:  # the callers get it
             self._error = error
             if self._opened is not None:
@@ -134,7 +137,8 @@ class ClientThread:
 
     async def _stay(self) -> None:
         self._task = trio.lowlevel.current_task()  # through it, a forked child keeps the whole run
-        self._bridge = bridge = ThreadBridge(trio.lowlevel.current_trio_token(), threading.get_ident(), self._pid)
+        token = trio.lowlevel.current_trio_token()
+        self._bridge = bridge = ThreadBridge(token, threading.get_ident(), self._pid, self._clock)
         if self._is_over:
             return
         set_environment(self._environment)

@@ -254,7 +254,11 @@ def test_metadata_longer_than_its_frame_is_a_protocol_error() -> None:
 def test_the_error_for_a_large_message_names_the_setting_and_suggests_a_stream() -> None:
     error = size_error("result", 5000, 4000, "w1")
     assert "result of 5000 bytes is above the limit of 4000 on the connection with w1" in str(error)
-    assert "send a stream of smaller parts, or raise RpcConfig.max_message_bytes on both sides" in str(error)
+    assert "send a stream of smaller parts, or raise max_message_bytes in the RpcConfig of both sides" in str(error)
+
+
+def test_the_error_for_a_large_message_does_not_advise_raising_the_highest_limit() -> None:
+    assert str(size_error("result", 2 << 30, 1 << 30, "w1")).endswith("max_message_bytes cannot be higher")
 
 
 def test_a_request_above_the_limit_is_refused_before_it_is_sent() -> None:

@@ -71,6 +71,14 @@ class Pids:
         assert gc.isenabled()
         return os.getpid()
 
+    @rpcnet.rpc
+    def size(self, data: bytes) -> int:
+        return len(data)
+
+    @rpcnet.rpc
+    def grow(self, size: int) -> None:
+        self.kept = b"x" * size
+
 
 @rpcnet.service
 class Relay:
@@ -301,6 +309,68 @@ def test_all_processes_are_ready_and_belong_to_their_client_alone(monkeypatch):
         cluster.call(Pids.pid)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", [{"max_calls": 2}, {"max_memory_bytes": 150 << 20}], ids=["calls", "memory"])
+def test_a_process_is_recycled_at_a_limit(limit):
+    with start_workers(Pids, workers=1, **limit) as cluster:
+        first = cluster.call(Pids.pid)
+        cluster.call(Pids.grow, limit.get("max_memory_bytes", 0))
+        assert has_ended(first, within=60)
+        assert cluster.call(Pids.pid) != first
+
+
+@pytest.mark.slow
+def test_messages_have_the_highest_limit_unless_the_program_sets_one():
+    with start_workers(Pids, workers=1, config=rpcnet.RpcConfig(lanes=2)) as cluster:
+        assert cluster.call(Pids.size, bytes(129 << 20)) == 129 << 20
+        with pytest.raises(rpcnet.ResourceExhausted, match=r"at most 1073741824 .* cannot be higher"):
+            cluster.call(Pids.size, bytes((1 << 30) + 1))
+    with (
+        start_workers(Pids, workers=1, config=rpcnet.RpcConfig(max_message_bytes=1 << 20)) as cluster,
+        pytest.raises(rpcnet.ResourceExhausted, match="raise max_message_bytes"),
+    ):
+        cluster.call(Pids.size, bytes(2 << 20))
+
+
+PAUSED = """
+import ctypes, functools, os, signal, sys, threading, time
+import rpcnet
+from rpcnet.ext.sync import scatter, start_workers
+
+@rpcnet.service(concurrency=1)
+class Jobs:
+    @rpcnet.rpc
+    def work(self, number: int) -> int:
+        if number == 1:
+            os.kill(os.getppid(), signal.Signals[sys.argv[1]])
+            threading.Timer(6, os.kill, (os.getppid(), signal.SIGCONT)).start()
+        return number
+
+    @rpcnet.rpc
+    def sleep(self) -> None:
+        time.sleep(200)
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGUSR1, lambda *_: ctypes.PyDLL(None).sleep(6))  # holds the GIL
+    config = rpcnet.RpcConfig(idle_timeout=3, silence_timeout=3, queue_timeout=5)
+    with start_workers(Jobs, workers=1, config=config) as cluster:
+        with scatter(cluster.method(Jobs.work, timeout=5), range(6)) as results:
+            print(list(results))
+        try:
+            cluster.method(Jobs.sleep, timeout=0.1)()
+        except TimeoutError:
+            print("timeouts still work")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", ["SIGSTOP", "SIGUSR1"], ids=["suspended", "holds the GIL"])
+def test_a_pause_of_the_program_counts_towards_no_timeout(here, number):
+    Path("jobs.py").write_text(PAUSED)
+    output, errors = outputs("jobs.py", number)
+    assert output == "[0, 1, 2, 3, 4, 5]\ntimeouts still work\n", errors
+
+
 def local_class():
     class Local(Pids):
         pass
@@ -317,6 +387,8 @@ def local_class():
         ([dict], {}, "a class with @rpcnet.service"),
         ([local_class()], {}, "at the top level"),
         ([Pids], {"workers": -1}, "workers = -1"),
+        ([Pids], {"max_calls": 0}, "max_calls = 0"),
+        ([Pids], {"max_memory_bytes": "1G"}, "max_memory_bytes = '1G'"),
         ([Pids], {"timeout": -1}, "timeout = -1"),
         ([Pids], {"retry": 3}, "retry"),
         ([Pids, Shop], {"arguments": {"n": 1}}, "a single class"),

@@ -1,0 +1,44 @@
+"""A clock that stands still while its program does.
+
+After Ctrl-Z, a debugger's stop or a long call that holds the GIL, every timer of a run would expire together. The node
+of ``start_workers`` and its client are in the same program, so each would take the other for dead, and lose the
+responses that wait in their sockets. On this clock, no time has passed for either.
+"""
+
+from __future__ import annotations
+
+from time import perf_counter
+
+import trio
+
+_TICK = 0.25
+"""The longest sleep of the run, so that a pause differs from idleness. A pause counts as this many seconds."""
+_SHORTEST_PAUSE = 1.0
+
+
+class PausingClock(trio.abc.Clock):
+    """The clock of one run, without the pauses between its readings."""
+
+    def __init__(self) -> None:
+        self._reading = perf_counter(), 0.0
+        """The real time of the last reading, and the seconds left out until then. One value, for other threads."""
+
+    def start_clock(self) -> None:
+        """Do nothing."""
+
+    def current_time(self) -> float:
+        """Return the time. Only for the thread of the run."""
+        now, paused = self._reading = self._read()
+        return now - paused
+
+    def deadline_to_sleep_time(self, deadline: float) -> float:
+        """Return for how many seconds the run may sleep."""
+        return min(deadline - self.current_time(), _TICK)
+
+    def paused(self) -> float:
+        """Return the seconds that were left out so far. For any thread, even if it wakes before the run."""
+        return self._read()[1]
+
+    def _read(self) -> tuple[float, float]:
+        (before, paused), now = self._reading, perf_counter()
+        return now, paused if now - before < _SHORTEST_PAUSE else paused + now - before - _TICK
