@@ -1,0 +1,96 @@
+"""The exceptions: intended changes that make a measure worse than in a release, each with its reason.
+
+An exception is as narrow as its reason. It names the last release without the change, and raises the value of that
+release only by what the change must cost, so that further harm in the same history is still found.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+import attrs
+
+from campaign.compare.histories import Caller, History
+from campaign.compare.measures import Measure
+
+V0_4, V0_5 = "cb6e9977", "90f23570"
+
+
+@attrs.frozen(kw_only=True)
+class Change:
+    reason: str
+    after: str
+    """The last entry of ``RELEASES`` without it."""
+    measures: set[Measure]
+    applies: Callable[[History], bool]
+    expected: Callable[[History, Caller, float], float]
+    """Returns the value that is now intended, given that of the release."""
+
+
+def _retries(history: History) -> int:
+    return (history.max_attempts or 3) - 1
+
+
+def _invalid_seconds(history: History) -> list[float]:
+    return [job.seconds + 4 * history.latency for job in history.jobs if not job.is_valid]
+
+
+def _with_further_work(history: History, caller: Caller, seconds: float) -> float:
+    capacity = sum(each.slots / each.slowness for each in history.machines)
+    return seconds + _retries(history) * sum(_invalid_seconds(history)) / capacity
+
+
+def _with_later_errors(history: History, caller: Caller, seconds: float) -> float:
+    slowest = max(each.slowness for each in history.machines)
+    backoff = sum(0.05 * (1 << retry) for retry in range(_retries(history)))
+    own = sum(not job.is_valid for job in caller.jobs)
+    in_turn = own if caller.way == "one by one" else min(own, 1)
+    return seconds + in_turn * (_retries(history) * max(_invalid_seconds(history)) * slowest + backoff)
+
+
+def _retries_jobs(history: History) -> bool:
+    return history.is_idempotent and history.limited_by == "concurrency" and history.kind != "gateway"
+
+
+def _retries_invalid_inputs(history: History) -> bool:
+    return _retries_jobs(history) and not all(job.is_valid for job in history.jobs)
+
+
+CHANGES = (
+    Change(
+        reason="An idempotent job that raises is tried elsewhere, because its machine may be broken.",
+        after=V0_4,
+        measures={Measure.INVALID_RERUNS},
+        applies=_retries_invalid_inputs,
+        expected=lambda history, caller, _: _retries(history) * sum(not job.is_valid for job in caller.jobs),
+    ),
+    Change(
+        reason="These further runs of invalid inputs take time.",
+        after=V0_4,
+        measures={Measure.MEAN_WAIT, Measure.DURATION},
+        applies=_retries_invalid_inputs,
+        expected=_with_further_work,
+    ),
+    Change(
+        reason="The error of an invalid input arrives after its last attempt.",
+        after=V0_4,
+        measures={Measure.DURATION},
+        applies=_retries_invalid_inputs,
+        expected=_with_later_errors,
+    ),
+    Change(
+        reason="Without validate_once, a model with a before validator is validated in several forms, to compare them.",
+        after=V0_4,
+        measures={Measure.GOOD_RERUNS, Measure.INVALID_RERUNS},
+        applies=lambda history: "before validator" in history.features and "validate_once" not in history.features,
+        expected=lambda history, caller, _: math.inf,
+    ),
+    Change(
+        reason="A good idempotent job that raises on a broken machine, or without its database, is tried again too.",
+        after=V0_4,
+        measures={Measure.GOOD_RERUNS},
+        applies=lambda history: _retries_jobs(history) and history.has("outage", "raises", "hangs"),
+        expected=lambda history, caller, _: _retries(history) * sum(job.is_valid for job in caller.jobs),
+    ),
+)

@@ -1,0 +1,70 @@
+"""What is measured for each caller in a run, and how much more counts as clearly worse. Less is always better."""
+
+from __future__ import annotations
+
+import enum
+from statistics import fmean
+
+from campaign.compare.callers import Record
+from campaign.compare.histories import Caller, History
+
+
+class Measure(enum.Enum):
+    FAILED = "good calls that fail"
+    NEVER_RAN = "good calls that fail without a run"
+    GOOD_RERUNS = "repeated runs of good jobs"
+    INVALID_RERUNS = "repeated runs of invalid inputs"
+    MEAN_WAIT = "mean seconds until a good result"
+    DURATION = "seconds until the last response"
+    IDLE = "processes that run none of the later good jobs"
+    BEHIND = "good jobs that end after the very long one"
+
+
+TIMES = {Measure.MEAN_WAIT, Measure.DURATION, Measure.IDLE, Measure.BEHIND}
+"""The last two replace times for real processes, whose speed depends on the load of the machine."""
+SLOWER = 1.3
+
+
+def measure(history: History, caller: Caller, records: list[Record]) -> dict[Measure, float]:
+    mine = [records[job.number] for job in caller.jobs]
+    good = [records[job.number] for job in caller.jobs if job.is_valid]
+    invalid = [records[job.number] for job in caller.jobs if not job.is_valid]
+    served = [each for each in good if each.error is None]
+    found: dict[Measure, float] = {
+        Measure.FAILED: len(good) - len(served),
+        Measure.NEVER_RAN: sum(each.error is not None and not each.places for each in good),
+        Measure.GOOD_RERUNS: sum(len(each.places[1:]) for each in good),
+        Measure.INVALID_RERUNS: sum(len(each.places[1:]) for each in invalid),
+    }
+    if history.kind == "processes":
+        return found | _counts_for_times(history, caller, records)
+    # An ordered scatter holds results back, which would hide when they were ready.
+    waits = [((each.finished or 0) if caller.way == "ordered scatter" else each.answered) - each.due for each in served]
+    found[Measure.MEAN_WAIT] = fmean(waits or [0])
+    found[Measure.DURATION] = max(each.answered for each in mine) - min(each.due for each in mine)
+    return found
+
+
+def _counts_for_times(history: History, caller: Caller, records: list[Record]) -> dict[Measure, float]:
+    good = [job for job in caller.jobs if job.is_valid]
+    if caller.way == "one by one" or not good:
+        return {}
+    longest = max(good, key=lambda job: job.seconds)
+    if longest.seconds > 5 * history.job_seconds:
+        ends = [records[job.number].finished or 0 for job in good]
+        return {Measure.BEHIND: sum(end > (records[longest.number].finished or 0) for end in ends)}
+    used = {place for job in good[len(good) // 3 :] for place in records[job.number].places}
+    return {Measure.IDLE: len(history.machines) - len(used)}
+
+
+def tolerated(history: History, what: Measure, released: float) -> float:
+    """Return the highest value that is not clearly worse than that of the release."""
+    if what in {Measure.MEAN_WAIT, Measure.DURATION}:
+        # The order of the jobs shifts the end of a batch by one job. A further round trip or two is not clear harm.
+        one_job = history.job_seconds * max(each.slowness for each in history.machines)
+        return SLOWER * released + one_job * (1 if what is Measure.DURATION else 0.25) + 4 * history.latency + 0.01
+    if what is Measure.BEHIND:
+        return released + len(history.machines)
+    if what is Measure.IDLE:
+        return released + 1
+    return 1.1 * released + 0.5

@@ -1,0 +1,144 @@
+"""Decide whether the candidate is worse than the release in a history.
+
+The rules of this file:
+
+* Another value, a second run of a job that is not idempotent, and a crash count the first time.
+* Placement is random, so any other difference is only a suspicion, and the history is repeated with other simulation
+  seeds. The suspicion ends as soon as the means are close.
+* It is confirmed if each of the first runs of the candidate is clearly worse than each of the release, or if in the
+  end nearly all pairs of runs agree (the Mann-Whitney test, at a level of about 0.0005).
+* A candidate that serves clearly more good calls may take longer, and run more.
+"""
+
+from __future__ import annotations
+
+import os
+from concurrent.futures import ThreadPoolExecutor
+from statistics import fmean
+
+import attrs
+
+from campaign.compare.histories import History
+from campaign.compare.intended import CHANGES, Change
+from campaign.compare.measures import TIMES, Measure, measure, tolerated
+from campaign.compare.versions import RELEASES, Outcome, Version
+
+FIRST_RUNS, MOST_RUNS, AGREEING_PAIRS = 5, 10, 0.92
+REAL_RUNS = 3
+"""For real processes, which take seconds. Only a clear difference in all of them counts."""
+
+
+@attrs.frozen
+class Figures:
+    """One measure of one caller, in each run."""
+
+    caller: int
+    what: Measure
+    released: list[float]
+    candidate: list[float]
+    expected: list[float]
+    """The values of the release after the intended changes."""
+
+    def __str__(self) -> str:
+        """Return the means, and the ranges if the runs differ."""
+        intended = f" (intended: {fmean(self.expected):.3g})" if self.expected != self.released else ""
+        return f"caller {self.caller}, {self.what.value}: {_span(self.released)}{intended} -> {_span(self.candidate)}"
+
+    @property
+    def agreement(self) -> float:
+        """The share of the pairs of runs in which the candidate is worse. A tie counts half."""
+        return fmean((new > old) + (new == old) / 2 for new in self.candidate for old in self.expected)
+
+
+def _span(values: list[float]) -> str:
+    return f"{fmean(values):.3g}" + f" [{min(values):.3g} to {max(values):.3g}]" * (min(values) != max(values))
+
+
+@attrs.define
+class Comparison:
+    """The runs of one history on both versions."""
+
+    history: History
+    changes: list[Change]
+    released: list[Outcome] = attrs.Factory(list)
+    candidate: list[Outcome] = attrs.Factory(list)
+    differences: list[str] = attrs.Factory(list)
+
+    def figures(self) -> list[Figures]:
+        found = []
+        for index, caller in enumerate(self.history.callers):
+            old = [measure(self.history, caller, each.records) for each in self.released]
+            new = [measure(self.history, caller, each.records) for each in self.candidate]
+            for what in old[0]:
+                expected = released = [each[what] for each in old]
+                for change in self.changes:
+                    if what in change.measures:
+                        expected = [max(each, change.expected(self.history, caller, each)) for each in expected]
+                found.append(Figures(index, what, released, [each[what] for each in new], expected))
+        return found
+
+    def suspicions(self) -> list[Figures]:
+        figures = self.figures()
+        saved = sum(fmean(each.released) - fmean(each.candidate) for each in figures if each.what is Measure.FAILED)
+        excused = {*TIMES, Measure.GOOD_RERUNS} if saved >= 2 else set()
+        # A call that fails in the release too is not worse for failing before its run.
+        failing = {each.caller for each in figures if each.what is Measure.FAILED and self._is_worse(each)}
+        return [
+            each
+            for each in figures
+            if self._is_worse(each) and each.what not in excused
+            if each.what is not Measure.NEVER_RAN or each.caller in failing
+        ]
+
+    def _is_worse(self, figures: Figures) -> bool:
+        return fmean(figures.candidate) > tolerated(self.history, figures.what, fmean(figures.expected))
+
+    def is_always_worse(self, figures: Figures) -> bool:
+        return min(figures.candidate) > tolerated(self.history, figures.what, max(figures.expected))
+
+    def certain_differences(self) -> list[str]:
+        """Return what needs no repetition, of the latest run."""
+        old, new = self.released[-1], self.candidate[-1]
+        if old.crash or new.crash:
+            return [f"the {'candidate' if new.crash else 'release'} crashes:\n{new.crash or old.crash}"]
+        found = []
+        for job in self.history.jobs:
+            before, now = old.records[job.number], new.records[job.number]
+            if now.value not in {None, before.value} and (before.value is not None or not job.is_valid):
+                found.append(f"job {job.number} has another value: {before.value or before.error} -> {now.value}")
+            if not self.history.is_idempotent and len(now.places) > max(len(before.places), 1):
+                found.append(f"job {job.number} is not idempotent, and runs {len(now.places)} times")
+            if now.error == "no response" != before.error:
+                found.append(f"job {job.number} gets no response")
+        return found[:3]
+
+
+def changes_since(commit: str | None) -> list[Change]:
+    """Return the intended changes that a commit does not have; none unless it is a release."""
+    index = next((index for index, each in enumerate(RELEASES) if commit and commit.startswith(each)), len(RELEASES))
+    return [change for change in CHANGES if change.after in RELEASES[index:]]
+
+
+def compare(history: History, release: Version, candidate: Version) -> Comparison:
+    engine = os.environ.get("RPCNET_ENGINE") or ("native" if release.is_native and candidate.is_native else "aioquic")
+    comparison = Comparison(history, [change for change in changes_since(release.commit) if change.applies(history)])
+    first, most = (REAL_RUNS, REAL_RUNS) if history.kind == "processes" else (FIRST_RUNS, MOST_RUNS)
+    for run in range(most):
+        with ThreadPoolExecutor(1) as thread:
+            released = thread.submit(release.play, history.seed, run, engine)
+            comparison.candidate.append(candidate.play(history.seed, run, engine))
+            comparison.released.append(released.result())
+        comparison.differences = comparison.certain_differences()
+        if comparison.differences:
+            break
+        suspicions = comparison.suspicions()
+        is_last_of_many = run + 1 == most > first
+        comparison.differences = [
+            str(each)
+            for each in suspicions
+            if (run + 1 >= first and comparison.is_always_worse(each))
+            or (is_last_of_many and each.agreement >= AGREEING_PAIRS)
+        ]
+        if comparison.differences or not suspicions:
+            break
+    return comparison
