@@ -3,7 +3,7 @@
 The rules of this file:
 
 * The features are drawn independently, so that they meet in combinations that nobody has thought of.
-* All durations are multiples of the usual length of a job, which ranges from milliseconds to a minute.
+* All durations are multiples of the usual length of a job, which ranges from milliseconds to 20 seconds.
 * A history is small, because it is played up to twenty times.
 """
 
@@ -26,8 +26,8 @@ OTHER_KINDS: dict[int, Kind] = {
     19: "gateway",
 }
 """By the remainder of the seed after division by 20. All other histories are healthy."""
-MAX_BYTES = 4_000_000
-"""Of the arguments or results of one caller. Their datagrams take most of the CPU time."""
+MAX_BYTES = 2_400_000
+"""Of the arguments or results of the first caller; others have a quarter. Their datagrams take most of the CPU time."""
 
 Way = Literal["scatter", "ordered scatter", "scatter of a function", "one by one", "on schedule"]
 
@@ -186,7 +186,7 @@ class _Drawing:
 
     def cluster(self) -> History:
         rng, kind = self.rng, kind_of(self.seed)
-        unit = rng.choice([0.1, 1, 3] if kind == "slow-link" else [0.005, 0.1, 0.1, 1, 3, 3, 10, 60])
+        unit = rng.choice([0.1, 1, 3] if kind == "slow-link" else [0.005, 0.1, 0.1, 1, 1, 3, 3, 20])
         size = rng.choice([1, 2, 2, 3, 4, 4] if kind != "broken" else [2, 3, 4, 5])
         if self.chance(0.5):
             machines = [Machine(rng.choice([1, 1, 2, 4]))] * size
@@ -218,30 +218,33 @@ class _Drawing:
         rng, slots = self.rng, sum(each.slots for each in machines)
         shape = rng.choice(["batch", "batch", "batch", "all at once", "steady", "bursts", "one by one"])
         is_batch = shape in {"batch", "all at once"}
-        good = min(max(slots * rng.choice([3, 6]), 16), 64) if is_batch else 6 if shape == "one by one" else 20
-        longest = min(40 * unit, 400) if is_batch and self.chance(0.3) else None
+        good = min(max(slots * rng.choice([3, 6]), 16), 48) if is_batch else 6 if shape == "one by one" else 20
+        sizes = (
+            [50_000, 200_000] if is_first and kind_of(self.seed) == "slow-link" else [0] * 4 + [2_000, 50_000, 200_000]
+        )
+        size, budget = rng.choice(sizes), MAX_BYTES // (1 if is_first else 4)
+        good = min(good, max(budget // max(size, 1), 12), max(int(60 * capacity / unit), 6))
+        longest = min(40 * unit, 200) if is_batch and self.chance(0.3) else None
         bad = rng.choice(["none", "some"] if is_batch else ["none", "none", "none", "some"])
         jobs = self.jobs(good, unit, longest=longest, bad="all" if not is_first and self.chance(0.25) else bad)  # type: ignore[arg-type]
         way: Way = "one by one" if shape == "one by one" else "on schedule"
         if shape == "batch":
             way = rng.choice(["scatter", "scatter", "ordered scatter", "scatter of a function"])
         elif shape == "steady":
-            jobs = self.scheduled(jobs, min(unit / capacity / rng.choice([0.3, 0.6]), 300 / len(jobs)), 1)
+            jobs = self.scheduled(jobs, unit / capacity / rng.choice([0.3, 0.6]) * good / len(jobs), 1)
         elif shape == "bursts":
             burst = min(slots, 5)
-            jobs = self.scheduled(jobs, min(3 * unit + rng.choice([0, 2]), 300 * burst / len(jobs)), burst)
+            jobs = self.scheduled(jobs, (3 * unit + rng.choice([0, 2])) * good / len(jobs), burst)
         slowest = unit * max(each.slowness for each in machines)
-        sizes = [min(size, MAX_BYTES // len(jobs)) for size in (0, 0, 0, 2_000, 50_000, 300_000, 300_000)]
-        if is_first and kind_of(self.seed) == "slow-link":
-            sizes = sizes[-3:]
+        size = min(size, budget // len(jobs))
         is_upload = self.chance(0.8)
         return Caller(
             way=way,
             jobs=tuple(jobs),
             starts_at=0.0 if is_first else rng.choice([0.0, rng.uniform(0, 4 * unit), None]),
             timeout=None if is_batch or self.chance(0.3) else rng.choice([2, 2, 5]) * slowest + 0.05,
-            argument_bytes=rng.choice(sizes) if is_upload else 0,
-            result_bytes=0 if is_upload else rng.choice(sizes),
+            argument_bytes=size if is_upload else 0,
+            result_bytes=0 if is_upload else size,
             repeats_data=self.chance(0.15),
             has_keys="scatter" not in way and self.chance(0.15),
             shares_client=not is_first and self.chance(0.4),
