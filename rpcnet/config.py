@@ -340,6 +340,12 @@ class RpcConfig:
 
     Turn it off in a service that passes on the data of several users, whose timing could show that two sent the same.
     """
+    validate_once: bool = attrs.field(default=False, validator=_is_bool)
+    """Whether pydantic validates a request from the gateway only once, as in FastAPI: with aliases, dicts and text.
+
+    Otherwise a validator that sees its input, as with ``mode="before"``, may make all validators run several times.
+    With this setting, the node does not start if such a validator mentions the name of a field but not its alias.
+    """
     max_metadata_bytes: int = attrs.field(default=8192, validator=_between(0, 1 << 20))
     """Largest encoded metadata of a call."""
     propagate_metadata: Collection[str] = attrs.field(default=(), converter=_names, validator=_are_keys)

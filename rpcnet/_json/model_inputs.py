@@ -10,6 +10,7 @@ The rules of this file:
 * Validators may rely on objects, which they get from stubs; see ``text_inputs.py``.
 * A validator outside pydantic's classes gets objects from stubs, and may rely on that. So it runs on both forms.
 * The types of values are checked as strictly as by the ordinary codec, and have the same limits.
+* With ``RpcConfig.validate_once``, validators only get the JSON data; see ``OnceConversions``.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import uuid
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from rpcnet._core.codec.collisions import MAX_COLLISIONS
 from rpcnet._core.codec.conversion import Conversions, members_by_wire
 from rpcnet._core.codec.copies import copied
 from rpcnet._core.codec.scalars import Conversion, Mismatch
@@ -41,7 +43,7 @@ from rpcnet._types.core_schemas import CoreSchema, gets_input
 from rpcnet._types.delegation import check_lengths
 from rpcnet._types.fields import UNSET_KEY
 from rpcnet._types.input_keys import copied_data
-from rpcnet._types.pydantic_classes import class_parts, encoders_of, validates_by_name
+from rpcnet._types.pydantic_classes import class_parts, encoders_of, runs_code, validates_by_name
 from rpcnet._types.pydantic_kinds import has_validator, is_root_model
 from rpcnet._types.rows import is_row_class
 from rpcnet._types.validator_runs import checked_result, isolated
@@ -61,20 +63,26 @@ _Convert = Callable[[Any], Any]
 _warn_once = functools.lru_cache(maxsize=1024)(logging.getLogger("rpcnet.rpc").warning)
 
 
-def is_seen_as_input(annotation: Any) -> bool:
+def is_seen_as_input(annotation: Any, *, once: bool) -> bool:
     """Return whether a validator could tell that a part of a value has been converted."""
+    seen = _fields_validated_together if once else fields_seen_as_input
+    return any(map(seen, parts(annotation))) or bool(checked_as_data(annotation))
+
+
+def checked_as_data(annotation: Any) -> list[Any]:
+    """Return the annotations, at any depth, that have a validator for the input of classes or enums."""
     found = list(parts(annotation))
     fields = [one.annotation for part in found if part.form is Form.CLASS for one in fields_of(part).values()]
     inner = [one for part in found for one in part.arguments]
     inner += [one for part in found if part.form is Form.UNION for one in union_members(part.type)]
-    return any(map(_fields_seen_as_input, found)) or any(map(_is_checked_as_data, (annotation, *fields, *inner)))
+    return list(filter(_is_checked_as_data, (annotation, *fields, *inner)))
 
 
 def _is_checked_as_data(annotation: Any) -> bool:
     return has_input_validator(annotation) and any(part.form in (Form.CLASS, Form.ENUM) for part in parts(annotation))
 
 
-def _fields_seen_as_input(described: Annotation) -> frozenset[str]:
+def fields_seen_as_input(described: Annotation) -> frozenset[str]:
     """Return the fields of a class whose input code of the application can see; none for other types."""
     cls = described.type
     if described.form is not Form.CLASS or is_row_class(cls):
@@ -87,6 +95,13 @@ def _fields_seen_as_input(described: Annotation) -> frozenset[str]:
         return frozenset()
     schema = CoreSchema(cls.__pydantic_core_schema__)
     return frozenset(name for name in fields_of(described) if schema.shows_input_of(name))
+
+
+def _fields_validated_together(described: Annotation) -> frozenset[str]:
+    """Return all fields of a class with any validator: pydantic runs those of an inner model again for its object."""
+    cls, is_class = described.type, described.form is Form.CLASS and not is_row_class(described.type)
+    has_code = is_class and has_validator(cls) and validates_by_name() and runs_code(cls)
+    return frozenset(fields_of(described) if has_code or fields_seen_as_input(described) else ())
 
 
 def _has_one_validator(cls: type) -> bool:
@@ -110,7 +125,7 @@ class _ModelConversions(Conversions):
         self._adapter = functools.cache(lambda described: adapter_of(described.type))
         self._converters = functools.cache(self._field_converters)
         self._reader = functools.cache(_reader)
-        self._seen, self._inner = functools.cache(_fields_seen_as_input), functools.cache(_fields_for_objects)
+        self._seen, self._inner = functools.cache(fields_seen_as_input), functools.cache(_fields_for_objects)
 
     def _make(self, described: Annotation) -> Conversion:
         usual = super()._make(described)
@@ -134,7 +149,7 @@ class _ModelConversions(Conversions):
         except Mismatch as mismatch:
             if inner and _needs_object(mismatch.__cause__) and _has_one_validator(described.type):
                 return self._validated(packed, described, seen - inner)
-            raise type(mismatch)(f"{described.type.__name__} rejects it: {mismatch.problem}", mismatch.path) from None
+            raise _rejection(described, mismatch) from None
         return made
 
     def _objects(self, packed: Any, described: Annotation, names: frozenset[str]) -> dict[str, Any]:
@@ -178,9 +193,13 @@ class _ModelConversions(Conversions):
             return self._each(zip(range(len(packed)), arguments, packed, strict=True))
         elif form in (Form.LIST, Form.RUN, Form.SET) and kind is list:
             if form is Form.SET:
-                self._value(types.GenericAlias(set, strip(arguments[0])), copied(packed, {}))  # as above
+                self._check_set(arguments[0], packed)
             return self._each((at, arguments[0], one) for at, one in enumerate(packed))
         return self._scalar(described, packed)
+
+    def _check_set(self, element: Any, packed: list[Any]) -> None:
+        """Check the hashes of the elements, for which they are created."""
+        self._value(types.GenericAlias(set, strip(element)), copied(packed, {}))
 
     def _each(self, items: Iterable[tuple[Any, Any, Any]]) -> list[Any]:
         found = []
@@ -262,10 +281,49 @@ class InputConversions(_ModelConversions):
         return Conversion(usual.exact, usual.pack, unpack)
 
 
-def _checking_reader(annotation: Any) -> PydanticReader | None:
+class OnceConversions(InputConversions):
+    """Unpacks the arguments of JSON calls with a single run of pydantic for each outermost value with validators."""
+
+    def __init__(self, max_depth: int, max_bytes: int) -> None:
+        super().__init__(max_depth, max_bytes, tries_objects=False)
+        self._seen = functools.cache(_fields_validated_together)
+        self._reader = functools.cache(functools.partial(_reader, once=True))
+        self._checking_reader = functools.cache(functools.partial(_checking_reader, once=True))
+
+    def of(self, annotation: Any) -> Conversion:
+        """Return a conversion that gives only JSON data to the validators in the annotation itself."""
+        reader = self._checking_reader(annotation) if _is_checked_as_data(annotation) else None
+        if reader is None or needs_objects(for_pydantic(annotation)):  # pydantic would skip msgspec's constraints
+            return super().of(annotation)
+        usual = _ModelConversions.of(self, annotation)
+
+        def unpack(packed: Any, _: Any) -> Any:
+            if packed == []:  # perhaps a default that need not be valid
+                return usual.unpack(packed, None)
+            return reader.read(filled(self._data(annotation, packed), {}))
+
+        return Conversion(usual.exact, usual.pack, unpack)
+
+    def _validated(self, packed: Any, described: Annotation, seen: frozenset[str]) -> Any:
+        data = filled(self._object(packed, described, seen), {})
+        try:
+            return self._reader(described).read(data)
+        except Mismatch as mismatch:
+            raise _rejection(described, mismatch) from None
+
+    def _check_set(self, element: Any, packed: list[Any]) -> None:
+        if len(packed) > MAX_COLLISIONS or not any(part.form is Form.CLASS for part in parts(element)):
+            super()._check_set(element, packed)
+
+
+def _rejection(described: Annotation, mismatch: Mismatch) -> Mismatch:
+    return type(mismatch)(f"{described.type.__name__} rejects it: {mismatch.problem}", mismatch.path)
+
+
+def _checking_reader(annotation: Any, *, once: bool = False) -> PydanticReader | None:
     try:
         if validates_by_name():
-            return PydanticReader(annotation, adapter_of(for_pydantic(annotation)), is_converted=True)
+            return PydanticReader(annotation, adapter_of(for_pydantic(annotation)), is_converted=True, once=once)
     except pydantic().PydanticUserError as error:  # such as typing.TypedDict before Python 3.12
         _warn_once(f"{annotation}: its validators do not see the JSON of requests: {error.message}")
     return None
@@ -285,6 +343,6 @@ def _is_object(packed: Any, described: Annotation) -> bool:
     return is_root_model(described.type) or (type(packed) is dict and UNSET_KEY not in packed)
 
 
-def _reader(described: Annotation) -> PydanticReader:
+def _reader(described: Annotation, *, once: bool = False) -> PydanticReader:
     annotation = described.type[described.arguments] if described.arguments else described.type
-    return PydanticReader(annotation, adapter_of(annotation), is_converted=True)
+    return PydanticReader(annotation, adapter_of(annotation), is_converted=True, once=once)

@@ -38,7 +38,7 @@ from .bodies import DATA, HEAD_BYTES, embed, embedded, read_head
 from .codecs import VariantCodec
 from .layouts import hidden_fields, may_hide
 from .libraries import serializer_of, unknown_value, whole_adapter
-from .model_inputs import InputConversions, is_seen_as_input
+from .model_inputs import InputConversions, OnceConversions, is_seen_as_input
 from .readers import PydanticReader
 from .styles import Style
 from .text import json_text, json_text_with_vectors
@@ -67,9 +67,10 @@ class NodeCodec(VariantCodec):
         max_bytes: int,
         engine: Engine | None,
         usual: MethodCodec | None = None,
+        validate_once: bool = False,
     ) -> None:
         super().__init__(definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine, usual=usual)
-        self._style, self._limit, self._depth = style, max_bytes, max_depth
+        self._style, self._limit, self._depth, self._once = style, max_bytes, max_depth, validate_once
         self._compile = functools.partial(compile_method, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
         self._readers: dict[str, Callable[[Any], Any]] = {}
         self._single: dict[str, MethodCodec] = {}
@@ -94,9 +95,9 @@ class NodeCodec(VariantCodec):
     def _for_validators(self, method: MethodDefinition) -> MethodCodec | None:
         """Return the codec for what a gateway has converted; None if no validator would see a difference."""
         annotations = [method.requests, *(one.annotation for one in method.parameters)]
-        if not any(map(is_seen_as_input, annotations)):
+        if not any(is_seen_as_input(each, once=self._once) for each in annotations):
             return None
-        conversions = InputConversions(self._depth, self._limit)
+        conversions = (OnceConversions if self._once else InputConversions)(self._depth, self._limit)
         native, method = NativeCodecs(None, conversions, self._depth), attrs.evolve(method, result=None, raises=())
         return MethodCodec(method, conversions, native, max_depth=self._depth, max_bytes=self._limit)
 
@@ -145,7 +146,7 @@ class NodeCodec(VariantCodec):
     def _reader(self, name: str, annotation: Any) -> Callable[[Any], Any]:
         adapter = whole_adapter(annotation, self.definition.written(name))
         if adapter is not None:
-            return PydanticReader(annotation, adapter).read
+            return PydanticReader(annotation, adapter, once=self._once).read
         if annotation is Forwarded:  # a node shows its middleware what it passes on to a worker process
             return lambda data: data
         raise Mismatch("is JSON for pydantic, which this version of the method does not use")

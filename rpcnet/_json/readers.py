@@ -63,10 +63,11 @@ class PydanticReader:
         annotation: the annotation as the codecs see it.
         adapter: pydantic's adapter for it.
         is_converted: whether the data comes from ``model_inputs.py``: by name, with checked types and hashes.
+        once: ``RpcConfig.validate_once``.
     """
 
-    def __init__(self, annotation: Any, adapter: Any, *, is_converted: bool = False) -> None:
-        validator = functools.partial(_Validator, is_converted=is_converted)
+    def __init__(self, annotation: Any, adapter: Any, *, is_converted: bool = False, once: bool = False) -> None:
+        validator, self._once = functools.partial(_Validator, is_converted=is_converted, once=once), once
         self._described, self._validator, self._is_converted = describe(annotation), validator(adapter), is_converted
         kinds = {part["type"] for part in schema_parts(adapter.core_schema)}
         self._is_lazy, self._parses_text = "generator" in kinds, "json" in kinds
@@ -218,15 +219,19 @@ class PydanticReader:
             return data  # pydantic would validate the result again
         if create is _Create.NONE or (create is _Create.MISTAKEN and not self._is_mistaken(data, member, union)):
             return data
+        if self._once and create is _Create.NAMED and self._is_evident(data, member, union):
+            return data  # pydantic would give the object to the validators of its class again
         return self._of_member(member)(data)
+
+    def _is_evident(self, data: Any, member: Any, union: Annotation) -> bool:
+        """Return whether the literals in the data fit only this member."""
+        fitting = (one for one in map(describe, union.arguments) if one.form in _HOLDING[dict])
+        return type(data) is dict and [one for one in fitting if self._fits_literals(data, one)] == [describe(member)]
 
     def _is_mistaken(self, data: Any, member: Any, union: Annotation) -> bool:
         """Return whether pydantic would take the data of a member for that of another one."""
-        described = describe(member)
-        if type(data) is dict:
-            fitting = (one for one in map(describe, union.arguments) if one.form in _HOLDING[dict])
-            if [one for one in fitting if self._fits_literals(data, one)] == [described]:
-                return False
+        if self._is_evident(data, member, union):
+            return False
         try:
             chosen = self._of_member(union.type)(copied(data, {}))
         except Mismatch:
@@ -234,7 +239,7 @@ class PydanticReader:
         if type(chosen) not in runtime_types(member):
             return True
         return (
-            described.form is not Form.CLASS
+            describe(member).form is not Form.CLASS
             and difference(chosen, self._of_member(member)(copied(data, {}))) is not None
         )
 
@@ -276,8 +281,8 @@ def _by_tag(union: Annotation) -> dict[str, Any]:
 class _Validator:
     """Validates data whose fields have their names or their aliases; raises ``Mismatch`` if it is invalid."""
 
-    def __init__(self, adapter: Any, *, is_converted: bool) -> None:
-        found = list(schema_parts(adapter.core_schema))
+    def __init__(self, adapter: Any, *, is_converted: bool, once: bool) -> None:
+        found, self._once = list(schema_parts(adapter.core_schema)), once
         validate = with_work_limit(adapter.validator.validate_python, found)
         self._by_alias = not (is_converted and has_ambiguous_keys(found))
         self.is_limited = validate != adapter.validator.validate_python
@@ -289,6 +294,8 @@ class _Validator:
         try:
             if self._keys is None:
                 return self._validate(data, by_alias=self._by_alias, by_name=True)
+            if self._once:
+                return Spellings(self._keys, self._completely, data, is_by_name=self._is_converted).with_aliases()
             validate = isolated(self._completely, data) if self._is_converted else self._completely
             return Spellings(self._keys, validate, data, is_by_name=self._is_converted).validated()
         except ValueError as error:

@@ -149,16 +149,17 @@ class CoreSchema:
 
     def seen_as_input(self) -> Iterator[Schema]:
         """Yield the parts whose input code of the application can see, such as a validator with ``mode="before"``."""
-        return self._reachable([part for part in self._reachable(self.root) if gets_input(part)])
+        return self.reachable([part for part in self.reachable(self.root) if gets_input(part)])
 
     def shows_input_of(self, name: str) -> bool:
         """Return whether such code can see a field of the class, or a part of it."""
         part = self.root
         while not gets_input(part) and (inner := wrapped_schema(part, self.named)) is not None:
             part = inner
-        return any(map(gets_input, self._reachable(field_schemas(part).get(name, part))))
+        return any(map(gets_input, self.reachable(field_schemas(part).get(name, part))))
 
-    def _reachable(self, schemas: Any) -> Iterator[Schema]:
+    def reachable(self, schemas: Any) -> Iterator[Schema]:
+        """Yield some parts, and all to which they pass their input."""
         waiting, seen = [schemas], set[int]()
         while waiting:
             for part in schema_parts(waiting.pop()):

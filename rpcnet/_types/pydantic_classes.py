@@ -127,7 +127,7 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
     encoders = encoders_of(cls, as_json)
     members = _adapters(infos, _member) if cls.__pydantic_config__.get("use_enum_values") else {}
     is_lazy, by_alias = has_iterators(cls), bool(as_json) and _accepts_aliases(infos)
-    has_code = bool(encoders) or is_lazy or _has_code(cls)
+    has_code = bool(encoders) or is_lazy or runs_code(cls)
 
     def as_arguments(given: _Fields, **options: Any) -> Any:
         validator_of(cls)(arguments((), given), self_instance=(made := new()), **options)
@@ -199,7 +199,7 @@ class _Models:
             for alias in getattr(info.validation_alias, "choices", [info.validation_alias])
             if isinstance(alias, str) and cls.model_config.get("validate_by_alias", True)
         }
-        self.has_code = bool(self._encoders) or self._is_lazy or _has_code(cls)
+        self.has_code = bool(self._encoders) or self._is_lazy or runs_code(cls)
         decorators = cls.__pydantic_decorators__
         hooks = (cls.__pydantic_post_init__, cls.__pydantic_custom_init__)
         self._sees_unset = any((decorators.model_validators, decorators.root_validators, *hooks))
@@ -361,7 +361,7 @@ def has_work_limit(cls: Any) -> bool:
     return has_validator(cls) and validator_of(cls) != cls.__pydantic_validator__.validate_python
 
 
-def _has_code(cls: Any) -> bool:
+def runs_code(cls: Any) -> bool:
     """Return whether validating an object runs functions that are not pydantic's own."""
     return any(
         part.get("post_init") or part.get("custom_init") or is_foreign_validator(part.get("function"))

@@ -132,8 +132,8 @@ class Spellings:
     def validated(self, *, prefers_names: bool = False) -> Any:
         """Return the object. With ``prefers_names``, what the run with names delivers unchanged must stay."""
         if self._aliased == self._named:
-            return self._with_aliases()
-        first, second = outcome(self._with_aliases), outcome(self._validate, copied_data(self._named), by_name=True)
+            return self.with_aliases()
+        first, second = outcome(self.with_aliases), outcome(self._validate, copied_data(self._named), by_name=True)
         if not _failed(first) and not _failed(second) and not differing_paths(first, second):
             return first
         by_alias = _Probe(self._keys, self._validate, self._named, by_alias=True)
@@ -160,14 +160,15 @@ class Spellings:
             _excuse(names, aliases, knows_keys=bool(errors & error_types(aliases.probed)))
         return self._chosen(aliases, names, prefers_names=prefers_names)
 
-    def _with_aliases(self) -> Any:
+    def with_aliases(self) -> Any:
+        """Return the object from a single run, with the keys that validators get in FastAPI."""
         may_add_names = self._is_by_name and not self._strays
         return self._validate(copied_data(self._aliased), by_name=may_add_names or None)
 
     def _ignores(self, names: _Run, aliases: _Run) -> bool:
         """Return whether validators in which no probe has seen a name also leave the values of names alone."""
         if _failed(names.made):
-            return _failed(outcome(self._with_aliases))  # a token may only be valid once
+            return _failed(outcome(self.with_aliases))  # a token may only be valid once
         judge = self._judge(aliases, names)
         for each in differences(aliases.made, names.made, judge.sent):
             if each.was_sent and each.field in judge.respelled and each.field not in aliases.asked:
@@ -209,7 +210,7 @@ class Spellings:
         valid = [run for run in (aliases, names) if not _failed(run.made)]
         if _failed(first) or _failed(second):
             return valid[0].made
-        unstable = functools.cache(lambda: differing_paths(first, outcome(self._with_aliases)))  # such as a salt
+        unstable = functools.cache(lambda: differing_paths(first, outcome(self.with_aliases)))  # such as a salt
         judge = self._judge(aliases, names)
         for each in differences(first, second, judge.sent):
             if each.is_extra and (_failed(aliases.made) or _failed(names.made)):  # a probe does not have the right ones

@@ -202,6 +202,25 @@ async def test_generated_validators_see_and_refuse_what_they_do_in_fastapi(seed,
     assert statuses == {200, 400}
 
 
+@in_both_styles
+@pytest.mark.parametrize("seed", range(40))
+@in_asyncio
+async def test_with_validate_once_generated_validators_run_exactly_as_in_fastapi(seed, style):
+    classes, config = Classes(random.Random(seed), style), rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(validate_once=True))
+    kinds, seen = [classes.cls(depth) for depth in (0, 1, 2, 2)], classes.seen
+    service, app = service_of([cls for cls, _ in kinds], seen)
+    async with site(service, style, config=config) as (http, _), client_of(app) as reference:
+        for number, (_, make) in 4 * list(enumerate(kinds)):
+            aliased, spelled = make()
+            seen.clear()
+            theirs = await reference.post(f"/Users/m{number}", json={"value": aliased})
+            expected = seen.copy()
+            seen.clear()
+            ours = await http.post(f"/Users/m{number}", json={"value": spelled})
+            assert (theirs.status_code, ours.status_code) in ((200, 200), (422, 400)), (spelled, ours.text)
+            assert seen == expected, spelled
+
+
 class Guarded(BaseModel, alias_generator=to_camel, arbitrary_types_allowed=True):
     _check = model_validator(mode="before")(no_admin)
 

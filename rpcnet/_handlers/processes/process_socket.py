@@ -35,7 +35,7 @@ from rpcnet._net.host_loop import HostLoop, host_loop
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._util.hidden import Hidden
 
-SOCKET_VERSION = 2
+SOCKET_VERSION = 3
 """Increase it once for each release that changes the messages. Version 1 is that of rpcnet 0.4.0."""
 OLDEST_NODE_VERSION = 1
 OTHER_VERSION = "has a version of rpcnet that does not work with that of its node; restart the node"

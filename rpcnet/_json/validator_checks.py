@@ -1,0 +1,151 @@
+"""Looks at the validators of a service when its node starts, for ``RpcConfig.validate_once``.
+
+The rules of this file:
+
+* With the setting, validators only get aliases. One that looks for the name of a field would skip its check silently,
+  so the node does not start. Only strings that the validator or its helpers have as constants are found.
+* Without it, the log names the classes whose validators may run several times for one request.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import itertools
+import logging
+import sys
+from collections.abc import Iterator
+from types import CellType, CodeType, FunctionType
+from typing import Any
+
+from rpcnet._types.annotations import Annotation, Form, fields_of, parts, show, strip
+from rpcnet._types.constraints import for_pydantic
+from rpcnet._types.core_schemas import CoreSchema, Schema, field_schemas, gets_input, input_paths, schema_parts
+from rpcnet._types.input_keys import input_keys
+from rpcnet._types.pydantic_kinds import has_validator
+from rpcnet._util.introspection import signature_of
+from rpcnet.errors import ConfigError
+from rpcnet.service import ServiceDefinition
+
+from .libraries import adapter_of, pydantic
+from .model_inputs import checked_as_data, fields_seen_as_input
+
+log = logging.getLogger("rpcnet.rpc")
+_MAX_NAMED = 5
+_MAX_STEPS = 10
+"""How far the search goes from a validator: each function, closure, list or dict on the way to a string is one step."""
+
+
+def check_validators(definition: ServiceDefinition, *, once: bool) -> None:
+    """Warn of repeated validation; with ``once``, raise ``ConfigError`` for a validator that would miss its field."""
+    methods = definition.methods.values()
+    annotations = [one.annotation for method in methods for one in method.parameters]
+    annotations += [method.requests for method in methods if method.requests is not None]
+    classes = dict.fromkeys(part for each in annotations for part in parts(each) if part.form is Form.CLASS)
+    outside = [one for each in annotations for one in checked_as_data(each)]
+    if once:
+        for annotation in (*(part.type for part in classes if fields_seen_as_input(part)), *outside):
+            _check_keys(definition.name, annotation)
+        return
+    repeated = itertools.chain((part.type for part in classes if _is_repeated(part)), map(strip, outside))
+    if names := list(dict.fromkeys(map(show, itertools.islice(repeated, _MAX_NAMED + 1)))):
+        log.warning(
+            "%s: a request through the gateway may run the validators and default factories of %s several times; "
+            "set RpcConfig(validate_once=True) to run them once, as in FastAPI",
+            definition.name,
+            ", ".join(names[:_MAX_NAMED]) + (" and other classes" if names[_MAX_NAMED:] else ""),
+        )
+
+
+def _is_repeated(described: Annotation) -> bool:
+    """Return whether a validator sees input that has a second form: another key, or an object."""
+    if not (seen := fields_seen_as_input(described)):
+        return False
+    forms = (part.form for name in seen for part in parts(fields_of(described)[name].annotation))
+    if any(form in (Form.CLASS, Form.ENUM, Form.LEAF) for form in forms):
+        return True
+    return has_validator(described.type) and input_keys(CoreSchema(described.type.__pydantic_core_schema__)) is not None
+
+
+def _check_keys(service: str, annotation: Any) -> None:
+    try:
+        is_model = isinstance(annotation, type) and has_validator(annotation)
+        root = annotation.__pydantic_core_schema__ if is_model else adapter_of(for_pydantic(annotation)).core_schema
+    except pydantic().PydanticUserError:  # its validators do not see the JSON
+        return
+    schema = CoreSchema(root)
+    for part in filter(gets_input, schema.reachable(root)):
+        function = _function_of(part)
+        strings = _strings_of(function)
+        for name, aliases in _aliases_below(schema, part).items() if strings else ():
+            if name in strings and strings.isdisjoint(aliases):
+                raise ConfigError(
+                    f"{service}: {getattr(function, '__qualname__', 'a validator')} in {show(strip(annotation))} "
+                    f"mentions the field {name!r} but not its alias {aliases[0]!r}, and with validate_once it only "
+                    'gets the alias; look that up, or use the mode "after"'
+                )
+
+
+def _function_of(part: Schema) -> Any:
+    if part.get("custom_init"):
+        return part["cls"].__init__
+    return part["discriminator"] if "discriminator" in part else part["function"]["function"]
+
+
+def _aliases_below(schema: CoreSchema, validator: Schema) -> dict[str, list[Any]]:
+    """Return the aliases in the input of a validator, by the names that are never a key there."""
+    aliases, keys = dict[str, list[Any]](), set[Any]()
+    for part in schema.reachable(validator):
+        for name, field in field_schemas(part).items():
+            paths = input_paths(name, field)
+            keys.add(paths[0][0])
+            aliases.setdefault(name, []).extend(path[0] for path in paths if path != [name])
+        if part.get("custom_init"):  # it gets its own parameters by their names
+            keys.update(signature_of(part["cls"].__init__).parameters)
+    for part in schema_parts(schema.root):
+        if part.get("config", {}).get("validate_by_alias") is False:
+            keys.update(getattr(part.get("cls"), "__pydantic_fields__", ()))
+    return {name: found for name, found in aliases.items() if name not in keys}
+
+
+def _strings_of(function: Any) -> set[str]:
+    """Return the strings in a function, in the constants that it refers to, and in the helpers that it calls."""
+    owner = getattr(function, "__self__", None)
+    found, seen, level = set[str](), dict[int, Any](), [function]
+    for _ in range(_MAX_STEPS):
+        found.update(each for each in level if type(each) is str)
+        fresh = {id(each): each for each in level if id(each) not in seen}
+        seen |= fresh  # which also keeps their ids taken
+        level = [inner for each in fresh.values() for inner in _references(each, owner)]
+    return found
+
+
+def _references(value: Any, owner: Any) -> Iterator[Any]:
+    if type(value) in (tuple, list, set, frozenset, dict):
+        yield from value
+        yield from value.values() if type(value) is dict else ()
+    elif type(value) is CellType:
+        with contextlib.suppress(ValueError):  # a variable without a value
+            yield value.cell_contents
+    elif type(value) is functools.partial:
+        yield from (value.func, *value.args, *value.keywords.values())
+    elif inspect.ismethod(value) or type(value) in (classmethod, staticmethod):
+        yield value.__func__
+    elif type(value).__module__ == "pydantic.functional_validators":  # wrapped by `for_pydantic`
+        yield getattr(value, "func", None)
+    elif type(value) is FunctionType and str(value.__module__).partition(".")[0] not in sys.stdlib_module_names:
+        yield from (*(value.__closure__ or ()), *(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values())
+        codes = list(_codes_in(value.__code__))
+        yield from (constant for code in codes for constant in code.co_consts)
+        for name in (name for code in codes for name in code.co_names):
+            yield value.__globals__.get(name)
+            if not name.startswith(("__", "model_")):  # pydantic's own attributes have the names of all fields
+                yield inspect.getattr_static(owner, name, None)
+
+
+def _codes_in(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _codes_in(constant)
