@@ -33,6 +33,7 @@ NOT_FOR_USERS = {"dev", "bench", "fuzz", "docs", "release", "interop", "media", 
 """The extras for work on rpcnet, and for its examples."""
 EXTRAS = {
     "cli": "from rpcnet.cli.app import app",
+    "futures": "from rpcnet.ext.futures import ClusterExecutor\nassert ClusterExecutor(1).submit(lambda: 1).result()",
     "asyncio": "import asyncio, rpcnet.ext.asyncio as rpc\n"
     "async def main():\n    async with rpc.Node('a'): pass\nasyncio.run(main())",
     "dns": "import rpcnet\nrpcnet.Node('a', seeds=['dns://members:7946'])",

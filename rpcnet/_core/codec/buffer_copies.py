@@ -31,11 +31,11 @@ _copies: weakref.WeakValueDictionary[tuple[int, bytes], _SharedCopy] = weakref.W
 """The copies that are in use, by their size and a sample of their bytes."""
 
 
-def unchanging(memory: memoryview) -> memoryview:
-    """Return the present content of contiguous bytes, in memory that cannot change."""
+def unchanging(memory: memoryview, shared_above: int = LONG_BUFFER) -> memoryview:
+    """Return the present content of contiguous bytes, in memory that cannot change; long ones share their copy."""
     if _is_read_only(memory):
         return memory
-    if len(memory) <= LONG_BUFFER:
+    if len(memory) <= shared_above:
         return memoryview(memory.tobytes())
     key = len(memory), memory[:: len(memory) // _SAMPLES].tobytes()
     found = _copies.get(key)

@@ -1,0 +1,12 @@
+"""Run any function in worker processes, through ``concurrent.futures`` or joblib; needs the extra ``futures``.
+
+``with ClusterExecutor() as pool: results = list(pool.map(function, items))``. Functions and values travel as pickles,
+and only between a program and the workers that it has started.
+"""
+
+from ._errors import WorkerLost as WorkerLost
+from ._executor import ClusterExecutor as ClusterExecutor
+
+__all__ = ["ClusterExecutor", "WorkerLost"]
+
+ClusterExecutor.__module__ = WorkerLost.__module__ = __name__

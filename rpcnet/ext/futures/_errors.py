@@ -1,0 +1,113 @@
+"""The exception of a task on its way to the script, and the error for a task without an outcome."""
+
+from __future__ import annotations
+
+import linecache
+import os
+import re
+import traceback
+from concurrent.futures.process import BrokenProcessPool
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from ._pickles import Pickle, ResultPickler
+
+_OWN_FILES = str(Path(__file__).parent) + os.sep
+_MAX_TEXT = 100_000
+_WITHOUT_SOURCE = re.compile(r'^  File "(.+)", line (\d+), in .+\n(?!    )', re.MULTILINE)
+
+
+class WorkerLost(BrokenProcessPool):
+    """The process or the host of a task has ended, and the task may have run in part. The executor goes on."""
+
+
+class RemoteTraceback(Exception):
+    """The ``__cause__`` of an exception from a worker. Its text is the traceback there."""
+
+
+class Failure(NamedTuple):
+    """An exception, in a form that always arrives."""
+
+    summary: str
+    """Its class and its text."""
+    traceback: str
+    pid: int
+
+    def error(self, pickled: Pickle, machine: str) -> BaseException:
+        """Return the exception in the script."""
+        error: BaseException
+        try:
+            error = pickled.load(copies=True)
+        except Exception as cause:  # noqa: BLE001 - loading runs code of the application
+            error = RuntimeError(self.summary)
+            error.add_note(f"the exception itself cannot be loaded here: {_summary(cause)}")
+        cause_text = f"in process {self.pid} on {machine}:\n{_WITHOUT_SOURCE.sub(_with_source, self.traceback)}"
+        BaseException.__setattr__(error, "__cause__", RemoteTraceback(cause_text))  # the class may be frozen
+        return error
+
+
+def _with_source(frame: re.Match[str]) -> str:
+    """Add a line that only the script has, such as one of a notebook's cell."""
+    line = linecache.getline(frame[1], int(frame[2])).strip()
+    return f"{frame[0]}    {line}\n" if line else frame[0]
+
+
+def failure_of(error: BaseException, pickler: ResultPickler) -> tuple[Failure, Pickle]:
+    """Describe an exception in a worker, and pickle as much of it as can be loaded again."""
+    frames = error.__traceback__
+    while frames is not None and frames.tb_frame.f_code.co_filename.startswith(_OWN_FILES):
+        frames = frames.tb_next
+    text = "".join(traceback.format_exception(type(error), error, frames)).rstrip()
+    failure = Failure(_summary(error), text[-_MAX_TEXT:], os.getpid())
+    with suppress(Exception):
+        copy = (pickled := pickler.pickled(error)).load(copies=True)
+        if _summary(copy) == failure.summary:  # pickle calls the constructor with `args`, which it may not expect
+            return failure, pickled
+    state = {name: value for name, value in vars(error).items() if _survives(value, pickler)}
+    with suppress(Exception):
+        base, args = _builtin_form(error)
+        kept = _Rebuilt(type(error), base, args if _survives(args, pickler) else (str(error),), state)
+        str((pickled := pickler.pickled(kept)).load(copies=True))
+        return failure, pickled
+    return failure, pickler.pickled(RuntimeError(failure.summary))
+
+
+def _summary(error: BaseException) -> str:
+    try:
+        return f"{type(error).__qualname__}: {error}"[:_MAX_TEXT]
+    except Exception:  # noqa: BLE001 - from `__str__`
+        return type(error).__qualname__
+
+
+def _survives(value: object, pickler: ResultPickler) -> bool:
+    try:
+        pickler.pickled(value).load(copies=True)
+    except Exception:  # noqa: BLE001 - pickling runs code of the application
+        return False
+    return True
+
+
+def _builtin_form(error: BaseException) -> tuple[Any, tuple[object, ...]]:
+    """Return the nearest built-in class, and arguments from which it sets fields such as ``errno`` and ``filename``."""
+    base: Any = next(each for each in type(error).__mro__ if each.__module__ == "builtins")
+    return base, base.__reduce__(error)[1]
+
+
+class _Rebuilt(NamedTuple):
+    """Loads as an exception whose own constructor has not run."""
+
+    cls: type
+    base: type
+    args: tuple[object, ...]
+    state: dict[str, object]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _rebuild, tuple(self)
+
+
+def _rebuild(cls: type, base: Any, args: tuple[object, ...], state: dict[str, object]) -> object:
+    error = base.__new__(cls, *args)
+    base.__init__(error, *args)
+    vars(error).update(state)
+    return error

@@ -1,0 +1,242 @@
+"""The public class: its arguments, its futures, and the end of the program."""
+
+from __future__ import annotations
+
+import math
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Executor, Future
+from types import FunctionType, TracebackType
+from typing import Any, ParamSpec, TypeVar
+
+from rpcnet._util.checks import is_whole_number
+from rpcnet._util.hidden import Hidden, hides_variables
+from rpcnet.errors import ConfigError
+from rpcnet.ext.sync import start_workers
+from rpcnet.processes import MAX_WORKERS
+
+from ._dispatcher import Dispatcher
+from ._groups import Group, Submission, Task
+from ._map import Map
+from ._pickles import TaskPickler, pack
+from ._service import Grant, Tasks
+
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+_dispatchers: weakref.WeakSet[Dispatcher] = weakref.WeakSet()
+_exiting = threading.Event()
+
+
+class _Future(Future[_R]):
+    """Stops the tasks of its executor if Ctrl-C interrupts a wait for it. The signal does not reach the workers."""
+
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        super().__init__()
+        self._dispatcher = dispatcher
+
+    def result(self, timeout: float | None = None) -> _R:
+        try:
+            self.exception(timeout)
+            return super().result()
+        finally:
+            del self  # the traceback of its exception refers to this frame
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        try:
+            return super().exception(timeout)
+        except KeyboardInterrupt:
+            self._dispatcher.cancel(kills=True)
+            raise
+
+
+class ClusterExecutor(Executor):
+    """A ``concurrent.futures.Executor`` that runs any function in worker processes, including lambdas and closures.
+
+    It returns when the workers have started. They do not run the script again, so it needs no ``__main__`` guard, and
+    works in a notebook. Functions, arguments and results travel as pickles, so the workers can run code in this program.
+
+    Args:
+        max_workers: how many processes, at most 256; by default one for each core that this program may use.
+        initializer: runs in each process before its first task. If it raises, all tasks fail with ``BrokenExecutor``.
+        initargs: its arguments.
+        max_tasks_per_child: tasks after which a process is replaced. A chunk counts as one, so ``map`` then makes none
+            unless it has a ``chunksize``.
+        idempotent: whether a task may run again if its process is lost. Otherwise it fails with :class:`WorkerLost`.
+
+    Raises:
+        ConfigError: an argument is wrong, or this is Windows. It is a ``ValueError``.
+        TypeError: the initializer is not callable.
+    """
+
+    @hides_variables
+    def __init__(
+        self,
+        max_workers: int | None = None,
+        *,
+        initializer: Callable[..., object] | None = None,
+        initargs: Iterable[object] = (),
+        max_tasks_per_child: int | None = None,
+        idempotent: bool = False,
+    ) -> None:
+        max_workers = _checked_count("max_workers", max_workers, MAX_WORKERS)
+        self._max_tasks_per_child = _checked_count("max_tasks_per_child", max_tasks_per_child)
+        _check_not_exiting()
+        grant = Grant(_pickled_initializer(initializer, initargs))
+        cluster = start_workers(
+            Tasks,
+            workers=max_workers,
+            max_calls=self._max_tasks_per_child,
+            arguments={"grant": grant},
+        )
+        try:
+            self._dispatcher = Dispatcher(cluster, max_workers or 1, idempotent=idempotent)
+            self._dispatcher.start()
+        except BaseException:
+            cluster.close()
+            raise
+        _dispatchers.add(self._dispatcher)
+        weakref.finalize(self, self._dispatcher.close)
+
+    def __repr__(self) -> str:
+        """Return the number of workers."""
+        return f"<rpcnet.ext.futures.ClusterExecutor with {self._max_workers} workers>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Refuse to be pickled, as when a task refers to it."""
+        raise TypeError("a ClusterExecutor belongs to its program and cannot be pickled, so a task cannot use it")
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        """Wait for all tasks, and end the workers. After Ctrl-C, the tasks are stopped instead."""
+        if isinstance(error, KeyboardInterrupt):
+            self._dispatcher.cancel(kills=True)
+        self.shutdown()
+
+    @property
+    def _max_workers(self) -> int:
+        """The number of workers, under the name that Dask and other libraries read from the standard executors."""
+        return self._dispatcher.workers
+
+    def submit(self, fn: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> Future[_R]:
+        """Schedule ``fn(*args, **kwargs)``, with the values that its arguments and globals have now.
+
+        If they cannot be pickled, the future has that error. It can be cancelled until its task is sent.
+
+        Raises:
+            RuntimeError: the executor is shut down, or its initializer has failed.
+        """
+        future = _Future[_R](self._dispatcher)
+        self._submit(future, fn, args, kwargs)
+        return future
+
+    def _submit(self, future: Future[Any], fn: object, args: object, kwargs: object) -> Group:
+        self._check_open()
+        pickler = TaskPickler()
+        group = Submission(pickler, future)
+        try:
+            task = Task(0, pickler.pickled((fn, args, kwargs)).captured())
+        except Exception as error:  # noqa: BLE001 - pickling runs code of the application
+            error.add_note("the function or the arguments of the task cannot be pickled")
+            future.set_exception(error)
+        else:
+            self._dispatcher.add(group, [task])
+        return group
+
+    def map(
+        self,
+        fn: Callable[..., _R],
+        *iterables: Iterable[Any],
+        timeout: float | None = None,
+        chunksize: int | None = None,
+        buffersize: int | None = None,
+    ) -> Iterator[_R]:
+        """Call a function for each item, like the built-in ``map``, and return an iterator over the results, in order.
+
+        The iterator raises the exception of a task in its turn. That, a timeout, or closing it cancels the tasks that
+        have not been sent.
+
+        Args:
+            fn: the function. Each task gets its own copy.
+            iterables: one for each argument. All items are taken and pickled now, unless there is a ``buffersize``.
+            timeout: seconds from now after which waiting for a result raises ``TimeoutError``.
+            chunksize: how many tasks a worker gets in one call. By default, as many as take about 50 ms.
+            buffersize: the most items that are taken before their results have been read.
+
+        Raises:
+            ValueError: ``chunksize`` or ``buffersize`` is below 1.
+            RuntimeError: the executor is shut down, or its initializer has failed.
+        """
+        chunksize = _checked_count("chunksize", chunksize) or (1 if self._max_tasks_per_child else None)
+        buffered = _checked_count("buffersize", buffersize) or math.inf
+        self._check_open()
+        return Map(self._dispatcher, fn, zip(*iterables, strict=False), chunksize, buffered).results(timeout, self)
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002 - standard
+        """Refuse further tasks, and end the workers after the last one.
+
+        Args:
+            wait: whether to wait for that. Otherwise the program does when it ends.
+            cancel_futures: whether to cancel the tasks that have not been sent.
+        """
+        if cancel_futures:
+            self._dispatcher.cancel()
+        self._dispatcher.close()
+        if wait:
+            self._dispatcher.join()
+
+    def joblib_backend(self) -> Any:
+        """Return a backend for ``joblib.parallel_config(backend=..., n_jobs=-1)`` that runs its jobs in this executor.
+
+        Libraries that use joblib then do too, such as scikit-learn with ``n_jobs``. It needs joblib 1.5 or newer.
+        """
+        from ._joblib import ClusterBackend  # noqa: PLC0415 - joblib is optional
+
+        return ClusterBackend(self._submit, self._dispatcher)
+
+    def _check_open(self) -> None:
+        _check_not_exiting()
+        self._dispatcher.check_open()
+
+
+def _checked_count(name: str, value: Any, most: float = math.inf) -> int | None:
+    if value is None:
+        return None
+    count = value.__index__() if hasattr(value, "__index__") and not isinstance(value, bool) else value
+    if not (is_whole_number(count) and 0 < count <= most):
+        rule = "a whole number" if most == math.inf else f"a whole number of at most {most}"
+        raise ConfigError(f"{name} = {value!r}: {name} must be greater than 0, and {rule}")
+    return int(count)
+
+
+def _pickled_initializer(initializer: object, args: Iterable[object]) -> Hidden[list[bytes]] | None:
+    if initializer is None:
+        return None
+    if not callable(initializer):
+        raise TypeError("initializer must be a callable")
+    # Functions of one pickle share their globals. Through this one, the worker finds those of the script.
+    witness = FunctionType((lambda: None).__code__, vars(sys.modules["__main__"]))
+    return Hidden(list(map(bytes, pack([TaskPickler().pickled((initializer, tuple(args), witness))]))))
+
+
+def _check_not_exiting() -> None:
+    if _exiting.is_set():
+        raise RuntimeError("cannot schedule new futures after interpreter shutdown")
+
+
+def _finish_at_exit() -> None:
+    """Wait for the remaining tasks, as the standard executors do, unless Ctrl-C has ended the program."""
+    _exiting.set()
+    dispatchers = list(_dispatchers)
+    for dispatcher in dispatchers:
+        if isinstance(getattr(sys, "last_value", None), KeyboardInterrupt):
+            dispatcher.cancel(kills=True)
+        dispatcher.close()
+    for dispatcher in dispatchers:
+        dispatcher.join()
+
+
+# The functions of `atexit` run too late: from Python 3.12 on, the node could start no thread to replace a process.
+threading._register_atexit(_finish_at_exit)  # type: ignore[attr-defined]  # noqa: SLF001 - as concurrent.futures does

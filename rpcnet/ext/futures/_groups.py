@@ -1,0 +1,158 @@
+"""The tasks of one ``submit`` or one ``map``: which of them form the next chunk, and where their outcomes go.
+
+The rules of this file:
+
+* A chunk aims at ``CHUNK_SECONDS``, judging by the latest one. With many workers it is longer, because each call costs
+  the script about 1.5 ms under one GIL.
+* A chunk has at most one worker's share of the waiting tasks, so the last ones spread over all workers. This is guided
+  self-scheduling (Polychronopoulos and Kuck, 1987).
+* The tasks that a chunk returns go first.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Callable
+from concurrent.futures import CancelledError, Future
+from typing import Any, NamedTuple, TypeAlias
+
+from ._pickles import Pickle, TaskPickler, pack
+from ._service import Limits, call
+
+CHUNK_SECONDS = 0.05
+_SECONDS_PER_WORKER = 0.005
+_OVERRUN = 1.5
+"""A chunk that is only a little longer than planned should not cost another call."""
+_MAX_TASKS = 10_000
+_CHUNK_BYTES = 2 << 20
+"""Of arguments or of results. Sending this much takes as long as the call itself."""
+_MAX_CHUNK_BYTES = 32 << 20
+"""The same if the application has chosen the number of tasks."""
+
+Outcome: TypeAlias = Pickle | Callable[[], BaseException]
+"""A result, or a function that makes the exception."""
+
+
+class Task(NamedTuple):
+    """One call of a function."""
+
+    position: int
+    arguments: Pickle
+    refused_by: frozenset[str] = frozenset()
+    """The nodes that cannot load it."""
+    is_alone: bool = False
+    """Whether its chunk was lost, so that it may be the one that crashes."""
+
+
+def value_of(outcome: Outcome) -> Any:
+    """Return the result of a task, or raise its exception."""
+    if not isinstance(outcome, Pickle):
+        raise outcome()
+    try:
+        return outcome.load()
+    except Exception as error:
+        error.add_note("the task has run, but its result cannot be loaded")
+        raise
+
+
+class Group:
+    """Tasks with the same function. The lock of the dispatcher guards all that changes."""
+
+    def __init__(self, function: Pickle, pickler: TaskPickler, chunksize: int | None) -> None:
+        self.function = function
+        self.pickler = pickler
+        self.waiting: list[Task] = []
+        """A heap."""
+        self.refused_by: frozenset[str] = frozenset()
+        """The nodes that cannot load the function."""
+        self.is_queued = False
+        self.is_cancelled = False
+        self._chunksize = chunksize
+        self._task_seconds = math.inf
+        self._result_bytes = 1.0
+
+    def function_parts(self) -> list[memoryview]:
+        """Return the function and the table of classes, as an argument of a call."""
+        table = self.pickler.table
+        return pack([self.function, *table.values()], list(table))
+
+    def limits(self, workers: int) -> Limits:
+        """Return when a worker must return the rest of a chunk."""
+        if self._chunksize is not None:
+            return Limits(math.inf, _MAX_CHUNK_BYTES)
+        return Limits(_OVERRUN * _chunk_seconds(workers), 2 * _CHUNK_BYTES)
+
+    def take(self, workers: int) -> list[Task]:
+        """Remove the tasks of the next chunk and return them."""
+        count, room = self._count(workers), _CHUNK_BYTES if self._chunksize is None else _MAX_CHUNK_BYTES
+        tasks = [first := heapq.heappop(self.waiting)]
+        room -= first.arguments.size
+        while len(tasks) < count and self.waiting and not first.is_alone:
+            following = self.waiting[0]
+            room -= following.arguments.size
+            if room < 0 or following.is_alone or following.refused_by != first.refused_by:
+                break
+            tasks.append(heapq.heappop(self.waiting))
+        return tasks
+
+    def _count(self, workers: int) -> int:
+        if self._chunksize is not None:
+            return self._chunksize
+        if sum(map(len, self.function.buffers)) > _CHUNK_BYTES:  # a task that is alone uses them without a copy
+            return 1
+        in_time = round(_chunk_seconds(workers) / self._task_seconds)
+        return min(in_time, int(_CHUNK_BYTES / self._result_bytes), -(-len(self.waiting) // workers), _MAX_TASKS)
+
+    def measure(self, seconds: float, results: list[Pickle]) -> None:
+        """Learn from a chunk how long the tasks take, and how large their results are."""
+        self._task_seconds = max(seconds / len(results), 1e-7)
+        self._result_bytes = sum([each.size for each in results]) / len(results)
+
+    def start(self) -> bool:
+        """Note that a chunk is about to be sent, and return whether it is still wanted."""
+        return True
+
+    def finish(self, outcomes: dict[int, Outcome]) -> None:
+        """Pass on the outcomes of some tasks, by position. It may run callbacks, so the lock is not held."""
+        raise NotImplementedError
+
+    def cancel(self, tasks: list[Task]) -> None:
+        """End tasks that will not be sent, or whose calls were cancelled. The lock is not held."""
+        self.finish({task.position: CancelledError for task in tasks})
+
+
+def _chunk_seconds(workers: int) -> float:
+    return max(CHUNK_SECONDS, workers * _SECONDS_PER_WORKER)
+
+
+_CALL = TaskPickler().pickled(call)
+
+
+class Submission(Group):
+    """The task of a ``submit``."""
+
+    def __init__(self, pickler: TaskPickler, future: Future[Any]) -> None:
+        super().__init__(_CALL, pickler, 1)
+        self._future = future
+
+    def start(self) -> bool:
+        return self._future.running() or self._future.set_running_or_notify_cancel()
+
+    def finish(self, outcomes: dict[int, Outcome]) -> None:
+        if not outcomes or not self.start():
+            return
+        if not isinstance(outcome := outcomes[0], Pickle):
+            self._future.set_exception(outcome())
+            return
+        try:
+            value = value_of(outcome)
+        except BaseException as error:  # noqa: BLE001 - loading runs code of the application
+            self._future.set_exception(error.with_traceback(None))
+        else:
+            self._future.set_result(value)
+
+    def cancel(self, tasks: list[Task]) -> None:
+        if tasks:
+            self._future.cancel()
+        super().cancel(tasks)

@@ -1,0 +1,108 @@
+"""A backend of joblib that gives each of joblib's batches to an executor.
+
+The rules of this file:
+
+* Several ``Parallel`` objects may use one backend concurrently. Each gets a copy, so an error in one stops no other.
+* joblib dispatches twice as many batches as ``n_jobs``. If that is below the number of workers, the others wait here.
+* As with joblib's own processes, an error or a timeout kills the batches that still run.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, TypeAlias
+
+from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase, SequentialBackend
+
+from ._dispatcher import Dispatcher
+from ._groups import Group
+
+Submit: TypeAlias = Callable[[Future[Any], object, object, object], Group]
+
+
+class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
+    """Runs the jobs of ``joblib.Parallel`` in the workers of a ``ClusterExecutor``."""
+
+    supports_retrieve_callback = True
+    default_n_jobs = -1
+
+    def __init__(self, submit: Submit, dispatcher: Dispatcher, nesting_level: int | None = None) -> None:
+        super().__init__(nesting_level=nesting_level)
+        self.parallel: Any = None
+        self._submit, self._dispatcher = submit, dispatcher
+        self._n_jobs = 1
+        self._lock = threading.RLock()
+        self._waiting: deque[tuple[Future[Any], object]] = deque()
+        self._running: dict[Future[Any], Group | None] = {}
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Become sequential in a task, which cannot reach the executor."""
+        return SequentialBackend, (self.nesting_level,)
+
+    def effective_n_jobs(self, n_jobs: int | None) -> int:
+        if n_jobs == 0:
+            raise ValueError("n_jobs == 0 in Parallel has no meaning")
+        n_jobs = self.default_n_jobs if n_jobs is None else n_jobs
+        return n_jobs if n_jobs > 0 else max(self._dispatcher.workers + 1 + n_jobs, 1)
+
+    def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
+        if self.parallel is not parallel:
+            own = ClusterBackend(self._submit, self._dispatcher, self.nesting_level)
+            own.parallel = parallel
+            raise FallbackToBackend(own)
+        self._n_jobs = self.effective_n_jobs(n_jobs)
+        # With 1, joblib would run the jobs in the script. For -1 that is wrong: the only worker may be another machine.
+        return 2 if n_jobs == -1 and self._n_jobs == 1 else self._n_jobs
+
+    def submit(self, func: object, callback: Callable[[Future[Any]], object] | None = None) -> Future[Any]:
+        self._dispatcher.check_open()
+        future = Future[Any]()
+        future.add_done_callback(self._on_done)
+        if callback is not None:
+            future.add_done_callback(callback)
+        self._waiting.append((future, func))
+        self._start_batches()
+        return future
+
+    def retrieve_result_callback(self, out: Future[Any]) -> Any:
+        return out.result()
+
+    def abort_everything(self, ensure_ready: bool = True) -> None:  # noqa: FBT001, FBT002 - joblib's signature
+        with self._lock:
+            self._waiting.clear()
+            groups, self._running = [group for group in self._running.values() if group is not None], {}
+        self._dispatcher.cancel(groups, kills=True)
+
+    def terminate(self) -> None:
+        self.reset_batch_stats()
+
+    def _on_done(self, future: Future[Any]) -> None:
+        with self._lock:
+            self._running.pop(future, None)
+        if not future.cancelled() and future.exception() is None:
+            self._start_batches()
+
+    def _start_batches(self) -> None:
+        while (batch := self._next_batch()) is not None:
+            future, function = batch
+            try:
+                group = self._submit(future, function, (), {})  # not under the lock: joblib's callback may run in it
+            except RuntimeError as error:
+                future.set_exception(error)
+                return
+            with self._lock:
+                if future in self._running:
+                    self._running[future] = group
+                elif not future.done():
+                    self._dispatcher.cancel([group], kills=True)
+
+    def _next_batch(self) -> tuple[Future[Any], object] | None:
+        with self._lock:
+            if not self._waiting or len(self._running) >= self._n_jobs < self._dispatcher.workers:
+                return None
+            batch = self._waiting.popleft()
+            self._running[batch[0]] = None
+            return batch

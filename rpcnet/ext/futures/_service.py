@@ -1,0 +1,159 @@
+"""The service in the worker processes of an executor. It is the only one that unpickles what it is sent.
+
+The rules of this file:
+
+* It cannot be created without a :class:`Grant`, which no command line, file or variable can express. So naming it does
+  not make a node serve it. The nodes of ``start_workers`` only accept callers with the secret of their run.
+* Whatever a task raises is a part of the reply. So the farm neither retries it, nor blames a process for it.
+* Each task of a chunk loads the function again, and gets its own buffers.
+* A chunk ends early when its time is over, when its results are large, and after an exception. The script sends the
+  other tasks again.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from types import FunctionType, ModuleType
+from typing import Any, NamedTuple
+
+import attrs
+
+import rpcnet
+from rpcnet._util.hidden import Hidden
+
+from . import _pickles
+from ._errors import Failure, failure_of
+from ._nested import keep_joblib_in_threads
+from ._pickles import Pickle, ResultPickler, pack, unpack
+
+
+@attrs.frozen
+class Grant:
+    """The permission of one executor for its own workers."""
+
+    initializer: Hidden[list[bytes]] | None
+    """The parts of a message with the initializer and its arguments."""
+
+
+class Limits(NamedTuple):
+    """When a chunk starts no further task."""
+
+    seconds: float
+    result_bytes: int
+
+
+class Stage(enum.Enum):
+    """Where a task has failed."""
+
+    LOADING_INITIALIZER = "the initializer cannot be loaded in the worker"
+    INITIALIZING = "the initializer has failed"
+    LOADING_FUNCTION = "the function cannot be loaded in the worker"
+    LOADING_ARGUMENTS = "the task cannot be loaded in the worker"
+    RUNNING = ""
+    PICKLING_RESULT = "the task has run, but its result cannot be pickled"
+
+
+class Reply(NamedTuple):
+    """The header of a response, which has a pickle for each of the first tasks of the chunk."""
+
+    seconds: float
+    failed: tuple[Stage, Failure] | None
+    """If the last pickle is an exception."""
+
+
+@rpcnet.service(name="ExecutorTasks", concurrency=1)
+class Tasks:
+    """Runs the tasks of one executor."""
+
+    def __init__(self, grant: object = None) -> None:
+        if not isinstance(grant, Grant):
+            raise rpcnet.ConfigError("this service runs pickled code, so only a ClusterExecutor can start it")
+        self._grant = grant
+        self._pickler = ResultPickler()
+        self._is_initialized = grant.initializer is None
+        self._stage = Stage.RUNNING
+        keep_joblib_in_threads()
+
+    @rpcnet.rpc
+    def run(self, function: list[memoryview], chunk: list[memoryview]) -> list[memoryview]:
+        """Run the tasks of a chunk in order."""
+        return self._run(function, chunk)
+
+    @rpcnet.rpc(idempotent=True)
+    def run_idempotent(self, function: list[memoryview], chunk: list[memoryview]) -> list[memoryview]:
+        """Do the same; the farm repeats this call if its process is lost."""
+        return self._run(function, chunk)
+
+    def _run(self, function: list[memoryview], chunk: list[memoryview]) -> list[memoryview]:
+        (pickled_function, *classes), keys = unpack(function)
+        _pickles.class_table.update(zip(keys, classes, strict=True))
+        tasks, limits = unpack(chunk)
+        results: list[Pickle] = []
+        failed, begun = None, math.inf
+        try:
+            if not self._is_initialized:
+                self._initialize()
+            begun = time.perf_counter()
+            self._run_tasks(pickled_function, tasks, limits, results)
+        except BaseException as error:  # noqa: BLE001 - the script gets it
+            if self._stage.value:
+                with suppress(Exception):
+                    error.add_note(self._stage.value)
+            failure, pickled = failure_of(error, self._pickler)
+            failed = self._stage, failure
+            results.append(pickled)
+        finally:
+            _pickles.class_table.clear()
+            _pickles.received_classes.clear()
+        return pack(results, Reply(max(time.perf_counter() - begun, 0), failed))
+
+    def _run_tasks(self, pickled_function: Pickle, tasks: list[Pickle], limits: Limits, results: list[Pickle]) -> None:
+        until, room, is_shared = time.perf_counter() + limits.seconds, limits.result_bytes, len(tasks) > 1
+        for task in tasks:
+            self._stage = Stage.LOADING_FUNCTION
+            function = pickled_function.load(copies=is_shared)
+            self._stage = Stage.LOADING_ARGUMENTS
+            args = task.load()
+            self._stage = Stage.RUNNING
+            value = function(*args)
+            self._stage = Stage.PICKLING_RESULT
+            result = self._pickler.pickled(value)
+            del function, args, value
+            room -= result.size
+            if task is tasks[-1] or room <= 0 or time.perf_counter() >= until:
+                results.append(result)
+                return
+            results.append(result.captured())  # the next task may change an array that this one has returned
+
+    def _initialize(self) -> None:
+        """Run the initializer, and note which globals of the script it has set or changed."""
+        self._stage = Stage.LOADING_INITIALIZER
+        parts = [] if self._grant.initializer is None else self._grant.initializer.reveal()
+        initializer, args, witness = unpack(list(map(memoryview, parts)))[0][0].load(copies=True)
+        self._stage = Stage.INITIALIZING
+        namespace = witness.__globals__
+        before = {name: (value, self._content(value)) for name, value in namespace.items()}
+        initializer(*args)
+        for name, value in namespace.items():
+            if name not in before or before[name][0] is not value or before[name][1] != self._content(value):
+                _pickles.initialized_globals[name] = value
+        self._is_initialized = True
+
+    def _content(self, value: object) -> object:
+        """Return something that differs once a value has been changed in place."""
+        if isinstance(value, (FunctionType, ModuleType, type)) or value is vars(sys.modules["builtins"]):
+            return None
+        try:
+            return self._pickler.pickled(value).captured()
+        except Exception:  # noqa: BLE001 - it holds a connection now, for example
+            return object()
+
+
+def call(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Make the call of a ``submit``. It is pickled as a whole, so the function and its arguments may share objects."""
+    return function(*args, **kwargs)

@@ -1,0 +1,453 @@
+"""``ClusterExecutor`` with real worker processes. Most tests share one executor, which must survive all of them."""
+
+import asyncio
+import dataclasses
+import errno
+import itertools
+import operator
+import os
+import random
+import signal
+import socket
+import sys
+import threading
+import time
+import traceback
+import tracemalloc
+import types
+from collections import Counter
+from concurrent.futures import BrokenExecutor, CancelledError, wait
+from concurrent.futures.process import BrokenProcessPool
+from functools import partial
+from pathlib import Path
+
+import cloudpickle
+import numpy as np
+import pytest
+
+from rpcnet.ext.futures import ClusterExecutor, WorkerLost, _pickles
+from rpcnet.ext.futures._dispatcher import Dispatcher
+from rpcnet.ext.futures._groups import value_of
+from rpcnet.ext.futures._map import Map
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no worker processes")
+LIMIT = 120
+
+
+@pytest.fixture(scope="module", autouse=True)
+def as_a_script():
+    """Send what this file defines by value, like that of a script."""
+    cloudpickle.register_pickle_by_value(sys.modules[__name__])
+    yield
+    cloudpickle.unregister_pickle_by_value(sys.modules[__name__])
+
+
+@pytest.fixture(scope="module")
+def pool():
+    with ClusterExecutor(2) as executor:
+        yield executor
+
+
+@pytest.fixture
+def chunks(monkeypatch):
+    """The positions of the tasks in each call."""
+    sent, call = [], Dispatcher._call
+
+    def noting(self, chunk):
+        sent.append([task.position for task in chunk.tasks])
+        return call(self, chunk)
+
+    monkeypatch.setattr(Dispatcher, "_call", noting)
+    return sent
+
+
+def until(condition):
+    end = time.monotonic() + LIMIT
+    while not condition():
+        assert time.monotonic() < end
+        time.sleep(0.01)
+
+
+def hold(directory, name="held"):
+    """Tell the test that this task runs, and wait for its permission to end."""
+    (directory / f"{name}.{os.getpid()}").touch()
+    until((directory / "go").exists)
+    return name
+
+
+def throw(make):
+    raise make()
+
+
+def outcomes_of(pool, function, items):
+    """Return the result or the exception of every item of a map, whose iterator ends at the first exception."""
+    tasks = Map(pool._dispatcher, function, zip(items), None, float("inf"))
+    tasks.results(None, pool)
+    until(lambda: len(tasks._outcomes) == len(items))
+    found = [tasks._outcomes[position] for position in range(len(items))]
+    return [each() if callable(each) else value_of(each) for each in found]
+
+
+# --- functions and values
+
+
+def test_lambdas_closures_and_keywords_run_in_other_processes(pool):
+    factor = 3
+    assert pool.submit(lambda x, *, fn: factor * x + fn, 2, fn=1).result() == 7
+    assert pool.submit(os.getpid).result() != os.getpid()
+    assert list(pool.map(lambda x, y: x * y, range(5), itertools.repeat(factor))) == [0, 3, 6, 9, 12]
+    assert list(pool.map(abs, [])) == list(pool.map(abs)) == []
+    assert pool.submit(lambda: lambda: factor).result()() == 3
+
+
+def test_asyncio_runs_functions_in_it(pool):
+    async def main():
+        return await asyncio.gather(*(asyncio.get_running_loop().run_in_executor(pool, pow, 2, n) for n in range(4)))
+
+    assert asyncio.run(main()) == [1, 2, 4, 8]
+
+
+def test_waiting_futures_need_no_threads_and_can_be_cancelled(pool, tmp_path):
+    running = [pool.submit(hold, tmp_path) for _ in range(2)]
+    until(lambda: len(list(tmp_path.iterdir())) == 2)
+    threads = threading.active_count()
+    futures = [pool.submit((tmp_path / f"ran{n}").touch) for n in range(100)]
+    assert threading.active_count() <= threads
+    kept = [future for future in futures if not future.cancel()]
+    (tmp_path / "go").touch()
+    assert not wait(running + futures, LIMIT).not_done
+    assert len(list(tmp_path.glob("ran*"))) == len(kept) <= 2
+
+
+@pytest.mark.parametrize("length", [10, 20_000, 300_000])
+def test_a_task_gets_its_arguments_as_they_were(pool, length):
+    def refilled():
+        array = np.zeros(length)
+        view = array.view()
+        view.flags.writeable = False
+        for number in range(8):
+            array[:] = number
+            yield view, bytearray(array)
+
+    assert list(pool.map(lambda pair: pair[0][-1] + np.frombuffer(pair[1])[-1], refilled())) == list(range(0, 16, 2))
+
+
+@pytest.mark.parametrize("length", [10, 20_000, 300_000])
+def test_the_tasks_of_a_chunk_share_nothing(pool, length):
+    seen = []
+
+    def change(fixed, item):
+        seen.append(1)
+        fixed += 1
+        item[0] += 1
+        item[1] += 2
+        return len(seen), fixed[-1], item[0][-1], item[1][-1]
+
+    item = [np.zeros(length), np.zeros(length)]
+    assert list(pool.map(partial(change, np.zeros(length)), [item] * 6, chunksize=3)) == [(1, 1, 1, 2)] * 6
+
+
+def test_a_later_task_of_a_chunk_does_not_change_a_result(pool):
+    def fill(number):
+        array = vars(sys.modules.setdefault("kept", types.ModuleType("kept"))).setdefault("array", np.zeros(20_000))
+        array[:] = number
+        return array
+
+    results = list(pool.map(fill, range(6), chunksize=6))
+    assert [each[-1] for each in results] == list(range(6))
+    assert all(each.flags.writeable and each.flags.aligned for each in results)
+
+
+def test_a_result_does_not_overwrite_a_class_of_the_script(pool):
+    @dataclasses.dataclass
+    class Point:
+        x: int
+        unit = "m"
+
+        def moved(self):
+            return Point(self.x + 1)
+
+    method = Point.moved
+    results, future = pool.map(lambda point: point.moved(), map(Point, range(50))), pool.submit(Point, 7)
+    Point.unit = "km"
+    assert list(results) == [Point(x + 1) for x in range(50)]
+    assert future.result() == Point(7)
+    assert (Point.moved, Point.unit) == (method, "km")
+
+
+@pytest.mark.parametrize("form", ["keyword", "item", "bytes"])
+def test_a_repeated_buffer_is_sent_once(pool, form):
+    def sent_bytes():
+        _, remote, _ = pool._dispatcher._method(None, is_idempotent=False).bind()
+        return sum(session.link.acknowledged_bytes for session in remote.caller.connections(remote.target))
+
+    data = np.random.default_rng(len(form)).random(400_000)
+    before = sent_bytes()
+    if form == "keyword":
+        results = pool.map(partial(lambda n, data: len(data), data=data), range(20))
+    else:
+        value = data if form == "item" else data.tobytes()
+        results = pool.map(lambda item: len(np.frombuffer(item["data"])), [{"n": n, "data": value} for n in range(20)])
+    assert list(results) == [len(data)] * 20
+    assert data.nbytes / 2 < sent_bytes() - before < 3.5 * data.nbytes
+
+
+# --- chunks
+
+
+def test_quick_tasks_travel_in_few_calls(pool, chunks):
+    assert list(pool.map(operator.neg, range(3000))) == [-n for n in range(3000)]
+    assert len(chunks) < 300
+
+
+def test_chunksize_fixes_the_chunks(pool, chunks):
+    assert list(pool.map(time.sleep, [0.05] * 7, chunksize=3)) == [None] * 7
+    assert chunks == [[0, 1, 2], [3, 4, 5], [6]]
+
+
+@pytest.mark.parametrize("quick_after", [0, 3000])
+def test_slow_tasks_after_quick_ones_spread_over_the_workers(pool, quick_after):
+    def work(seconds):
+        if seconds:
+            time.sleep(seconds)
+        return os.getpid()
+
+    pids = list(pool.map(work, [0] * 1000 + [0.1] * 16 + [0] * quick_after))
+    assert max(Counter(pids[1000:1016]).values()) <= 11
+
+
+def test_buffersize_limits_the_items_that_are_taken(pool):
+    taken = itertools.count()
+    results = pool.map(operator.neg, taken, buffersize=10)
+    assert list(itertools.islice(results, 25)) == [-n for n in range(25)]
+    results.close()
+    assert next(taken) == 35
+
+
+def test_an_error_of_the_items_follows_the_results_before_it(pool):
+    results = pool.map(abs, (6 // n for n in (3, 2, 1, 0)), buffersize=2)
+    assert list(itertools.islice(results, 3)) == [2, 3, 6]
+    with pytest.raises(ZeroDivisionError):
+        next(results)
+
+
+@pytest.mark.slow
+def test_with_buffersize_more_items_need_no_more_memory(pool):
+    def peak(count):
+        tracemalloc.start()
+        try:
+            assert sum(map(len, pool.map(bytes.upper, (b"%5000d" % n for n in range(count)), buffersize=200)))
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    assert peak(10_000) < peak(1000) + 3_000_000  # the items are 50 MB
+
+
+def test_closing_the_iterator_cancels_the_tasks_that_wait(pool, tmp_path):
+    results = pool.map(lambda n: n and hold(tmp_path, f"ran{n}"), range(50), chunksize=1)
+    assert next(results) == 0
+    results.close()
+    (tmp_path / "go").touch()
+    until(lambda: not pool._dispatcher._calls and not pool._dispatcher._queue)
+    assert len(list(tmp_path.glob("ran*"))) <= 4
+
+
+# --- failures
+
+
+class Finicky(Exception):
+    def __init__(self, code, *, reason):
+        super().__init__(f"{code}: {reason}")
+        self.code, self.lock = code, threading.Lock()
+
+
+class Doubling(Exception):
+    def __init__(self, code):
+        super().__init__(f"code {code}")
+
+
+class Missing(FileNotFoundError):
+    def __init__(self, name):
+        super().__init__(errno.ENOENT, "is missing", name)
+
+
+@dataclasses.dataclass(frozen=True)
+class Frozen(Exception):
+    code: int
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        partial(KeyError, "tea"),
+        partial(SystemExit, 3),
+        partial(KeyboardInterrupt),
+        partial(Finicky, 4, reason="no"),
+        partial(Doubling, 4),
+        partial(Missing, "a.csv"),
+        partial(Frozen, 4),
+        partial(ExceptionGroup, "both", [KeyError(1), OSError(2)]),
+        partial(ValueError, "\udcff"),
+    ],
+    ids=lambda make: make.func.__name__,
+)
+def test_an_exception_arrives_as_itself(pool, make):
+    error, expected = pool.submit(throw, make).exception(), make()
+    assert (type(error), str(error)) == (type(expected), str(expected))
+    assert getattr(error, "code", None) == getattr(expected, "code", None)
+
+
+def test_the_traceback_names_the_machine_and_has_only_the_frames_of_the_task(pool):
+    text = str(pool.submit(throw, KeyError).exception().__cause__)
+    assert f" on {socket.gethostname()}:" in text
+    assert f'File "{__file__}"' in text
+    assert text.count('File "') == 1
+    assert "raise make()" in text
+
+
+def test_an_exception_that_cannot_be_pickled_keeps_its_text(pool):
+    error = pool.submit(throw, lambda: ValueError("bad row", threading.Lock())).exception()
+    assert type(error) is ValueError
+    assert "bad row" in str(error)
+
+
+def test_an_exception_does_not_wait_for_the_rest_of_its_chunk(pool, tmp_path):
+    results = pool.map(lambda n: hold(tmp_path) if n else 1 / n, range(2), chunksize=2, timeout=LIMIT / 2)
+    with pytest.raises(ZeroDivisionError):
+        next(results)
+    (tmp_path / "go").touch()
+
+
+class Unloadable:
+    def __reduce__(self):
+        return __import__, ("no_such_module",)
+
+
+@pytest.mark.parametrize(
+    ("item", "kind", "note"),
+    [
+        (threading.Lock, TypeError, "the task has run, but its result cannot be pickled"),
+        (Unloadable, ModuleNotFoundError, "the task has run, but its result cannot be loaded"),
+        (threading.Lock(), TypeError, "arguments of the task cannot be pickled"),
+        (Unloadable(), ModuleNotFoundError, "the task cannot be loaded in the worker"),
+    ],
+)
+def test_a_value_that_cannot_travel_fails_only_its_task(pool, item, kind, note):
+    results = pool.map(operator.call, [int, int, item, int], chunksize=4)
+    assert [next(results), next(results)] == [0, 0]
+    with pytest.raises(kind) as caught:
+        next(results)
+    for error in caught.value, pool.submit(operator.call, item).exception():
+        assert type(error) is kind
+        assert note in "".join(traceback.format_exception_only(error))
+
+
+def test_a_value_above_the_limit_fails_only_its_task(pool):
+    def huge():
+        return np.empty(_pickles.MAX_BYTES + 1, np.uint8)  # no page of it is touched
+
+    for future in pool.submit(len, huge()), pool.submit(huge):
+        with pytest.raises(ValueError, match="the limit is 1,000,000,000"):
+            future.result()
+    assert pool.submit(int).result() == 0
+
+
+@pytest.mark.slow
+def test_values_above_the_usual_limit_of_a_message_travel(pool):
+    assert len(pool.submit(lambda array: array[1:], np.zeros(140 << 20, np.uint8)).result()) == (140 << 20) - 1
+
+
+def test_a_crash_fails_only_its_task(pool, tmp_path):
+    other = pool.submit(hold, tmp_path)
+    until(lambda: list(tmp_path.iterdir()))
+    crash, later = pool.submit(signal.raise_signal, signal.SIGKILL), pool.submit(int)
+    with pytest.raises(WorkerLost, match=rf"on {socket.gethostname()}: worker process \d \(pid \d+\) .*SIGKILL"):
+        crash.result()
+    (tmp_path / "go").touch()
+    assert (other.result(), later.result()) == ("held", 0)
+    assert issubclass(WorkerLost, BrokenProcessPool)
+
+
+def eventful(directory, item):
+    number, kind = item
+    with (directory / "runs").open("a") as runs:
+        runs.write(f"{number}\n")
+    if kind == "error":
+        raise KeyError(number)
+    if kind == "crash" or (kind == "crash once" and not (directory / str(number)).exists()):
+        (directory / str(number)).touch()
+        os._exit(1)
+    if kind == "slow":
+        time.sleep(0.1)
+    return threading.Lock() if kind == "lock" else number
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("idempotent", [False, True])
+@pytest.mark.parametrize("seed", range(4))
+def test_each_item_of_a_random_batch_has_its_own_outcome(seed, idempotent, tmp_path, chunks):
+    kinds = ["quick"] * 600 + ["error", "slow", "lock"] * 6 + ["crash once", "crash"]
+    random.Random(seed).shuffle(kinds)
+    with ClusterExecutor(2, idempotent=idempotent) as pool:
+        outcomes = outcomes_of(pool, partial(eventful, tmp_path), list(enumerate(kinds)))
+    runs = Counter(map(int, (tmp_path / "runs").read_text().split()))
+    crashing = {number for number, kind in enumerate(kinds) if kind.startswith("crash")}
+    last_chunk = {number: chunk for chunk in chunks for number in chunk}
+    for number, (kind, outcome) in enumerate(zip(kinds, outcomes, strict=True)):
+        if kind == "crash" or (not idempotent and any(last_chunk[number] is last_chunk[each] for each in crashing)):
+            assert type(outcome) is WorkerLost
+        elif kind == "error":
+            assert (type(outcome), outcome.args) == (KeyError, (number,))
+        else:
+            assert type(outcome) is TypeError if kind == "lock" else outcome == number
+        assert runs[number] >= 1 or type(outcome) is WorkerLost
+    assert max(runs.values()) <= (4 if idempotent else 1)
+
+
+def test_ctrl_c_stops_all_tasks_and_the_executor_goes_on(pool, tmp_path):
+    futures = [pool.submit(hold, tmp_path) for _ in range(6)]
+    until(lambda: len(list(tmp_path.iterdir())) == 2)
+    pids = [int(path.suffix[1:]) for path in tmp_path.iterdir()]
+    threading.Timer(0.2, signal.pthread_kill, (threading.get_ident(), signal.SIGINT)).start()
+    with pytest.raises(KeyboardInterrupt):
+        futures[-1].result()
+    for future in futures:
+        with pytest.raises(CancelledError):
+            future.result(LIMIT / 2)
+    until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids))
+    assert pool.submit(os.getpid).result(LIMIT / 2) not in pids
+
+
+# --- arguments
+
+
+@pytest.mark.parametrize("value", [0, -1, 1.5, "2", True])
+def test_counts_are_checked(pool, value):
+    for name in "max_workers", "max_tasks_per_child":
+        with pytest.raises(ValueError, match=f"{name} must be greater than 0"):
+            ClusterExecutor(**{name: value})
+    for name in "chunksize", "buffersize":
+        with pytest.raises(ValueError, match=f"{name} must be greater than 0"):
+            pool.map(abs, [1], **{name: value})
+
+
+def test_a_task_cannot_take_the_executor_along(pool):
+    with pytest.raises(TypeError, match="a task cannot use it"):
+        pool.submit(lambda: pool.submit(int)).result()
+
+
+@pytest.mark.slow
+def test_a_failing_initializer_breaks_the_executor():
+    with ClusterExecutor(1, initializer=throw, initargs=(KeyError,)) as pool:
+        with pytest.raises(BrokenExecutor, match="the initializer has failed") as caught:
+            list(pool.map(abs, range(100)))
+        assert type(caught.value.__cause__) is KeyError
+        with pytest.raises(BrokenExecutor):
+            pool.submit(int)
+
+
+@pytest.mark.slow
+def test_max_tasks_per_child_counts_the_items_of_a_map():
+    with ClusterExecutor(1, max_tasks_per_child=3) as pool:
+        assert list(Counter(pool.map(lambda _: os.getpid(), range(7))).values()) == [3, 3, 1]
