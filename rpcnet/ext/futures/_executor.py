@@ -55,7 +55,7 @@ class ClusterExecutor(Executor):
     """A ``concurrent.futures.Executor`` that runs any function in worker processes, including lambdas and closures.
 
     It returns when the workers have started. They do not run the script again, so it needs no ``__main__`` guard, and
-    works in a notebook. Functions, arguments and results travel as pickles, so the workers can run code in this program.
+    works in a notebook. Functions, arguments and results travel as pickles, so a worker can run code in the script.
 
     Args:
         max_workers: how many processes, at most 256; by default one for each core that this program may use.

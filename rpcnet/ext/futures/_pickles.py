@@ -12,6 +12,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import ctypes
 import pickle
 import sys
 import weakref
@@ -23,6 +24,7 @@ import cloudpickle
 
 from rpcnet._core.codec.buffer_copies import unchanging
 from rpcnet._core.codec.shared_parts import SHARED_BYTES
+from rpcnet._core.codec.typed_arrays import ALIGNMENT
 
 MAX_BYTES = 10**9
 """The limit for a function with its arguments, and for a result. It leaves room for a chunk in a message of 1 GiB."""
@@ -53,7 +55,7 @@ class Pickle(NamedTuple):
     def load(self, *, copies: bool = False) -> Any:
         """Return the value. It uses the memory of the buffers, unless it gets copies."""
         stream = self.pieces[0] if len(self.pieces) == 1 else b"".join(self.pieces)
-        buffers = map(bytearray, self.buffers) if copies else self.buffers
+        buffers: Iterable[Any] = map(bytearray if copies else _aligned, self.buffers)
         return pickle.loads(stream, buffers=buffers)  # noqa: S301 - only a program and its own workers exchange these
 
     def captured(self) -> Pickle:
@@ -61,6 +63,13 @@ class Pickle(NamedTuple):
         if not self.buffers:
             return self
         return self._replace(buffers=[unchanging(memoryview(each), SHARED_BYTES - 1) for each in self.buffers])
+
+
+def _aligned(buffer: Buffer) -> Buffer | bytearray:
+    """Return memory for an array. In a message, a buffer may begin anywhere, which compiled code does not expect."""
+    if isinstance(buffer, bytes) or buffer.readonly or ctypes.addressof(ctypes.c_char.from_buffer(buffer)) % ALIGNMENT:
+        return bytearray(buffer)
+    return buffer
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -103,7 +112,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             check_size(size := sum(map(len, pieces)) + sum(map(len, buffers)))
             return Pickle(pieces, tuple(buffers), size)
         finally:
-            self.memo = {}  # `clear_memo` takes as long as the largest value so far
+            self.memo = dict[int, Any]()  # `clear_memo` takes as long as the largest value so far
             self.globals_ref.clear()
             written.clear()
             buffers.clear()
@@ -202,11 +211,13 @@ def pack(pickles: Iterable[Pickle], header: object = None) -> list[memoryview]:
         return len(parts) - 1
 
     entries = [
-        pieces[0] if size < SHARED_BYTES and len(pieces) == 1 else ([*map(placed, pieces)], [*map(placed, buffers)], size)
+        pieces[0]
+        if size < SHARED_BYTES and len(pieces) == 1
+        else ([*map(placed, pieces)], [*map(placed, buffers)], size)
         for pieces, buffers, size in pickles
     ]
     parts[0] = pickle.dumps((entries, header), 5)
-    return list(map(memoryview, parts))
+    return [memoryview(part) for part in parts]
 
 
 def unpack(parts: Sequence[memoryview]) -> tuple[list[Pickle], Any]:

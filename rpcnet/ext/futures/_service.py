@@ -134,7 +134,7 @@ class Tasks:
         """Run the initializer, and note which globals of the script it has set or changed."""
         self._stage = Stage.LOADING_INITIALIZER
         parts = [] if self._grant.initializer is None else self._grant.initializer.reveal()
-        initializer, args, witness = unpack(list(map(memoryview, parts)))[0][0].load(copies=True)
+        initializer, args, witness = unpack([memoryview(part) for part in parts])[0][0].load(copies=True)
         self._stage = Stage.INITIALIZING
         namespace = witness.__globals__
         before = {name: (value, self._content(value)) for name, value in namespace.items()}

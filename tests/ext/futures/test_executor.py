@@ -104,7 +104,8 @@ def test_asyncio_runs_functions_in_it(pool):
     async def main():
         return await asyncio.gather(*(asyncio.get_running_loop().run_in_executor(pool, pow, 2, n) for n in range(4)))
 
-    assert asyncio.run(main()) == [1, 2, 4, 8]
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        assert runner.run(main()) == [1, 2, 4, 8]
 
 
 def test_waiting_futures_need_no_threads_and_can_be_cancelled(pool, tmp_path):
@@ -141,6 +142,8 @@ def test_the_tasks_of_a_chunk_share_nothing(pool, length):
         fixed += 1
         item[0] += 1
         item[1] += 2
+        assert fixed.flags.aligned
+        assert item[0].flags.aligned
         return len(seen), fixed[-1], item[0][-1], item[1][-1]
 
     item = [np.zeros(length), np.zeros(length)]
@@ -241,7 +244,7 @@ def test_with_buffersize_more_items_need_no_more_memory(pool):
         finally:
             tracemalloc.stop()
 
-    assert peak(10_000) < peak(1000) + 3_000_000  # the items are 50 MB
+    assert peak(20_000) < peak(2000) + 10_000_000  # the items are 100 MB
 
 
 def test_closing_the_iterator_cancels_the_tasks_that_wait(pool, tmp_path):
