@@ -423,9 +423,11 @@ class ServerAssembly:
         await trio.lowlevel.checkpoint()
 
     def _hand_back(self, elsewhere: Sequence[str] | None) -> None:
-        self.table.hand_back(self.name, elsewhere)
+        began_at = math.inf if self._stop_began_at is None else self._stop_began_at
+        seconds = began_at + self.config.drain_timeout - trio.current_time()
+        self.table.hand_back(self.name, elsewhere, seconds)
         for process in () if self._processes is None else self._processes.processes():
-            process.hand_back(elsewhere)
+            process.hand_back(elsewhere, seconds)
 
     async def _begin_draining(self) -> None:
         """Reject new calls, and notify the callers. A checkpoint."""

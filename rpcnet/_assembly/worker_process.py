@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import pickle
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -184,7 +185,9 @@ class WorkerProcessAssembly:
         elif message is Message.DRAIN:
             self._draining.set()
             if argument:  # a process that is only replaced finishes its calls
-                self._table.hand_back(self._name, None if argument is True else argument[0])  # True: socket version 1
+                # An older node does not say how much time is left, and with socket version 1 only says True.
+                elsewhere, seconds, *_ = *([None] if argument is True else argument), math.inf
+                self._table.hand_back(self._name, elsewhere, seconds)
         elif message is Message.METRICS:
             self._metrics_wanted.release()
         else:

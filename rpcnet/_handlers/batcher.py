@@ -33,6 +33,7 @@ import trio
 
 from rpcnet._core.calls.batch_meter import BatchMeter, BatchStatistics
 from rpcnet._core.calls.bodies import Affinity
+from rpcnet._core.calls.queue_policy import QueuePolicy
 from rpcnet._net.environment import clean_context
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.around import AroundCalls
@@ -47,6 +48,7 @@ from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, DeadlineExceeded, Internal
 
 from .capture import Capture, Captured, Failed, Later, captured_inside
+from .drain import Drain
 from .errors import note_failure
 from .handlers import Invoke
 from .shedding import DRAINING, no_thread, overloaded
@@ -125,6 +127,7 @@ class Batcher:
         queue_timeout: seconds that a call may wait for its batch; None for no limit.
         around: surrounds each batch in its thread or task.
         timeouts: learns when a call enters a batch.
+        drain: decides whether there is time for another batch.
     """
 
     def __init__(
@@ -137,6 +140,7 @@ class Batcher:
         *,
         around: AroundCalls,
         timeouts: HandlerTimeouts,
+        drain: Drain,
     ) -> None:
         self._method, self._handler_timeouts = method, timeouts
         self._parameters = with_own_defaults(batching.for_one, method)
@@ -152,6 +156,7 @@ class Batcher:
         self._returning: dict[_Batch, trio.Event] = {}
         self._collecting = trio.CancelScope()
         self._meter = BatchMeter()
+        self._drain, self._durations = drain, QueuePolicy(1)
 
     def statistics(self) -> BatchStatistics:
         """Return the counters."""
@@ -292,6 +297,9 @@ class Batcher:
         now = trio.current_time()
         if not leader.is_live(now):
             return
+        if self._drain.has_end and self._drain.is_too_late(leader.call.session.peer_name, self._durations.longest(0)):
+            leader.outcome = leader.capture.error(overloaded(leader.call, DRAINING))
+            return
         batch = self._running = self._take(leader.key, now)
         leader.woken = trio.Event()
         context = clean_context()
@@ -328,9 +336,11 @@ class Batcher:
         return batch
 
     async def _serve(self, batch: _Batch) -> None:
+        begun = trio.current_time()
         try:
             with batch.scope:
                 outcomes = await self._run(batch)
+                self._durations.record(0, (now := trio.current_time()) - begun, now)
                 for member, captured in zip(batch.members, outcomes, strict=True):
                     is_awaited = isinstance(captured, Later) and member.batch is batch
                     member.outcome = await captured.finish() if is_awaited else captured

@@ -104,6 +104,30 @@ async def test_a_drain_hands_back_only_those_calls_in_a_worker_process_that_can_
     assert [int((folder() / job).read_text()) == os.getpid() for job in "abcd"] == [moved == 3, moved == 3, True, False]
 
 
+@pytest.mark.parametrize(("method", "key"), [("job", None), ("job", 1), ("plain", None)])
+async def test_a_stopping_node_starts_no_call_in_a_worker_process_that_it_would_cut_off(method, key):
+    async def expect_refusal():
+        with pytest.raises(rpcnet.Unavailable, match="draining") as caught:
+            await work("queued")
+        assert caught.value.never_ran
+
+    async with (
+        serving(pool(1), config=config(drain_timeout=3, max_threads=1)) as (node, _),
+        rpcnet.connect_cluster([node.address], retry=rpcnet.RetryPolicy(max_attempts=1)) as client,
+        trio.open_nursery() as nursery,
+    ):
+        work = getattr(client.stub(Farm, **{"key": key} if key else {"node": node.name}), method)
+        nursery.start_soon(work, "running")
+        await sign("running")
+        nursery.start_soon(expect_refusal)
+        await until(lambda: node.statistics().waiting_calls["Farm"] == 1)
+        await trio.sleep(3)  # so that a call takes longer than the drain
+        nursery.start_soon(node.leave)
+        await node._assembly.here.endpoint.draining.wait()
+        (folder() / "go").touch()
+    assert not (folder() / "queued").exists()
+
+
 @rpcnet.service
 class Rooms:
     @rpcnet.rpc(concurrency=1, key="room")

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import heapq
 import math
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Collection, Iterable
 from typing import Protocol, TypeVar
@@ -107,6 +108,11 @@ class QueuePolicy:
     def assume(self, servers: int, seconds: float, now: float) -> None:
         """Take the servers and the cost of method 0 from others, for a queue that does not see its calls run."""
         self.servers, self._samples[0], self._measured_at[0] = servers, deque([seconds] * _MIN_SAMPLES), now
+
+    def longest(self, method: int) -> float:
+        """Return the longest recent call of a method, apart from those above twice the median; 0 without one."""
+        samples = sorted(self._samples.get(method, (0.0,)))
+        return samples[bisect_right(samples, 2 * samples[len(samples) // 2]) - 1]
 
     def on_empty(self, now: float, free: int = 1) -> None:
         """Record that no call waits, and how many servers are free from now on."""

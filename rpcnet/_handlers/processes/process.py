@@ -389,10 +389,10 @@ class WorkerProcess:
         """Return the calls that have a thread or wait for one, and that a call of a method could not pass."""
         return max(self._plain_calls - self._without_thread - (self._lendable if route.method.concurrency else 0), 0)
 
-    def hand_back(self, elsewhere: Sequence[str] | None) -> None:
+    def hand_back(self, elsewhere: Sequence[str] | None, seconds: float) -> None:
         """Tell it that the node drains; see ``ActiveCalls.hand_back``."""
         if self.has_entered:
-            self.tell(Message.DRAIN, [elsewhere])
+            self.tell(Message.DRAIN, [elsewhere, seconds])
 
     def cancel(self, stream: CallStream) -> None:
         """Cancel the handler of a call that has not ended."""

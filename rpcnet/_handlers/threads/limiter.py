@@ -38,6 +38,7 @@ from rpcnet._core.calls.concurrency_limit import ConcurrencyLimit
 from rpcnet._core.calls.notes import UNKNOWN_DEPTH
 from rpcnet._core.calls.queue_policy import GRACE, QueuePolicy
 from rpcnet._handlers.capture import Captured
+from rpcnet._handlers.drain import Drain
 from rpcnet._handlers.handlers import Pending
 from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT, DRAINING, no_thread, overloaded, too_late, too_slow
 from rpcnet._net.rpc.server_session import IncomingCall
@@ -75,6 +76,8 @@ class ThreadUse:
     lot: ParkingLot | None = None
     open_waits: int = 0
     """How many threads of its handler wait in a blocking client."""
+    caller: str | None = None
+    """The name of its caller, if it has to wait."""
 
 
 def _is_from_own_node(call: IncomingCall) -> bool:
@@ -114,7 +117,7 @@ class _InThread:
 class ThreadLimiter:
     """Decides which calls get one of the ``max_threads`` threads."""
 
-    def __init__(self, config: RpcConfig) -> None:
+    def __init__(self, config: RpcConfig, drain: Drain) -> None:
         self.capacity = trio.CapacityLimiter(math.inf)
         """Counts the threads of streams, and those of a simulation."""
         self.queued: Sized | None = None
@@ -126,7 +129,7 @@ class ThreadLimiter:
         self.is_crowded = False
         """Whether it should do so before any more are started."""
         self._threads = HandlerThreads()
-        self._config = config
+        self._config, self._drain = config, drain
         self._stall_seconds = config.deadlock_timeout or _DEADLOCK_AFTER
         self._policy = QueuePolicy(config.max_threads)
         self._limits = defaultdict[int, ConcurrencyLimit](ConcurrencyLimit)
@@ -172,6 +175,10 @@ class ThreadLimiter:
             use.refusal = DRAINING
             self._leave_queue(use, now)
 
+    def longest(self, number: int) -> float:
+        """Return for how long a call of a method can be expected to keep its thread."""
+        return self._policy.longest(number)
+
     def waiting_numbers(self) -> list[int]:
         """Return the method number of each call that waits for a thread."""
         return [use.number for use in self._waiting]
@@ -197,6 +204,7 @@ class ThreadLimiter:
             self._begin(use, now)
             self._note_free(now)
         else:
+            use.caller = call.session.peer_name
             try:
                 await self._wait(use, now, is_own=_is_from_own_node(call))
             except BaseException:
@@ -428,7 +436,10 @@ class ThreadLimiter:
         while self._waiting and self._has_room(deepest := max(self._nested, default=0)):
             first = next(iter(self._waiting if self._has_room(0) else self._nested[deepest]))
             self._leave_queue(first, now)
-            self._begin(first, now)
+            if self._drain.has_end and self._drain.is_too_late(first.caller, self.longest(first.number)):
+                first.refusal = DRAINING
+            else:
+                self._begin(first, now)
         self._note_free(now)
 
     def _note_free(self, now: float) -> None:

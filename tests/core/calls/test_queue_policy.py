@@ -133,3 +133,14 @@ def test_a_long_queue_is_reviewed_more_rarely() -> None:
     assert policy.review_at == pytest.approx(0.01, abs=0.001)
     policy.review(calls(10_000), [], 0.0)
     assert policy.review_at > 0.2
+
+
+@pytest.mark.parametrize(
+    ("samples", "longest"), [([], 0), ([3], 3), ([1, 1.3, 0.7], 1.3), ([1, 60, 1.2, 1], 1.2), ([0, 3], 3)]
+)
+def test_the_longest_call_of_a_method_is_no_outlier(samples: list[float], longest: float) -> None:
+    policy = QueuePolicy(1)
+    for seconds in samples:
+        policy.record(EXPENSIVE, seconds, 0)
+    policy.record(CHEAP, 2, 0)
+    assert policy.longest(EXPENSIVE) == longest
