@@ -186,8 +186,8 @@ class WorkerProcessAssembly:
             self._draining.set()
             if argument:  # a process that is only replaced finishes its calls
                 # An older node does not say how much time is left, and with socket version 1 only says True.
-                elsewhere, seconds, *_ = *([None] if argument is True else argument), math.inf
-                self._table.hand_back(self._name, elsewhere, seconds)
+                elsewhere, *seconds = (None,) if argument is True else tuple(argument)
+                self._table.hand_back(self._name, elsewhere, min(seconds, default=math.inf))
         elif message is Message.METRICS:
             self._metrics_wanted.release()
         else:
