@@ -34,6 +34,9 @@ from contextlib import contextmanager
 from types import ModuleType
 from typing import TYPE_CHECKING
 
+__version__: str
+"""Imported on first use, like the other names."""
+
 if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists the same names
     # isort: off
     from ._builtin.admin_contract import (
@@ -348,6 +351,8 @@ if not TYPE_CHECKING:  # type checkers would otherwise accept any attribute of r
         return __all__
 
     def __getattr__(name: str) -> object:
+        if name == "__version__":
+            return importlib.import_module(f"{__name__}._version").__version__
         home = next((home for home, names in _HOMES.items() if name == home or name in names), None)
         if home is None:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -13,6 +13,7 @@ from typing import Any, Literal
 import attrs
 
 from ._services.application import ApplicationConfigError, split_name
+from ._services.inheritance import Inheritance
 from ._services.scripts import MAIN, lost_roots, name_of_class, running_script
 from ._util.checks import is_number, is_whole_number
 from ._util.hidden import Hidden, hides_variables
@@ -81,6 +82,8 @@ class ProcessPool:
     """Whether the node starts with all of its processes, and not with the first."""
     _kill_cancelled_after = math.inf
     """A shorter ``kill_after`` that only applies to cancelled handlers."""
+    _passes_warning_filters = False
+    """Whether the processes get the warning filters of this program, and not only its option ``-W``."""
     _launcher: Any = None
     """A ``Launcher`` that replaces the usual one."""
 
@@ -132,7 +135,8 @@ class ProcessPool:
         """The name of their client middleware."""
         pickled = self._set_arguments({} if arguments is None else arguments)
         names = apps + [name_of_class(each) for each in pickled if each.__module__ == MAIN and not isinstance(app, str)]
-        self._script = Hidden(running_script() if any(each.startswith(f"{MAIN}:") for each in names) else None)
+        script = running_script() if any(each.startswith(f"{MAIN}:") for each in names) else None
+        self._inheritance = Inheritance.of_this_program(script, with_warning_filters=self._passes_warning_filters)
         self._roots = [] if isinstance(app, str) else lost_roots([*apps, *(str(each.__module__) for each in pickled)])
         self._on_reload: list[Callable[[], None]] = []
 

@@ -72,3 +72,7 @@ def test_the_docstring_check_finds_undocumented_classes_and_methods() -> None:
 
     Silent.__module__ = "rpcnet"
     assert undocumented("Silent", Silent) == ["Silent", "Silent.unspoken", "Silent.shy", "Silent.mute"]
+
+
+def test_the_package_has_its_version():
+    assert rpcnet.__version__ == rpcnet._version.__version__

@@ -19,6 +19,7 @@ import os
 import signal
 import socket
 import sys
+import threading
 import traceback
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -46,6 +47,8 @@ from rpcnet._services.application import (
     import_pool,
     users_traceback,
 )
+from rpcnet._services.inheritance import Inheritance, is_rpcnet_command
+from rpcnet._services.scripts import Script
 from rpcnet._util.default_log import start_default_log
 from rpcnet._util.fork_signals import handle_except_in_forks
 from rpcnet._util.hidden import Hidden
@@ -55,12 +58,14 @@ from rpcnet._util.terminal import detach_closed_terminal
 from rpcnet.errors import ConfigError
 
 log = logging.getLogger("rpcnet.node")
+_WIDE_STACK_BYTES = 32 << 20
 
 
 def main(arguments: Sequence[str]) -> int:
     """Serve an application until the node says so, and return the exit code."""
     _disregard_signals()
     _prepare_for_crash()
+    _widen_thread_stacks()
     app, descriptors = arguments[0], list(map(int, arguments[1:]))
     for descriptor in descriptors:
         os.set_inheritable(descriptor, False)  # noqa: FBT003 - positional only
@@ -68,12 +73,13 @@ def main(arguments: Sequence[str]) -> int:
     settings = _receive_settings(sock)
     if settings is None or not _agree_on_version(sock, settings):
         return 1
-    sys.path[:] = settings["path"]
+    sys.path[:] = map(os.fsdecode, settings["path"])
     configure_logs(settings["rpc"]["log_metadata"])
     send_log(log_socket, settings["log_levels"])
     sys.breakpointhook = _skip_breakpoint
     try:
-        found = import_pool(app, settings["script"].reveal())
+        with settings["inheritance"].applied():
+            found = import_pool(app, settings["inheritance"].script)
         serve = partial(_serve, app, found, settings, sock, descriptors[2:])
         run_serving(serve, found, _early_middleware(settings))
     except (ApplicationConfigError, ConfigError) as error:
@@ -126,15 +132,23 @@ def _prepare_for_crash() -> None:
         sys.stdout.reconfigure(line_buffering=True)
 
 
+def _widen_thread_stacks() -> None:
+    """Give threads a large stack if the user has lifted the limit. glibc then chooses 2 MB instead of the usual 8."""
+    if sys.platform != "win32":  # pragma: no branch: for mypy
+        import resource  # noqa: PLC0415 - not on Windows
+
+        if resource.getrlimit(resource.RLIMIT_STACK)[0] == resource.RLIM_INFINITY:
+            threading.stack_size(_WIDE_STACK_BYTES)
+
+
 def _skip_breakpoint(*args: Any, **kwargs: Any) -> None:
     """Replace ``breakpoint()``, unless it is switched off or names a debugger, which may need no terminal."""
     if os.environ.get("PYTHONBREAKPOINT"):
         sys.__breakpointhook__(*args, **kwargs)  # noqa: T100 - the application has called it
     else:
-        text = (
-            "breakpoint() in %s, line %d is skipped: a worker process has no terminal; run without --workers to debug"
-        )
-        log.warning(text, *traceback.extract_stack(limit=2)[0][:2])
+        advice = "run without --workers" if is_rpcnet_command() else "call the method on an object of your class"
+        text = "breakpoint() in %s, line %d is skipped: a worker process has no terminal; %s to debug"
+        log.warning(text, *traceback.extract_stack(limit=2)[0][:2], advice)
 
 
 def _receive_settings(sock: ProcessSocket) -> Mapping[str, Any] | None:
@@ -144,10 +158,18 @@ def _receive_settings(sock: ProcessSocket) -> Mapping[str, Any] | None:
             settings: dict[str, Any] = message_of(frames[0])[1]
             settings.setdefault("version", int("prefer_zone" in settings["rpc"]))  # 0.4.0 added that setting
             settings["arguments"] = Hidden(settings["arguments"])
-            settings["script"] = Hidden(settings.get("script"))
+            settings["inheritance"] = _take_inheritance(settings)
             settings["node"]["security"] = Hidden(settings["node"].get("security"))
             return settings
     return None
+
+
+def _take_inheritance(settings: dict[str, Any]) -> Inheritance:
+    if "inheritance" in settings:
+        return Inheritance.from_data(settings["inheritance"])
+    if (script := settings.pop("script", None)) is None:  # from a node of version 1 or 2
+        return Inheritance()
+    return Inheritance(script=Script(*script[:2]), argv=script[2])
 
 
 if __name__ == "__main__":

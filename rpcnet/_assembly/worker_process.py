@@ -22,6 +22,7 @@ from rpcnet._handlers.processes.described import Described, describe
 from rpcnet._handlers.processes.json_descriptions import JsonDescriber
 from rpcnet._handlers.processes.logs import log_for_node, offer_own_log
 from rpcnet._handlers.processes.process_socket import Message, ProcessSocket
+from rpcnet._handlers.processes.random_states import random_states
 from rpcnet._handlers.processes.serving import ProcessServer, header_of, report_trace
 from rpcnet._handlers.processes.wear import Wear
 from rpcnet._handlers.service_lifetimes import ServiceLifetimes
@@ -43,6 +44,8 @@ from .client import ClientAssembly
 from .common import check_seeds
 
 _OF_THE_CLIENT = ("stub", "open_nursery", "workers", "registry", "events")
+_COMPARES_SEEDS_SINCE = 3
+"""A ``SOCKET_VERSION``."""
 
 
 async def services_of_pool(app: str, found: object, arguments: Hidden[bytes]) -> list[object]:
@@ -121,6 +124,7 @@ class WorkerProcessAssembly:
     ) -> None:
         self._services, self._socket = services, sock
         self._name = settings["name"]
+        self._node_compares_seeds = settings["version"] >= _COMPARES_SEEDS_SINCE
         self._exit_timeout: float = settings["drain_timeout"]
         self._config = config = RpcConfig(**settings["rpc"])
         self._client_middleware = import_middleware(settings["client_middleware"])
@@ -150,6 +154,8 @@ class WorkerProcessAssembly:
         entered = lifetimes.entered(self._on_crash, lambda: self._exit_timeout, trio.sleep_forever)
         async with self._open_client() as client, entered:
             offer_own_log(self._socket)
+            if self._node_compares_seeds:
+                self._socket.tell(Message.RANDOM_STATES, random_states(self._services))
             self._socket.tell(Message.ENTERED, list(map(self._describe, self._services)))
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._join_node, client)

@@ -87,6 +87,7 @@ class ClusterFollower(ClientPorts):
     _needs_seeds: trio.Event = attrs.field(factory=trio.Event)
     _has_seeds: trio.Event = attrs.field(factory=trio.Event)
     _has_begun: bool = False
+    _is_closing: bool = False
     _begun_at: float = 0.0
     _has_lost_node: trio.Event = attrs.field(factory=trio.Event)
     _larger_side: Sequence[Route] = ()
@@ -116,6 +117,11 @@ class ClusterFollower(ClientPorts):
             if self.keeps_trying is None:
                 raise JoinError(problem, self.answers)
             log.warning("%s; the client keeps trying", problem)
+
+    async def goodbye(self) -> None:
+        """Close all connections."""
+        self._is_closing = True
+        await super().goodbye()
 
     def close(self) -> None:
         """Close the ports and end all subscriptions."""
@@ -234,7 +240,7 @@ class ClusterFollower(ClientPorts):
             nursery.start_soon(limit)
             try:
                 await self._listen(route, has_state)
-                self._log_failure(route, "is draining, and accepts no followers")
+                self._log_failure(route, "is draining, and accepts no followers", is_usual=True)
             except RpcNetError as error:
                 self._log_failure(route, str(error))
             nursery.cancel_scope.cancel()
@@ -295,10 +301,11 @@ class ClusterFollower(ClientPorts):
             self.seeds = [seed for seed in self.seeds if seed.endpoint is route.endpoint]
             self._has_result.set()
 
-    def _log_failure(self, route: Route, answer: str) -> None:
+    def _log_failure(self, route: Route, answer: str, *, is_usual: bool = False) -> None:
         if not self._has_result.is_set():
             self.answers[route.address] = answer
-        log.info("the cluster is not followed through %s: %s", route.name or route.address, answer)
+        level = logging.DEBUG if is_usual or self._is_closing else logging.INFO
+        log.log(level, "the cluster is not followed through %s: %s", route.name or route.address, answer)
 
     def _apply(self, news: ClusterReport, source: str) -> None:
         events = self._followed.take(news, source, trio.current_time())

@@ -16,6 +16,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import os
+import re
 import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -35,6 +36,8 @@ _OURS = (__file__, scripts.__file__, str(_PACKAGE / "cli"), str(_PACKAGE / "_ass
 _IMPORTLIB = str(Path(importlib.__file__).parent)
 _RUNNERS = frozenset({"rpcnet", "trio", "trio_asyncio", "outcome", "asyncio", "concurrent", "contextlib", "importlib"})
 """The packages through which a command reaches the code of an application."""
+_MODULE_PART = re.compile(r"[\w-]+")
+"""Also the name of a script such as ``01-clean.py``, which only an ``import`` statement refuses."""
 _RULE = (
     "it must be a service object, a service class, a sequence of these, an rpcnet.Node that has not been entered, or a "
     "function that returns one of these"
@@ -90,8 +93,11 @@ def split_name(spec: str) -> tuple[str, str]:
         ApplicationConfigError: the text is malformed.
     """
     module_name, colon, path = spec.partition(":")
-    if not colon or not all(part.isidentifier() for part in (*module_name.split("."), *path.split("."))):
-        raise ApplicationConfigError(f"{spec!r}: write 'module:attribute', as in 'shop.services:app'")
+    is_module = all(_MODULE_PART.fullmatch(part) for part in module_name.split("."))
+    if not (colon and is_module and all(part.isidentifier() for part in path.split("."))):
+        is_file = not is_module and os.sep not in spec and os.path.isfile(f"{module_name}.py")  # noqa: PTH113 - never raises
+        advice = "; rename the file, with only letters, digits, '_' and '-'" if is_file else ""
+        raise ApplicationConfigError(f"{spec!r}: write 'module:attribute', as in 'shop.services:app'{advice}")
     return module_name, path
 
 
@@ -131,12 +137,11 @@ def import_named(spec: str) -> object:
     return found
 
 
-def import_pool(app: str, script: Sequence[Any] | None = None) -> object:
+def import_pool(app: str, script: scripts.Script | None = None) -> object:
     """Import the application of a pool, which may be several names with commas, after the script that it needs."""
     if script is not None:
-        main = scripts.Script(*script)
-        with _importing(os.fsdecode(main.path)):
-            main.run()
+        with _importing(os.fsdecode(script.path)):
+            script.run()
     found = [import_named(spec) for spec in app.split(",")]
     return found if len(found) > 1 else found[0]
 

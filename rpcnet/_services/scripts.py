@@ -3,56 +3,91 @@
 The rules of this file:
 
 * Only names and paths go to a worker process, never code.
-* As in ``multiprocessing``, it runs the script under the name ``__mp_main__``, with the program's ``sys.argv``. That
-  module is also its ``__main__``, so pickles and annotations find their classes.
+* As in ``multiprocessing``, it runs the script under the name ``__mp_main__``. The script has both names in
+  both processes, so pickles and annotations find their classes.
 """
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
+from contextlib import suppress
 from functools import reduce
-from importlib.machinery import FileFinder, ModuleSpec, SourceFileLoader
-from importlib.util import module_from_spec
+from importlib.machinery import FileFinder, ModuleSpec, SourceFileLoader, SourcelessFileLoader
+from importlib.util import find_spec, module_from_spec
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
+from zipimport import zipimporter
 
 from rpcnet.errors import ConfigError
 
 MAIN = "__main__"
+MAIN_IN_WORKER = "__mp_main__"
 GUARD = '`if __name__ == "__main__":`'
+_PROFILERS = ("cProfile", "profile", "trace", "profiling.tracing.__main__")
+
+if MAIN in sys.modules:  # on import, because a later run may load a job's pickle before it starts any worker
+    sys.modules.setdefault(MAIN_IN_WORKER, sys.modules[MAIN])
 
 
 class Script(NamedTuple):
-    """The main module of a program. Its path and its arguments need not be valid text."""
+    """The main module of a program. Its path need not be valid text."""
 
     path: bytes
     name: str
     """As given to ``python -m``; otherwise empty."""
-    argv: Sequence[bytes]
 
     def run(self) -> None:
         """Make it the main module of this process, without running what its guard protects."""
         path = os.fsdecode(self.path)
-        loader = SourceFileLoader("__mp_main__", path)
-        module = module_from_spec(ModuleSpec(self.name or loader.name, loader, origin=path))
-        module.__name__, module.__file__ = loader.name, path
+        loader, code = _load(Path(path))
+        module = module_from_spec(ModuleSpec(self.name or MAIN_IN_WORKER, loader, origin=path))
+        module.__name__, module.__file__ = MAIN_IN_WORKER, path
         if not self.name:
             module.__spec__ = None
-        sys.modules[MAIN] = sys.modules[loader.name] = module
-        sys.argv[:] = map(os.fsdecode, self.argv)
-        exec(loader.source_to_code(loader.get_data(path), path), vars(module))  # noqa: S102 - the user's own script
+        sys.modules[MAIN] = sys.modules[MAIN_IN_WORKER] = module
+        exec(code, vars(module))  # noqa: S102 - the user's own script
+
+
+def _load(path: Path) -> tuple[Any, Any]:
+    """Return the loader and the code of a script, which may be compiled, or in an archive."""
+    if any(parent.is_file() for parent in path.parents):
+        archive = zipimporter(str(path.parent))
+        return archive, archive.get_code(path.stem)
+    if path.suffix == ".pyc":
+        compiled = SourcelessFileLoader(MAIN_IN_WORKER, str(path))
+        return compiled, compiled.get_code(MAIN_IN_WORKER)
+    source = SourceFileLoader(MAIN_IN_WORKER, str(path))
+    return source, source.source_to_code(source.get_data(str(path)), str(path))
 
 
 def running_script() -> Script | None:
     """Return the script of this program; None in a notebook, in a REPL and with ``python -c``."""
     main = vars(sys.modules[MAIN])
-    path = Path(main.get("__file__") or "")
-    if not path.is_file() or path.suffix == ".ipynb":
+    path, name = Path(main.get("__file__") or ""), getattr(main.get("__spec__"), "name", "")
+    if _is_profiled():
+        path, name = Path(sys.argv[0]), ""
+        if not path.is_file():  # as in `python -m cProfile -m package`
+            return _profiled_module(sys.argv[0])
+    if not (path.is_file() or isinstance(main.get("__loader__"), zipimporter)) or path.suffix == ".ipynb":
         return None
-    name = getattr(main.get("__spec__"), "name", "")
-    return Script(os.fsencode(path.absolute()), name, [os.fsencode(each) for each in sys.argv])
+    return Script(os.fsencode(path.absolute()), name)
+
+
+def _is_profiled() -> bool:
+    """Return whether the main module is a tool of Python that runs the script in a namespace without a module."""
+    return getattr(getattr(sys.modules[MAIN], "__spec__", None), "name", "") in _PROFILERS
+
+
+def _profiled_module(name: str) -> Script | None:
+    with suppress(ImportError, ValueError):
+        spec = find_spec(name)
+        if spec is not None and spec.submodule_search_locations is not None:
+            spec = find_spec(f"{name}.{MAIN}")
+        if spec is not None and spec.origin is not None:
+            return Script(os.fsencode(spec.origin), spec.name)
+    return None
 
 
 def lost_roots(names: Iterable[str]) -> list[str]:
@@ -84,6 +119,13 @@ def name_of_class(cls: type) -> str:
             f"{name} is defined in a notebook cell, a REPL or `python -c`, where worker processes cannot import it: "
             f"put it in a file, as with `%%writefile jobs.py`, and use `from jobs import {name.partition('.')[0]}`"
         )
-    if reduce(lambda found, part: getattr(found, part, None), name.split("."), module) is None:
+    is_found = reduce(lambda found, part: getattr(found, part, None), name.split("."), module) is not None
+    if not is_found and is_main and "<locals>" not in name:
+        if not _is_profiled():
+            raise ConfigError(
+                f"worker processes cannot import {name}: it is not at the top level of {vars(module).get('__file__')}. "
+                "If that is a tool which runs your script, such as a profiler, move the class to a module"
+            )
+    elif not is_found:
         raise ConfigError(f"worker processes cannot import {name}: define it at the top level of a module or a script")
     return f"{MAIN if is_main else cls.__module__}:{name}"

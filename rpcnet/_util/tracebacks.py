@@ -30,8 +30,20 @@ _kept: dict[object, BaseException] = {}
 def clear_own_frames(error: BaseException | None) -> None:
     """Drop the variables that rpcnet and its event loops have left behind an error."""
     for frame in _finished_frames(error):
-        if f"{frame.f_globals.get('__name__')}.".startswith(_OWN_MODULES):
+        if _is_own(frame):
             _clear(frame)
+
+
+def drop_own_frames(error: BaseException) -> None:
+    """Remove the outer frames of a traceback that belong to rpcnet, for an error whose cause is in another process."""
+    traceback = error.__traceback__
+    while traceback is not None and _is_own(traceback.tb_frame):
+        traceback = traceback.tb_next
+    error.with_traceback(traceback)
+
+
+def _is_own(frame: FrameType) -> bool:
+    return f"{frame.f_globals.get('__name__')}.".startswith(_OWN_MODULES)
 
 
 def clear_all_frames(error: BaseException) -> None:

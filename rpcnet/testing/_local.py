@@ -136,6 +136,10 @@ class BlockingLocalCluster:
         """The addresses of the nodes, as seeds for the code under test."""
         self.client: sync.ClusterClient = client
         """A blocking client that is not a member."""
+        self.method = client.method
+        """That of the client, which returns one method of a stub with its type."""
+        self.call = client.call
+        """That of the client, which calls a method."""
 
     def stub(self, service: Callable[..., object], **options: Any) -> Any:
         """Return a blocking stub of the client, with the options of :meth:`rpcnet.ext.sync.ClusterClient.stub`."""

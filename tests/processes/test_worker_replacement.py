@@ -232,6 +232,16 @@ def test_polars_gets_its_share_of_the_processors_separately(monkeypatch, chosen,
     assert (environment["POLARS_MAX_THREADS"], environment["OMP_NUM_THREADS"]) == (polars, others)
 
 
+def test_numba_gets_its_share_of_the_processors_unless_the_user_has_chosen(monkeypatch):
+    monkeypatch.setattr(launching, "usable_processors", lambda: 8)
+    monkeypatch.setattr(os, "cpu_count", lambda: 8)
+    monkeypatch.delenv("NUMBA_NUM_THREADS", raising=False)
+    launcher = launching.Launcher("shop:Shop", 4)
+    assert launcher.launch(0).environment["NUMBA_NUM_THREADS"] == "2"
+    monkeypatch.setenv("NUMBA_NUM_THREADS", "5")
+    assert launcher.launch(0).environment["NUMBA_NUM_THREADS"] == "5"
+
+
 def test_workers_get_few_malloc_arenas_unless_the_user_has_chosen(monkeypatch):
     monkeypatch.setattr(launching, "usable_processors", lambda: 8)
     monkeypatch.delenv("MALLOC_ARENA_MAX", raising=False)

@@ -24,7 +24,9 @@ import trio
 
 from rpcnet._util.instruments import auto_instrumentation_path
 from rpcnet._util.processors import usable_processors
+from rpcnet.errors import ConfigError
 
+from . import open_files
 from .claims import ClaimIssuer
 
 _MAIN = "rpcnet._assembly.run_worker"
@@ -81,9 +83,18 @@ class Launcher:
         app: the name of the application.
         n_processes: the number of worker processes in all pools of the node.
         roots: directories to search before ``sys.path``.
+
+    Raises:
+        ConfigError: this program has no interpreter to start.
     """
 
     def __init__(self, app: str, n_processes: int, roots: Sequence[str] = ()) -> None:
+        if getattr(sys, "frozen", False):
+            raise ConfigError(
+                "a frozen program, as from PyInstaller, cannot start worker processes, because each would run the "
+                "whole program again: run it with a Python interpreter, or serve the classes in a node without a pool"
+            )
+        open_files.raise_limit(n_processes)
         self._app, self._roots = app, roots
         self._threads = max(1, usable_processors() // n_processes)
         self._link: tuple[Path, Path] | None = None
@@ -100,7 +111,8 @@ class Launcher:
         if self._threads < (os.cpu_count() or 1):
             if not any(map(environment.get, _THREAD_VARIABLES)):
                 environment |= dict.fromkeys(_THREAD_VARIABLES, str(self._threads))
-            environment.setdefault("POLARS_MAX_THREADS", str(self._threads))
+            for name in ("POLARS_MAX_THREADS", "NUMBA_NUM_THREADS"):
+                environment.setdefault(name, str(self._threads))
         # glibc gives each thread an arena, and each arena keeps up to 16 MB of the messages that were decoded in it.
         environment.setdefault("MALLOC_ARENA_MAX", str(max(2, self._threads)))
         options, root = _interpreter_options(), Path(__file__).parents[3]
@@ -125,6 +137,7 @@ class EagerLauncher(Launcher):
 
     def __init__(self, app: str, n_processes: int, roots: Sequence[str]) -> None:
         super().__init__(app, n_processes, roots)
+        open_files.check_limit(n_processes)
         self._launches = list(map(super().launch, range(n_processes)))
         self._children: dict[int, Child] = {}
         self._directory: Path | None = None

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import errno
 import logging
 import math
 import os
@@ -43,6 +44,7 @@ from rpcnet._services.loaded import LoadedStatistics
 from rpcnet.errors import ProtocolError, RpcNetError, StatusError, Unavailable
 from rpcnet.service import MethodDefinition
 
+from . import open_files
 from .app_metrics import Family
 from .claims import ClaimIssuer
 from .counters import Batches, ClientCounts, Loaded, read_batches
@@ -264,6 +266,8 @@ class WorkerProcess:
                 process, log_socket = await self._spawn(launch, stack)
             except OSError as error:
                 self.state, self.failure = State.ENDED, f"could not be spawned: {error}"
+                if error.errno == errno.EMFILE:
+                    self.failure += f"; {open_files.ADVICE}"
                 return
             reap(process.pid)  # before the settings, without which the worker process exits by itself
             try:

@@ -85,6 +85,8 @@ class Message(enum.IntEnum):
     """To a node with an access log: the id of a call, and that of its trace."""
     TIMEOUT = 15
     """To the node: the id of a call whose handler starts now, and its seconds."""
+    RANDOM_STATES = 19
+    """To a node of version 3 or later: digests of the random generators, once the services have been entered."""
     DESCRIBE_JSON = 20
     """To the worker process: a service and a style. To the node: the same, and the description or an error's name."""
     VERSION = 21

@@ -49,6 +49,7 @@ from rpcnet._handlers.method_slots import Usage
 from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.keys import NEVER
+from rpcnet._util.hidden import Hidden
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, NodeCrashed, RpcNetError, StatusError, Unavailable
 from rpcnet.processes import ProcessPool, ProcessStatistics
@@ -65,6 +66,7 @@ from .logs import log_levels
 from .placement import Placement
 from .process import Job, Route, State, WorkerProcess
 from .process_socket import Message
+from .random_states import RandomStates
 
 log = logging.getLogger("rpcnet.node")
 _CHECK_INTERVAL = 0.05
@@ -151,6 +153,7 @@ class PoolSupervisor:
         self._slots = [_Slot(index) for index in range(settings.workers)]
         self._is_exclusive = config.rpc.max_running_handlers <= settings.workers
         self._placement = Placement(settings.workers)
+        self._random_states = RandomStates(settings.app)
         self._room_since: dict[WorkerProcess, dict[str, float]] = {}
         self._processes: list[WorkerProcess] = []
         self._json, self._jobs = JsonDescriptions(self._processes), PoolJobs(self._processes)
@@ -381,10 +384,10 @@ class PoolSupervisor:
             "name": self._name,
             "node": self._about_node,
             "arguments": self.settings._arguments,  # noqa: SLF001 - a pool and its supervisor are one component
-            "script": self.settings._script,  # noqa: SLF001 - as above
+            "inheritance": Hidden(self.settings._inheritance.as_data()),  # noqa: SLF001 - as above
             "middleware": self.settings.middleware,
             "client_middleware": self.settings.client_middleware,
-            "path": launch.path,
+            "path": [os.fsencode(entry) for entry in launch.path],
             "log_levels": log_levels(),
             "rpc": attrs.asdict(self.config.rpc),
             "drain_timeout": self.config.drain_timeout,
@@ -419,6 +422,8 @@ class PoolSupervisor:
             self._check_services(process, argument)
         elif message is Message.DESCRIBE_JSON:
             self._json.take(process, *argument)
+        elif message is Message.RANDOM_STATES:
+            self._random_states.compare(argument)
         elif message is Message.HEALTH:
             process.note_health(argument)
         elif message is Message.WORN_OUT:

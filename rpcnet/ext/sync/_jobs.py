@@ -29,8 +29,8 @@ import trio
 from rpcnet._clients.timeouts import CallTimeout
 from rpcnet._util.context import call_maker, served_call, serving_run, while_calling
 from rpcnet._util.threads import current_turn
-from rpcnet._util.tracebacks import clear_own_frames
-from rpcnet.errors import DeadlineExceeded, Unavailable
+from rpcnet._util.tracebacks import clear_own_frames, drop_own_frames
+from rpcnet.errors import DeadlineExceeded, Internal, Unavailable
 
 from ._pauses import PausingClock
 from ._simulated import TurnMailbox
@@ -294,6 +294,8 @@ class Job:
     def fail(self, error: BaseException) -> None:
         """End the job with an error, unless it is over."""
         clear_own_frames(error)
+        if isinstance(error, Internal):
+            drop_own_frames(error)
         if not self.is_over:
             self.error = _as_timeout(error) if type(error) is DeadlineExceeded else error
             self._end()

@@ -25,7 +25,8 @@ from rpcnet._clients.scatter_window import MIN_WINDOW, LatestResult, ScatterWind
 from rpcnet._clients.stubs import RemoteMethod
 from rpcnet._core.balancing.resilience import RetryPolicy
 from rpcnet._core.codec.shared_parts import expect_repeats
-from rpcnet.errors import ConfigError, RpcNetError
+from rpcnet._util.tracebacks import drop_own_frames
+from rpcnet.errors import ConfigError, Internal, RpcNetError
 from rpcnet.selectors import Selector
 from rpcnet.service import Shape
 
@@ -89,8 +90,10 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
                 self._start_calls()
             slot = self._window.take()
             self._window.raise_error()
-        except Exception:
+        except Exception as error:
             self._close()
+            if isinstance(error, Internal):
+                drop_own_frames(error)
             raise
         if slot is None:
             raise StopIteration

@@ -43,6 +43,7 @@ class _LocalPool(ProcessPool):
     """A pool for a person who waits: the first batch uses all cores, and Ctrl-C frees them."""
 
     _waits_for_all = True
+    _passes_warning_filters = True
     _kill_cancelled_after = 1.0
 
     @asynccontextmanager

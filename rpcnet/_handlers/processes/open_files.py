@@ -1,0 +1,45 @@
+"""The limit of open files, of which a node needs several for each worker process.
+
+The usual soft limit is 1,024, and 256 on macOS. It is only raised as far as needed, because child processes inherit it,
+and ``select`` fails above 1,024.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+
+from rpcnet.errors import ConfigError
+
+ADVICE = "raise the limit of open files (`ulimit -n`), or start fewer workers"
+_WHILE_RUNNING, _WHILE_SPAWNED = 7, 14
+"""The descriptors of one worker process."""
+_FOR_NODE, _SPARE = 16, 256
+
+
+def raise_limit(n_processes: int) -> None:
+    """Raise the soft limit for worker processes that are about to start, as far as the hard limit allows."""
+    if sys.platform != "win32":  # pragma: no branch: for mypy
+        import resource  # noqa: PLC0415 - not on Windows
+
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        wanted = _count_open() + _WHILE_SPAWNED * n_processes + _SPARE
+        if 0 <= soft < wanted:  # no limit is -1 on Linux
+            with suppress(ValueError, OSError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted if hard < 0 else min(wanted, hard), hard))
+
+
+def check_limit(n_processes: int) -> None:
+    """Raise ConfigError if the limit is too low for worker processes that are about to start one after another."""
+    if sys.platform != "win32":  # pragma: no branch: for mypy
+        limit, needed = os.sysconf("SC_OPEN_MAX"), _count_open() + _WHILE_RUNNING * n_processes + _FOR_NODE
+        if 0 <= limit < needed:
+            raise ConfigError(f"{n_processes} workers need {needed} open files, but {limit} are allowed: {ADVICE}")
+
+
+def _count_open() -> int:
+    try:
+        return len(os.listdir("/dev/fd"))  # noqa: PTH208 - only counted
+    except OSError:
+        return 0

@@ -1,0 +1,142 @@
+"""What a worker process inherits from the program that starts it, beyond what the operating system passes on.
+
+The rules of this file:
+
+* It is one value of plain data, so that it can also be sent to another machine.
+* It has what a child of ``multiprocessing``'s ``spawn`` gets. A script's workers also get its warning filters.
+* The start method and the filters are set after the application's import. The program has usually set them after its
+  own imports too, and a script that chooses the start method at its top level could not do so a second time.
+* A filter names its category, so that no worker process imports a library only to ignore its warnings.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import takewhile
+from pathlib import Path
+from typing import Any, NamedTuple, Self
+
+import attrs
+
+from .scripts import MAIN, MAIN_IN_WORKER, Script
+
+
+class WarningFilter(NamedTuple):
+    """An entry of ``warnings.filters``."""
+
+    action: Any
+    message: str
+    category: str
+    """As ``"module:name"``."""
+    module: str
+    line: int
+
+    def install(self) -> None:
+        """Make it the first filter of this process."""
+        module, _, name = self.category.partition(":")
+        category: Any = getattr(sys.modules.get(module), name, None)
+        if not (isinstance(category, type) and issubclass(category, Warning)):
+            category = _NamedCategory(name, (Warning,), {"__module__": module})
+        pattern = self.module
+        if pattern and re.match(pattern, MAIN):
+            pattern += rf"|{MAIN_IN_WORKER}\Z"
+        warnings.filterwarnings(self.action, self.message, category, pattern, self.line)
+
+
+class _NamedCategory(type):
+    """The type of a stand-in for a category of warnings that has not been imported."""
+
+    def __subclasscheck__(cls, other: type) -> bool:
+        return _name_of(cls) in map(_name_of, other.__mro__)
+
+
+def _name_of(category: type) -> str:
+    return f"{MAIN if category.__module__ == MAIN_IN_WORKER else category.__module__}:{category.__qualname__}"
+
+
+def _current_filters() -> list[WarningFilter]:
+    def pattern(part: Any) -> str:  # Python's default filters have a plain string, which must match exactly
+        return rf"{re.escape(part)}\Z" if isinstance(part, str) else str(getattr(part, "pattern", ""))
+
+    return [
+        WarningFilter(action, pattern(message), _name_of(category), pattern(module), line)
+        for action, message, category, module, line in warnings.filters
+        if isinstance(category, type)
+    ]
+
+
+@attrs.frozen(kw_only=True, repr=False)
+class Inheritance:
+    """The state of a program at one moment. It has no repr, because its arguments and its key may be secret."""
+
+    script: Script | None = None
+    """Its main module, if the worker processes need a class of it."""
+    argv: Sequence[bytes] = ()
+    """Need not be valid text."""
+    start_method: str | None = None
+    """That of ``multiprocessing``, unless it is the default."""
+    authkey: bytes | None = None
+    """That of ``multiprocessing``, without which the proxy of a ``Manager`` is refused."""
+    warning_filters: Sequence[WarningFilter] = ()
+
+    @classmethod
+    def of_this_program(cls, script: Script | None, *, with_warning_filters: bool) -> Self:
+        """Return the current state."""
+        multiprocessing = sys.modules.get("multiprocessing")
+        return cls(
+            script=script,
+            argv=[os.fsencode(str(each)) for each in (sys.argv[:1] if is_rpcnet_command() else sys.argv)],
+            start_method=_chosen_start_method(),
+            authkey=None if multiprocessing is None else bytes(multiprocessing.current_process().authkey),
+            warning_filters=_current_filters() if with_warning_filters else (),
+        )
+
+    def as_data(self) -> dict[str, Any]:
+        """Return its fields, for CBOR."""
+        return attrs.asdict(self, recurse=False)
+
+    @classmethod
+    def from_data(cls, data: Mapping[str, Any]) -> Self:
+        """Undo :meth:`as_data`."""
+        script = data["script"] and Script(*data["script"])
+        filters = [WarningFilter(*each) for each in data.get("warning_filters", ())]
+        return cls(**{**data, "script": script, "warning_filters": filters})
+
+    @contextmanager
+    def applied(self) -> Iterator[None]:
+        """Give this process the state, around a block that imports the application."""
+        sys.argv[:] = [os.fsdecode(each) for each in self.argv] or sys.argv[:1]
+        if self.authkey is not None:
+            import multiprocessing  # noqa: PLC0415 - only if the program has imported it
+
+            multiprocessing.current_process().authkey = self.authkey
+        before = _current_filters()
+        yield
+        if self.start_method is not None and _chosen_start_method() is None:
+            import multiprocessing  # noqa: PLC0415 - as above
+
+            multiprocessing.set_start_method(self.start_method, force=True)
+        if self.warning_filters:
+            of_imports = takewhile(lambda each: each not in before, _current_filters())
+            only_here = [each for each in of_imports if each not in self.warning_filters]
+            for each in reversed([*only_here, *self.warning_filters]):
+                each.install()
+
+
+def _chosen_start_method() -> str | None:
+    """Return the start method, unless it is the default. Merely creating a lock fixes that one."""
+    if (multiprocessing := sys.modules.get("multiprocessing")) is None:
+        return None
+    method: str | None = multiprocessing.get_start_method(allow_none=True)
+    return None if method == multiprocessing.get_all_start_methods()[0] else method
+
+
+def is_rpcnet_command() -> bool:
+    """Return whether the program is rpcnet's own command, whose arguments mean nothing to an application."""
+    program = Path(*map(str, sys.argv[:1]))
+    return program.name == "rpcnet" or program.parts[-2:] == ("rpcnet", "__main__.py")
