@@ -3,6 +3,8 @@
 The rules of this file:
 
 * The features are drawn independently, so that they meet in combinations that nobody has thought of.
+* Harm often needs four or five features together, which even odds would join once in a thousand histories. So a
+  history has a focus that shifts the odds, as in swarm testing.
 * All durations are multiples of the usual length of a job, which ranges from milliseconds to 20 seconds.
 * A history is small, because it is played up to twenty times.
 """
@@ -12,7 +14,7 @@ from __future__ import annotations
 import math
 from itertools import count, groupby
 from random import Random
-from typing import Literal
+from typing import Literal, TypeVar
 
 import attrs
 
@@ -26,10 +28,13 @@ OTHER_KINDS: dict[int, Kind] = {
     19: "gateway",
 }
 """By the remainder of the seed after division by 20. All other histories are healthy."""
-MAX_BYTES = 2_400_000
+MAX_BYTES = 2_000_000
 """Of the arguments or results of the first caller; others have a quarter. Their datagrams take most of the CPU time."""
 
 Way = Literal["scatter", "ordered scatter", "scatter of a function", "one by one", "on schedule"]
+Happening = Literal["drain", "restart", "kill", "outage", "raises", "hangs", "half-saved file"]
+Limit = Literal["concurrency", "threads", "cores"]
+T = TypeVar("T")
 
 
 @attrs.frozen
@@ -68,7 +73,7 @@ class Machine:
 
 @attrs.frozen
 class Event:
-    what: Literal["drain", "restart", "kill", "outage", "raises", "hangs", "half-saved file"]
+    what: Happening
     """In an outage, a shared database is down, so that every job raises."""
     at: float
     machine: int | None = None
@@ -85,7 +90,7 @@ class History:
     callers: tuple[Caller, ...]
     events: tuple[Event, ...]
     is_idempotent: bool
-    limited_by: Literal["concurrency", "threads", "cores"] = "concurrency"
+    limited_by: Limit = "concurrency"
     """What makes jobs wait: the declared limit, ``max_threads``, or a limiter that rpcnet does not know."""
     latency: float = 0.0
     bits_per_second: float | None = None
@@ -156,24 +161,30 @@ def draw(seed: int) -> History:
 
 class _Drawing:
     def __init__(self, seed: int) -> None:
-        self.seed, self.rng, self.numbers = seed, Random(seed), count()
+        self.seed, self.kind, self.rng, self.numbers = seed, kind_of(seed), Random(seed), count()
+        self.focus = self.rng.choice(["inputs", "deadlines", "departures"] * 2 + ["inputs", "departures", "nothing"])
+        self.latency = self.pick([0.0002, 0.0002, 0.002, 0.02], departures=[0.0002, 0.02, 0.02, 0.02])
 
-    def chance(self, probability: float) -> bool:
-        return self.rng.random() < probability
+    def chance(self, probability: float, **by_focus: float) -> bool:
+        return self.rng.random() < by_focus.get(self.focus, probability)
 
-    def jobs(self, good: int, unit: float, *, longest: float | None, bad: Literal["none", "some", "all"]) -> list[Job]:
-        """Draw jobs, of which an early one takes ``longest``."""
-        rng = self.rng
-        spread, to_fail = rng.choice([0, 0.2, 0.5]), rng.choice([0.002, 0.002, 0.1 * unit, unit])
-        valid = [True] * good
-        if bad == "all":
-            valid = [False] * (rng.choice([30, 60]) if to_fail < unit else 12)
-        elif bad == "some" and self.chance(0.5):
-            place = rng.choice([1, rng.randint(0, good)])
-            valid[place:place] = [False] * (rng.choice([20, 80]) if to_fail < unit else 12)
-        elif bad == "some":
-            share = rng.choice([0.1, 0.3])
+    def pick(self, usual: list[T], **by_focus: list[T]) -> T:
+        return self.rng.choice(by_focus.get(self.focus, usual))
+
+    def jobs(self, good: int, unit: float, *, longest: float | None, invalid: str) -> list[Job]:
+        """Draw jobs, of which the first good one takes ``longest``."""
+        rng, valid = self.rng, [True] * good
+        if invalid == "scattered":
+            share, to_fail = rng.choice([0.2, 0.4]), rng.choice([0.002, unit, unit, unit])
             valid = [not self.chance(share) for _ in valid]
+        else:
+            to_fail = rng.choice([0.002, 0.002, 0.002, unit])
+        if invalid == "only":
+            valid = [False] * (rng.choice([30, 60]) if to_fail < unit else 12)
+        elif invalid == "in a row":
+            place = rng.choice([1, 1, rng.randint(0, good // 2)])
+            valid[place:place] = [False] * (rng.choice([20, 80, 80, 80]) if to_fail < unit else 12)
+        spread = rng.choice([0, 0.2, 0.5])
         seconds = [(unit if each else to_fail) * rng.uniform(1 - spread, 1 + spread) for each in valid]
         if longest is not None and any(valid):
             seconds[valid.index(True)] = longest
@@ -185,77 +196,102 @@ class _Drawing:
     # --- simulated clusters
 
     def cluster(self) -> History:
-        rng, kind = self.rng, kind_of(self.seed)
-        unit = rng.choice([0.1, 1, 3] if kind == "slow-link" else [0.005, 0.1, 0.1, 1, 1, 3, 3, 20])
-        size = rng.choice([1, 2, 2, 3, 4, 4] if kind != "broken" else [2, 3, 4, 5])
-        if self.chance(0.5):
-            machines = [Machine(rng.choice([1, 1, 2, 4]))] * size
-        else:
-            machines = [Machine(rng.choice([1, 1, 2, 4, 12]), rng.choice([1, 1, 1, 3])) for _ in range(size)]
+        machines = self.machines()
+        around_drain = [1.0, 3, 3] if len(machines) == 1 else [0.1, 0.1, 0.3, 0.3, 3]  # only one node keeps its queue
+        unit = self.pick([0.005, 0.1, 1, 1, 3, 20], deadlines=[0.005, 0.03, 0.1, 0.1, 1], departures=around_drain)
         capacity = sum(each.slots / each.slowness for each in machines)
-        callers = [self.caller(unit, machines, capacity, is_first=not n) for n in range(rng.choice([1, 1, 2, 2, 3]))]
+        callers = [self.caller(unit, machines, capacity, is_first=True)]
+        others = self.pick([0, 1, 2], inputs=[0, 0, 1], deadlines=[0, 0, 1], departures=[0, 0, 0, 1])
+        callers += [self.caller(unit, machines, capacity, is_first=False) for _ in range(others)]
         first = callers[0].jobs
         span = max(first[-1].due, sum(min(job.seconds, 2 * unit) for job in first) / capacity, unit)
-        events = self.disturbances(size, unit, span) if kind != "broken" else self.faults(size, unit, span)
+        events = (self.faults if self.kind == "broken" else self.disturbances)(len(machines), unit, span)
         if any(event.what == "hangs" for event in events):
             callers = [attrs.evolve(each, timeout=each.timeout or 10 * unit + 2 * span) for each in callers]
+        limits: list[Limit] = ["threads", "cores"]
+        limits += ["concurrency"] * 8
+        if self.focus == "departures" and len(machines) == 1:
+            limits += ["threads"] * 8
         return History(
             seed=self.seed,
-            kind=kind,
+            kind=self.kind,
             job_seconds=unit,
             machines=tuple(machines),
             callers=tuple(callers),
             events=tuple(events),
-            is_idempotent=self.chance(0.4 if any(event.machine is not None for event in events) else 0.7),
-            limited_by=rng.choice(["concurrency"] * 6 + ["threads", "threads", "cores"]),  # type: ignore[arg-type]
-            latency=rng.choice([0.0002, 0.0002, 0.002, 0.02]),
-            bits_per_second=rng.choice([2e6, 10e6, 50e6]) if kind == "slow-link" else None,
-            max_attempts=rng.choice([None] * 6 + [1, 6]),
+            is_idempotent=self.chance(0.6, inputs=0.85, departures=0.25),
+            limited_by=self.pick(limits),
+            latency=self.latency,
+            bits_per_second=self.pick([2e6, 10e6, 50e6]) if self.kind == "slow-link" else None,
+            max_attempts=self.pick([None] * 8 + [1, 6]),
             is_warm=self.chance(0.7),
         )
 
-    def caller(self, unit: float, machines: list[Machine], capacity: float, *, is_first: bool) -> Caller:
-        rng, slots = self.rng, sum(each.slots for each in machines)
-        shape = rng.choice(["batch", "batch", "batch", "all at once", "steady", "bursts", "one by one"])
-        is_batch = shape in {"batch", "all at once"}
-        good = min(max(slots * rng.choice([3, 6]), 16), 48) if is_batch else 6 if shape == "one by one" else 20
-        sizes = (
-            [50_000, 200_000] if is_first and kind_of(self.seed) == "slow-link" else [0] * 4 + [2_000, 50_000, 200_000]
+    def machines(self) -> list[Machine]:
+        size = self.pick([1, 2, 3, 4], inputs=[2, 2, 3, 4, 4], deadlines=[1, 3, 4, 4], departures=[1, 2, 2, 3])
+        size += self.kind == "broken"
+        shape = self.pick(
+            ["equal", "equal", "mixed", "one large"],
+            inputs=["equal", "one large"] * 2 + ["mixed"],
+            departures=["equal"] * 3 + ["mixed"],
         )
-        size, budget = rng.choice(sizes), MAX_BYTES // (1 if is_first else 4)
-        good = min(good, max(budget // max(size, 1), 12), max(int(60 * capacity / unit), 6))
-        longest = min(40 * unit, 200) if is_batch and self.chance(0.3) else None
-        bad = rng.choice(["none", "some"] if is_batch else ["none", "none", "none", "some"])
-        jobs = self.jobs(good, unit, longest=longest, bad="all" if not is_first and self.chance(0.25) else bad)  # type: ignore[arg-type]
+        if shape == "equal":
+            return [Machine(self.pick([1, 1, 2, 4], departures=[1, 2, 2]))] * size
+        if shape == "one large":
+            return [Machine(12)] + [Machine(1)] * (size - 1)
+        return [Machine(self.pick([1, 2, 4]), self.pick([1, 1, 3])) for _ in range(size)]
+
+    def caller(self, unit: float, machines: list[Machine], capacity: float, *, is_first: bool) -> Caller:
+        batches, requests = ["batch", "batch", "batch", "all at once"], ["steady", "bursts", "one by one"]
+        shape = self.pick(
+            batches + requests,
+            inputs=batches if is_first else requests,
+            deadlines=[*requests, "bursts", "bursts"],
+            departures=[*batches, "all at once", "all at once", "steady"],
+        )
+        is_batch, slots = shape in batches, sum(each.slots for each in machines)
+        is_large = (is_first and self.kind == "slow-link") or self.chance(
+            0.3, inputs=0.1, deadlines=0.6, departures=0.55
+        )
+        size = self.pick([30_000, 100_000, 200_000] if is_large else [0, 0, 2_000])
+        budget = MAX_BYTES // (1 if is_first else 4)
+        good = min(max(slots * self.pick([4, 8]), 20), 80) if is_batch else 6 if shape == "one by one" else 20
+        good = min(good, max(budget // max(size, 1), 10), max(int(60 * capacity / unit), 6))
+        invalid = self.pick(["in a row", "scattered"]) if self.chance(0.15, inputs=is_first, nothing=0.3) else "none"
+        has_long_job = is_batch and self.chance(0.1, inputs=0.6 if invalid == "in a row" else 0.15, nothing=0.3)
+        jobs = self.jobs(
+            good,
+            unit,
+            longest=min(40 * unit, 200) if has_long_job else None,
+            invalid="only" if not is_first and self.chance(0.3) else invalid,
+        )
         way: Way = "one by one" if shape == "one by one" else "on schedule"
         if shape == "batch":
-            way = rng.choice(["scatter", "scatter", "ordered scatter", "scatter of a function"])
+            way = self.rng.choice(("scatter", "scatter", "ordered scatter", "scatter of a function"))
         elif shape == "steady":
-            jobs = self.scheduled(jobs, unit / capacity / rng.choice([0.3, 0.6]) * good / len(jobs), 1)
+            jobs = self.scheduled(jobs, unit / capacity / self.pick([0.3, 0.6]) * good / len(jobs), 1)
         elif shape == "bursts":
-            burst = min(slots, 5)
-            jobs = self.scheduled(jobs, (3 * unit + rng.choice([0, 2])) * good / len(jobs), burst)
-        slowest = unit * max(each.slowness for each in machines)
-        size = min(size, budget // len(jobs))
-        is_upload = self.chance(0.8)
+            jobs = self.scheduled(jobs, (3 * unit + self.pick([0, 2, 2, 2])) * good / len(jobs), min(slots, 4))
+        size, is_upload = min(size, budget // len(jobs)), self.chance(0.8)
+        timeout = self.pick([2, 2, 5]) * unit * max(each.slowness for each in machines) + 0.05 + 15 * self.latency
         return Caller(
             way=way,
             jobs=tuple(jobs),
-            starts_at=0.0 if is_first else rng.choice([0.0, rng.uniform(0, 4 * unit), None]),
-            timeout=None if is_batch or self.chance(0.3) else rng.choice([2, 2, 5]) * slowest + 0.05,
+            starts_at=0.0 if is_first else self.pick([0.0, self.rng.uniform(0, 4 * unit), None]),
+            timeout=timeout if not is_batch and self.chance(0.7) else None,
             argument_bytes=size if is_upload else 0,
             result_bytes=0 if is_upload else size,
-            repeats_data=self.chance(0.15),
-            has_keys="scatter" not in way and self.chance(0.15),
+            repeats_data=bool(size) and self.chance(0.15),
+            has_keys="scatter" not in way and self.chance(0.1),
             shares_client=not is_first and self.chance(0.4),
         )
 
     def disturbances(self, size: int, unit: float, span: float) -> list[Event]:
         rng, events = self.rng, []
-        if self.chance(0.4):
-            what = rng.choice(["restart", "drain", "kill", "kill"]) if size > 1 else "restart"
-            events.append(Event(what, rng.uniform(0.05, 0.6) * span, rng.randrange(size)))  # type: ignore[arg-type]
-        if self.chance(0.15):
+        if self.chance(0.1, departures=1, nothing=0.4):
+            what: Happening = rng.choice(("restart", "drain", "kill", "kill")) if size > 1 else "restart"
+            events.append(Event(what, rng.uniform(0.1, 0.8 if what == "kill" else 0.5) * span, rng.randrange(size)))
+        if self.chance(0.1, nothing=0.3):
             events.append(Event("outage", rng.uniform(0, 0.5) * span, None, min(rng.choice([0.5, 2]) * unit, 5)))
         return events
 
@@ -280,38 +316,31 @@ class _Drawing:
             callers=(Caller(way="one by one", jobs=jobs, starts_at=0.0),),
             events=(),
             is_idempotent=True,
-            features=tuple(each for each in features if self.chance(0.6)),
+            features=tuple(each for each in features if self.chance(0.75)),
         )
 
     # --- real worker processes
 
     def pool(self) -> History:
         """Draw a few seconds of real time, with deadlines that a loaded machine keeps too."""
-        rng, unit, size = self.rng, 0.2, self.rng.choice([3, 4])
-        callers, events = [], []
-        before = rng.choice(["nothing", "nothing", "bad requests", "outage"])
-        if before != "nothing":
-            jobs = [Job(next(self.numbers), 0.002, before == "outage") for _ in range(12 * size)]
-            callers.append(Caller(way="one by one", jobs=tuple(jobs), starts_at=0.0, timeout=10 * unit))
-        if before == "outage":
-            events.append(Event("outage", 0.0))  # until the first caller has ended
-        is_batch = self.chance(0.8 if before == "nothing" else 0.3)
-        max_calls = 12 if before == "nothing" and self.chance(0.4) else None
-        if is_batch:
-            longest = 20 * unit if max_calls is None and self.chance(0.7) else None
-            bad = self.chance(0.7 if longest else 0.3)
-            jobs = self.jobs(4 * size, unit, longest=longest, bad="some" if bad else "none")
-            callers.append(Caller(way=rng.choice(["scatter", "ordered scatter"]), jobs=tuple(jobs), starts_at=None))
-        if not is_batch or max_calls:
-            jobs = self.scheduled(self.jobs(6 * size, unit, longest=None, bad="none"), unit / size / 0.6, 1)
-            shares = bool(callers) and self.chance(0.5)
-            callers.append(
-                Caller(way="on schedule", jobs=tuple(jobs), starts_at=None, timeout=3.0, shares_client=shares)
-            )
-        if max_calls:
-            jobs = self.jobs(6 * size, unit, longest=None, bad="none")
-            callers.append(Caller(way="scatter", jobs=tuple(jobs), starts_at=None))
-            events += [Event("half-saved file", 0.0)] * self.chance(0.6)
+        unit, size, callers, events = 0.2, self.pick([3, 4]), [], []
+        troubles = ("inputs", "bad requests", "outage", "recycling", "inputs")
+        trouble = troubles[self.seed // 20 % len(troubles)]  # in turn, because there are few of these histories
+        if trouble in {"bad requests", "outage"}:
+            jobs = [Job(next(self.numbers), 0.002, trouble == "outage") for _ in range(self.pick([12, 15]) * size)]
+            callers.append(Caller(way="one by one", jobs=tuple(jobs), starts_at=0.0, timeout=3.0))
+            events += [Event("outage", 0.0)] * (trouble == "outage")  # until this caller has ended
+        else:
+            longest = 50 * unit if trouble == "inputs" and self.chance(0.8) else None
+            invalid = self.pick(["in a row", "in a row", "scattered"]) if trouble == "inputs" else "none"
+            jobs = self.jobs((5 if trouble == "inputs" else 12) * size, unit, longest=longest, invalid=invalid)
+            way: Way = self.rng.choice(("scatter", "ordered scatter"))
+            callers.append(Caller(way=way, jobs=tuple(jobs), starts_at=0.0))
+            events += [Event("half-saved file", 0.0)] * (trouble == "recycling" and self.chance(0.7))
+        jobs = self.scheduled(self.jobs(6 * size, unit, longest=None, invalid="none"), unit / size / 0.8, 1)
+        callers.append(
+            Caller(way="on schedule", jobs=tuple(jobs), starts_at=None, timeout=3.0, shares_client=self.chance(0.4))
+        )
         return History(
             seed=self.seed,
             kind="processes",
@@ -320,5 +349,5 @@ class _Drawing:
             callers=tuple(callers),
             events=tuple(events),
             is_idempotent=self.chance(0.6),
-            max_calls=max_calls,
+            max_calls=8 if trouble == "recycling" else None,
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from statistics import fmean
 
 from campaign.compare.callers import Record
@@ -16,11 +17,11 @@ class Measure(enum.Enum):
     INVALID_RERUNS = "repeated runs of invalid inputs"
     MEAN_WAIT = "mean seconds until a good result"
     DURATION = "seconds until the last response"
-    IDLE = "processes that run none of the later good jobs"
+    BUSIEST = "percent of the good jobs that the busiest process runs"
     BEHIND = "good jobs that end after the very long one"
 
 
-TIMES = {Measure.MEAN_WAIT, Measure.DURATION, Measure.IDLE, Measure.BEHIND}
+TIMES = {Measure.MEAN_WAIT, Measure.DURATION, Measure.BUSIEST, Measure.BEHIND}
 """The last two replace times for real processes, whose speed depends on the load of the machine."""
 SLOWER = 1.3
 
@@ -53,8 +54,8 @@ def _counts_for_times(history: History, caller: Caller, records: list[Record]) -
     if longest.seconds > 5 * history.job_seconds:
         ends = [records[job.number].finished or 0 for job in good]
         return {Measure.BEHIND: sum(end > (records[longest.number].finished or 0) for end in ends)}
-    used = {place for job in good[len(good) // 3 :] for place in records[job.number].places}
-    return {Measure.IDLE: len(history.machines) - len(used)}
+    runs = Counter(place for job in good for place in records[job.number].places)
+    return {Measure.BUSIEST: 100 * max(runs.values(), default=0) / max(runs.total(), 1)}
 
 
 def tolerated(history: History, what: Measure, released: float) -> float:
@@ -65,6 +66,6 @@ def tolerated(history: History, what: Measure, released: float) -> float:
         return SLOWER * released + one_job * (1 if what is Measure.DURATION else 0.25) + 4 * history.latency + 0.01
     if what is Measure.BEHIND:
         return released + len(history.machines)
-    if what is Measure.IDLE:
-        return released + 1
+    if what is Measure.BUSIEST:
+        return released + 20
     return 1.1 * released + 0.5

@@ -24,13 +24,20 @@ from campaign.compare.pools import service
 
 logging.disable(logging.CRITICAL)
 assert rpcnet.__file__ == {package!r}, "the worker process has imported another version"
-Worker = service({directory!r}, is_idempotent={is_idempotent})
+Worker = service({directory!r}, is_idempotent={is_idempotent}, batch={batch})
 """
-PATIENCE = 90.0
+PATIENCE, VERY_LONG = 90.0, 2.0
 
 
-def service(directory: str, *, is_idempotent: bool) -> type[Any]:
-    """Return the class of the worker processes, which append the start and the end of each run to a journal."""
+def service(directory: str, *, is_idempotent: bool, batch: int = 0) -> type[Any]:
+    """Return the class of the worker processes, which append the start and the end of each run to a journal.
+
+    The very long job ends early once the other good jobs of the ``batch`` have, so that its length suits any load.
+    """
+
+    def is_last() -> bool:
+        runs = map(str.split, Path(directory, "journal").read_text().splitlines())
+        return sum(run[0] == "end" and run[1] != str(WARM_UP) for run in runs) >= batch - 1
 
     def note(what: str, number: int) -> None:
         with Path(directory, "journal").open("a") as journal:
@@ -43,7 +50,9 @@ def service(directory: str, *, is_idempotent: bool) -> type[Any]:
             note("start", request[0])
             if Path(directory, "outage").exists():
                 raise OSError("the database is down")
-            time.sleep(request[1])
+            until = time.monotonic() + request[1]
+            while (left := until - time.monotonic()) > 0 and not (request[1] > VERY_LONG and is_last()):
+                time.sleep(min(left, 0.3))
             response = respond(request)
             note("end", request[0])
             return response
@@ -53,7 +62,10 @@ def service(directory: str, *, is_idempotent: bool) -> type[Any]:
 
 async def _scenario(history: History, directory: Path) -> Callers:
     callers, app = Callers(history, time.time), trio.Path(directory, "compared_app.py")
-    code = APP.format(package=rpcnet.__file__, directory=str(directory), is_idempotent=history.is_idempotent)
+    batch = sum(job.is_valid for job in history.callers[0].jobs)
+    code = APP.format(
+        package=rpcnet.__file__, directory=str(directory), is_idempotent=history.is_idempotent, batch=batch
+    )
     await app.write_text(code)
 
     async def end_outage() -> None:

@@ -5,14 +5,16 @@ The rules of this file:
 * Another value, a second run of a job that is not idempotent, and a crash count the first time.
 * Placement is random, so any other difference is only a suspicion, and the history is repeated with other simulation
   seeds. The suspicion ends as soon as the means are close.
-* It is confirmed if each of the first runs of the candidate is clearly worse than each of the release, or if in the
-  end nearly all pairs of runs agree (the Mann-Whitney test, at a level of about 0.0005).
+* It is confirmed if each of the first runs of the candidate is clearly worse than each of the release, or if the
+  Mann-Whitney test rules out chance. It also ends if that test shows no trend.
 * A candidate that serves clearly more good calls may take longer, and run more.
 """
 
 from __future__ import annotations
 
+import math
 import os
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from statistics import fmean
 
@@ -23,7 +25,9 @@ from campaign.compare.intended import CHANGES, Change
 from campaign.compare.measures import TIMES, Measure, measure, tolerated
 from campaign.compare.versions import RELEASES, Outcome, Version
 
-FIRST_RUNS, MOST_RUNS, AGREEING_PAIRS = 5, 10, 0.92
+FIRST_RUNS, MOST_RUNS = 5, 16
+TREND, PROOF = 1.0, 3.2
+"""In standard deviations. Chance exceeds the second once in 1,500 tests."""
 REAL_RUNS = 3
 """For real processes, which take seconds. Only a clear difference in all of them counts."""
 
@@ -45,9 +49,12 @@ class Figures:
         return f"caller {self.caller}, {self.what.value}: {_span(self.released)}{intended} -> {_span(self.candidate)}"
 
     @property
-    def agreement(self) -> float:
-        """The share of the pairs of runs in which the candidate is worse. A tie counts half."""
-        return fmean((new > old) + (new == old) / 2 for new in self.candidate for old in self.expected)
+    def evidence(self) -> float:
+        """By how many standard deviations the ranks of the candidate's runs are too high."""
+        values, runs = self.candidate + self.expected, len(self.candidate)
+        ranks = [sum((value > other) - (value < other) for other in values) for value in values]
+        deviation = math.sqrt(fmean(rank**2 for rank in ranks) * runs**2 / (2 * runs - 1))
+        return sum(ranks[:runs]) / deviation if deviation else 0.0
 
 
 def _span(values: list[float]) -> str:
@@ -91,10 +98,14 @@ class Comparison:
         ]
 
     def _is_worse(self, figures: Figures) -> bool:
-        return fmean(figures.candidate) > tolerated(self.history, figures.what, fmean(figures.expected))
+        return fmean(figures.candidate) > self._limit(figures, fmean)
 
     def is_always_worse(self, figures: Figures) -> bool:
-        return min(figures.candidate) > tolerated(self.history, figures.what, max(figures.expected))
+        return min(figures.candidate) > self._limit(figures, max)
+
+    def _limit(self, figures: Figures, summary: Callable[[list[float]], float]) -> float:
+        released = summary(figures.released)
+        return tolerated(self.history, figures.what, released) + summary(figures.expected) - released
 
     def certain_differences(self) -> list[str]:
         """Return what needs no repetition, of the latest run."""
@@ -132,13 +143,10 @@ def compare(history: History, release: Version, candidate: Version) -> Compariso
         if comparison.differences:
             break
         suspicions = comparison.suspicions()
-        is_last_of_many = run + 1 == most > first
-        comparison.differences = [
-            str(each)
-            for each in suspicions
-            if (run + 1 >= first and comparison.is_always_worse(each))
-            or (is_last_of_many and each.agreement >= AGREEING_PAIRS)
-        ]
+        if run + 1 >= first:
+            suspicions = [each for each in suspicions if each.evidence >= TREND]
+            proved = [each for each in suspicions if comparison.is_always_worse(each) or each.evidence >= PROOF]
+            comparison.differences = [str(each) for each in proved]
         if comparison.differences or not suspicions:
             break
     return comparison
