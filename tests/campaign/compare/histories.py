@@ -197,14 +197,16 @@ class _Drawing:
 
     def cluster(self) -> History:
         machines = self.machines()
-        around_drain = [1.0, 3, 3] if len(machines) == 1 else [0.1, 0.1, 0.3, 0.3, 3]  # only one node keeps its queue
+        around_drain = (
+            [1.0, 3, 3, 3] if len(machines) == 1 else [0.1, 0.3, 0.3, 0.3, 3]
+        )  # only one node keeps its queue
         unit = self.pick([0.005, 0.1, 1, 1, 3, 20], deadlines=[0.005, 0.03, 0.1, 0.1, 1], departures=around_drain)
         capacity = sum(each.slots / each.slowness for each in machines)
         callers = [self.caller(unit, machines, capacity, is_first=True)]
         others = self.pick([0, 1, 2], inputs=[0, 0, 1], deadlines=[0, 0, 1], departures=[0, 0, 0, 1])
         callers += [self.caller(unit, machines, capacity, is_first=False) for _ in range(others)]
         first = callers[0].jobs
-        span = max(first[-1].due, sum(min(job.seconds, 2 * unit) for job in first) / capacity, unit)
+        span = max(first[-1].due, sum(min(job.seconds, 2 * unit) + 4 * self.latency for job in first) / capacity, unit)
         events = (self.faults if self.kind == "broken" else self.disturbances)(len(machines), unit, span)
         if any(event.what == "hangs" for event in events):
             callers = [attrs.evolve(each, timeout=each.timeout or 10 * unit + 2 * span) for each in callers]
@@ -228,17 +230,14 @@ class _Drawing:
         )
 
     def machines(self) -> list[Machine]:
-        size = self.pick([1, 2, 3, 4], inputs=[2, 2, 3, 4, 4], deadlines=[1, 3, 4, 4], departures=[1, 2, 2, 3])
+        shapes = ["equal", "equal", "equal", "mixed"]
+        shape = self.pick([*shapes, "one large"], inputs=[*shapes, "one large", "one large"], departures=shapes)
+        size = self.pick([1, 2, 3, 4], inputs=[2, 3, 4, 4], deadlines=[1, 3, 4, 4], departures=[1, 2, 2])
         size += self.kind == "broken"
-        shape = self.pick(
-            ["equal", "equal", "mixed", "one large"],
-            inputs=["equal", "one large"] * 2 + ["mixed"],
-            departures=["equal"] * 3 + ["mixed"],
-        )
         if shape == "equal":
-            return [Machine(self.pick([1, 1, 2, 4], departures=[1, 2, 2]))] * size
+            return [Machine(self.pick([1, 1, 1, 2, 4], departures=[1, 2, 2]))] * size
         if shape == "one large":
-            return [Machine(12)] + [Machine(1)] * (size - 1)
+            return [Machine(12)] + [Machine(1)] * self.pick([1, 1, 2])
         return [Machine(self.pick([1, 2, 4]), self.pick([1, 1, 3])) for _ in range(size)]
 
     def caller(self, unit: float, machines: list[Machine], capacity: float, *, is_first: bool) -> Caller:
@@ -247,13 +246,17 @@ class _Drawing:
             batches + requests,
             inputs=batches if is_first else requests,
             deadlines=[*requests, "bursts", "bursts"],
-            departures=[*batches, "all at once", "all at once", "steady"],
+            departures=[*batches, *batches, "all at once", "steady"],
         )
         is_batch, slots = shape in batches, sum(each.slots for each in machines)
         is_large = (is_first and self.kind == "slow-link") or self.chance(
             0.3, inputs=0.1, deadlines=0.6, departures=0.55
         )
-        size = self.pick([30_000, 100_000, 200_000] if is_large else [0, 0, 2_000])
+        size = (
+            self.pick([30_000, 100_000, 200_000], departures=[30_000, 100_000, 100_000])
+            if is_large
+            else self.pick([0, 0, 2_000])
+        )
         budget = MAX_BYTES // (1 if is_first else 4)
         good = min(max(slots * self.pick([4, 8]), 20), 80) if is_batch else 6 if shape == "one by one" else 20
         good = min(good, max(budget // max(size, 1), 10), max(int(60 * capacity / unit), 6))
@@ -273,7 +276,8 @@ class _Drawing:
         elif shape == "bursts":
             jobs = self.scheduled(jobs, (3 * unit + self.pick([0, 2, 2, 2])) * good / len(jobs), min(slots, 4))
         size, is_upload = min(size, budget // len(jobs)), self.chance(0.8)
-        timeout = self.pick([2, 2, 5]) * unit * max(each.slowness for each in machines) + 0.05 + 15 * self.latency
+        slowest = unit * max(each.slowness for each in machines)
+        timeout = round(self.pick([1.7, 2, 5]) * slowest + 0.02 + 15 * self.latency, 3)
         return Caller(
             way=way,
             jobs=tuple(jobs),
@@ -290,7 +294,9 @@ class _Drawing:
         rng, events = self.rng, []
         if self.chance(0.1, departures=1, nothing=0.4):
             what: Happening = rng.choice(("restart", "drain", "kill", "kill")) if size > 1 else "restart"
-            events.append(Event(what, rng.uniform(0.1, 0.8 if what == "kill" else 0.5) * span, rng.randrange(size)))
+            events.append(
+                Event(what, rng.uniform(*(0.4, 0.9) if what == "kill" else (0.1, 0.5)) * span, rng.randrange(size))
+            )
         if self.chance(0.1, nothing=0.3):
             events.append(Event("outage", rng.uniform(0, 0.5) * span, None, min(rng.choice([0.5, 2]) * unit, 5)))
         return events
@@ -323,13 +329,15 @@ class _Drawing:
 
     def pool(self) -> History:
         """Draw a few seconds of real time, with deadlines that a loaded machine keeps too."""
-        unit, size, callers, events = 0.2, self.pick([3, 4]), [], []
+        unit, size, callers, events = 0.2, self.pick([3, 3, 4]), [], []
         troubles = ("inputs", "bad requests", "outage", "recycling", "inputs")
         trouble = troubles[self.seed // 20 % len(troubles)]  # in turn, because there are few of these histories
         if trouble in {"bad requests", "outage"}:
             jobs = [Job(next(self.numbers), 0.002, trouble == "outage") for _ in range(self.pick([12, 15]) * size)]
             callers.append(Caller(way="one by one", jobs=tuple(jobs), starts_at=0.0, timeout=3.0))
             events += [Event("outage", 0.0)] * (trouble == "outage")  # until this caller has ended
+            lone = self.jobs(self.pick([1, 1, 2]), unit, longest=None, invalid="none")  # traffic returns slowly
+            callers.append(Caller(way="one by one", jobs=tuple(lone), starts_at=None, shares_client=True))
         else:
             longest = 50 * unit if trouble == "inputs" and self.chance(0.8) else None
             invalid = self.pick(["in a row", "in a row", "scattered"]) if trouble == "inputs" else "none"

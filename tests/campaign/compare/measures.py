@@ -23,7 +23,7 @@ class Measure(enum.Enum):
 
 TIMES = {Measure.MEAN_WAIT, Measure.DURATION, Measure.BUSIEST, Measure.BEHIND}
 """The last two replace times for real processes, whose speed depends on the load of the machine."""
-SLOWER = 1.3
+SLOWER = 1.2
 
 
 def measure(history: History, caller: Caller, records: list[Record]) -> dict[Measure, float]:
@@ -62,10 +62,10 @@ def tolerated(history: History, what: Measure, released: float) -> float:
     """Return the highest value that is not clearly worse than that of the release."""
     if what in {Measure.MEAN_WAIT, Measure.DURATION}:
         # The order of the jobs shifts the end of a batch by one job. A further round trip or two is not clear harm.
-        one_job = history.job_seconds * max(each.slowness for each in history.machines)
-        return SLOWER * released + one_job * (1 if what is Measure.DURATION else 0.25) + 4 * history.latency + 0.01
+        jobs = max(each.slowness for each in history.machines) if what is Measure.DURATION else 0.1
+        return SLOWER * released + jobs * history.job_seconds + 4 * history.latency + 0.005
     if what is Measure.BEHIND:
         return released + len(history.machines)
     if what is Measure.BUSIEST:
         return released + 20
-    return 1.1 * released + 0.5
+    return 1.1 * released + 0.3

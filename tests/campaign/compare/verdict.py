@@ -41,7 +41,7 @@ class Figures:
     released: list[float]
     candidate: list[float]
     expected: list[float]
-    """The values of the release after the intended changes."""
+    """The values of the release after the most costly intended change."""
 
     def __str__(self) -> str:
         """Return the means, and the ranges if the runs differ."""
@@ -80,7 +80,8 @@ class Comparison:
                 expected = released = [each[what] for each in old]
                 for change in self.changes:
                     if what in change.measures:
-                        expected = [max(each, change.expected(self.history, caller, each)) for each in expected]
+                        raised = [change.expected(self.history, caller, each) for each in released]
+                        expected = [max(pair) for pair in zip(expected, raised, strict=True)]
                 found.append(Figures(index, what, released, [each[what] for each in new], expected))
         return found
 
