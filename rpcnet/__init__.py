@@ -367,5 +367,9 @@ class _Facade(ModuleType):
         if name != "service" or not isinstance(value, ModuleType):
             super().__setattr__(name, value)
 
+    def __reduce__(self) -> tuple[object, tuple[str]]:
+        """Be pickled by name, for a function that refers to ``rpcnet``. cloudpickle only does so for plain modules."""
+        return __import__, (__name__,)
+
 
 sys.modules[__name__].__class__ = _Facade
