@@ -18,6 +18,7 @@ nav:
       - Examples: source/examples/README.md
   - Use cases:
       - pipelines.md
+      - hosts.md
       - job-farm.md
       - availability.md
       - autoscaling.md
@@ -71,6 +72,7 @@ nav:
           - reference/nursery.md
           - reference/asyncio.md
           - reference/blocking.md
+          - reference/hosts.md
           - reference/connections.md
           - reference/testing.md
           - reference/balancing.md

@@ -49,7 +49,7 @@ LAYERS: tuple[tuple[str, ...], ...] = tuple(
         "_clients",
         (
             "node server connection cluster_connection call slow_calls client views statistics "
-            "_assembly _builtin _dashboard"
+            "_assembly _builtin _dashboard _hosts"
         ),
         "__init__",
         "_simulator ext",

@@ -1,4 +1,4 @@
-"""Turn a CSV file of orders into a Parquet report, on all cores of this machine or on a cluster."""
+"""Turn a CSV file of orders into a Parquet report, on all cores of this machine or on other machines."""
 
 from __future__ import annotations
 
@@ -38,7 +38,9 @@ def generate(directory: Path, rows: int) -> Path:
 def main() -> None:
     """Read the options, run the pipeline, and write its result."""
     parser = argparse.ArgumentParser(prog="python -m examples.pipeline", description=__doc__)
-    parser.add_argument("--seed", action="append", default=[], help="a node of a cluster; by default, workers run here")
+    place = parser.add_mutually_exclusive_group()
+    place.add_argument("--hosts", nargs="+", metavar="HOST", help="machines for ssh; by default, workers run here")
+    place.add_argument("--seed", action="append", default=[], help="a node of a running cluster")
     parser.add_argument("--data", type=Path, help="a directory with orders.csv and products.csv; by default generated")
     parser.add_argument("--rows", type=int, default=1_000_000, help="how many orders to generate")
     parser.add_argument("--chunk-rows", type=int, default=50_000, help="orders in one job")
@@ -48,8 +50,9 @@ def main() -> None:
         parser.error("--rows and --chunk-rows must be at least 1")
     with tempfile.TemporaryDirectory() as scratch:
         try:
-            result = report(options.data or generate(Path(scratch), options.rows), options.seed, options.chunk_rows)
-        except (BadFile, rpcnet.NotFound) as error:
+            data = options.data or generate(Path(scratch), options.rows)
+            result = report(data, options.seed, options.chunk_rows, options.hosts)
+        except (BadFile, rpcnet.NotFound, rpcnet.ConfigError, rpcnet.NodeCrashed) as error:
             sys.exit(str(error))
     result.to_parquet(options.output)
     print(f"{result.head()}\nwrote {len(result)} rows to {options.output}")

@@ -37,11 +37,11 @@ class Sales:
         return totals.assign(share=totals["cents"] / totals.groupby("month")["cents"].transform("sum"))
 
 
-def report(data: Path, seeds: list[str], chunk_rows: int) -> pd.DataFrame:
-    """Run both stages: on the cluster of the seeds, or without any on this machine."""
+def report(data: Path, seeds: list[str], chunk_rows: int, hosts: list[str] | None = None) -> pd.DataFrame:
+    """Run both stages: on the cluster of the seeds, on the hosts, or without either on this machine."""
     products = pd.concat(read_chunks(data / "products.csv", PRODUCTS, chunk_rows))
     chunks = read_chunks(data / "orders.csv", ORDERS, chunk_rows)
-    with connect_cluster(seeds) if seeds else start_workers(Sales) as cluster:
+    with connect_cluster(seeds) if seeds else start_workers(Sales, hosts=hosts) as cluster:
         with scatter(partial(cluster.method(Sales.summarize), products=products), chunks) as results:
             sums = pd.concat(list(tqdm(results, desc="chunks", disable=None)))
         regions = [rows for _, rows in sums.groupby("region")] or [sums]

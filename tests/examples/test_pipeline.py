@@ -54,6 +54,10 @@ def test_local_workers_give_the_result_of_plain_pandas(check_pipeline):
     check_pipeline(f"--rows={ROWS}")
 
 
+def test_a_host_gives_it(check_pipeline):
+    check_pipeline("--data=.", "--hosts", "localhost")
+
+
 def test_three_nodes_give_it_although_the_seed_is_killed_during_a_job(check_pipeline):
     Path("doomed.py").write_text(DOOMED)
     seed = []

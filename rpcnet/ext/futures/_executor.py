@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import sys
 import threading
 import weakref
@@ -14,7 +15,7 @@ from typing import Any, ParamSpec, TypeVar
 from rpcnet._util.checks import is_whole_number
 from rpcnet._util.hidden import Hidden, hides_variables
 from rpcnet.errors import ConfigError
-from rpcnet.ext.sync import start_workers
+from rpcnet.ext.sync import Host, start_workers
 from rpcnet.processes import MAX_WORKERS
 
 from ._dispatcher import Dispatcher
@@ -58,7 +59,12 @@ class ClusterExecutor(Executor):
     works in a notebook. Functions, arguments and results travel as pickles, so a worker can run code in the script.
 
     Args:
-        max_workers: how many processes, at most 256; by default one for each core that this program may use.
+        max_workers: how many processes, at most 256, on each host; by default one for each core that may be used.
+        hosts: the machines to use in place of this one: destinations of ssh, ``"localhost"``, or :class:`Host`. Each
+            gets a copy of the program's code. One that does not start, or has another minor version of Python, is
+            logged and left out.
+        install: whether pip installs rpcnet and the program's packages on the hosts, into cached environments.
+        include: further files, directories and glob patterns to copy to the hosts.
         initializer: runs in each process before its first task. If it raises, all tasks fail with ``BrokenExecutor``.
         initargs: its arguments.
         max_tasks_per_child: tasks after which a process is replaced. A chunk counts as one, so ``map`` then makes none
@@ -67,6 +73,7 @@ class ClusterExecutor(Executor):
 
     Raises:
         ConfigError: an argument is wrong, or this is Windows. It is a ``ValueError``.
+        NodeCrashed: no host could start; the message says why.
         TypeError: the initializer is not callable.
     """
 
@@ -75,6 +82,9 @@ class ClusterExecutor(Executor):
         self,
         max_workers: int | None = None,
         *,
+        hosts: Iterable[str | Host] | None = None,
+        install: bool = False,
+        include: Iterable[str | os.PathLike[str]] = (),
         initializer: Callable[..., object] | None = None,
         initargs: Iterable[object] = (),
         max_tasks_per_child: int | None = None,
@@ -87,6 +97,9 @@ class ClusterExecutor(Executor):
         cluster = start_workers(
             Tasks,
             workers=max_workers,
+            hosts=hosts,
+            install=install,
+            include=include,
             max_calls=self._max_tasks_per_child,
             arguments={"grant": grant},
         )

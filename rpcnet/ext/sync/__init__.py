@@ -30,6 +30,7 @@ from rpcnet import (
     SeedSource,
 )
 from rpcnet._clients.timeouts import CallTimeout
+from rpcnet._hosts.host import Host
 from rpcnet._util.middleware import check_middleware
 
 from ._calls import CallerIterator
@@ -42,6 +43,7 @@ __all__ = [
     "CallTimeout",
     "ClusterClient",
     "Connection",
+    "Host",
     "ScatterResults",
     "connect",
     "connect_cluster",
@@ -51,7 +53,7 @@ __all__ = [
     "start_workers",
 ]
 
-for _public in (CallTimeout, ClusterClient, Connection, ScatterResults, scatter, start_workers):
+for _public in (CallTimeout, ClusterClient, Connection, Host, ScatterResults, scatter, start_workers):
     _public.__module__ = __name__
 
 

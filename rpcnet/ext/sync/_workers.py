@@ -7,22 +7,25 @@ The rules of this file:
 * The node has a secret of its own, which is in no file and no variable. So no other program can join it or call it.
 * The time of both stands still while the program does, so that neither takes the other for dead; see ``_pauses.py``.
 * The client closes first. That cancels its jobs, so the node has nothing to wait for.
+* With ``hosts``, each host has such a node, and this program has only the client; see ``_hosts/``.
 """
 
 from __future__ import annotations
 
+import os
 import secrets
 import sys
-from collections.abc import AsyncGenerator, Iterable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import attrs
 
 import rpcnet
-from rpcnet import ClientCall, ConfigError, Middleware, ProcessPool, RetryPolicy, RpcConfig, Security
+from rpcnet import ClientCall, ConfigError, Middleware, NodeConfig, RetryPolicy, RpcConfig, Security
 from rpcnet._assembly.common import checked_config
+from rpcnet._assembly.local_pool import LocalPool
+from rpcnet._hosts.host import Host
 from rpcnet._net.security.identity import import_security
 from rpcnet._services.application import check_not_importing
 from rpcnet._util.hidden import hides_variables
@@ -31,32 +34,13 @@ from rpcnet._util.threads import current_turn
 from rpcnet.config import HIGHEST_MESSAGE_BYTES
 
 from ._clients import ClusterClient, OwnConnection
-from ._jobs import NEVER
+from ._jobs import NEVER, ThreadBridge
 from ._threads import ClientThread, Opener
 
 _PEER = "local workers"
+_NO_PICKLE = "a client from start_workers() belongs to its program and cannot be pickled"
 _DEFAULTS = RpcConfig(blocked_warning=3600.0)
 """The node would blame a handler whenever the program itself holds the GIL."""
-
-
-class _LocalPool(ProcessPool):
-    """A pool for a person who waits: the first batch uses all cores, and Ctrl-C frees them."""
-
-    _waits_for_all = True
-    _passes_warning_filters = True
-    _kill_cancelled_after = 1.0
-
-    @asynccontextmanager
-    async def served(self, security: Security, config: RpcConfig) -> AsyncGenerator[str, None]:
-        """Start the processes and then their node, and yield its address."""
-        from rpcnet._handlers.processes.launching import EagerLauncher  # noqa: PLC0415 - other clients do not need it
-
-        self._launcher = EagerLauncher(self.app, self.workers, self._roots)
-        async with (
-            self._launcher.started(),
-            rpcnet.Node("local", services=[self], security=security, config=rpcnet.NodeConfig(rpc=config)) as node,
-        ):
-            yield node.address
 
 
 class _OwnWorkers(OwnConnection):
@@ -73,7 +57,7 @@ class _OwnWorkers(OwnConnection):
         self._node.stop()
 
     def __getstate__(self) -> NoReturn:
-        raise TypeError("a client from start_workers() belongs to its program and cannot be pickled")
+        raise TypeError(_NO_PICKLE)
 
     def close(self) -> None:
         try:
@@ -82,6 +66,22 @@ class _OwnWorkers(OwnConnection):
             self._node.stop()
         if not sys.is_finalizing():
             self._node.join()
+
+
+class _OwnHosts(OwnConnection):
+    """A connection with hosts that end with it."""
+
+    def __init__(self, opener: Opener) -> None:
+        super().__init__(opener, "hosts")
+        self._pid = os.getpid()
+
+    def __getstate__(self) -> NoReturn:
+        raise TypeError(_NO_PICKLE)
+
+    def opened(self, until: float) -> tuple[ThreadBridge, Any]:
+        if os.getpid() != self._pid:  # it would start all hosts once more
+            raise ConfigError("a forked process cannot call the hosts of its parent: use threads instead")
+        return super().opened(until)
 
 
 def _local_config(given: RpcConfig | None) -> RpcConfig:
@@ -99,12 +99,15 @@ def start_workers(
     arguments: Mapping[str, object] | None = None,
     max_calls: int | None = None,
     max_memory_bytes: int | None = None,
+    hosts: Iterable[str | Host] | None = None,
+    install: bool = False,
+    include: Iterable[str | os.PathLike[str]] = (),
     timeout: float | None = None,
     config: RpcConfig | None = None,
     retry: RetryPolicy | None = None,
     middleware: Iterable[Middleware[ClientCall]] = (),
 ) -> ClusterClient:
-    """Start worker processes on this machine, wait for them, and return a client like that of :func:`connect_cluster`.
+    """Start worker processes, wait for them, and return a client like that of :func:`connect_cluster`.
 
     ``with start_workers(Jobs) as cluster: ...``. The processes end when the client closes, and at the latest with the
     program. The error of a job has its traceback. A cancelled job that goes on for a second is killed with its process.
@@ -112,10 +115,14 @@ def start_workers(
     Args:
         services: service classes; each process creates an object of each. If one is defined in the running script, the
             processes import that, so this call must be below ``if __name__ == "__main__":``.
-        workers: how many processes; by default one for each core that this program may use.
+        workers: how many processes, on each host; by default one for each core that may be used.
         arguments: keyword arguments for the constructor of a single class.
         max_calls: calls after which a process is replaced, which fails no call; None for no limit.
         max_memory_bytes: resident memory above which a process is replaced in the same way; None for no limit.
+        hosts: the machines to use in place of this one: destinations of ssh, ``"localhost"``, or :class:`Host`. Each
+            gets a copy of the program's code. One that does not start is logged and left out.
+        install: whether pip installs rpcnet and the program's packages on the hosts, into cached environments.
+        include: further files, directories and glob patterns to copy to the hosts.
         timeout: seconds that a call may take, unless its stub has another; by default there is no limit.
         config: limits and timeouts of the client and of the workers. ``tracebacks`` is always on, and
             ``max_message_bytes`` is 1 GiB instead of its usual default.
@@ -124,33 +131,45 @@ def start_workers(
 
     Raises:
         ConfigError: an argument is wrong, a class cannot be imported, or this is Windows.
-        NodeCrashed: no process could start; the message has the traceback.
+        NodeCrashed: no process or no host could start; the message says why.
     """
     check_not_importing()
     if current_turn() is not None:
         raise ConfigError("a simulation cannot start processes: give the services to one of its nodes")
     if not services or not all(isinstance(each, type) for each in services):
         raise ConfigError("start_workers takes service classes, as in start_workers(Jobs, workers=4, arguments={...})")
-    pool = _LocalPool(
-        services,
-        workers="auto" if workers is None else workers,
-        arguments=arguments,
-        max_calls=max_calls,
-        max_memory_bytes=max_memory_bytes,
+    count: Any = "auto" if workers is None else workers
+    pool = LocalPool(
+        services, workers=count, arguments=arguments, max_calls=max_calls, max_memory_bytes=max_memory_bytes
     )
     config = _local_config(config)
     security = import_security({"material": secrets.token_bytes(32), "cluster": "local", "loopback_only": True})
-    connect = partial(
-        rpcnet.connect_cluster, security=security, config=config, retry=retry, middleware=check_middleware(middleware)
-    )
+    settings: dict[str, Any] = {"retry": retry, "middleware": check_middleware(middleware)}
+    if hosts is None:
+        return _start_here(pool, security, config, timeout, settings)
+    from rpcnet._hosts.client import HostsAssembly, make_plan  # noqa: PLC0415 - other clients do not need it
+
+    plan = make_plan(hosts, pool, security, config, workers=workers, install=install, include=include)
+    assembly = HostsAssembly(name=None, security=security, config=plan.config, **settings)
+    source = _OwnHosts(partial(assembly.start_hosts, plan))
+    return _opened(ClusterClient(source, timeout, config), partial(source.opened, NEVER))
+
+
+def _start_here(
+    pool: LocalPool, security: Security, config: RpcConfig, timeout: float | None, settings: Mapping[str, Any]
+) -> ClusterClient:
+    connect: Callable[..., Any] = partial(rpcnet.connect_cluster, security=security, config=config, **settings)
     connect(["127.0.0.1:1"])  # checks the arguments, and connects to nothing
-    thread = ClientThread(partial(pool.served, security, config), _PEER, skips_pauses=True)
-    source = _OwnWorkers(lambda: connect([thread.opened(NEVER)[1]]), thread)
+    thread = ClientThread(partial(pool.served, security, NodeConfig(rpc=config)), _PEER, skips_pauses=True)
+    source = _OwnWorkers(lambda: connect([thread.opened(NEVER)[1].address]), thread)
     client = ClusterClient(source, timeout, config)
+    return _opened(client, thread.start, partial(thread.opened, NEVER), partial(source.opened, NEVER))
+
+
+def _opened(client: ClusterClient, *steps: Callable[[], object]) -> ClusterClient:
     try:
-        thread.start()
-        thread.opened(NEVER)
-        source.opened(NEVER)
+        for step in steps:
+            step()
     except BaseException:
         client.close()
         raise

@@ -1,0 +1,47 @@
+"""The pool of ``start_workers``, with a node of its own: in a thread of the script, or in a process on a host."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING
+
+import attrs
+
+from rpcnet._net.security.identity import Security
+from rpcnet.config import NodeConfig
+from rpcnet.processes import ProcessPool
+
+if TYPE_CHECKING:
+    from rpcnet.node import Node
+
+
+class LocalPool(ProcessPool):
+    """A pool for a person who waits: the first batch uses all cores, and Ctrl-C frees them."""
+
+    _waits_for_all = True
+    _passes_warning_filters = True
+    _kill_cancelled_after = 1.0
+
+    def use_copy(self, copy: str, workers: int) -> None:
+        """Prepare a pool that was sent to a host, where the program's files are below a directory."""
+        self.workers, self._roots = workers, []  # the host's sys.path leads to all modules
+        if (script := self._inheritance.script) is not None:
+            path = os.fsencode(copy) + os.path.normpath(script.path)
+            self._inheritance = attrs.evolve(self._inheritance, script=script._replace(path=path))
+
+    @asynccontextmanager
+    async def served(
+        self, security: Security, config: NodeConfig, name: str = "local", tags: Mapping[str, str] | None = None
+    ) -> AsyncGenerator[Node, None]:
+        """Start the processes and then their node, and yield that."""
+        from rpcnet._handlers.processes.launching import EagerLauncher  # noqa: PLC0415 - other clients do not need it
+        from rpcnet.node import Node  # noqa: PLC0415 - as above
+
+        self._launcher = EagerLauncher(self.app, self.workers, self._roots)
+        async with (
+            self._launcher.started(),
+            Node(name, services=[self], tags=tags, security=security, config=config) as node,
+        ):
+            yield node

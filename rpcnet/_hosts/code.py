@@ -1,0 +1,198 @@
+"""Finds the program's own files, of which each host gets a copy.
+
+The rules of this file:
+
+* A *root* is an entry of ``sys.path`` that does not belong to an environment. All modules below it are copied, since
+  the program may import them later. So are editable installs, and modules that were imported from anywhere else.
+* The search enters a directory if its name can be imported. It gives up at the second level without a module, so that a
+  tree of data costs little.
+* Hidden files and environments are left out. So is rpcnet, which a host has or installs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import importlib.util
+import os
+import sys
+import sysconfig
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec
+from pathlib import Path
+
+import attrs
+
+from rpcnet._services.scripts import running_script
+from rpcnet.errors import ConfigError
+
+from .keeper.copies import pack
+from .packages import editable_modules
+
+MAX_BYTES, MAX_FILES = 64 << 20, 20_000
+_SUFFIXES = (".py", *EXTENSION_SUFFIXES)
+_NOT_CODE = ("__pycache__", "node_modules", "site-packages", "dist-packages")
+_RPCNET = Path(__file__).parents[1]
+_LOOSE = "/_modules"
+"""The root for a package whose directory has another name, as some editable installs arrange."""
+
+
+@attrs.frozen
+class Code:
+    """The program's own files at one moment."""
+
+    archive: bytes = attrs.field(repr=False)
+    first_roots: list[str]
+    """Those that come before the standard library."""
+    later_roots: list[str]
+
+
+def collect_code(include: Iterable[str | os.PathLike[str]]) -> Code:
+    """Read the program's own modules, and the files, directories and patterns of ``include``.
+
+    Raises:
+        ConfigError: an entry of ``include`` does not exist, a file cannot be read, or there is too much.
+    """
+    files = _Files()
+    first, later = _roots()
+    for root in first + later:
+        files.add_modules(root, str(root))
+    for name, location in _modules_elsewhere(first + later):
+        has_its_name = location.name.partition(".")[0] == name
+        root = location.parent if has_its_name else Path(_LOOSE)
+        files.add_modules(location, str(location if has_its_name else root / f"{name}{location.suffix}"))
+        later.append(root)
+    for path in own_module_files():  # whatever the search has missed
+        files.add(path, str(path))
+    script = running_script()
+    if script is not None:
+        files.add(path := _absolute(os.fsdecode(script.path)), str(path))
+    for path in _included(include):
+        files.add(path, str(path))
+    try:
+        archive = pack(files.paths)
+    except OSError as error:
+        raise ConfigError(f"cannot copy {error.filename} to the hosts: {error.strerror}") from None
+    return Code(archive, list(map(str, first)), list(map(str, dict.fromkeys(later))))
+
+
+def own_module_files() -> list[Path]:
+    """Return the files of the program's own modules that have been imported."""
+    return [_absolute(spec.origin) for spec in _own_specs() if spec.origin is not None]
+
+
+class _Files:
+    """Files by their paths in the archive, up to the limits."""
+
+    def __init__(self) -> None:
+        self.paths: dict[str, Path] = {}
+        self._sizes = Counter[Path]()
+        self._size = 0
+
+    def add(self, path: Path, name: str) -> None:
+        if name.lstrip("/") in self.paths or not path.is_file():
+            return
+        self.paths[name.lstrip("/")], size = path, path.stat().st_size
+        self._sizes[path.parent] += size
+        self._size += size
+        if self._size > MAX_BYTES or len(self.paths) > MAX_FILES:
+            largest = ", ".join(f"{place} ({size >> 10} KiB)" for place, size in self._sizes.most_common(3))
+            raise ConfigError(
+                f"the code and include= exceed {MAX_BYTES >> 20} MiB or {MAX_FILES} files, with most in {largest}: "
+                "give the script a directory of its own, and pass data as arguments"
+            )
+
+    def add_modules(self, path: Path, name: str, above: tuple[Path, ...] = (), barren: int = 0) -> None:
+        """Add a file, or the modules below a directory, which has ``barren`` parents in a row without modules."""
+        if not os.path.isdir(path):  # noqa: PTH112 - Path raises if it has no permission
+            return self.add(path, name) if os.access(path, os.R_OK) else None
+        if (real := path.resolve()) in above or real == _RPCNET.resolve():
+            return None
+        entries = _entries(path)
+        modules = [each for each in entries if each.name.endswith(_SUFFIXES)]
+        barren = 0 if modules or not above else barren + 1
+        packages = [each for each in entries if each.name.isidentifier() and barren < 2 and _is_plain_directory(each)]
+        for each in modules + packages:
+            self.add_modules(Path(each), f"{name}/{each.name}", (*above, real), barren)
+        return None
+
+
+def _absolute(path: str) -> Path:
+    """Return a path without ``..``, but with its symbolic links, as ``__file__`` has them."""
+    return Path(os.path.abspath(path))  # noqa: PTH100 - see above
+
+
+def _entries(directory: Path) -> list[os.DirEntry[str]]:
+    with contextlib.suppress(OSError), os.scandir(directory) as entries:
+        return [each for each in entries if not each.name.startswith(".")]
+    return []
+
+
+def _is_plain_directory(entry: os.DirEntry[str]) -> bool:
+    marks = (os.path.join(entry.path, mark) for mark in ("pyvenv.cfg", "conda-meta"))  # noqa: PTH118 - as below
+    with contextlib.suppress(OSError):
+        return entry.is_dir() and entry.name not in _NOT_CODE and not any(map(os.path.exists, marks))
+    return False
+
+
+def _environment() -> tuple[str, ...]:
+    """Return the directories of the standard library and of installed packages, each with a final separator."""
+    places = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "scripts")]
+    places += [str(Path(os.__file__).parent), str(_RPCNET)]
+    for index, entry in enumerate(_absolute(str(each)) for each in sys.path):
+        if {"site-packages", "dist-packages"} & set(entry.parts) or (index > 0 and any(entry.glob("*.dist-info"))):
+            places.append(str(entry))
+    return tuple(f"{place}{os.sep}" for place in places)
+
+
+def _roots() -> tuple[list[Path], list[Path]]:
+    """Return the roots before the standard library, and those after it."""
+    first: list[Path] = []
+    later: list[Path] = []
+    roots, environment, standard = first, _environment(), Path(os.__file__).parent
+    for index, entry in enumerate(_absolute(str(each)) for each in sys.path):
+        is_checkout = index > 0 and entry == _RPCNET.parent  # of rpcnet, whose tests are no part of the program
+        if entry == standard:
+            roots = later
+        elif not (is_checkout or f"{entry}{os.sep}".startswith(environment) or entry in first + later):
+            roots += [entry] if os.access(entry, os.R_OK) else []
+    return first, later
+
+
+def _own_specs() -> Iterator[ModuleSpec]:
+    environment = _environment()
+    for module in list(sys.modules.values()):
+        with contextlib.suppress(AttributeError):  # any other access would make a lazy module load
+            spec = object.__getattribute__(module, "__spec__")
+            if spec.has_location and not spec.origin.startswith(environment) and "site-packages" not in spec.origin:
+                yield spec
+
+
+def _modules_elsewhere(roots: list[Path]) -> Iterator[tuple[str, Path]]:
+    """Yield the names and the locations of the top-level modules and packages to which no root leads."""
+    names = [spec.name.partition(".")[0] for spec in _own_specs()] + editable_modules()
+    environment = _environment()
+    for name in dict.fromkeys(names):
+        with contextlib.suppress(ImportError, ValueError):
+            spec = importlib.util.find_spec(name)
+            found = [] if spec is None else spec.submodule_search_locations or [str(spec.origin)] * spec.has_location
+            for location in (_absolute(str(each)) for each in found):
+                if location.parent not in roots and not f"{location}{os.sep}".startswith(environment):
+                    yield name, location
+
+
+def _included(include: Iterable[str | os.PathLike[str]]) -> Iterator[Path]:
+    for entry in include:
+        given = os.path.expanduser(entry)  # noqa: PTH111 - Path would raise for an unknown user
+        found = [given] if os.path.lexists(given) else glob.glob(given, recursive=True)  # noqa: PTH207 - skips hidden
+        if not any(map(os.path.exists, found)):
+            raise ConfigError(f"include: {given!r} matches no file" + f" in {Path.cwd()}" * (given[:1] != os.sep))
+        for path in map(_absolute, found):
+            yield from _files_below(path, ()) if path.is_dir() else [path]
+
+
+def _files_below(directory: Path, above: tuple[Path, ...]) -> Iterator[Path]:
+    if (real := directory.resolve()) not in above:
+        for entry in _entries(directory):
+            yield from _files_below(Path(entry), (*above, real)) if _is_plain_directory(entry) else [Path(entry)]

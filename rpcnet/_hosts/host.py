@@ -1,0 +1,112 @@
+"""A machine on which a script starts worker processes."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import attrs
+
+from rpcnet._util.checks import is_number, is_whole_number
+from rpcnet.errors import ConfigError
+from rpcnet.processes import MAX_WORKERS
+
+LOCALHOST = "localhost"
+_MAX_NAME_CHARS = 100
+_MAX_HOSTS = 256
+
+
+def _as_text(value: Any) -> Any:
+    return os.fspath(value) if isinstance(value, os.PathLike) else value
+
+
+def _as_words(value: Any) -> Any:
+    return tuple(map(_as_text, value)) if isinstance(value, (list, tuple)) else value
+
+
+def _is_text(value: object) -> bool:
+    return isinstance(value, str) and bool(value) and "\0" not in value
+
+
+@attrs.frozen
+class Host:
+    """An entry of ``hosts=`` with settings of its own: ``Host("gpu", workers=1, tags={"gpu": "yes"})``.
+
+    Raises:
+        ConfigError: an argument is wrong; the message names it.
+    """
+
+    name: str
+    """The destination for ssh, such as ``"m1"`` or ``"ana@10.0.0.7"``, or ``"localhost"`` for this machine without ssh.
+
+    It is also the name of the host's node, and marks its output.
+    """
+    workers: int | None = attrs.field(default=None, kw_only=True)
+    """The number of worker processes; by default that of the client, or else one for each core of the host."""
+    python: str | None = attrs.field(default=None, kw_only=True, converter=_as_text)
+    """The path or the name of the host's Python; by default the script's own path if it exists, or else ``python3``."""
+    directory: str | None = attrs.field(default=None, kw_only=True, converter=_as_text)
+    """The working directory of jobs; by default that of the script if the host has it, or else the home directory."""
+    tags: Mapping[str, str] = attrs.field(factory=dict, kw_only=True, hash=False)
+    """The tags of the host's node, which ``where=`` selects."""
+    command: Sequence[str] | None = attrs.field(default=None, kw_only=True, converter=_as_words)
+    """A command in place of ssh, such as ``["kubectl", "exec", "-i", "my-pod", "--"]``. ``sh`` is appended to it."""
+    start_timeout: float = attrs.field(default=30.0, kw_only=True)
+    """Seconds for the command to start Python on the host. Installing packages and importing code do not count."""
+
+    def __attrs_post_init__(self) -> None:
+        """Check the fields."""
+        name = self.name
+        if not (_is_text(name) and name.isprintable() and len(name) <= _MAX_NAME_CHARS):
+            raise ConfigError(f"Host({name!r}): the name must be a str of 1 to {_MAX_NAME_CHARS} printable characters")
+        if name.startswith("-") or (self.command is None and not all(c.isalnum() or c in "@._-:/[]%+" for c in name)):
+            raise ConfigError(
+                f"Host({name!r}): the name must be a destination of ssh, such as 'ana@m1'; put options into "
+                "~/.ssh/config, or into command=['ssh', ...]"
+            )
+        for field, rule in self._broken_rules():
+            raise ConfigError(f"Host({name!r}, {field}={getattr(self, field)!r}): must be {rule}")
+
+    def _broken_rules(self) -> Iterable[tuple[str, str]]:
+        tags: object = self.tags
+        if self.workers is not None and not (is_whole_number(self.workers) and 1 <= self.workers <= MAX_WORKERS):
+            yield "workers", f"a whole number from 1 to {MAX_WORKERS}"
+        for field in ("python", "directory"):
+            if getattr(self, field) is not None and not _is_text(getattr(self, field)):
+                yield field, "a path"
+        if not (isinstance(tags, Mapping) and all(isinstance(each, str) for pair in tags.items() for each in pair)):
+            yield "tags", "a dict[str, str]"
+        if self.command is not None and not (isinstance(self.command, tuple) and all(map(_is_text, self.command))):
+            yield "command", "a list of strings, such as ['srun', '--ntasks=1']"
+        if not (is_number(self.start_timeout) and self.start_timeout > 0):
+            yield "start_timeout", "a number of seconds above 0"
+
+
+def is_local(host: Host) -> bool:
+    """Return whether a host is this machine, without a command."""
+    return host.name == LOCALHOST and host.command is None
+
+
+def hosts_by_name(hosts: Iterable[str | Host]) -> dict[str, Host]:
+    """Return hosts by the names of their nodes. A name that repeats gets a number, as in ``m1#2``.
+
+    Raises:
+        ConfigError: it is not a list of hosts.
+    """
+    given: object = hosts
+    if isinstance(given, (str, bytes)) or not isinstance(given, Iterable):
+        raise ConfigError(f"hosts = {hosts!r}: must be a list, as in hosts=['localhost', 'm1']")
+    named: dict[str, Host] = {}
+    counts = Counter[str]()
+    for entry in hosts:
+        host = entry if isinstance(entry, Host) else Host(entry)
+        name = host.name
+        while name in named:
+            counts[host.name] += 1
+            name = f"{host.name}#{counts[host.name] + 1}"
+        named[name] = host
+    if not 1 <= len(named) <= _MAX_HOSTS:
+        raise ConfigError(f"hosts: must have 1 to {_MAX_HOSTS} entries, not {len(named)}")
+    return named

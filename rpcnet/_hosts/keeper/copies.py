@@ -1,0 +1,96 @@
+"""Archives of files, and the temporary directory with a host's copy of the code.
+
+The rules of this file:
+
+* The copy of ``/a/b.py`` is ``DIRECTORY/code/a/b.py``, so paths relative to ``__file__`` keep their meaning.
+* A job may write beside its module. Such files are never deleted. They are recognized by their modification time,
+  because all copied files get the same one, far in the past.
+* A keeper holds a lock on the file ``lease`` in its directory, and ends when that file is gone. That is how its
+  successor ends it after a lost connection, which only the script may have noticed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pickle
+import shutil
+import sys
+import time
+import zlib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import IO
+
+CODE, LEASE = "code", "lease"
+_COPIED_AT = 946_684_800  # the year 2000
+_SUCCESSION_TIMEOUT = 15.0
+
+
+class StartFailure(Exception):
+    """A host cannot start; the message has the cause and the remedy."""
+
+
+def pack(files: Mapping[str, Path]) -> bytes:
+    """Return an archive of files, given by their relative paths in it."""
+    entries = [(os.fsencode(name), os.access(path, os.X_OK), path.read_bytes()) for name, path in files.items()]
+    return zlib.compress(pickle.dumps(entries), 1)
+
+
+def unpack(archive: bytes, directory: Path) -> None:
+    """Write the files of an archive into a directory."""
+    for name, is_executable, content in pickle.loads(zlib.decompress(archive)):  # noqa: S301 - from the script
+        path = directory / os.fsdecode(name)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            path.write_bytes(content)
+        except OSError:
+            path.unlink(missing_ok=True)  # or it would count as the file of a job
+            raise
+        if is_executable:
+            path.chmod(0o755)
+        os.utime(path, (_COPIED_AT, _COPIED_AT))
+
+
+def try_lock(file: IO[bytes], *, is_shared: bool = False) -> bool:
+    """Lock a file until it is closed, or return False if another process has locked it."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+    import fcntl  # noqa: PLC0415 - Windows lacks it
+
+    try:
+        fcntl.flock(file, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def end_predecessor(directory: Path) -> None:
+    """Make the keeper of a directory end, and wait a while for that. It may have died, or run on another machine."""
+    with contextlib.suppress(OSError), (directory / LEASE).open("rb+") as lease:
+        (directory / LEASE).unlink()
+        until = time.monotonic() + _SUCCESSION_TIMEOUT
+        while not try_lock(lease) and time.monotonic() < until:
+            time.sleep(0.05)
+
+
+def remove_copy(directory: Path) -> str:
+    """Remove a keeper's directory. Move what jobs have written to the working directory, and return a notice of it."""
+    written: list[str] = []
+    for parent, _, names in os.walk(directory / CODE, topdown=False):
+        for path in (Path(parent, name) for name in names):
+            with contextlib.suppress(OSError):
+                if path.parent.name == "__pycache__" or path.lstat().st_mtime == _COPIED_AT:
+                    path.unlink()
+                else:
+                    written.append(str(path))
+        with contextlib.suppress(OSError):  # it is not empty
+            Path(parent).rmdir()
+    if not written:
+        shutil.rmtree(directory, ignore_errors=True)
+        return ""
+    kept = Path(os.path.commonpath([Path(path).parent for path in written]))
+    with contextlib.suppress(OSError):  # otherwise they stay where they are
+        kept = Path(shutil.move(kept, Path.cwd() / f"{directory.name}-files"))
+        shutil.rmtree(directory, ignore_errors=True)
+    return f"jobs have written into the temporary copy of the code, as to {Path(written[0]).name}; see {kept}"

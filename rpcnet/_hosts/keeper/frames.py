@@ -1,0 +1,78 @@
+"""The messages between a script and the keeper of a host: a kind, a length and that many bytes.
+
+The script sends pickles, because it runs its code on the host anyway. The keeper sends only bytes, text and JSON, so
+that a host cannot run code in the script.
+"""
+
+from __future__ import annotations
+
+import enum
+import struct
+
+_HEADER = struct.Struct("!BI")
+READ_BYTES = 256 << 10
+HEARTBEAT_INTERVAL = 1.0
+
+
+class Kind(enum.IntEnum):
+    """What a frame contains. No value is a character of text, so that stray output is not taken for a frame."""
+
+    DATAGRAM = 0xF5
+    """One of QUIC, in either direction."""
+    HEARTBEAT = 0xF6
+    """Nothing, in either direction."""
+    START = 0xF7
+    """To the keeper: the pickled settings, with the code."""
+    PACKAGES = 0xF8
+    """From the keeper: nothing, to ask for rpcnet and pip. To the keeper: the archive of these."""
+    DIRECTORY = 0xF9
+    """From the keeper: the path of its temporary directory."""
+    READY = 0xFA
+    """From the keeper: its node takes calls. The versions of the installed packages, as JSON."""
+    FAILED = 0xFB
+    """From the keeper: why it ends."""
+    NOTICE = 0xFC
+    """From the keeper: a warning."""
+    STDOUT = 0xFD
+    STDERR = 0xFE
+
+
+_KINDS = {kind.value: kind for kind in Kind}
+
+
+class FrameError(Exception):
+    """The stream contains something other than frames; the message shows it."""
+
+
+def encode_frame(kind: Kind, data: bytes = b"") -> bytes:
+    """Return the bytes of a frame."""
+    return _HEADER.pack(kind, len(data)) + data
+
+
+class FrameReader:
+    """Splits a stream into frames of at most ``max_bytes``."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
+        self._buffer = bytearray()
+
+    def feed(self, data: bytes) -> list[tuple[Kind, bytes]]:
+        """Return the frames that are complete with these bytes.
+
+        Raises:
+            FrameError: the stream is damaged.
+        """
+        self._buffer += data
+        frames, at = [], 0
+        with memoryview(self._buffer) as view:
+            while len(view) - at >= _HEADER.size:
+                number, size = _HEADER.unpack_from(view, at)
+                if number not in _KINDS or size > self._max_bytes:
+                    raise FrameError(repr(bytes(view[at : at + 80])))
+                end = at + _HEADER.size + size
+                if end > len(view):
+                    break
+                frames.append((_KINDS[number], bytes(view[end - size : end])))
+                at = end
+        del self._buffer[:at]
+        return frames

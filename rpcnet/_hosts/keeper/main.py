@@ -1,0 +1,301 @@
+"""The keeper: prepares its host, starts a node, forwards the node's datagrams and output, and leaves nothing behind.
+
+The rules of this file:
+
+* It ends when its input ends, on a signal, when its node ends, when a successor asks for that, or after an hour without
+  a byte from the script. It cannot tell a suspended script from an unreachable one, so that time is long.
+* Any write to the script may block forever. So each job has its own thread, and cleaning up never waits for a write.
+* Its UDP socket is connected to the node's, so no other program can send anything to the script.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import json
+import os
+import pickle
+import queue
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+import traceback
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import IO, Any, NamedTuple, NoReturn
+
+from .copies import CODE, LEASE, StartFailure, end_predecessor, remove_copy, try_lock, unpack
+from .environments import Environment, Installation, installed_versions
+from .frames import HEARTBEAT_INTERVAL, READ_BYTES, FrameReader, Kind, encode_frame
+
+ABANDONED_AFTER = 3600.0
+STOP_TIMEOUT = 7.0
+"""Seconds for the node to leave its services, after which it is killed."""
+_FAREWELL_TIMEOUT = 1.0
+_SOCKET_BYTES = 4 << 20
+_DATAGRAMS_PER_WRITE = 16
+_INSTALL = "pass install=True, or choose another Python with Host(python=...)"
+
+
+class Settings(NamedTuple):
+    """What a script tells a keeper. It is sent as a plain tuple, because this module has another name on the host."""
+
+    version: str
+    """That of rpcnet."""
+    code: bytes
+    """An archive."""
+    node: bytes
+    """The settings of the node, which the keeper does not read."""
+    directory: str | None
+    """The working directory that the user has chosen."""
+    script_directory: str
+    installation: tuple[Any, ...] | None
+    predecessor: str | None
+    """The temporary directory of the last keeper that the script has lost on this host."""
+
+
+class Keeper:
+    """The state that the threads of the keeper share."""
+
+    def __init__(self) -> None:
+        self._sending = threading.Lock()
+        self._changing = threading.Lock()
+        """Held while files are stored or a process starts, and forever once the keeper ends."""
+        self._messages: queue.SimpleQueue[bytes] = queue.SimpleQueue()
+        self._heard_at = time.monotonic()
+        self._directory: Path | None = None
+        self._locks: list[IO[bytes]] = []
+        self._child: subprocess.Popen[bytes] | None = None
+        self._output: list[threading.Thread] = []
+        self._socket = socket.socket(type=socket.SOCK_DGRAM)
+
+    def run(self) -> NoReturn:
+        """Serve the script until the process ends."""
+        if sys.platform == "win32":
+            raise NotImplementedError
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            signal.signal(number, lambda number, _: self._start(self._end, f"has got {signal.Signals(number).name}"))
+        for job in (self._receive, self._serve, self._send_heartbeats):
+            self._start(job)
+        while time.monotonic() < self._heard_at + ABANDONED_AFTER:
+            if self._directory is not None and not (self._directory / LEASE).exists():
+                self._end(f"has lost its copy of the code, {self._directory}")
+            time.sleep(0.25)
+        self._end(f"has not heard from the script for {ABANDONED_AFTER:g} s")
+
+    def _start(self, job: Callable[..., object], *args: object) -> threading.Thread:
+        def run() -> None:
+            try:
+                job(*args)
+            except StartFailure as failure:
+                self._end(str(failure))
+            except Exception:  # noqa: BLE001 - the script reports it
+                self._end(f"has failed:\n{traceback.format_exc()}")
+
+        thread = threading.Thread(target=run, daemon=True)
+        thread.start()
+        return thread
+
+    def _end(self, reason: str = "") -> NoReturn:
+        self._changing.acquire()
+        try:
+            if (child := self._child) is not None and child.poll() is None:
+                _stop(child)
+            notice = "" if self._directory is None else remove_copy(self._directory)
+            self._start(self._say_farewell, notice, reason).join(2 * _FAREWELL_TIMEOUT)
+        finally:
+            os._exit(bool(reason))
+
+    # --- the tunnel
+
+    def _send(self, kind: Kind, content: bytes | str = b"") -> None:
+        self._write(encode_frame(kind, content.encode(errors="replace") if isinstance(content, str) else content))
+
+    def _write(self, data: bytes) -> None:
+        with self._sending, contextlib.suppress(OSError):  # the input ends too
+            rest = memoryview(data)
+            while rest:
+                rest = rest[os.write(1, rest) :]
+
+    def _receive(self) -> None:
+        reader = FrameReader(1 << 32)
+        with contextlib.suppress(OSError):
+            while data := sys.stdin.buffer.read1(READ_BYTES):  # type: ignore[union-attr]
+                self._heard_at = time.monotonic()
+                for kind, content in reader.feed(data):
+                    if kind is Kind.DATAGRAM:
+                        with contextlib.suppress(OSError):  # it is lost, as on any network
+                            self._socket.send(content)
+                    elif kind is not Kind.HEARTBEAT:
+                        self._messages.put(content)
+        self._end()
+
+    def _send_heartbeats(self) -> None:
+        while True:
+            self._send(Kind.HEARTBEAT)
+            time.sleep(HEARTBEAT_INTERVAL)
+
+    def _send_datagrams(self) -> None:
+        if sys.platform == "win32":
+            raise NotImplementedError
+        while True:
+            frames: list[bytes] = []
+            with contextlib.suppress(BlockingIOError, ConnectionRefusedError):
+                while len(frames) < _DATAGRAMS_PER_WRITE:
+                    datagram = self._socket.recv(65536, socket.MSG_DONTWAIT if frames else 0)
+                    frames.append(encode_frame(Kind.DATAGRAM, datagram))
+            self._write(b"".join(frames))
+
+    def _send_output(self, kind: Kind, pipe: IO[bytes]) -> None:
+        while data := os.read(pipe.fileno(), 65536):
+            self._send(kind, data)
+
+    def _say_farewell(self, notice: str, reason: str) -> None:
+        for thread in self._output:
+            thread.join(_FAREWELL_TIMEOUT / 2)
+        if notice:
+            self._send(Kind.NOTICE, notice)
+        if reason:
+            self._send(Kind.FAILED, reason[-100_000:])
+
+    # --- the node
+
+    def _serve(self) -> None:
+        settings = Settings(*pickle.loads(self._messages.get()))  # noqa: S301 - from the script
+        _enter_directory(settings)
+        if settings.predecessor is not None:
+            end_predecessor(Path(settings.predecessor))
+            if notice := remove_copy(Path(settings.predecessor)):
+                self._send(Kind.NOTICE, notice)
+        if settings.installation is None:
+            _check_rpcnet(settings.version)
+        python = sys.executable if settings.installation is None else self._install(settings.installation)
+        self._send(Kind.DIRECTORY, os.fsencode(directory := self._store(settings.code)))
+        node, report = self._start_node(python, directory, settings.node)
+        del settings
+        versions = installed_versions()
+        if not (line := report.readline()):
+            raise StartFailure(
+                f"could not start its node ({_status(node.wait())}); if a package is missing, {_INSTALL}"
+            )
+        if "error" in (answer := json.loads(line)):
+            raise StartFailure(answer["error"])
+        for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
+            with contextlib.suppress(OSError):
+                self._socket.setsockopt(socket.SOL_SOCKET, option, _SOCKET_BYTES)
+        self._socket.connect(("127.0.0.1", answer["port"]))
+        self._start(self._send_datagrams)
+        self._send(Kind.READY, json.dumps(versions))
+        self._end(f"has lost its node ({_status(node.wait())})")
+
+    def _store(self, code: bytes) -> Path:
+        try:
+            with self._changing:
+                directory = Path(tempfile.mkdtemp(prefix="rpcnet-")).resolve()
+                try:
+                    self._locks.append(lease := (directory / LEASE).open("wb"))
+                finally:
+                    self._directory = directory
+                with contextlib.suppress(OSError):  # the file system has no locks, so a successor does not wait
+                    try_lock(lease)
+                unpack(code, directory / CODE)
+        except OSError as error:
+            place = tempfile.tempdir or "a temporary directory"
+            raise StartFailure(
+                f"cannot store the code in {place}: {error.strerror}; make room, or set TMPDIR"
+            ) from None
+        return directory
+
+    def _install(self, installation: tuple[Any, ...]) -> str:
+        environment = Environment(Installation(*installation))
+
+        def fetch_packages() -> bytes:
+            self._send(Kind.PACKAGES)
+            self._send(Kind.STDERR, f"installing packages into {environment.directory}\n")
+            return self._messages.get()
+
+        def run(command: Sequence[str], lock: IO[bytes]) -> tuple[int, str]:
+            child = self._spawn(command, lock.fileno(), stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT)
+            output = child.communicate()[0].decode(errors="replace")
+            return child.returncode, output
+
+        try:
+            self._locks.append(environment.acquire(run, fetch_packages))
+        except OSError as error:
+            problem = f"cannot install into {environment.directory}: {error.strerror}"
+            raise StartFailure(f"{problem}; make room, or set XDG_CACHE_HOME") from None
+        os.environ["PATH"] = os.pathsep.join((str(environment.directory / "bin"), *os.get_exec_path()))
+        os.environ.pop("PYTHONPATH", None)  # it would hide the packages of the environment
+        return environment.python
+
+    def _start_node(self, python: str, directory: Path, settings: bytes) -> tuple[subprocess.Popen[bytes], IO[bytes]]:
+        ours, theirs = os.pipe()
+        command = [python, "-P", "-m", "rpcnet._hosts.node", str(directory), str(theirs)]
+        node = self._spawn(command, theirs, stdin=subprocess.PIPE, stderr=subprocess.PIPE)
+        os.close(theirs)
+        pipes = {Kind.STDOUT: node.stdout, Kind.STDERR: node.stderr}
+        self._output = [self._start(self._send_output, *each) for each in pipes.items()]
+        with contextlib.suppress(OSError, ValueError):  # it has ended, or was stopped
+            rest = memoryview(settings)
+            while rest and node.stdin is not None:
+                rest = rest[node.stdin.write(rest) :]
+        return node, os.fdopen(ours, "rb")
+
+    def _spawn(self, command: Sequence[str], inherited: int, **streams: Any) -> subprocess.Popen[bytes]:
+        with self._changing:
+            self._child = subprocess.Popen(  # noqa: S603 - Python
+                command, bufsize=0, stdout=subprocess.PIPE, pass_fds=[inherited], start_new_session=True, **streams
+            )
+            return self._child
+
+
+def _stop(child: subprocess.Popen[bytes]) -> None:
+    """End a node by closing its input, and pip by Ctrl-C, after which it removes its temporary files."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+    with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+        if child.stdin is None:
+            os.killpg(child.pid, signal.SIGINT)
+        else:
+            child.stdin.close()
+        child.wait(STOP_TIMEOUT)
+    if child.returncode is None:
+        with contextlib.suppress(OSError):
+            os.killpg(child.pid, signal.SIGKILL)
+
+
+def _status(code: int) -> str:
+    return f"exit code {code}" if code >= 0 else f"signal {-code}, {signal.strsignal(-code)}"
+
+
+def _enter_directory(settings: Settings) -> None:
+    if settings.directory is not None:
+        try:
+            os.chdir(os.path.expanduser(settings.directory))  # noqa: PTH111 - Path would raise for an unknown user
+        except OSError as error:
+            problem = f"cannot work in {settings.directory}: {error.strerror}"
+            raise StartFailure(f"{problem}; create it, or change Host(directory=...)") from None
+    else:
+        for directory in (settings.script_directory, os.path.expanduser("~")):  # noqa: PTH111 - as above
+            with contextlib.suppress(OSError):
+                os.chdir(directory)
+                break
+    os.environ.pop("PWD", None)
+
+
+def _check_rpcnet(wanted: str) -> None:
+    """Require the script's version, because the script and the node share private code."""
+    spec = importlib.util.find_spec("rpcnet")
+    if spec is None or spec.origin is None:
+        raise StartFailure(f"has no rpcnet in {sys.executable}; install it there, or {_INSTALL}")
+    package = Path(spec.origin).parent
+    names: dict[str, str] = {}
+    exec((package / "_version.py").read_bytes(), names)  # noqa: S102 - importing the package takes far longer
+    version = names["__version__"]
+    if version != wanted or not (package / "_hosts").is_dir():
+        problem = f"has another rpcnet than the script's {wanted} in {sys.executable}, of version {version}"
+        raise StartFailure(f"{problem}; install the same, or {_INSTALL}")

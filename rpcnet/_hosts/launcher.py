@@ -1,0 +1,103 @@
+"""Starts the keeper on a host, and explains why that has failed.
+
+The rules of this file:
+
+* The only argument that is appended to a command is ``sh``, which reads the rest from its input. So nothing needs
+  quoting, whether the command passes its arguments to a login shell, as ssh does, or not, as ``srun`` does.
+* The command has a session of its own. So it has no terminal on which it could prompt, and neither Ctrl-C nor Ctrl-Z
+  reaches it.
+* ssh gets no option that concerns host keys or authentication, except that it must not ask.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import os
+import re
+import shlex
+import sys
+from pathlib import Path
+
+from .host import Host, is_local
+
+GREETING = re.compile(rb"\nrpcnet-keeper (\d+)\.(\d+)\n")
+"""Python's first output, with its version. Whatever precedes it is from a login script."""
+_GREET_AND_LOAD = (  # any Python can greet, so that an old one is reported as such
+    'import os,sys;sys.path[:]=filter(None,sys.path);os.write(1,("\\nrpcnet-keeper %d.%d\\n"%sys.version_info[:2])'
+    ".encode());exec(sys.stdin.buffer.read(int(sys.stdin.buffer.readline())))"
+)
+_LOADER = """
+import sys, types
+sys.modules["rpcnet_keeper"] = types.ModuleType("rpcnet_keeper")
+for name, source in {sources!r}:
+    module = sys.modules["rpcnet_keeper." + name] = types.ModuleType("rpcnet_keeper." + name)
+    module.__package__ = "rpcnet_keeper"
+    exec(compile(source, "<rpcnet keeper>/" + name, "exec"), vars(module))
+module.Keeper().run()
+"""
+_KEEPER_MODULES = ("frames", "copies", "environments", "main")
+"""Each after those that it imports."""
+_NO_PYTHON = "found no Python"
+_REMEDIES = {
+    "Could not resolve hostname": "check the name, or add it to ~/.ssh/config",
+    "HOST IDENTIFICATION HAS CHANGED": "find out why its host key has changed, and then correct ~/.ssh/known_hosts",
+    "Host key verification failed": "run `ssh {name}` once, and check and accept its host key",
+    "Permission denied (": "make `ssh {name}` work without a prompt, with ssh-copy-id and ssh-add",
+    _NO_PYTHON: "install Python 3.11 or newer, or give its path as Host(python=...)",
+}
+
+
+def uses_ssh(host: Host) -> bool:
+    """Return whether rpcnet chooses the command of a host, and that is ssh."""
+    return host.command is None and not is_local(host)
+
+
+def command_of(host: Host) -> list[str]:
+    """Return the command that starts a shell on a host."""
+    if not uses_ssh(host):
+        return [*(host.command or ()), "sh"]
+    options = {
+        "BatchMode": "yes",
+        "RemoteCommand": "none",
+        # With these, ssh ends by itself if the script is killed while the host does not answer.
+        "ConnectTimeout": math.ceil(min(host.start_timeout, 3600)),
+        "ServerAliveInterval": 30,
+    }
+    return ["ssh", "-T", *(f"-o{name}={value}" for name, value in options.items()), "--", host.name, "sh"]
+
+
+def environment_of(host: Host) -> dict[str, str]:
+    """Return the environment of a host's command."""
+    environment = dict(os.environ)
+    root = Path(__file__).parents[2]
+    if uses_ssh(host):
+        environment["SSH_ASKPASS_REQUIRE"] = "never"  # BatchMode does not apply to a jump host
+    elif is_local(host) and root.name not in ("site-packages", "dist-packages"):  # as for any worker process
+        environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(root), environment.get("PYTHONPATH"))))
+    return environment
+
+
+def shell_input(host: Host, *, prefers_same_version: bool) -> bytes:
+    """Return the line that makes a shell start Python, which greets and then reads :func:`keeper_source`."""
+    same = ["python{}.{}".format(*sys.version_info)] if prefers_same_version else []
+    names = [sys.executable, *same, "python3", "python"] if host.python is None else [host.python]
+    words = " ".join(f'"$HOME"{shlex.quote(name[1:])}' if name[:2] == "~/" else shlex.quote(name) for name in names)
+    start = f'command -v "$python" >/dev/null && exec "$python" -c {shlex.quote(_GREET_AND_LOAD)}'
+    return os.fsencode(f"for python in {words}; do {start}; done; echo {_NO_PYTHON} as {words} >&2; exit 127\n")
+
+
+@functools.cache
+def keeper_source() -> bytes:
+    """Return the program of the keeper, after its length."""
+    directory = Path(__file__).with_name("keeper")
+    program = _LOADER.format(sources=[(name, (directory / f"{name}.py").read_bytes()) for name in _KEEPER_MODULES])
+    return f"{len(program)}\n{program}".encode("ascii")
+
+
+def with_remedy(host: Host, problem: str, output: str) -> str:
+    """Return why Python has not started on a host, with the last output of the command, and what to do."""
+    usual = f"check that `{'ssh {name}' if uses_ssh(host) else '{command}'} python3 -V` works without a prompt"
+    remedy = next((remedy for sign, remedy in _REMEDIES.items() if sign in output), usual)
+    remedy = remedy.format(name=host.name, command=shlex.join(host.command or ["env"]))
+    return f"{problem}; {remedy}" + (f":\n{output}" if output else "")

@@ -1,0 +1,266 @@
+"""One run of a host's command, from its start to its end.
+
+The rules of this file:
+
+* A host is lost when its command ends, when its keeper says so, or after ``silence_timeout`` without a sign of life.
+  Once the node runs, heartbeats of the keeper no longer count, so that a frozen node is noticed too.
+* Silence is counted in ticks, so that a script that was suspended accuses no host.
+* To stop a host, the script closes the command's input, and shows its last output. It kills the command only if the
+  keeper has fallen silent or takes too long.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import pickle
+import signal
+import sys
+from collections.abc import Callable
+from typing import NoReturn
+
+import trio
+
+from rpcnet._net.environment import current_environment
+from rpcnet._net.ports import Address
+from rpcnet._util.hidden import hides_variables
+from rpcnet._util.log_text import on_one_line
+from rpcnet._version import __version__
+
+from . import launcher, packages
+from .host import is_local
+from .keeper.frames import HEARTBEAT_INTERVAL, FrameError, FrameReader, Kind, encode_frame
+from .keeper.main import STOP_TIMEOUT, Settings
+from .output import Output
+from .plan import Plan
+from .tunnel import Pipe, TunnelPort
+
+log = logging.getLogger("rpcnet.client")
+_MAX_FRAME_BYTES = 1 << 20
+_KEPT_BYTES, _SHOWN_LINES = 8192, 20
+_OLDEST_PYTHON = (3, 11)
+_EXIT_TIMEOUT = 1.0
+
+
+class HostLost(Exception):
+    """A host has not started, or has ended; the message continues a sentence that begins with its name."""
+
+
+class Session:
+    """The command of a host, and what it has said.
+
+    Args:
+        plan: what the host runs.
+        name: the name of its node.
+        port: gets its datagrams.
+        directory: the temporary directory of its previous keeper, if there was one.
+    """
+
+    _process: trio.Process
+    _input: Pipe
+    _frames: Pipe
+    _errors: Pipe
+    address: Address
+
+    def __init__(self, plan: Plan, name: str, port: TunnelPort, directory: str | None) -> None:
+        self._plan, self._name, self._host, self._port = plan, name, plan.hosts[name], port
+        self._reader = FrameReader(_MAX_FRAME_BYTES)
+        self._outputs = {Kind.STDOUT: Output(name, "stdout"), Kind.STDERR: Output(name, "stderr")}
+        self._said = b""
+        """The end of what the command itself has written: messages of ssh, and of a login script."""
+        self._has_said_all = trio.Event()
+        self._silent_ticks = 0
+        self._expects_farewell = False
+        self.directory = directory
+        self.is_ready = trio.Event()
+        self.versions: dict[str, object] = {}
+        """Those of the host's packages, once it is ready."""
+
+    async def open(self) -> None:
+        """Start the command. :meth:`close` must follow unless this raises.
+
+        Raises:
+            HostLost: it cannot be started.
+        """
+        command = launcher.command_of(self._host)
+        with contextlib.ExitStack() as theirs, contextlib.ExitStack() as ours:
+            try:
+                pipes = []
+                for is_input in (True, False, False):
+                    pipes.append(pipe := ours.enter_context(contextlib.closing(Pipe(is_input=is_input))))
+                    theirs.callback(os.close, pipe.theirs)
+                    getattr(current_environment(), "note_connection", bool)(pipe)  # a fork must not keep it open
+                streams = dict(zip(("stdin", "stdout", "stderr"), (pipe.theirs for pipe in pipes), strict=True))
+                environment = launcher.environment_of(self._host)
+                self._process = await trio.lowlevel.open_process(  # type: ignore[call-overload]
+                    command, env=environment, start_new_session=True, **streams
+                )
+            except OSError as error:
+                remedy = "install OpenSSH's client" if launcher.uses_ssh(self._host) else "check Host(command=...)"
+                raise HostLost(f"needs {command[0]}, which cannot be run: {error.strerror}; {remedy}") from None
+            ours.pop_all()
+        self._input, self._frames, self._errors = pipes
+        self._input.enlarge()
+        self._frames.enlarge()
+        self.address = self._port.attach(self._input)
+
+    async def run(self, on_greeting: Callable[[], object]) -> NoReturn:
+        """Serve the command until the host is lost.
+
+        Raises:
+            HostLost: always, in a group.
+        """
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._input.keep_writing)
+            nursery.start_soon(self._read_errors)
+            rest = await self._greeting()
+            on_greeting()
+            self._send_settings()
+            self._expects_farewell = True
+            nursery.start_soon(self._count_silence)
+            self._take(rest)
+            while data := await self._frames.read():
+                self._take(data)
+            raise HostLost(await self._why_ended())
+
+    async def close(self) -> None:
+        """Let the host clean up, and end the command, in bounded time. Cannot be cancelled."""
+        self._port.detach(self.address)
+        self._input.close()
+        with trio.move_on_after(STOP_TIMEOUT + 1.5, shield=True) as scope:
+            limit = scope.deadline
+            with contextlib.suppress(HostLost):
+                while self._expects_farewell:
+                    scope.deadline = min(limit, trio.current_time() + 3 * HEARTBEAT_INTERVAL)
+                    if not (data := await self._frames.read()):
+                        await self._process.wait()
+                        break
+                    self._take(data)
+        for name in ("SIGTERM", "SIGKILL"):
+            with trio.move_on_after(_EXIT_TIMEOUT, shield=True):
+                self._signal(name)
+                await self._process.wait()
+        self._frames.close()
+        self._errors.close()
+        for output in self._outputs.values():
+            output.flush()
+
+    def _signal(self, name: str) -> None:
+        if sys.platform != "win32" and self._process.poll() is None:
+            with contextlib.suppress(OSError):
+                os.killpg(self._process.pid, signal.Signals[name])
+
+    # --- starting
+
+    async def _greeting(self) -> bytes:
+        """Wait until Python runs on the host, and return what has followed its greeting."""
+        plan, host, noise = self._plan, self._host, b""
+        prefers_same = plan.needs_same_python or plan.installation is not None
+        self._input.write(launcher.shell_input(host, prefers_same_version=prefers_same))
+        with trio.move_on_after(host.start_timeout):
+            while (found := launcher.GREETING.search(noise)) is None:
+                if not (data := await self._frames.read()):
+                    self._said = noise[-_KEPT_BYTES:] + self._said
+                    problem = f"has not started, because {await self._exit_status()}"
+                    raise HostLost(launcher.with_remedy(host, problem, self._last_words()))
+                noise = noise[-_KEPT_BYTES:] + data
+            self._check_python((int(found[1]), int(found[2])))
+            self._said = b""
+            return noise[found.end() :]
+        self._said = noise[-_KEPT_BYTES:] + self._said
+        problem = f"has not answered within start_timeout, {host.start_timeout:g} s"
+        raise HostLost(launcher.with_remedy(host, problem, self._last_words()))
+
+    def _check_python(self, version: tuple[int, int]) -> None:
+        has, remedy = "has Python {}.{}".format(*version), "choose another with Host(python=...)"
+        if self._plan.needs_same_python and version != sys.version_info[:2]:
+            ours = "{}.{}".format(*sys.version_info)
+            raise HostLost(f"{has}, which cannot run the functions of a script on Python {ours}; {remedy}")
+        if version < _OLDEST_PYTHON:
+            raise HostLost(f"{has}, but rpcnet needs 3.11 or newer; {remedy}")
+
+    @hides_variables
+    def _send_settings(self) -> None:
+        plan = self._plan
+        settings = Settings(
+            version=__version__,
+            code=plan.code.archive,
+            node=plan.node_settings(self._name).reveal(),
+            directory=self._host.directory,
+            script_directory=plan.directory,
+            installation=None if plan.installation is None or is_local(self._host) else tuple(plan.installation),
+            predecessor=self.directory,
+        )
+        self._input.write(launcher.keeper_source() + encode_frame(Kind.START, pickle.dumps(tuple(settings))))
+
+    # --- running
+
+    def _take(self, data: bytes) -> None:
+        try:
+            frames = self._reader.feed(data)
+        except FrameError as error:
+            self._expects_farewell = False
+            remedy = "keep login scripts from writing in the background, and give the command no terminal"
+            raise HostLost(f"has sent stray output, {error}; {remedy}") from None
+        if not (self.is_ready.is_set() and frames and all(kind is Kind.HEARTBEAT for kind, _ in frames)):
+            self._silent_ticks = 0
+        for kind, content in frames:
+            if kind is Kind.DATAGRAM:
+                self._port.deliver(content, self.address)
+            elif kind in self._outputs:
+                self._outputs[kind].write(content)
+            elif kind is not Kind.HEARTBEAT:
+                self._take_message(kind, content)
+
+    def _take_message(self, kind: Kind, content: bytes) -> None:
+        text = content.decode(errors="replace")
+        if kind is Kind.FAILED:
+            raise HostLost(_printable(text))
+        if kind is Kind.NOTICE:
+            log.warning("%s: %s", self._name, on_one_line(text))
+        elif kind is Kind.DIRECTORY:
+            self.directory = os.fsdecode(content)
+        elif kind is Kind.PACKAGES and self._plan.installation is not None and not self._input.is_full:
+            self._input.write(encode_frame(Kind.PACKAGES, packages.rpcnet_and_pip()))
+        elif kind is Kind.READY:
+            with contextlib.suppress(ValueError, TypeError, RecursionError):
+                self.versions = dict(json.loads(text))
+            self.is_ready.set()
+
+    async def _count_silence(self) -> None:
+        timeout = self._plan.silence_timeout
+        tick = min(HEARTBEAT_INTERVAL, timeout / 8)
+        while self._silent_ticks * tick < (timeout if self.is_ready.is_set() else timeout + self._host.start_timeout):
+            self._input.write(encode_frame(Kind.HEARTBEAT))
+            await trio.sleep(tick)
+            self._silent_ticks += 1
+        self._expects_farewell = False
+        raise HostLost(f"has been silent for silence_timeout, {timeout:g} s; check the machine and the network")
+
+    async def _read_errors(self) -> None:
+        while data := await self._errors.read():
+            self._said = (self._said + data)[-_KEPT_BYTES:]
+        self._has_said_all.set()
+
+    async def _why_ended(self) -> str:
+        status, words = await self._exit_status(), self._last_words()
+        return f"is cut off, because {status}; check the machine and the network" + (f":\n{words}" if words else "")
+
+    async def _exit_status(self) -> str:
+        with trio.move_on_after(_EXIT_TIMEOUT):  # with ControlPersist, the errors of ssh never end
+            await self._process.wait()
+            await self._has_said_all.wait()
+        program, code = launcher.command_of(self._host)[0], self._process.poll()
+        if code is None:
+            return f"{program} has closed its output"
+        return f"{program} has ended with {'exit code' if code >= 0 else 'signal'} {abs(code)}"
+
+    def _last_words(self) -> str:
+        lines = self._said.decode(errors="replace").strip().splitlines()
+        return _printable("\n".join(lines[-_SHOWN_LINES:]))
+
+
+def _printable(text: str) -> str:
+    return "\n".join(map(on_one_line, text.splitlines()))

@@ -1,0 +1,173 @@
+"""The pipes to the command of a host, and the port whose datagrams go through those of all hosts.
+
+The rules of this file:
+
+* Sending never waits. A datagram is dropped while too much is queued, as on any network; other frames never are.
+* Each tunnel has an address of its own from 240.0.0.0/4, which is reserved. It is never used again, so nothing that is
+  known about a lost node applies to its successor. A host cannot choose the source of its datagrams.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import itertools
+import os
+import re
+import sys
+from collections import deque
+from collections.abc import Sequence
+
+import trio
+
+from rpcnet._net.ports import Address, PortStatistics
+
+from .keeper.frames import READ_BYTES, Kind, encode_frame
+
+_PIPE_BYTES = 1 << 20
+_MAX_QUEUED_BYTES = 8 << 20
+_MAX_ARRIVED = 4096
+_DATAGRAM_BYTES = 16383  # the engine's maximum
+_FIRST_ADDRESS = ipaddress.IPv4Address("240.0.0.1")
+_ADDRESS = re.compile(r"(?: at )?\b240\.\d+\.\d+\.\d+:1\b")
+
+
+class Pipe:
+    """The script's end of a pipe to a command, which never blocks. ``theirs`` is the descriptor for the command."""
+
+    def __init__(self, *, is_input: bool) -> None:
+        if sys.platform == "win32":
+            raise NotImplementedError
+        ends = os.pipe()
+        self._descriptor, self.theirs = reversed(ends) if is_input else ends
+        os.set_blocking(self._descriptor, False)
+        self._queued = bytearray()
+        self._has_queued = trio.Event()
+
+    def enlarge(self) -> None:
+        """Ask for a larger buffer, with which both sides wake less often."""
+        if sys.platform == "linux":
+            import fcntl  # noqa: PLC0415 - Windows lacks it
+
+            with contextlib.suppress(OSError):
+                fcntl.fcntl(self._descriptor, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+
+    def fileno(self) -> int:
+        """Return the descriptor; -1 if it is closed."""
+        return self._descriptor
+
+    def close(self) -> None:
+        if (descriptor := self._descriptor) >= 0:
+            self._descriptor = -1
+            trio.lowlevel.notify_closing(descriptor)
+            os.close(descriptor)
+
+    async def read(self) -> bytes:
+        """Return the next bytes, or none at the end. A checkpoint."""
+        while True:
+            await trio.lowlevel.wait_readable(self._descriptor)
+            with contextlib.suppress(BlockingIOError):
+                return os.read(self._descriptor, READ_BYTES)
+
+    @property
+    def is_full(self) -> bool:
+        return len(self._queued) > _MAX_QUEUED_BYTES
+
+    def write(self, data: bytes) -> None:
+        """Write what the pipe takes now, and queue the rest for :meth:`keep_writing`."""
+        written = 0 if self._queued else self._write_some(data)
+        if written < len(data):
+            self._queued += memoryview(data)[written:]
+            self._has_queued.set()
+
+    async def keep_writing(self) -> None:
+        """Write what is queued, until cancelled."""
+        while True:
+            await self._has_queued.wait()
+            while self._queued:
+                await trio.lowlevel.wait_writable(self._descriptor)
+                del self._queued[: self._write_some(self._queued)]
+            self._has_queued = trio.Event()
+
+    def _write_some(self, data: bytes | bytearray) -> int:
+        try:
+            return os.write(self._descriptor, data)
+        except BlockingIOError:
+            return 0
+        except OSError:  # the command has ended, which the reader of its output reports
+            return len(data)
+
+
+class TunnelPort:
+    """A :class:`DatagramPort` that reaches one node through each attached pipe."""
+
+    local_address = "0.0.0.0:0"
+
+    def __init__(self) -> None:
+        self._pipes: dict[Address, Pipe] = {}
+        self._numbers = itertools.count()
+        self._arrived: deque[tuple[bytes, Address]] = deque()
+        self._reader = trio.lowlevel.ParkingLot()
+        self._is_closed = False
+        self._received = self._received_bytes = self._sent = self._sent_bytes = self._dropped = self._overflowed = 0
+
+    def attach(self, pipe: Pipe) -> Address:
+        """Return a new address, whose datagrams go into a pipe."""
+        address = str(_FIRST_ADDRESS + next(self._numbers)), 1
+        self._pipes[address] = pipe
+        return address
+
+    def detach(self, address: Address) -> None:
+        del self._pipes[address]
+
+    def deliver(self, data: bytes, source: Address) -> None:
+        """Take a datagram that has come through a tunnel."""
+        if len(self._arrived) >= _MAX_ARRIVED or len(data) > _DATAGRAM_BYTES:
+            self._overflowed += 1
+            return
+        self._received += 1
+        self._received_bytes += len(data)
+        self._arrived.append((data, source))
+        if self._reader:
+            self._reader.unpark_all()
+
+    def explain(self, message: str) -> str:
+        """Return the message of a failed connection without the address of its tunnel, which means nothing to users."""
+        return _ADDRESS.sub(lambda found: "" if found[0].startswith(" ") else "the host", message)
+
+    async def wait_readable(self) -> None:
+        if self._arrived or self._is_closed:
+            await trio.lowlevel.checkpoint()
+        else:
+            await self._reader.park()
+        if self._is_closed:
+            raise trio.ClosedResourceError("the port to the hosts is closed")
+
+    def receive(self) -> tuple[bytes, Address] | None:
+        return self._arrived.popleft() if self._arrived else None
+
+    def send(self, datagrams: Sequence[tuple[bytes, Address]]) -> int:
+        taken = 0
+        for address, run in itertools.groupby(datagrams, lambda datagram: datagram[1]):
+            if (pipe := self._pipes.get(address)) is not None and not pipe.is_full:
+                payloads = [data for data, _ in run]
+                pipe.write(b"".join([encode_frame(Kind.DATAGRAM, data) for data in payloads]))
+                taken += len(payloads)
+                self._sent_bytes += sum(map(len, payloads))
+        self._sent += taken
+        self._dropped += len(datagrams) - taken
+        return taken
+
+    def refused(self) -> list[Address]:
+        return []
+
+    def max_datagram_bytes(self, host: str) -> int:
+        return _DATAGRAM_BYTES
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._reader.unpark_all()
+
+    def statistics(self) -> PortStatistics:
+        counts = self._received, self._received_bytes, self._sent, self._sent_bytes, self._dropped, self._overflowed
+        return PortStatistics(*counts)

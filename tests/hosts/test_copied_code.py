@@ -1,0 +1,110 @@
+"""Which files a host gets, and which packages it is asked to install."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import sys
+import types
+from pathlib import Path
+
+import pytest
+
+import rpcnet
+from rpcnet._hosts import code, packages
+from rpcnet._hosts.keeper.copies import unpack
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX")
+
+
+def write(root, *names, text=""):
+    for name in names:
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+
+
+def install(site, name, *, requires=(), origin=None, module=None):
+    metadata = "".join(f"Requires-Dist: {each}\n" for each in requires)
+    write(site, f"{name}-1.0.dist-info/METADATA", text=f"Name: {name}\nVersion: 1.0\n{metadata}")
+    write(site, f"{name}-1.0.dist-info/top_level.txt", text=module or name)
+    if origin is not None:
+        write(site, f"{name}-1.0.dist-info/direct_url.json", text=json.dumps(origin))
+
+
+@pytest.fixture
+def copied(tmp_path, monkeypatch):
+    """Return the files below ``tmp_path`` that a program in ``project`` sends."""
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    monkeypatch.setattr(code, "running_script", lambda: None)
+    path = ["", str(Path(os.__file__).parent), str(tmp_path / "site-packages"), str(tmp_path / "library")]
+    program = types.SimpleNamespace(path=path, modules={})
+    monkeypatch.setattr(code, "sys", program)
+    monkeypatch.setattr(packages, "sys", program)
+
+    def collect(*include):
+        unpack(code.collect_code(include).archive, copy := tmp_path / "copy")
+        files = ("/" / each.relative_to(copy) for each in copy.rglob("*") if each.is_file())
+        return {str(each).removeprefix(f"{tmp_path.resolve()}/") for each in files}
+
+    return collect
+
+
+def test_all_modules_are_copied_but_no_data_hidden_file_or_environment(tmp_path, copied):
+    modules = ["project/a.py", "project/p/__init__.py", "project/p/q/b.py", "project/src/p/c.py", "library/d.py"]
+    write(tmp_path, *modules, "site-packages/e.py", "project/data.csv", "project/.env", "project/.git/hook.py")
+    write(tmp_path / "project", ".hidden.py", "venv/pyvenv.cfg", "venv/f.py", "old copy/a.py", "data/raw/x/g.py")
+    (tmp_path / "project" / "p" / "loop").symlink_to(tmp_path / "project")
+    (tmp_path / "project" / "broken.py").symlink_to("nowhere")
+    os.mkfifo(tmp_path / "project" / "pipe.py")
+    assert copied() == set(modules)
+
+
+def test_an_editable_install_is_copied_before_it_is_imported(tmp_path, copied, monkeypatch):
+    write(tmp_path, "checkout/lib/__init__.py", "checkout/lib/late.py", "checkout/setup.py")
+    install(tmp_path / "site-packages", "tool", origin={"url": "file:///", "dir_info": {"editable": True}})
+    spec = importlib.util.spec_from_file_location("tool", tmp_path / "checkout" / "lib" / "__init__.py")
+    finder = types.SimpleNamespace(find_spec=lambda name, *_: spec if name == "tool" else None)  # as setuptools has
+    monkeypatch.setattr(sys, "meta_path", [finder, *sys.meta_path])
+    assert copied() == {"/_modules/tool/__init__.py", "/_modules/tool/late.py"}
+    assert "/_modules" in code.collect_code([]).later_roots
+
+
+def test_include_adds_files_directories_and_patterns(tmp_path, copied):
+    wanted = ["project/sql/deep/a.sql", "project/b.toml", "project/.named", "project/[c].txt", "settings.ini"]
+    write(tmp_path, *wanted, "project/sql/.secret", "project/.d.toml", "project/e.csv")
+    assert copied(Path("sql"), "*.toml", ".named", "[c].txt", "../settings.ini") == set(wanted)
+    with pytest.raises(rpcnet.ConfigError, match=r"include: '\*.yaml' matches no file in .*project"):
+        copied("*.yaml")
+
+
+def test_too_much_is_refused_with_the_largest_directory(tmp_path, copied):
+    write(tmp_path, "project/data/big.bin")
+    os.truncate(tmp_path / "project" / "data" / "big.bin", code.MAX_BYTES + 1)
+    with pytest.raises(rpcnet.ConfigError, match=r"exceed 64 MiB.*project/data \(65536 KiB\)"):
+        copied("data")
+
+
+def test_a_host_installs_what_the_script_uses_and_nothing_under_a_name_that_is_not_from_an_index(
+    tmp_path, monkeypatch, caplog
+):
+    install(tmp_path, "loaded", requires=["Base>=0.1", "mac; sys_platform == 'darwin'", "unused; extra == 'all'"])
+    for name in ("base", "mac", "unused"):
+        install(tmp_path, name)
+    install(tmp_path, "late", module="imported_later")
+    install(tmp_path, "private", origin={"url": "file:///wheels/private.whl", "archive_info": {}})
+    install(tmp_path, "forked", origin={"url": "https://git.example/f", "vcs_info": {"vcs": "git", "commit_id": "ab"}})
+    write(tmp_path, "jobs.py", text="def job():\n    from imported_later.parts import one")
+    monkeypatch.setattr(packages, "imported_names", lambda: {"loaded", "private", "forked"})
+    monkeypatch.setattr(packages, "_rpcnet_files", dict)
+    importlib.import_module("importlib.metadata")
+    monkeypatch.setattr(sys, "path", [str(tmp_path), str(Path(os.__file__).parent)])
+    assert packages.installation([tmp_path / "jobs.py"]).requirements == [
+        "base==1.0",
+        "forked @ git+https://git.example/f@ab",
+        "late==1.0",
+        "loaded==1.0",
+        "mac==1.0 ; sys_platform == 'darwin'",
+    ]
+    assert "the hosts do not get private, which was installed from file:///wheels/private.whl" in caplog.text

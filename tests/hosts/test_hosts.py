@@ -1,0 +1,220 @@
+"""A script's hosts, reached through commands that need neither sshd nor root. ``tests/realnet`` has those with ssh."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from _scripted_hosts import PATIENCE, ScriptError, eventually, running_script
+
+pytestmark = [pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX"), pytest.mark.untraced]
+
+TWO = "[Host('a', command=['env']), Host('b', command=['env'])]"
+ONE = "[Host('a', command=['env'])]"
+FAMILY = "[os.getpid(), os.getppid(), int(os.popen(f'ps -o ppid= -p {os.getppid()}').read())]"
+"""The worker process, the node and the keeper."""
+
+
+@pytest.fixture
+def temporary(tmp_path):
+    (path := tmp_path / "temporary").mkdir()
+    return path
+
+
+@pytest.fixture
+def project(tmp_path):
+    return tmp_path.resolve() / "my project"
+
+
+@pytest.fixture
+def script(project, temporary):
+    with running_script(project, TMPDIR=str(temporary)) as script:
+        yield script
+
+
+def is_running(pid):
+    with os.popen(f"ps -o stat= -p {pid}") as state:
+        return state.read().strip()[:1] not in ("", "Z")
+
+
+def begin_waiting(script, method, path, count=1):
+    expression = f"wait_for({str(path)!r})"
+    script(f"begin({method!r}, {expression!r}, {count})")
+    script.wait_for_line("] waiting", count)
+
+
+def test_hosts_run_the_code_of_the_start_and_leave_nothing(script, project, temporary, tmp_path):
+    (project / "late").mkdir()
+    (project / "late" / "prices.py").write_text("PRICE = 3")
+    (project / "rates.txt").write_text("0.19")
+    (stale := tmp_path.resolve() / "stale" / "late").mkdir(parents=True)
+    (stale / "prices.py").write_text("PRICE = 1")
+    noisy = ["sh", "-c", 'printf "Welcome\\377"; echo mail >&2; exec "$0"']
+    far = f"Host('far', command={noisy}, directory={str(stale.parent)!r}, tags={{'gpu': 'yes'}})"
+    settings = f"hosts=['localhost', {far}], arguments={{'factor': 7}}, include=['*.txt']"
+    assert script(f"start({settings})") == {"far": "alive", "localhost": "alive"}
+    (project / "late" / "prices.py").write_text("PRICE = 2")
+
+    price = "self.factor * __import__('late.prices').prices.PRICE"
+    assert [script.on(host, price) for host in ("far", "localhost")] == [21, 21]
+    assert script.on("far", "Path(__file__).with_name('rates.txt').read_text()") == "0.19"
+    assert [script.on(host, "os.getcwd()") for host in ("far", "localhost")] == [str(stale.parent), str(project)]
+    assert script("cluster.stub(Jobs, where='gpu').run('here()')") == '"far"'
+    begin_waiting(script, "run", project / "go", 2)
+    (project / "go").touch()
+    assert script("finish()") == ["far", "localhost"]
+
+    script.on("far", "[print('h\xe9llo'), logging.warning('careful'), Path('result').write_text('1')]")
+    script.on("far", "Path(__file__).with_name('beside').write_text('2')")
+    with pytest.raises(ScriptError, match=r"ZeroDivisionError.*\(on far\)"):
+        script.on("far", "1 / 0")
+    pids = script.on("far", FAMILY) + script.on("localhost", FAMILY)
+    assert script.end() == 0
+
+    assert {"[far] h\xe9llo", "[far] left", "[localhost] left"} <= set(script.lines)
+    assert script.wait_for_line("careful").startswith("[far] ")
+    assert not any("Welcome" in line or "mail" in line for line in script.lines)
+    assert (stale.parent / "result").read_text() == "1"
+    assert Path(script.wait_for_line("temporary copy").partition("; see ")[2], "beside").read_text() == "2"
+    assert (list(temporary.iterdir()), list(filter(is_running, pids))) == ([], [])
+
+
+@pytest.mark.slow
+def test_a_killed_host_fails_only_what_may_not_repeat_and_returns(script, project, temporary):
+    script(f"start(hosts={TWO})")
+    _, node, keeper = script.on("a", FAMILY)
+    begin_waiting(script, "repeatable", project / "go", 2)
+    for pid, number in ((node, signal.SIGSTOP), (keeper, signal.SIGKILL), (node, signal.SIGKILL)):
+        os.kill(pid, number)  # neither can clean up
+    assert "a is cut off, because env has ended with signal 9" in script.wait_for_line("a host is lost")
+    (project / "go").touch()
+    assert set(script("finish()")) <= {"a", "b"}
+
+    script.wait_for_line("a has started again")
+    assert script("states()") == {"a": "alive", "b": "alive"}
+    assert len(list(temporary.iterdir())) == 2
+    family = script.on("a", FAMILY)
+    script.lines.clear()
+    begin_waiting(script, "run", project / "go again", 2)
+    os.kill(family[2], signal.SIGKILL)
+    eventually(lambda: not any(map(is_running, family)))
+    (project / "go again").touch()
+    finished, lost = script("finish()")
+    assert ("a is cut off" in lost, finished) == (True, "b")
+    assert script.end() == 0
+    assert list(temporary.iterdir()) == []
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_a_silent_host_is_replaced_and_its_old_processes_end(script, project, temporary):
+    relay = ["sh", "-c", f"sh -c 'echo $$ >relay; exec cat' | {sys.executable} -c \"$DETACH\" | cat"]
+    detach = "import os; os.setsid(); os.execvp('sh', ['sh'])"  # as on another machine, which no signal reaches
+    host = f"Host('a', command={['env', f'DETACH={detach}', *relay]})"
+    script(f"start(hosts=[{host}], config=rpcnet.RpcConfig(silence_timeout=4))")
+    family = script.on("a", FAMILY)
+    begin_waiting(script, "repeatable", project / "go")
+    with Path(f"/proc/{family[2]}/fd/0").open("wb"):  # the keeper's input does not end
+        os.kill(int((project / "relay").read_text()), signal.SIGSTOP)
+        assert "a has been silent for silence_timeout, 4 s" in script.wait_for_line("a host is lost")
+        script.wait_for_line("a has started again")
+        assert list(filter(is_running, family)) == []
+    (project / "go").touch()
+    assert script("finish()") == ["a"]
+    assert script.end() == 0
+    assert list(temporary.iterdir()) == []
+
+
+@pytest.mark.slow
+def test_a_suspended_script_and_stray_datagrams_lose_nothing(script, project):
+    script(f"start(hosts={ONE}, config=rpcnet.RpcConfig(silence_timeout=3, idle_timeout=1))")
+    pid, port = script.on("a", "[os.getpid(), int(rpcnet.current_node().address.split(':')[1])]")
+    done = str(project / "done")
+    slow = f"[wait_for({str(project / 'go')!r}), time.sleep(5), Path({done!r}).touch(), 'x' * 3_000_000][3]"
+    script(f"begin('run', {slow!r})")
+    script.wait_for_line("] waiting")
+    os.killpg(script.process.pid, signal.SIGSTOP)
+    (project / "go").touch()
+    with socket.socket(type=socket.SOCK_DGRAM) as stranger:
+        eventually(lambda: stranger.sendto(b"\xc0" * 1200, ("127.0.0.1", port)) and Path(done).exists())
+    os.killpg(script.process.pid, signal.SIGCONT)
+    assert script("list(map(len, finish()))") == [3_000_000]
+    assert script.on("a", "os.getpid()") == pid
+    assert not any("lost" in line for line in script.lines)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, getattr(signal, "SIGKILL", None)])
+def test_nothing_outlives_a_script_that_is_interrupted_or_killed(script, project, temporary, number):
+    script(f"start(hosts={ONE})")
+    pids = [*script.on("a", FAMILY), script.on("a", "__import__('subprocess').Popen(['sleep', '600']).pid")]
+    begin_waiting(script, "run", project / "never")
+    # A fork has the pipes to the hosts, unless it closes them. This one ends with the script's input.
+    script("os.fork() or (os.setsid(), os.close(1), os.close(2), os.read(0, 1), os._exit(0))")
+    os.killpg(script.process.pid, number)
+    eventually(lambda: not any(map(is_running, pids)) and not list(temporary.iterdir()))
+    assert script.process.wait(60) != 0
+
+
+@pytest.mark.slow
+def test_a_host_without_a_package_is_left_out_and_another_version_is_reported(project, tmp_path):
+    for place, version in (("ours", "2.0"), ("theirs", "1.0")):
+        for name in ("shapes", "unused"):
+            (metadata := tmp_path / place / f"{name}-{version}.dist-info").mkdir(parents=True)
+            (metadata / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
+            (metadata / "RECORD").write_text(f"{name}.py,,\n")
+            (tmp_path / place / f"{name}.py").write_text("class Circle: pass")
+    old, bare = (["env", f"PYTHONPATH={tmp_path / place}"] for place in ("theirs", "nothing"))
+    hosts = f"[Host('old', command={old}), Host('bare', command={bare})]"
+    with running_script(project, PYTHONPATH=str(tmp_path / "ours")) as script:
+        assert script(f"start(hosts={hosts}, arguments={{'factor': __import__('shapes').Circle()}})") == {
+            "old": "alive"
+        }
+        assert "old has shapes 1.0 instead of 2.0; install=True" in script.wait_for_line("results may differ")
+        assert "bare cannot start its workers" in script.wait_for_line("a host is left out")
+        script.wait_for_line("No module named 'shapes'")
+        script.wait_for_line("install the package on the host, or pass install=True")
+
+
+EXECUTOR = """
+import os, sys, time
+from pathlib import Path
+import rpcnet
+from rpcnet.ext.futures import ClusterExecutor
+from rpcnet.ext.sync import Host
+
+def job(number):
+    import late
+    Path(f"began {number}").touch()
+    while len(list(Path().glob("began *"))) < 3:  # all workers have a task
+        time.sleep(0.02)
+    return late.VALUE + Path(sys.path[0], "rate.txt").read_text(), rpcnet.current_node().name
+
+newer = Host("newer", command=["sh", "-c", "printf '\\\\nrpcnet-keeper 3.99\\\\n'; cat >/dev/null"])
+hosts = ["localhost", Host("big", command=["env"], workers=2), newer]
+with ClusterExecutor(1, hosts=hosts, include=["rate.txt"]) as pool:
+    Path("late.py").unlink(), Path("rate.txt").unlink()
+    print(sorted(pool.map(job, range(3))))
+    print(pool.submit(lambda: 1 / 0).exception().__cause__)
+"""
+
+
+@pytest.mark.slow
+def test_an_executor_uses_all_workers_of_its_hosts_and_refuses_another_python(tmp_path):
+    for name, text in {"main.py": EXECUTOR, "late.py": "VALUE = 'a'", "rate.txt": "b"}.items():
+        (tmp_path / name).write_text(text)
+    done = subprocess.run(
+        [sys.executable, "main.py"], cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    results, _, cause = done.stdout.partition("\n")
+    assert results == "[('ab', 'big'), ('ab', 'big'), ('ab', 'localhost')]"
+    assert re.search(r"\b(big|localhost)\b", cause)
+    assert "newer has Python 3.99, which cannot run the functions of a script on Python 3." in done.stderr
