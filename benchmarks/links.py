@@ -23,12 +23,13 @@ import rpcnet
 from rpcnet._net.quic.engines import engine_name
 
 
-async def run_side(name: str, seed: str, ip: str, *seeds: str) -> None:
+async def run_side(name: str, kind: str, seed: str, ip: str, *seeds: str) -> None:
     """Run the nodes at one end of a real link; the end that has seeds also runs the batch."""
-    case, is_near = CASES[name], bool(seeds)
+    case, is_near = CASES[name]._replace(idempotent=kind == "idempotent"), bool(seeds)
     async with AsyncExitStack() as stack:
         for number, slots in enumerate(case.near if is_near else case.far):
-            node = rpcnet.Node(f"{ip}-{number}", bind=f"{ip}:0", seeds=seeds, services=[service(slots)()])
+            services = [service(slots, idempotent=case.idempotent)()]
+            node = rpcnet.Node(f"{ip}-{number}", bind=f"{ip}:0", seeds=seeds, services=services)
             seeds = ((await stack.enter_async_context(node)).address,)
         if is_near:
             client = await stack.enter_async_context(rpcnet.connect_cluster(seeds))
@@ -39,10 +40,10 @@ async def run_side(name: str, seed: str, ip: str, *seeds: str) -> None:
         await trio.sleep_forever()
 
 
-def on_real_link(name: str, seed: int) -> tuple[float, int]:
+def on_real_link(name: str, seed: int, *, idempotent: bool) -> tuple[float, int]:
     """Run a batch with one process at each end of the link."""
     path = LongPath(rtt=ROUND_TRIP, mbit=BITS_PER_SECOND / 1e6, queue_bytes=int(QUEUE * BITS_PER_SECOND / 8))
-    command = [sys.executable, __file__, "--side", name, str(seed)]
+    command = [sys.executable, __file__, "--side", name, "idempotent" if idempotent else "once", str(seed)]
     with two_hosts(path) as (far, near), Launcher() as launcher:
         address = launcher.start([*far.prefix, *command, far.address]).receive()
         return launcher.start([*near.prefix, *command, near.address, address]).receive()
@@ -53,6 +54,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="+", choices=CASES, help="by default all, or with --real the first two")
     parser.add_argument("--draws", type=int, default=3)
+    parser.add_argument("--idempotent", action="store_true", help="by default, no retry can hide a failure")
     parser.add_argument("--real", action="store_true")
     parser.add_argument("--side", nargs="+", help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -62,9 +64,12 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     print("| case | jobs | time in each draw | failed jobs |\n| --- | --- | --- | --- |")
     for name in options.only or list(CASES)[: 2 if options.real else None]:
-        case = CASES[name]
+        case = CASES[name]._replace(idempotent=options.idempotent)
         try:
-            draws = [on_real_link(name, n) if options.real else simulate(case, n) for n in range(options.draws)]
+            draws = [
+                on_real_link(name, n, idempotent=case.idempotent) if options.real else simulate(case, n)
+                for n in range(options.draws)
+            ]
         except (NoNetwork, PeerFailed) as error:
             sys.exit(str(error))
         jobs = f"{case.jobs} of {case.seconds:.2g} s and {(case.argument_bytes + case.result_bytes) / 1e6:g} MB"

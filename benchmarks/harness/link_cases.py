@@ -27,6 +27,7 @@ class Case(NamedTuple):
     seconds: float
     argument_bytes: int = 0
     result_bytes: int = 0
+    idempotent: bool = False
 
     def lengths(self, seed: int) -> list[float]:
         """Return the seconds of each job, which vary by 30 %."""
@@ -58,12 +59,12 @@ def ideal_seconds(case: Case, seed: int) -> float:
     return max([end, *near])
 
 
-def service(slots: int) -> Any:
+def service(slots: int, *, idempotent: bool) -> Any:
     """Return the service of a node."""
 
     @rpcnet.service
     class Farm:
-        @rpcnet.rpc(concurrency=slots)  # not idempotent, so that no retry hides a failure
+        @rpcnet.rpc(concurrency=slots, idempotent=idempotent)
         async def work(self, job: tuple[float, bytes, int]) -> tuple[int, bytes]:
             await trio.sleep(job[0])
             return zlib.crc32(job[1]), bytes(job[2])
@@ -79,7 +80,8 @@ async def run_batch(client: Any, case: Case, seed: int) -> tuple[float, int]:
             yield seconds, rng.randbytes(case.argument_bytes), case.result_bytes
 
     rng, begun, failed = Random(seed), trio.current_time(), 0
-    async with rpcnet.scatter(client.stub(service(1)).work, jobs(), return_errors=True) as results:
+    work = client.stub(service(1, idempotent=case.idempotent)).work
+    async with rpcnet.scatter(work, jobs(), return_errors=True) as results:
         async for result in results:
             failed += result != (zlib.crc32(results.item[1]), bytes(case.result_bytes))
     return (trio.current_time() - begun) / ideal_seconds(case, seed), failed
@@ -92,7 +94,9 @@ def simulate(case: Case, seed: int) -> tuple[float, int]:
     async def scenario(cluster: rpcnet.testing.SimulatedCluster) -> None:
         sizes = iter(case.near + case.far)
         near = [*await cluster.start(1)]
-        workers = await cluster.start(len(case.near + case.far), services=lambda _: [service(next(sizes))()])
+        workers = await cluster.start(
+            len(case.near + case.far), services=lambda _: [service(next(sizes), idempotent=case.idempotent)()]
+        )
         near, far = [*near, *workers[: len(case.near)]], workers[len(case.near) :]
         cluster.set_latency(near, far, ROUND_TRIP / 2, both_ways=True)
         cluster.set_bandwidth(near, far, BITS_PER_SECOND, queue=QUEUE, both_ways=True)

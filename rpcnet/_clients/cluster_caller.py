@@ -466,7 +466,7 @@ class ClusterCaller(HedgingCaller):
         grant = await waiting.wait_for_slot(request, preferred)
         if grant is None:
             return None
-        attempt = self._start_on(grant.node, request, grant.slots)
+        attempt = self._start_on(grant.node, request, grant)
         attempt.has_waited = True
         return attempt
 

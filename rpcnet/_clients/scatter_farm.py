@@ -21,7 +21,6 @@ from typing import NamedTuple, Protocol
 import attrs
 
 from rpcnet._core.scheduling.backlog import RemoteSlots
-from rpcnet._core.scheduling.transfers import ASSUMED_RATE
 from rpcnet._net.pump import PortPump
 from rpcnet._net.rpc.client_session import ClientSession
 
@@ -29,6 +28,8 @@ from .targets import Target
 
 _FIRST_INTERVAL, _LONGEST_INTERVAL = 0.01, 0.25
 _MAX_STAGES, _MAX_PROBES, _SHORT_BYTES = 16, 32, 32 << 10
+_FIRST_RATE = 1e6
+"""The bytes per second with which a scatter under a timeout starts. An item that it has not taken loses no time."""
 _SUSPECTED_FOR = 10.0
 """Seconds after a late answer to a probe in which a worker is taken to be behind the slow link."""
 _TIME_TO_CONNECT = 3.0
@@ -48,8 +49,8 @@ class Supply(NamedTuple):
     request_bytes: int = 0
     """The size of a call that has waited lately."""
     unsent_bytes: int = 0
-    sent_bytes: int = 0
-    """These two are sums over the connections."""
+    recent_bytes: float = 0.0
+    """These two are sums over the connections; see ``Throughput``."""
     sending_for: float = 0.0
     """The longest time for which one of them has had much to send."""
 
@@ -70,8 +71,6 @@ class Farm:
     """Called in the thread of a caller when ``supply`` may have changed; None once the ``scatter`` has ended."""
     supply: Supply | None = attrs.field(factory=Supply)
     """That of all stages; None until the first worker of a scattered method has answered."""
-    rate: float = ASSUMED_RATE
-    """The bytes that were sent in about the last second."""
     request_bytes: int = 0
     """The size of the latest item's request, if it is known."""
     total: int = 0
@@ -94,8 +93,9 @@ class Farm:
         """Return how many calls can be in progress, if each has a slot and its request of this size arrives soon."""
         unsent = min(supply.unsent_bytes, supply.in_flight * size)  # the rest belongs to other calls
         is_slow = size > _SHORT_BYTES and supply.sending_for > timeout / 4
-        more = (self.rate * timeout / 4 - unsent) / size
-        if unsent < self.rate * _FIRST_INTERVAL:  # a repeated argument may not be sent at all
+        rate = max(supply.recent_bytes, _FIRST_RATE)
+        more = (rate * timeout / 4 - unsent) / size
+        if unsent < rate * _FIRST_INTERVAL:  # a repeated argument may not be sent at all
             more = max(more, supply.in_flight)
         return math.ceil(min(supply.sure_slots, supply.in_flight + more)) if more > 0 and not is_slow else 1
 
@@ -113,8 +113,6 @@ class _Stage:
     supply: Supply = attrs.field(factory=Supply)
     interval: float = _FIRST_INTERVAL
     age: float = 0.0
-    sending_since: dict[int, float] = attrs.field(factory=dict)
-    """By the id of a connection."""
 
     @property
     def share(self) -> float:
@@ -143,9 +141,9 @@ class _Stage:
             return Supply() if any(workers) else None
         now = self.caller.pump.clock.current_time()
         known = sum([each.slots or 1 for each in found.values()])
-        sending = [id(session) for session in found if session.unsent_bytes > _SHORT_BYTES]
-        self.sending_since = {each: self.sending_since.get(each, now) for each in sending}
-        apart = set() if self.target.timeout is None else self._slow_on_their_own(found, now)
+        links = {session: session.throughput for session in found}
+        since = {session: link.busy_since for session, link in links.items() if link.queued > _SHORT_BYTES}
+        apart = set() if self.target.timeout is None else self._slow_on_their_own(found, since, now)
         size = self.farm.request_bytes or max([each.request_bytes for each in found.values()])
         sure = sum(
             [
@@ -161,16 +159,17 @@ class _Stage:
             in_flight=sum([each.in_flight for each in found.values()]),
             request_bytes=max([each.request_bytes for each in found.values()]),
             unsent_bytes=sum([session.unsent_bytes for session in others]),
-            sent_bytes=sum([session.link.acknowledged_bytes for session in found]),
-            sending_for=now - min([self.sending_since.get(id(session), now) for session in others]),
+            recent_bytes=sum([link.recent_bytes for link in links.values()]),
+            sending_for=now - min([since.get(session, now) for session in others]),
         )
 
-    def _slow_on_their_own(self, found: dict[ClientSession, RemoteSlots], now: float) -> set[ClientSession]:
+    def _slow_on_their_own(
+        self, found: dict[ClientSession, RemoteSlots], since: dict[ClientSession, float], now: float
+    ) -> set[ClientSession]:
         """Return the connections with slow uploads if those delay no other, and probe the others to find that out."""
-        since = self.sending_since
-        idle = [session for session in found if id(session) not in since]
-        slow = {session for session in found if since.get(id(session), now) <= now - _LONGEST_INTERVAL}
-        latest = max([since[id(session)] for session in slow], default=now)
+        idle = [session for session in found if session not in since]
+        slow = {session for session in found if since.get(session, now) <= now - _LONGEST_INTERVAL}
+        latest = max([since[session] for session in slow], default=now)
         unproved = [session for session in idle if not session.path.passes(latest)]
         for session in unproved[:_MAX_PROBES]:
             if since or (self.farm.request_bytes > _SHORT_BYTES and session.path.usual == math.inf):
@@ -185,9 +184,6 @@ class _Stage:
             return
         if (supply := self._measure()) is not None or self.age >= _TIME_TO_CONNECT:
             before, self.supply = self.supply, supply or self.supply
-            if before.slots:
-                sent = max(self.supply.sent_bytes - before.sent_bytes, 0)
-                farm.rate = max(farm.rate * (1 - self.interval) + sent, ASSUMED_RATE)
             if self.supply.slots or before.slots or farm.supply is None:
                 farm.supply = Supply(*map(sum, zip(*[each.supply for each in list(farm.stages.values())], strict=True)))
                 on_change()

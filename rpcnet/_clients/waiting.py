@@ -33,7 +33,7 @@ from rpcnet._core.calls.queue_policy import QueuePolicy
 from rpcnet._core.scheduling.backlog import REVIEW_INTERVAL, Backlog, Grant, QueuedCall, Reach, RemoteSlots
 from rpcnet._core.scheduling.load_limit import LoadLimit
 from rpcnet._core.scheduling.messages import PATIENT_AFTER
-from rpcnet._core.scheduling.transfers import Uplink
+from rpcnet._core.scheduling.transfers import UploadTurns
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.expiries import Expiry, withdraw
 from rpcnet._tasks.channels.subscriptions import Listeners
@@ -166,7 +166,7 @@ class WaitingCalls:
         self._woken = Counter[str]()
         """The calls that have a worker, and whose tasks have not run yet, by node id."""
         self._dials: dict[str, None] = {}
-        self._uplink = Uplink()
+        self._turns = UploadTurns()
         self.shed = 0
         """How many calls were refused."""
         self.is_exported = False
@@ -423,7 +423,7 @@ class WaitingCalls:
             woken.set()
 
         admit = None if deadline == inf else partial(self._admit, body, deadline)
-        call = QueuedCall(order, deadline, self._now(), wake, size=len(body), admit=admit)
+        call = QueuedCall(order, deadline, self._now(), wake, body=body, admit=admit)
         group.is_patient, group.is_nested = is_patient, is_nested
         if preferred is not None:
             group.asked[preferred.id] = preferred
@@ -452,7 +452,7 @@ class WaitingCalls:
 
     def _admit(self, body: bytes, deadline: float, node: NodeInfo) -> bool:
         session, now = self._endpoint.session(node.address, node.name), self._now()
-        return session is None or self._uplink.admit(session, session.bytes_to_send(body), deadline - now, now)
+        return session is None or self._turns.admit(session, session.bytes_to_send(body), deadline - now, now)
 
     def _too_late(self, target: Target, wait: float, deadline: float) -> ResourceExhausted:
         self._on_overload(target)

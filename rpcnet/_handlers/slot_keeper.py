@@ -98,7 +98,9 @@ class SlotKeeper:
             scheduler.on_started(call.number)
             return True
         capacity, session = slots.capacity(self._room()), cast(ServerSession, call.session)
-        if binding is Binding.LOOSE and len(call.body) <= self._config.lane_limit_bytes:
+        if call.is_tentative:
+            verdict = scheduler.on_tentative_call(call, session, call.number, self._now())
+        elif binding is Binding.LOOSE and len(call.body) <= self._config.lane_limit_bytes:
             verdict = scheduler.on_loose_call(call, session, call.number, capacity, self._now())
         elif handler.is_forwarded and call.affinity is not None:
             verdict = Verdict.START  # it waits in the process that owns its key
@@ -110,7 +112,9 @@ class SlotKeeper:
             binding, verdict = BOUND, scheduler.on_bound_call(call, call.number, capacity)
             if verdict is Verdict.HOLD:
                 scheduler.on_overtaken(call.number)
-        if binding is Binding.LOOSE and call.number in session.uploads:
+        if call.is_tentative or (
+            binding is Binding.LOOSE and scheduler.awaits_offer(session, call.number, is_large=call.own_stream)
+        ):
             self._watch(slots, 0.0)  # the next upload can begin, but this call does not count as running yet
         if binding is BOUND and verdict is Verdict.START and capacity.free <= 0:
             self._on_overtaken(call)
@@ -220,6 +224,17 @@ class SlotKeeper:
         self._watch(handler.slots)
         self.advance()
 
+    def on_confirm(self, call: IncomingCall) -> None:
+        """Start a tentative call, unless its slot has gone to another."""
+        handler = self._table.get(call.number)
+        if handler is not None and handler.slots is not None and handler.slots.scheduler.on_confirm(call):
+            call.is_tentative = False
+            self._grant(call)
+
+    def _grant(self, call: IncomingCall) -> None:
+        call.binding, call.scope = Binding.GRANTED, None
+        self._start(call)
+
     def advance(self, *, has_ended: bool = False) -> None:
         """Give away the slots that are free; ``has_ended`` says that a call has just ended."""
         now = self._now()
@@ -228,8 +243,9 @@ class SlotKeeper:
 
     def _perform(self, slots: MethodSlots, actions: Actions[IncomingCall, ServerSession], now: float) -> None:
         for call in actions.start:
-            call.binding, call.scope = Binding.GRANTED, None
-            self._start(call)
+            self._grant(call)
+        for call in actions.ask:
+            cast(ServerSession, call.session).ask_to_confirm(call)
         for call in actions.give_back:
             self.give_back(call)
         for session, number, offer in actions.offers:

@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import time
+import zlib
 from functools import partial
 
 import pytest
@@ -13,7 +14,7 @@ from _pools import PATIENCE, config, needs_workers, pids, serving, sign, states,
 from _worker_apps import folder
 
 import rpcnet
-from test_released_api import unpack_release
+from test_released_api import RELEASES, unpack_release
 
 pytestmark = [needs_workers, pytest.mark.slow]
 
@@ -248,3 +249,54 @@ async def test_a_released_node_and_its_client_share_a_busy_farm(tmp_path_factory
         assert node.client.statistics().retries == 0
     assert "released" in served_by
     assert [starts(path.name) for path in (*folder().glob("old*"), *folder().glob("new*"))] == [1] * 30
+
+
+@rpcnet.service
+class Letters:
+    @rpcnet.rpc(concurrency=1)
+    def send(self, letter: bytes) -> tuple[str, int]:
+        time.sleep(0.2)
+        return "current", zlib.crc32(letter)
+
+
+RELEASED_LETTERS = """
+import os, pathlib, sys, time, zlib, trio, rpcnet
+
+assert pathlib.Path(rpcnet.__file__).is_relative_to(pathlib.Path.cwd())
+
+@rpcnet.service
+class Letters:
+    @rpcnet.rpc(concurrency=1)
+    def send(self, letter: bytes) -> tuple[str, int]:
+        time.sleep(0.2)
+        return "released", zlib.crc32(letter)
+
+async def main():
+    config, letters = rpcnet.NodeConfig(join_timeout=60), [os.urandom(200_000) for _ in range(10)]
+    async with rpcnet.Node("old", bind="127.0.0.1:0", seeds=[sys.argv[1]], services=[Letters()], config=config) as node:
+        await node.registry.wait_for(2)
+        async with rpcnet.scatter(node.stub(Letters).send, letters) as results:
+            names, sums = zip(*[each async for each in results])
+        assert "current" in names and list(sums) == list(map(zlib.crc32, letters))
+        pathlib.Path(sys.argv[2], "done").touch()
+        await trio.sleep_forever()
+
+trio.run(main)
+"""
+
+
+async def test_large_jobs_pass_between_the_last_release_and_a_worker_process(tmp_path_factory, monkeypatch):
+    monkeypatch.setenv("RPCNET_SECRET", "a secret for one test only, long enough")
+    unpack_release(RELEASES[-1], release := tmp_path_factory.mktemp("release"))
+    letters, env = [os.urandom(200_000) for _ in range(12)], {**os.environ, "RPCNET_ENGINE": "aioquic"}
+    async with (
+        serving(rpcnet.ProcessPool(f"{__name__}:Letters", workers=1)) as (node, _),
+        trio.open_nursery() as processes,
+    ):
+        command = [sys.executable, "-c", RELEASED_LETTERS, node.address, folder()]
+        processes.start_soon(partial(trio.run_process, command, cwd=release, env=env, stdin=subprocess.DEVNULL))
+        await sign("done")
+        async with rpcnet.scatter(node.stub(Letters).send, letters) as results:
+            names, sums = zip(*[each async for each in results], strict=True)
+        processes.cancel_scope.cancel()
+    assert (set(names), list(sums)) == ({"current", "released"}, list(map(zlib.crc32, letters)))

@@ -106,6 +106,12 @@ class FrameKind(enum.IntEnum):
     """Any call, without parts that the server keeps; body: see ``sharing.join_references``."""
     KEEP = 19
     """The parts that the client still needs; body: see ``sharing.encode_keep``."""
+    TENTATIVE_CALL = 20
+    """Like LOOSE_CALL, after an early offer: the server keeps its arguments, and only starts it after CONFIRM."""
+    TENTATIVE_CALL_WITH_METADATA = 21
+    """Likewise for LOOSE_CALL_WITH_METADATA."""
+    CONFIRM = 22
+    """``a``: the method. The server says that a tentative call has a slot, and the client that it may start."""
 
 
 CALL, CALL_WITH_METADATA, CALL_WITH_KEY, LOOSE_CALL, RESULT, ITEM = (
@@ -113,6 +119,7 @@ CALL, CALL_WITH_METADATA, CALL_WITH_KEY, LOOSE_CALL, RESULT, ITEM = (
 )
 """Plain integers for the busiest code: in Python 3.11, looking up a member of an enum is as slow as a function call."""
 
+TENTATIVE_CALLS = (int(FrameKind.TENTATIVE_CALL), int(FrameKind.TENTATIVE_CALL_WITH_METADATA))
 _KINDS = frozenset(int(kind) for kind in FrameKind)
 
 

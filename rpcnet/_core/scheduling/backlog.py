@@ -6,7 +6,7 @@ The rules of this file:
   that can use the same workers. While any wait, a node's slots are only reached through its offers.
 * An offer goes to the oldest call that fits. One that no call can use is declined immediately.
 * So is one for a call whose upload has to wait for others. The next review asks that node again.
-* A node learns the size of requests from the first one. Until then, the caller wants few offers for large ones.
+* For large requests, a caller wants no more offers than its link can soon use, and says how long an upload takes.
 * A backlog first asks the worker that the strategy prefers. It asks more when they are full, as it grows, and as time
   passes, and every worker that joins. So one call costs a few messages in a cluster of any size.
 * Calls that wait for a worker to appear, or because of a ``LoadLimit``, use the same queue and ask nobody.
@@ -31,7 +31,7 @@ from rpcnet._core.calls.queue_policy import GRACE, QueuePolicy
 from rpcnet.events import NodeInfo
 
 from .messages import MAX_OFFERS, REFRESH_INTERVAL, Demand, Offer
-from .transfers import first_offers
+from .transfers import SMALL_BYTES, Link
 
 if TYPE_CHECKING:
     from random import Random
@@ -90,6 +90,8 @@ class Grant:
     node: NodeInfo
     slots: RemoteSlots | None = None
     """Those that have made an offer, which the call must use or decline."""
+    is_early: bool = False
+    """Whether that offer is for a slot that is still busy."""
 
 
 @attrs.define(eq=False)
@@ -103,8 +105,8 @@ class QueuedCall:
     wake: Callable[[Grant | float | None], None]
     """Gets its worker, the expected wait if it is refused, or None if it has to look for workers again."""
     number: int = 0
-    size: int = 0
-    """The bytes of its arguments."""
+    body: bytes = b""
+    """Its encoded arguments."""
     admit: Callable[[NodeInfo], bool] | None = None
     """Returns whether its upload to a node may begin, which it then does."""
 
@@ -140,11 +142,13 @@ class RemoteSlots:
     Args:
         rule: what the node has announced.
         send: sends it a demand.
+        link: the connection.
+        goes_early: whether the method can use early offers.
     """
 
-    def __init__(self, rule: SlotRule, send: Callable[[Demand], None]) -> None:
+    def __init__(self, rule: SlotRule, send: Callable[[Demand], None], link: Link, *, goes_early: bool = True) -> None:
         self.rule: SlotRule = rule
-        self._send = send
+        self._send, self._link, self._goes_early = send, link, goes_early
         self.slots: int = rule.slots
         self.room: int = rule.slots
         self.cost: float = 0.0
@@ -155,7 +159,6 @@ class RemoteSlots:
         self.backlogs: dict[Backlog, NodeInfo] = {}
         """Those that wait for offers."""
         self._told = Demand(0)
-        self._is_measured = False
 
     @property
     def has_room(self) -> bool:
@@ -173,10 +176,7 @@ class RemoteSlots:
 
     def on_offer(self, offer: Offer) -> None:
         """Wake the oldest calls, and decline the rest."""
-        left, self.slots, self.room, self.cost = offer
-        if left and not self._is_measured and first_offers(self.request_bytes) < MAX_OFFERS:
-            self._is_measured = True
-            self.tell()
+        left, self.slots, self.room, self.cost, early = offer
         if not left:
             for backlog in list(self.backlogs):
                 backlog.on_full()
@@ -191,10 +191,10 @@ class RemoteSlots:
                 backlog.drop(node.id)
             else:
                 self.in_flight += 1
-                self.request_bytes = backlog.oldest().size
+                self.request_bytes = len(backlog.oldest().body)
                 left -= 1
-                backlog.grant(Grant(node, self))
-        if left or (self._told.wanted and not self.backlogs):
+                backlog.grant(Grant(node, self, is_early=left < early))
+        if left or self.request_bytes > SMALL_BYTES or (self._told.wanted and not self.backlogs):
             self.tell(declined=left)
 
     def probe(self) -> None:
@@ -212,12 +212,15 @@ class RemoteSlots:
     def tell(self, *, declined: int = 0, refused: int = 0, repeats: bool = False) -> None:
         """Send the demand if it has changed."""
         wanted = min(sum([backlog.wanted for backlog in self.backlogs]), MAX_OFFERS)
-        if not self._is_measured:
-            wanted = min([wanted, *[first_offers(backlog.size) for backlog in self.backlogs]])
+        link, upload = self._link, 0.0
+        if size := max([link.bytes_to_send(body) for each in self.backlogs for body in each.large_bodies()], default=0):
+            throughput = link.throughput
+            wanted = min(wanted, throughput.offers_for(size, link.round_trip))
+            upload = size / throughput.rate if self._goes_early else 0.0
         reported = sum([backlog.reported for backlog in self.backlogs if backlog.reports_to is self])
-        demand = Demand(wanted, reported, declined, refused)
+        demand = Demand(wanted, reported, declined, refused, upload)
         if repeats or demand != self._told:
-            self._told = Demand(wanted, reported)
+            self._told = Demand(wanted, reported, upload=upload)
             self._send(demand)
 
 
@@ -244,8 +247,6 @@ class Backlog:
         self._with_deadline = self._quick_width = 0
         self._repeated_at = math.inf
         self._best_pace = _BestPace()
-        self.size: int = 0
-        """The bytes of the latest call."""
         self.wanted: int = 0
         """The number of calls, rounded up so that it seldom changes."""
         self.reported: int = 0
@@ -269,7 +270,7 @@ class Backlog:
 
     def add(self, call: QueuedCall, preferred: NodeInfo | None = None) -> None:
         """Queue a call, with the worker to ask first."""
-        self._calls[call], self.size = None, call.size
+        self._calls[call] = None
         heapq.heappush(self._heap, call)
         if call.deadline != math.inf:
             self._with_deadline += 1
@@ -292,7 +293,7 @@ class Backlog:
         if call not in self._calls:
             return
         del self._calls[call]
-        call.admit = None  # it has the arguments, and the heap may keep the call
+        call.admit, call.body = None, b""  # the heap may keep the call
         self._with_deadline -= call.deadline != math.inf
         if len(self._heap) > 2 * len(self):
             self._heap = sorted(self._calls)
@@ -306,6 +307,11 @@ class Backlog:
         while self._heap[0] not in self._calls:
             heapq.heappop(self._heap)
         return self._heap[0]
+
+    def large_bodies(self) -> list[bytes]:
+        """Return the arguments of the oldest and the newest call, which stand for all, unless they are small."""
+        calls = (self.oldest(), next(reversed(self._calls))) if self._calls else ()
+        return [call.body for call in calls if len(call.body) > SMALL_BYTES]
 
     def grant(self, grant: Grant) -> None:
         """Give a worker to the oldest call."""

@@ -30,6 +30,8 @@ class Demand(NamedTuple):
     """How many offers it gives back."""
     refused: int = 0
     """How many waiting calls it has refused since its last report."""
+    upload: float = 0.0
+    """Seconds that the arguments of its next call take; 0 if it wants no early offers."""
 
 
 class Offer(NamedTuple):
@@ -43,28 +45,33 @@ class Offer(NamedTuple):
     """The slots, and the calls that the node prefetches."""
     cost: float
     """Seconds that a call usually takes; 0 if that is unknown, or if no call is to be refused for being late."""
+    early: int = 0
+    """How many of the calls, the last ones, would find their slot still busy."""
 
 
 def encode_demand(method: int, demand: Demand) -> bytes:
     """Encode a DEMAND frame."""
-    return encode_frame(FrameKind.DEMAND, 0, method, demand.wanted, _pack(*demand[1:]))
+    ticks = min(round(demand.upload * _TICKS_PER_SECOND), _MAX_NUMBER)
+    body = _pack(demand.backlog, demand.declined, demand.refused)
+    return encode_frame(FrameKind.DEMAND, ticks, method, demand.wanted, body)
 
 
 def decode_demand(frame: Frame) -> Demand:
     """Decode a DEMAND frame, or raise ProtocolError."""
-    return Demand(frame.b, *_unpack(frame))
+    backlog, declined, refused = _unpack(frame)
+    return Demand(frame.b, backlog, declined, refused, frame.call_id / _TICKS_PER_SECOND)
 
 
 def encode_offer(method: int, offer: Offer) -> bytes:
     """Encode an OFFER frame."""
     body = _pack(offer.slots, offer.room, round(offer.cost * _TICKS_PER_SECOND))
-    return encode_frame(FrameKind.OFFER, 0, method, offer.calls, body)
+    return encode_frame(FrameKind.OFFER, offer.early, method, offer.calls, body)
 
 
 def decode_offer(frame: Frame) -> Offer:
     """Decode an OFFER frame, or raise ProtocolError."""
     slots, room, ticks = _unpack(frame)
-    return Offer(frame.b, slots, room, ticks / _TICKS_PER_SECOND)
+    return Offer(frame.b, slots, room, ticks / _TICKS_PER_SECOND, frame.call_id)
 
 
 def _pack(*numbers: int) -> bytes:

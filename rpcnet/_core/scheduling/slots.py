@@ -13,6 +13,8 @@ The rules of this file:
 * Room is the slots, plus the short calls that they finish in two round trips. A prefetched call that does not start
   soon is returned after all, and its method is measured again.
 * Large requests and results move an offer to an earlier or a later time; see ``transfers.py``.
+* A job that has come early would be lost with its node. So unless it is idempotent, it is *tentative*: when it has a
+  slot, the node asks its caller, and until that has confirmed it, the caller knows that it has never run.
 * A method may have fewer slots than those that it shares. Its calls beyond that keep no other method waiting.
 """
 
@@ -22,12 +24,13 @@ import enum
 import math
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
+from itertools import islice
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 import attrs
 
 from .messages import MAX_OFFERS, REFRESH_INTERVAL, Demand, Offer
-from .transfers import Results, Uploads
+from .transfers import Sent, Throughput, early_offers, is_worth_hiding
 
 OFFER_TIMEOUT = 1.0
 """Seconds for which an offer holds a slot, in addition to four round trips."""
@@ -35,6 +38,7 @@ UPLOAD_TIMEOUT = 60.0
 """Further seconds, while a large request of its caller keeps arriving."""
 _FORGET_AFTER = 3 * REFRESH_INTERVAL
 _MIN_HORIZON, _MAX_HORIZON = 0.03, 1.0
+_CONFIRM_TIMEOUT = OFFER_TIMEOUT + 2 * _MAX_HORIZON
 _DISTANT = 0.05
 """A shorter round trip may only show that a process was busy."""
 _SHORT = 5
@@ -58,12 +62,11 @@ class Caller(Protocol):
         """Of all methods."""
 
     @property
-    def output(self) -> tuple[int, int]:
-        """The bytes that the caller has acknowledged, and those that it has not."""
+    def throughput(self) -> Throughput:
+        """That towards the caller, as of now."""
 
-    uploads: dict[int, Uploads]
-    results: dict[int, Results]
-    """These two are by method, and have only those with large messages."""
+    results: dict[int, Sent]
+    """The latest large result of each method."""
 
 
 C = TypeVar("C")
@@ -117,11 +120,23 @@ class _Reservation(NamedTuple):
     expires_at: float
     binds: bool
     """False for a prefetched call, which can still be returned."""
+    is_early: bool
+    """Whether only its upload is the reason for prefetching it."""
+
+
+class _Consent(enum.Enum):
+    """Whether the caller of a held call allows its start."""
+
+    GIVEN = enum.auto()
+    NEEDED = enum.auto()
+    REQUESTED = enum.auto()
+    """The call counts as starting meanwhile."""
 
 
 class _Held(NamedTuple):
     method: int
     returns_at: float = math.inf
+    consent: _Consent = _Consent.GIVEN
 
     @property
     def is_loose(self) -> bool:
@@ -144,6 +159,8 @@ class Actions(Generic[C, P]):
 
     start: list[C] = attrs.field(factory=list)
     """Held calls, each of which keeps its slot until :meth:`SlotScheduler.on_started`."""
+    ask: list[C] = attrs.field(factory=list)
+    """Tentative calls whose callers are to confirm them. They are still held."""
     give_back: list[C] = attrs.field(factory=list)
     offers: list[tuple[P, int, Offer]] = attrs.field(factory=list)
     """Each with its caller and its method."""
@@ -187,8 +204,6 @@ class SlotScheduler(Generic[C, P]):
     def on_loose_call(self, call: C, caller: P, method: int, capacity: Capacity, now: float) -> Verdict:
         """Decide about a call that may be returned."""
         offer = self.settle(caller, method)
-        if method in caller.uploads and caller.uploads[method].fade():
-            del caller.uploads[method]
         if offer is not None and offer.binds:
             return self.on_bound_call(call, method, capacity)
         if offer is None and (
@@ -201,12 +216,26 @@ class SlotScheduler(Generic[C, P]):
         """Decide about a loose call that should not be sent twice; None if it has no offer, which makes it bound."""
         if (offer := self.settle(caller, method)) is None:
             return None
-        uploads = caller.uploads.setdefault(method, Uploads())
-        uploads.record(offer.made_at, now)
         if offer.binds:
             return self.on_bound_call(call, method, capacity)
-        patience = OFFER_TIMEOUT + self._latest_cost(method) + 2 * uploads.seconds
-        return self._on_prefetched(call, method, capacity, now + patience)
+        return self._on_prefetched(call, method, capacity, now + self._patience(method, now - offer.made_at))
+
+    def on_tentative_call(self, call: C, caller: P, method: int, now: float) -> Verdict:
+        """Hold a call that may only start when its caller has confirmed it."""
+        offer = self.settle(caller, method)
+        patience = self._patience(method, 0.0 if offer is None else now - offer.made_at)
+        return self._hold(call, _Held(method, now + patience, _Consent.NEEDED))
+
+    def on_confirm(self, call: C) -> bool:
+        """Return whether a call that its caller has confirmed has a slot. It is then like one of ``Actions.start``."""
+        if call not in self.held or self.held[call].consent is not _Consent.REQUESTED:
+            return False
+        self._starting[self.release(call).method] += 1
+        return True
+
+    def _patience(self, method: int, upload: float) -> float:
+        """Return for how long a call that was sent early waits for its slot."""
+        return OFFER_TIMEOUT + self._latest_cost(method) + 2 * upload
 
     def _on_prefetched(self, call: C, method: int, capacity: Capacity, returns_at: float) -> Verdict:
         if not self._held[method] and capacity.spare(method, self._starting, self._held) > 0:
@@ -227,7 +256,7 @@ class SlotScheduler(Generic[C, P]):
     def release(self, call: C) -> _Held:
         """Stop holding a call."""
         held = self.held.pop(call)
-        self._held[held.method] -= 1
+        (self._starting if held.consent is _Consent.REQUESTED else self._held)[held.method] -= 1
         return held
 
     def settle(self, caller: P, method: int) -> _Reservation | None:
@@ -272,6 +301,11 @@ class SlotScheduler(Generic[C, P]):
         waiter.demand, waiter.heard_at = demand, now
         self._take_back(waiter, demand.declined)
 
+    def awaits_offer(self, caller: P, method: int, *, is_large: bool) -> bool:
+        """Return whether a caller whose call has arrived may need a new offer, in order to begin its next upload."""
+        waiter = self._waiters.get((caller, method))
+        return waiter is not None and (is_large or waiter.demand.upload > 0)
+
     def forget_callers(self) -> None:
         """Withdraw all offers, and make no others."""
         for waiter in list(self._waiters.values()):
@@ -314,15 +348,21 @@ class SlotScheduler(Generic[C, P]):
         """Give free slots to held calls, and offer the rest; ``has_ended`` says that a call has just ended."""
         actions: Actions[C, P] = Actions()
         while (call := self._next_to_start(capacity)) is not None:
-            actions.start.append(call)
-            self._starting[self.release(call).method] += 1
+            held = self.release(call)
+            self._starting[held.method] += 1
+            if held.consent is _Consent.GIVEN:
+                actions.start.append(call)
+            else:
+                actions.ask.append(call)
+                self.held[call] = _Held(held.method, now + _CONFIRM_TIMEOUT, _Consent.REQUESTED)
         counts, self._unanswered = self._unanswered, {}
         while (waiter := self._make_offer(capacity, now, has_ended=has_ended)) is not None:
             counts[waiter] = counts.get(waiter, 0) + 1
         for waiter, count in counts.items():
             slots = capacity.slots_of(waiter.method)
             room = slots + self._prefetch(waiter.caller, waiter.method, capacity, now)
-            offer = Offer(count, slots, room, self._cost(waiter.method, default=0.0))
+            early = sum([each.is_early for each in islice(reversed(waiter.offers), count)])
+            offer = Offer(count, slots, room, self._cost(waiter.method, default=0.0), early)
             actions.offers.append((waiter.caller, waiter.method, offer))
         return actions
 
@@ -330,7 +370,7 @@ class SlotScheduler(Generic[C, P]):
         """Return the oldest held call that has a slot."""
         blocked: dict[int, int] = {}
         for call, held in self.held.items():
-            if held.method not in blocked:
+            if held.method not in blocked and held.consent is not _Consent.REQUESTED:
                 if capacity.spare(held.method, self._starting, is_bound=not held.is_loose) > 0:
                     return call
                 blocked[held.method] = self._held[held.method]
@@ -343,41 +383,36 @@ class SlotScheduler(Generic[C, P]):
         self.awaits_transfers = False
         for waiter in self._turns:
             caller, method = waiter.caller, waiter.method
-            if (caller.uploads or caller.results) and self._is_link_busy(waiter, capacity, now):
+            if method in caller.results and self._is_link_busy(waiter, capacity, now):
                 continue
             spare = capacity.spare(method, *self._promised)
             binds = spare > 0 or (has_ended and self._was_overtaken(method, capacity))
-            if binds or spare + self._ahead(waiter, capacity, now) > 0:
-                self._reserve(waiter, _Reservation(now, now + OFFER_TIMEOUT + 2 * _horizon(caller), binds))
+            is_early = not binds and spare + self._prefetch(caller, method, capacity, now) <= 0
+            if not is_early or spare + self._early_slots(waiter, capacity, now) > 0:
+                self._reserve(waiter, _Reservation(now, now + OFFER_TIMEOUT + 2 * _horizon(caller), binds, is_early))
                 return waiter
             if capacity.of_method is None:
                 break
         return None
 
     def _is_link_busy(self, waiter: _Waiter[P], capacity: Capacity, now: float) -> bool:
-        """Return whether another job of a caller would only queue on its connection."""
+        """Return whether the result of another job of a caller would only queue on its connection."""
         caller, method, offers = waiter.caller, waiter.method, len(waiter.offers)
-        if method in caller.uploads and not caller.uploads[method].has_room(offers, caller.round_trip):
-            return True
-        if method not in caller.results:
-            return False
         jobs = offers + min(caller.calls_in_flight, capacity.slots - capacity.free + len(self.held))
-        seconds = caller.results[method].seconds_for(jobs, *caller.output, now)
+        seconds = caller.throughput.seconds_for(caller.results[method], jobs, now)
         is_busy = seconds > self._latest_cost(method) + 2 * caller.round_trip
         self.awaits_transfers |= is_busy
         return is_busy
 
-    def _ahead(self, waiter: _Waiter[P], capacity: Capacity, now: float) -> int:
-        """Return how many calls beyond the slots may be offered."""
-        caller, method = waiter.caller, waiter.method
-        short = self._prefetch(caller, method, capacity, now)
-        uploads, cost = caller.uploads.get(method), self._latest_cost(method)
-        if uploads is None or not uploads.are_worth_hiding(cost, now - self._ended_at):
-            return short
+    def _early_slots(self, waiter: _Waiter[P], capacity: Capacity, now: float) -> int:
+        """Return how many busy slots may be offered, so that the uploads end before those are free."""
+        caller, upload, cost = waiter.caller, waiter.demand.upload, self._latest_cost(waiter.method)
+        if not is_worth_hiding(upload, cost, now - self._ended_at):
+            return 0
         self.awaits_transfers = True
         if caller.calls_in_flight + len(waiter.offers) < capacity.slots and now < waiter.since + 2 * _horizon(caller):
-            return short  # the caller did not know that this node is full, and may find an idle one
-        return max(short, uploads.early_offers(capacity.slots_of(method), cost, now - self._ended_at))
+            return 0  # the caller did not know that this node is full, and may find an idle one
+        return early_offers(upload, capacity.slots_of(waiter.method), cost, now - self._ended_at)
 
     def _was_overtaken(self, method: int, capacity: Capacity) -> bool:
         """Return whether a bound call has taken a turn that a method could have used."""

@@ -1,40 +1,42 @@
-"""How long the large requests and results of one caller take, which decides when ``slots.py`` offers it a slot.
+"""How fast a link carries large messages, and which of them have to wait.
 
 An offer binds a job to a node. If it comes too late, the slot is idle during the upload. If it comes too early, the job
 queues on a slow link while other nodes have nothing to do.
 
 The rules of this file:
 
-* A caller has open offers for one upload, and for as many more as take a moment together.
-* An upload is measured from its offer, or from the end of the one before it, so it includes the round trip.
+* Each direction of a connection has one estimate, the :class:`Throughput` that its sender measures: the caller for
+  arguments, the node for results. A link that has not been measured is not taken to be slow.
+* A caller wants offers for one upload, and for as many more as take a moment together.
 * A busy slot is offered two upload times before it is expected to be free, because jobs and uploads vary.
 * While results queue, a job is only taken if the link will be almost free when that job ends.
 
-A node only sees its own connection. If uploads to several nodes share a thin link, they all end late, so the caller
-makes them take turns:
+If uploads to several nodes share a thin link, they all end late, so the caller makes them take turns:
 
-* A job with a deadline waits while the uploads to other nodes need more than an eighth of the time that it has left.
+* That begins when an upload has taken longer than a moment, and ends after a second without uploads.
+* A job with a deadline then waits while the uploads to other nodes need over an eighth of the time that it has left.
 * A full link has a queue, which delays every packet. So a node that answers a demand as quickly as ever during
-  uploads is not behind the same link, and its jobs wait no longer. Finding that out takes a few round trips.
+  uploads is not behind the same link, and its jobs do not wait.
 """
 
 from __future__ import annotations
 
 import math
 import weakref
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import attrs
 
 from .messages import MAX_OFFERS
 
-_SMALL_BYTES, LARGE_RESULT_BYTES = 16 << 10, 64 << 10
-ASSUMED_RATE = 1e6
-"""The bytes per second of a link that has not been measured."""
+SMALL_BYTES, LARGE_RESULT_BYTES = 16 << 10, 64 << 10
+_FIRST_BYTES = 250_000
+"""What a caller sends to find out how fast a link is, in addition to one request."""
 _INSTANT, _MOMENT = 0.001, 0.25
 _NEGLIGIBLE = 0.03
 """An upload that takes this share of a job is not worth binding the job early."""
 _CALM_AFTER = 1.0
+_MAX_IDLE_LINKS = 32
 _TRIPS_TO_FILL = 5
 """The round trips after which an upload has filled a thin link."""
 _JITTER = 0.02
@@ -44,78 +46,98 @@ _ROUTE_LIFETIME = 30.0
 """Seconds after which answers that are always late count as usual."""
 
 
-def first_offers(size: int) -> int:
-    """Return how many offers a caller wants for requests of this size, until the node has measured one."""
-    return MAX_OFFERS if size <= _SMALL_BYTES else 1 + int(_MOMENT * ASSUMED_RATE / size)
+class Sent(NamedTuple):
+    """A large message on its way."""
+
+    size: int
+    end: int
+    """How many bytes the peer will have acknowledged in all when it has arrived."""
 
 
 @attrs.define(eq=False)
-class Uploads:
-    """The large requests of one method on one connection."""
+class Throughput:
+    """How fast the peer acknowledges what one end of a connection sends. Measurements fade in about a second."""
 
-    seconds: float = 0.0
-    """The moving average for one of them."""
-    _arrived_at: float = -math.inf
-
-    def record(self, offered_at: float, now: float) -> None:
-        """Record that a request has arrived."""
-        seconds, self._arrived_at = now - max(offered_at, self._arrived_at), now
-        self.seconds = (3 * self.seconds + seconds) / 4 if seconds < self.seconds else seconds
-
-    def fade(self) -> bool:
-        """Record a small request, and return whether the large ones no longer matter."""
-        self.seconds *= 3 / 4
-        return self.seconds < _INSTANT
-
-    def has_room(self, offers: int, round_trip: float) -> bool:
-        """Return whether an upload could begin soon, after those for some open offers."""
-        return offers * self.seconds <= _MOMENT + round_trip
-
-    def are_worth_hiding(self, cost: float, since_end: float) -> bool:
-        """Return whether they would leave slots idle, and jobs of this length still end as expected."""
-        return 0 < _NEGLIGIBLE * cost < self.seconds and since_end < 2 * (cost + self.seconds)
-
-    def early_offers(self, slots: int, cost: float, since_end: float) -> int:
-        """Return for how many busy slots a job should travel now, so many seconds after the last job has ended."""
-        lead = 2 * self.seconds
-        return min(slots, math.ceil(slots * lead / cost), int(slots * (since_end + lead) / cost))
-
-
-@attrs.define(eq=False)
-class Results:
-    """The large results of one method on one connection. A position counts all bytes sent on that connection."""
-
-    _size: int = 0
-    _rate: float = ASSUMED_RATE
-    _start: tuple[int, float] | None = None
-    """The position and the time at which results began to queue; None if none does."""
+    rate: float = math.inf
+    """The bytes per second while large messages are on their way; infinity until that is known."""
+    busy_since: float = math.inf
+    """Since when some have been, without a gap; infinity if none is."""
+    busy_at: float = -math.inf
+    """When one last was."""
+    slow_at: float = -math.inf
+    """When that had last gone on for more than a moment."""
+    recent_seconds: float = 0.0
+    """For how much of the last second some were."""
+    recent_bytes: float = 0.0
+    """What was acknowledged in the last second, of messages of any size."""
+    _acknowledged: int = 0
+    _unsent: int = 0
     _end: int = 0
+    _updated_at: float = -math.inf
     _congested_at: float = -math.inf
 
-    def record(self, size: int, sent: int, unsent: int, now: float) -> None:
-        """Record a result, which follows the bytes that are acknowledged and those that are not."""
-        if not self._queued(sent, unsent, now):
-            self._start, self._end = (sent, now), sent + unsent
-        self._size, self._end = size, self._end + size
+    @property
+    def queued(self) -> int:
+        """The bytes up to the end of the last large message."""
+        return max(min(self._end - self._acknowledged, self._unsent), 0)
 
-    def _queued(self, sent: int, unsent: int, now: float) -> int:
-        """Return the bytes up to the end of the last result, and measure the link."""
-        if self._start is None:
-            return 0
-        queued, seconds = max(min(self._end - sent, unsent), 0), now - self._start[1]
-        rate = max(sent - self._start[0], 1) / max(seconds, _INSTANT)
-        if not queued:  # perhaps long ago
-            self._start, self._rate = None, max(self._rate, rate)
-        elif seconds > _MOMENT or rate > self._rate:
-            self._rate = rate
-        return queued
+    @property
+    def is_busy(self) -> bool:
+        """Whether a large message is on its way."""
+        return self.busy_since != math.inf
 
-    def seconds_for(self, jobs: int, sent: int, unsent: int, now: float) -> float:
-        """Return for how long the link is busy, including the results of some jobs; 0 unless it is congested."""
-        queued = self._queued(sent, unsent, now)
-        if queued > _MOMENT * self._rate:
+    def update(self, acknowledged: int, unsent: int, now: float) -> None:
+        """Record the bytes that the peer has acknowledged, and those that it has not. Other methods rely on it."""
+        arrived, elapsed, self._unsent = acknowledged - self._acknowledged, max(now - self._updated_at, 0.0), unsent
+        if self.is_busy and unsent and not arrived and elapsed <= _MOMENT:
+            return  # the next acknowledgement may be a round trip away
+        fade = math.exp(-elapsed)
+        self.recent_bytes = self.recent_bytes * fade + arrived / max(elapsed, 1)
+        self.recent_seconds *= fade
+        self._acknowledged, self._updated_at = acknowledged, now
+        if self.is_busy:
+            self._record(arrived, elapsed, now)
+
+    def _record(self, arrived: int, elapsed: float, now: float) -> None:
+        earlier = 0.0 if self.rate == math.inf else self.rate * self.recent_seconds
+        self.recent_seconds += elapsed
+        self.rate, self.busy_at = max(earlier + arrived, 1) / max(self.recent_seconds, _INSTANT), now
+        if now > self.busy_since + _MOMENT:
+            self.slow_at = now
+        if self._unsent <= SMALL_BYTES:  # ``_end`` is too high if a long message was partly sent
+            self._end = min(self._end, self._acknowledged + self._unsent)
+        if not self.queued:
+            self.busy_since = math.inf
+
+    def add(self, size: int, now: float) -> Sent:
+        """Record that a large message is about to be sent."""
+        self._unsent += size
+        self._end, self.busy_since, self.busy_at = self._acknowledged + self._unsent, min(self.busy_since, now), now
+        return Sent(size, self._end)
+
+    def offers_for(self, size: int, round_trip: float) -> int:
+        """Return how many open offers a caller can use for requests of this size."""
+        if size <= SMALL_BYTES:
+            return MAX_OFFERS
+        return 1 + int((_FIRST_BYTES if self.rate == math.inf else (_MOMENT + round_trip) * self.rate) / size)
+
+    def seconds_for(self, last: Sent, more: int, now: float) -> float:
+        """Return for how long a result and some more like it keep the link busy; 0 unless it is congested."""
+        queued = max(min(last.end - self._acknowledged, self.queued), 0)
+        if queued > _MOMENT * self.rate:
             self._congested_at = now
-        return (queued + jobs * self._size) / self._rate - _MOMENT if now < self._congested_at + _CALM_AFTER else 0.0
+        return (queued + more * last.size) / self.rate - _MOMENT if now < self._congested_at + _CALM_AFTER else 0.0
+
+
+def is_worth_hiding(upload: float, cost: float, since_end: float) -> bool:
+    """Return whether uploads of so many seconds would leave slots idle, and jobs of a length still end as expected."""
+    return 0 < _NEGLIGIBLE * cost < upload and since_end < 2 * (cost + upload)
+
+
+def early_offers(upload: float, slots: int, cost: float, since_end: float) -> int:
+    """Return for how many busy slots a job should travel now, so many seconds after the last job has ended."""
+    lead = 2 * upload
+    return min(slots, math.ceil(slots * lead / cost), int(slots * (since_end + lead) / cost))
 
 
 @attrs.define(eq=False)
@@ -153,7 +175,7 @@ class Path:
             self.usual, self._usual_at, self._late = min(self.usual, seconds), now, 0
             if now > self._queued_at + _RECOVERY:
                 self._clear_at = asked_at
-        elif unsent <= _SMALL_BYTES:  # or its own upload may be the cause
+        elif unsent <= SMALL_BYTES:  # or its own upload may be the cause
             self._clear_at, self._late, self.late_at = -math.inf, self._late + 1, now
             if self._late > 1:  # once, a process may have paused
                 self._queued_at = now
@@ -169,49 +191,55 @@ class Link(Protocol):
     path: Path
 
     @property
-    def output(self) -> tuple[int, int]:
-        """The bytes that the node has acknowledged, and those that it has not."""
+    def round_trip(self) -> float:
+        """In seconds."""
+
+    @property
+    def throughput(self) -> Throughput:
+        """That towards the node, as of now."""
+
+    def bytes_to_send(self, body: bytes) -> int:
+        """Return how much of a request has to be uploaded; 0 for a small one."""
 
 
-@attrs.define(eq=False)
-class _Upload:
-    sent: int
-    size: int = 0
-    admitted_at: float = 0.0
-    """These two are of the latest request, which its task sends a moment later."""
-
-
-class Uplink:
-    """The uploads of one caller that may share a link."""
+class UploadTurns:
+    """Decides which uploads of one caller wait for others, because they may share a slow link."""
 
     def __init__(self) -> None:
-        self._uploads: weakref.WeakKeyDictionary[Link, _Upload] = weakref.WeakKeyDictionary()
-        self._rate = 0.0
-        """The bytes that were sent in about the last second."""
-        self._busy_since = self._measured_at = -math.inf
+        self._latest: weakref.WeakKeyDictionary[Link, tuple[int, float]] = weakref.WeakKeyDictionary()
+        """The size and the time of the latest upload to each node, which its task begins a moment later."""
+        self._busy_since = -math.inf
+        self._is_slow = False
+        """These two are about the time since the last calm second."""
 
     def admit(self, link: Link, size: int, seconds: float, now: float) -> bool:
         """Return whether a job with so many seconds left may send some bytes now, and if so, count them."""
-        if size <= _SMALL_BYTES:
+        if size <= SMALL_BYTES:
             return True
-        elapsed, self._measured_at, ahead = now - self._measured_at, now, 0
-        self._rate *= math.exp(-max(elapsed, 0))
-        for other, upload in list(self._uploads.items()):
-            sent, unsent = other.output
-            self._rate += (sent - upload.sent) / max(elapsed, 1)
-            upload.sent = sent
-            if now < upload.admitted_at + _JITTER:
-                unsent = max(unsent, upload.size)
-            if unsent <= _SMALL_BYTES:
-                del self._uploads[other]
-            elif other is not link:
-                ahead += unsent
-        if not self._uploads and elapsed > _CALM_AFTER:
-            self._busy_since = now
-        if link.path.passes(self._busy_since):
-            return True
-        if ahead > max(self._rate, ASSUMED_RATE) * seconds / 8:
-            return False
-        upload = self._uploads.setdefault(link, _Upload(link.output[0]))
-        upload.size, upload.admitted_at = size, now
+        recent = self._recent(now)
+        if not recent:
+            self._busy_since, self._is_slow = now, False
+        self._is_slow |= any(throughput.slow_at > self._busy_since for throughput, _ in recent.values())
+        if self._is_slow:
+            if link.path.passes(self._busy_since):
+                return True
+            ahead = sum([unsent for other, (_, unsent) in recent.items() if other is not link])
+            sent = sum([throughput.recent_bytes for throughput, _ in recent.values()])
+            sending = sum([throughput.recent_seconds for throughput, _ in recent.values()])
+            if ahead * min(sending, 1 - math.exp(self._busy_since - now)) > sent * seconds / 8:
+                return False
+        self._latest[link] = size, now
         return True
+
+    def _recent(self, now: float) -> dict[Link, tuple[Throughput, int]]:
+        """Return the links with uploads in the last second, and the bytes that they still have to send."""
+        recent: dict[Link, tuple[Throughput, int]] = {}
+        for link, (size, admitted_at) in list(self._latest.items()):
+            throughput = link.throughput
+            unsent = max(throughput.queued, size if now < admitted_at + _JITTER else 0)
+            is_calm = now > max(throughput.busy_at, admitted_at) + _CALM_AFTER
+            if not unsent and (is_calm or len(self._latest) > _MAX_IDLE_LINKS):
+                del self._latest[link]
+            else:
+                recent[link] = throughput, unsent
+        return recent

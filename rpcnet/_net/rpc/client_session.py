@@ -6,7 +6,8 @@ The rules of this file:
 * The long parts of unary calls cross the connection once if they repeat; see ``shared_arguments.py``.
 * An answer goes directly to its :class:`PendingCall`, without an event or a call_stream per call.
 * A caller that stops waiting tells the server, with CANCEL on a lane or a reset of the call's own stream.
-* When the connection ends, every caller gets ``Unavailable``; ``never_ran`` is True only for calls that were not sent.
+* When the connection ends, every caller gets ``Unavailable``; ``never_ran`` is True only for calls that were not sent,
+  and for tentative ones that were not confirmed.
 
 While calls wait, ``LivenessCheck`` detects a server that no longer answers:
 
@@ -33,6 +34,7 @@ from rpcnet._core.calls.calls import MissingPart, OutgoingCalls, refuse_unexpect
 from rpcnet._core.calls.framing import (
     HEADER_BYTES,
     RESULT,
+    TENTATIVE_CALLS,
     Frame,
     FrameKind,
     StreamKind,
@@ -46,7 +48,7 @@ from rpcnet._core.codec.shared_parts import Layout, LongPart, layout_of
 from rpcnet._core.codec.typed_arrays import Parts, as_parts
 from rpcnet._core.scheduling.backlog import RemoteSlots
 from rpcnet._core.scheduling.messages import Demand, decode_offer, encode_demand
-from rpcnet._core.scheduling.transfers import Path
+from rpcnet._core.scheduling.transfers import SMALL_BYTES, Path
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.endpoint import (
     CLOSE_HANDSHAKE_TIMEOUT,
@@ -67,6 +69,7 @@ from rpcnet.errors import (
     Unimplemented,
     VersionMismatch,
 )
+from rpcnet.service import Shape
 
 from .byte_semaphore import ByteSemaphore
 from .call_stream import CallStream
@@ -89,6 +92,7 @@ _MAX_SKIPPED = 7
 _MIN_SPLIT_CALLS = 8
 _MAX_UPLOADS = 2
 _OWN_KINDS = (StreamKind.CALL, StreamKind.STATE)
+_ABOUT_SLOTS = (FrameKind.OFFER, FrameKind.CONFIRM)
 UDP_HINT = "(rpcnet needs UDP, which a firewall may block; a client can use TCP through 'rpcnet relay')"
 """Follows the message that an address has not answered at all."""
 _REFUSED_FOR = 0.3
@@ -103,6 +107,7 @@ class LargeCall(NamedTuple):
     body: bytes
     timeout_ms: int
     even_draining: bool
+    is_tentative: bool
 
 
 class ClientSession(Session):
@@ -222,17 +227,17 @@ class ClientSession(Session):
     def slots_of(self, method: MethodEntry) -> RemoteSlots | None:
         """Return the slots of a method at the server; None if it has announced none."""
         if method.slots is not None and method.number not in self.slots:
-            self.slots[method.number] = RemoteSlots(method.slots, partial(self._send_demand, method.number))
+            send, goes_early = (
+                partial(self._send_demand, method.number),
+                method.idempotent or method.shape is Shape.UNARY,
+            )
+            self.slots[method.number] = RemoteSlots(method.slots, send, self, goes_early=goes_early)
         return self.slots.get(method.number)
 
-    @property
-    def output(self) -> tuple[int, int]:
-        """The bytes that the server has acknowledged, and those that it still can."""
-        unsent = self.unsent_bytes if self._closed is None else 0  # first, because it updates the other
-        return self.link.acknowledged_bytes, unsent
-
     def bytes_to_send(self, body: bytes) -> int:
-        """Return the size of a request without the parts that the server has."""
+        """Return the size of a request without the parts that the server has; 0 if it needs no stream of its own."""
+        if len(body) <= self._lane_limit:
+            return 0
         layout, parts = layout_of(body), self._sent_parts
         return len(body) - (0 if layout is None or parts is None else parts.confirmed_bytes(layout))
 
@@ -277,9 +282,12 @@ class ClientSession(Session):
         if len(self._calls) >= self._max_calls:
             await self._wait_for_room()
         if len(body) > self._lane_limit:
-            return await self._call_on_stream(LargeCall(kind, number, body, timeout_ms, even_draining))
+            return await self._call_on_stream(
+                LargeCall(kind, number, body, timeout_ms, even_draining, kind in TENTATIVE_CALLS)
+            )
         self._check_open(even_draining=even_draining)
         waiter = PendingCall()
+        waiter.is_tentative = kind in TENTATIVE_CALLS
         self.send_call(waiter, kind, number, body, timeout_ms)
         return await waiter.wait()
 
@@ -348,7 +356,9 @@ class ClientSession(Session):
         try:
             await self._wait_to_send(len(call.body))
             self._check_open(even_draining=call.even_draining)
-            return await self._request(StreamKind.CALL, call.kind, call.number, call.timeout_ms, call.body).wait()
+            waiter = self._request(StreamKind.CALL, call.kind, call.number, call.timeout_ms, call.body)
+            waiter.is_tentative = call.is_tentative
+            return await waiter.wait()
         finally:
             self._request_bytes.release(size)
 
@@ -440,6 +450,8 @@ class ClientSession(Session):
             stream.stream_id = stream_id
             inbound = self.expect(stream_id, StreamKind.CALL)
             inbound.call_id, inbound.call_stream = stream.call_id, stream
+            if len(data) > SMALL_BYTES:
+                self._time_transfer(len(data))
             self.write(stream_id, data)
 
         self.with_stream(begin)
@@ -498,6 +510,8 @@ class ClientSession(Session):
             if waiter.is_in_flight:
                 waiter.stream_id = stream_id
                 self.expect(stream_id, stream_kind).call_id = waiter.call_id
+                if len(body) > SMALL_BYTES:
+                    self._time_transfer(len(body))
                 self.write_last(stream_id, head, body)
             else:  # cancelled before the peer allowed another stream
                 self._cancel_stream(stream_id)
@@ -663,9 +677,8 @@ class ClientSession(Session):
         if stream.kind in _OWN_KINDS:
             self._on_own_stream(stream_id, stream, frame)
             return
-        if kind == FrameKind.OFFER and stream.kind is StreamKind.LANE and frame.a in self.slots:
-            self.path.on_offer(frame.a, self.round_trip, self.unsent_bytes, self._pump.clock.current_time())
-            self.slots[frame.a].on_offer(decode_offer(frame))
+        if kind in _ABOUT_SLOTS and stream.kind is StreamKind.LANE and frame.a in self.slots:
+            self._on_slot_frame(frame)
             return
         error = None
         if kind == FrameKind.ERROR:
@@ -688,6 +701,14 @@ class ClientSession(Session):
             waiter.succeed(frame.body)
         else:
             waiter.fail(error)
+
+    def _on_slot_frame(self, frame: Frame) -> None:
+        if frame.kind == FrameKind.OFFER:
+            self.path.on_offer(frame.a, self.round_trip, self.unsent_bytes, self._pump.clock.current_time())
+            self.slots[frame.a].on_offer(decode_offer(frame))
+        elif isinstance(waiter := self._calls.get(frame.call_id), PendingCall) and waiter.is_tentative:
+            waiter.is_tentative = False
+            self._write_in_order(encode_frame(FrameKind.CONFIRM, frame.call_id, frame.a))
 
     def _on_own_stream(self, stream_id: int, stream: InboundStream, frame: Frame) -> None:
         """Handle a frame on a call's own stream, up to its answer."""
@@ -754,7 +775,7 @@ class ClientSession(Session):
         self._cancelled.end_all()
         self._cancelled_streams.end_all()
         for waiter in self._calls.end_all():
-            waiter.fail(self._why_closed(never_ran=False))
+            waiter.fail(self._why_closed(never_ran=isinstance(waiter, PendingCall) and waiter.is_tentative))
         self.slots = {}
         while self._blocked:
             self._blocked.popleft().set()

@@ -67,6 +67,7 @@ from rpcnet._core.calls.framing import (
     LONG_BYTES,
     LOOSE_CALL,
     RESULT,
+    TENTATIVE_CALLS,
     Frame,
     FrameKind,
     StreamKind,
@@ -79,7 +80,7 @@ from rpcnet._core.calls.notes import NOTE_BYTES, Note, common_notes, implied_not
 from rpcnet._core.calls.sharing import check_offsets, counted_bytes, split_references
 from rpcnet._core.codec.spliced import Spliced
 from rpcnet._core.scheduling.messages import MAX_OFFERS, Demand, Offer, decode_demand, encode_offer
-from rpcnet._core.scheduling.transfers import LARGE_RESULT_BYTES, Results, Uploads
+from rpcnet._core.scheduling.transfers import LARGE_RESULT_BYTES, Sent
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.endpoint import LinkClosed, QuicLink
 from rpcnet.config import RpcConfig
@@ -90,7 +91,7 @@ from .client_session import ClientSession
 from .session import MAX_STATE_BYTES, STREAM_CANCELLED, STREAM_DONE, InboundStream, Session
 from .shared_arguments import KeptParts
 
-_LOOSE_CALLS = (LOOSE_CALL, int(FrameKind.LOOSE_CALL_WITH_METADATA))
+_LOOSE_CALLS = (LOOSE_CALL, int(FrameKind.LOOSE_CALL_WITH_METADATA), *TENTATIVE_CALLS)
 _WITH_METADATA = (CALL_WITH_METADATA, int(FrameKind.LOOSE_CALL_WITH_METADATA))
 _CALLS = (CALL, CALL_WITH_METADATA, CALL_WITH_KEY, *_LOOSE_CALLS)
 _LANE, _CONTROL = StreamKind.LANE, StreamKind.CONTROL  # see ``session.py``
@@ -172,6 +173,8 @@ class IncomingCall:
     """What the caller says about its key. It only chooses among worker processes, and is not checked."""
     deadline: float = math.inf
     binding: Binding = BOUND
+    is_tentative: bool = False
+    """Whether it may only start when its caller has confirmed it."""
     scope: HandlerScope | None = None
     is_cancelled: bool = False
     is_early: bool = False
@@ -242,6 +245,8 @@ class CallSink(Protocol):
     """Calls that have arrived and not started."""
     on_demand: Callable[[ServerSession, int, Demand], None] | None
     """Takes the demand of a caller for a method; raises ProtocolError if that has no slots."""
+    on_confirm: Callable[[IncomingCall], None] | None
+    """Takes a tentative call that its caller has confirmed."""
 
     def accept(self, calls: Sequence[IncomingCall]) -> None:
         """Accept calls, in this order; must not raise."""
@@ -278,7 +283,6 @@ class ServerSession(Session):
         "is_two_way",
         "results",
         "reverse",
-        "uploads",
     )
 
     def __init__(
@@ -316,9 +320,8 @@ class ServerSession(Session):
         self._lane_count = 0
         self._demands: dict[int, int] = {}
         """The lane of the latest demand for each method."""
-        self.uploads: dict[int, Uploads] = {}
-        self.results: dict[int, Results] = {}
-        """These two have the methods with a demand and with large messages."""
+        self.results: dict[int, Sent] = {}
+        """The latest large result of each of those methods."""
         self._unread_offers = 0
         self._lane_limit = min(config.max_message_bytes, LONG_BYTES)
         self._watermark = config.send_watermark_bytes
@@ -362,17 +365,20 @@ class ServerSession(Session):
         since = trio.current_time() - _UPLOAD_PAUSE
         return any(each.counted and each.call_id is None and each.since > since for each in self._streams.values())
 
-    @property
-    def output(self) -> tuple[int, int]:
-        """The bytes that the client has acknowledged, and those that it has not."""
-        unsent = self.unsent_bytes  # first, because it updates the other
-        return self.link.acknowledged_bytes, unsent
-
     def send_offer(self, number: int, offer: Offer) -> None:
         """Answer the client's demand for a method."""
         if self._closed is None:
             self._unread_offers = self._unread_offers + 1 if self._is_full else 0
             self.write(self._demands[number], encode_offer(number, offer))
+
+    def ask_to_confirm(self, call: IncomingCall) -> None:
+        """Tell the client that a tentative call has a slot."""
+        if self._closed is None:
+            self.write(self._demands[call.number], encode_frame(FrameKind.CONFIRM, call.call_id, call.number))
+
+    def _on_confirm(self, call: IncomingCall | None) -> None:
+        if call is not None and call.is_tentative and self._sink.on_confirm is not None:  # it may have been returned
+            self._sink.on_confirm(call)
 
     def _on_demand(self, lane: int, frame: Frame) -> None:
         if self.link.is_early or self._unread_offers > _MAX_UNREAD_OFFERS:
@@ -409,7 +415,7 @@ class ServerSession(Session):
             self.refuse(call, size_error("result", size, self.message_limit, self.peer_name))
             return
         if size > LARGE_RESULT_BYTES and call.number in self._demands and self._closed is None:
-            self.results.setdefault(call.number, Results()).record(size, *self.output, self._pump.clock.current_time())
+            self.results[call.number] = self._time_transfer(size)
         load = min(self._sink.in_progress, _MAX_LOAD)
         self._send(call, encode_head(RESULT, call.call_id, load, 0, size), body)
 
@@ -632,6 +638,8 @@ class ServerSession(Session):
                 self._stop_result(*self._long_results.pop(frame.call_id))
         elif kind == FrameKind.DEMAND and stream.kind is _LANE:
             self._on_demand(stream_id, frame)
+        elif kind == FrameKind.CONFIRM and stream.kind is _LANE:
+            self._on_confirm(self._incoming.get(frame.call_id))
         elif stream.call_stream is not None:
             self._on_call_stream(stream.call_stream, frame)
         elif is_call and stream.kind is StreamKind.CALL and stream.call_id is None:
@@ -700,8 +708,10 @@ class ServerSession(Session):
         if frame.b:
             call.deadline = trio.current_time() + frame.b / 1000
         if frame.kind in _LOOSE_CALLS:
-            call.binding = LOOSE
-        if frame.kind not in (CALL, LOOSE_CALL):
+            call.binding, call.is_tentative = LOOSE, frame.kind in TENTATIVE_CALLS
+            if call.is_tentative and call.number not in self._demands:
+                raise ProtocolError("TENTATIVE_CALL frame: its method has had no DEMAND")
+        if frame.kind not in (CALL, LOOSE_CALL, FrameKind.TENTATIVE_CALL):
             call.metadata, call.body = split_metadata(frame.body)
             if frame.kind == CALL_WITH_KEY:
                 call.affinity, call.metadata = split_key(call.metadata)

@@ -32,6 +32,7 @@ from rpcnet._core.calls.framing import (
     encode_frame,
 )
 from rpcnet._core.codec.typed_arrays import strings_of
+from rpcnet._core.scheduling.transfers import Sent, Throughput
 from rpcnet._net.addresses import Address
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.endpoint import LinkClosed, QuicLink, StreamsExhausted
@@ -112,6 +113,7 @@ class Session(ABC):
         self._output: dict[int, list[bytes]] = {}
         self._queued = False
         self._long = LongBodies(config.send_watermark_bytes)
+        self._throughput = Throughput()
         self._all_sent = trio.Event()
         self._all_sent.set()
         self._unopened: deque[tuple[Callable[[int], None], bool]] = deque()
@@ -297,6 +299,18 @@ class Session(ABC):
         """The output that is not acknowledged; a long message counts in full until all of it is passed to QUIC."""
         return max(self.link.buffered_bytes, self._long.size)
 
+    @property
+    def throughput(self) -> Throughput:
+        """How fast the peer acknowledges output, as of now."""
+        unsent = self.unsent_bytes if self._closed is None else 0  # first, because it updates the other
+        self._throughput.update(self.link.acknowledged_bytes, unsent, self._pump.clock.current_time())
+        return self._throughput
+
+    def _time_transfer(self, size: int) -> Sent:
+        """Measure the throughput until a large message, which is about to be written, has been acknowledged."""
+        self.link.awaits_progress = True
+        return self.throughput.add(size, self._pump.clock.current_time())
+
     def _report_all_sent(self) -> None:
         if not self._all_sent.is_set() and (self._closed is not None or not self.has_unsent):
             self._all_sent.set()
@@ -325,7 +339,7 @@ class Session(ABC):
     def share(self, other: Session, hello: Hello | None) -> None:
         """Start on the connection of another session, with a peer that has sent this HELLO, now or earlier."""
         self._link, self._control, self._long = other.link, other._control, other._long
-        self.senders, self.growth = other.senders, other.growth
+        self.senders, self.growth, self._throughput = other.senders, other.growth, other._throughput
         self.peer_hello, self.message_limit = hello, other.message_limit
 
     def link_ready(self, link: QuicLink) -> None:
@@ -351,7 +365,8 @@ class Session(ABC):
             self._long.feed(link, others_wait=bool(self.senders), limit=self.senders.limit(link))
         self.senders.serve(link)
         self._report_all_sent()
-        if self._unopened or self._long or self.senders or not self._all_sent.is_set():
+        is_measuring = self._throughput.is_busy and self.throughput.is_busy
+        if is_measuring or self._unopened or self._long or self.senders or not self._all_sent.is_set():
             link.awaits_progress = True
 
     def link_reset(self, link: QuicLink, stream_id: int, code: int) -> None:

@@ -289,6 +289,14 @@ MUTATIONS: tuple[Mutation, ...] = (
         workload="slots",
     ),
     Mutation(
+        name="tentative call starts unasked",
+        file="rpcnet/_core/scheduling/slots.py",
+        text="            if held.consent is _Consent.GIVEN:",
+        replacement="            if True:",
+        why="a job that its caller takes for never run is repeated after a crash",
+        workload="slots",
+    ),
+    Mutation(
         name="backlog reported to every node",
         file="rpcnet/_core/scheduling/backlog.py",
         text=" if backlog.reports_to is self])",

@@ -13,6 +13,7 @@ from rpcnet._core.calls.bodies import SlotKind, SlotRule
 from rpcnet._core.calls.queue_policy import QueuePolicy
 from rpcnet._core.scheduling.backlog import REVIEW_INTERVAL, Backlog, Grant, QueuedCall, Reach, RemoteSlots
 from rpcnet._core.scheduling.slots import Capacity, SlotScheduler, Verdict
+from rpcnet._core.scheduling.transfers import Path, Throughput
 from rpcnet.events import NodeInfo, NodeState
 
 
@@ -85,9 +86,14 @@ class Link:
     slots: object = None
     is_uploading: bool = False
     calls_in_flight: int = 0
-    output: tuple = (0, 0)
-    uploads: dict = attrs.Factory(dict)
+    throughput: Throughput = attrs.Factory(Throughput)
+    path: Path = attrs.Factory(Path)
     results: dict = attrs.Factory(dict)
+    bytes_to_send = staticmethod(len)
+
+
+def remote_slots(rule, send, link=None):
+    return RemoteSlots(rule, send, link or Link(None, None, 0.001))
 
 
 class Worker(Process):
@@ -169,7 +175,7 @@ class Caller(Process):
             worker = self.farm.workers[node.id]
             link = self.links[node.id] = Link(self, worker, self.farm.round_trip)
             send = partial(self.farm.send, worker, worker.on_demand, link)
-            link.slots = RemoteSlots(SlotRule(SlotKind.CONCURRENCY, worker.slots), send)
+            link.slots = RemoteSlots(SlotRule(SlotKind.CONCURRENCY, worker.slots), send, link)
         return self.links[node.id]
 
     def choose(self):

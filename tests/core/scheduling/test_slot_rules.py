@@ -7,7 +7,7 @@ from random import Random
 import attrs
 import cbor2
 import pytest
-from _farm_model import Link, info
+from _farm_model import Link, info, remote_slots
 
 from rpcnet import ConfigError, LoadLimit, ProtocolError
 from rpcnet._core.balancing.resilience import RetryBudget, RetryPolicy, RetryState
@@ -15,7 +15,7 @@ from rpcnet._core.calls.bodies import Hello, MethodEntry, ServiceEntry, SlotKind
 from rpcnet._core.calls.calls import RETURNED, Returned, status_error_of
 from rpcnet._core.calls.framing import Frame, FrameKind, FrameReader
 from rpcnet._core.calls.queue_policy import QueuePolicy
-from rpcnet._core.scheduling.backlog import Backlog, QueuedCall, Reach, RemoteSlots
+from rpcnet._core.scheduling.backlog import Backlog, QueuedCall, Reach
 from rpcnet._core.scheduling.messages import Demand, Offer, decode_demand, decode_offer, encode_demand, encode_offer
 from rpcnet._core.scheduling.slots import UPLOAD_TIMEOUT, Capacity, SlotScheduler, Verdict
 
@@ -140,14 +140,14 @@ def test_under_a_load_limit_the_oldest_call_gets_a_freed_or_new_worker():
 
 
 def test_a_worker_that_announces_nothing_gets_an_equal_share():
-    workers = Workers({"new": RemoteSlots(RULE, lambda _: None), "old": Reach.UNANNOUNCED})
+    workers = Workers({"new": remote_slots(RULE, lambda _: None), "old": Reach.UNANNOUNCED})
     workers.queue(range(20), QueuePolicy(1))
     assert workers.active == {"old": 10}
 
 
 def test_a_backlog_is_reported_to_one_worker_and_moves_when_that_leaves():
     told = {"a": [], "b": []}
-    workers = Workers({name: RemoteSlots(RULE, demands.append) for name, demands in told.items()})
+    workers = Workers({name: remote_slots(RULE, demands.append) for name, demands in told.items()})
     backlog = workers.queue(range(7), QueuePolicy(1))
     for _ in told:
         backlog.review(0, unsent=100)
@@ -157,7 +157,7 @@ def test_a_backlog_is_reported_to_one_worker_and_moves_when_that_leaves():
 
 def test_clients_on_one_connection_share_offers_by_age_and_decline_the_rest():
     told = []
-    workers = Workers({"a": (slots := RemoteSlots(RULE, told.append))})
+    workers = Workers({"a": (slots := remote_slots(RULE, told.append))})
     workers.queue([1], QueuePolicy(1))
     workers.queue([0, 2], QueuePolicy(1))
     slots.on_offer(Offer(5, 5, 5, 0))
@@ -174,10 +174,10 @@ def test_a_retry_knows_the_workers_to_avoid():
 
 def test_frames_arrive_as_they_were_sent():
     demand, offer = FrameReader(64).feed(
-        encode_demand(3, Demand(1, 2**40, 3, 4)) + encode_offer(3, Offer(1, 2, 3, 0.25))
+        encode_demand(3, Demand(1, 2**40, 3, 4, 1.5)) + encode_offer(3, Offer(1, 2, 3, 0.25, 1))
     )
-    assert decode_demand(demand) == Demand(1, 2**32 - 1, 3, 4)
-    assert decode_offer(offer) == Offer(1, 2, 3, 0.25)
+    assert decode_demand(demand) == Demand(1, 2**32 - 1, 3, 4, 1.5)
+    assert decode_offer(offer) == Offer(1, 2, 3, 0.25, 1)
     assert isinstance(status_error_of(Frame(FrameKind.ERROR, 1, Returned.status, RETURNED, b"")), Returned)
 
 

@@ -6,24 +6,23 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
-from _farm_model import Caller, Farm, Link, info
+from _farm_model import Caller, Farm, Link, info, remote_slots
 
 from rpcnet._core.calls.bodies import SlotKind, SlotRule
 from rpcnet._core.calls.queue_policy import QueuePolicy
 from rpcnet._core.scheduling.backlog import Backlog, QueuedCall, RemoteSlots
 from rpcnet._core.scheduling.messages import Demand, Offer
 from rpcnet._core.scheduling.slots import Capacity, SlotScheduler, Verdict
-from rpcnet._core.scheduling.transfers import Path, Results, Uplink, Uploads
+from rpcnet._core.scheduling.transfers import Throughput, UploadTurns
 
 FULL, FREE, MANY = Capacity(1, 0, 0), Capacity(1, 1, 1), Capacity(8, 8, 8)
 MB = 1_000_000
 
 
-def waiting(*, cost=10.0, upload=None, running=1, since=0):
+def waiting(*, cost=10.0, upload=0.0, running=1, since=0):
     scheduler, caller = SlotScheduler(), Link(None, None, 0.01, calls_in_flight=running)
-    caller.uploads = {} if upload is None else {0: Uploads(upload)}
     scheduler.record(0, cost, 0)
-    scheduler.on_demand(caller, 0, Demand(64), since)
+    scheduler.on_demand(caller, 0, Demand(64, upload=upload), since)
     return scheduler, caller
 
 
@@ -43,13 +42,13 @@ def test_an_early_job_is_handed_back_if_the_slot_stays_busy_and_no_other_is_fetc
     scheduler, caller = waiting(upload=1)
     offers(scheduler, FULL, 8)
     scheduler.on_large_call("next", caller, 0, FULL, 9)
-    scheduler.on_demand(caller, 0, Demand(64), 20)
+    scheduler.on_demand(caller, 0, Demand(64, upload=1), 20)
     assert not scheduler.expire(FULL, 21).give_back
     actions = scheduler.expire(FULL, 22)
     assert (actions.give_back, actions.offers, scheduler.awaits_transfers) == (["next"], [], False)
 
 
-@pytest.mark.parametrize("upload", [None, 0.1])
+@pytest.mark.parametrize("upload", [0, 0.1])
 def test_a_job_with_little_data_is_bound_late(upload):
     assert not offers(waiting(upload=upload)[0], FULL, 10)
 
@@ -59,84 +58,158 @@ def test_a_new_caller_has_time_to_find_an_idle_node_first():
     assert [offers(scheduler, FULL, now) for now in (9, 9.1)] == [0, 1]
 
 
-def test_slow_uploads_follow_each_other_and_leave_the_slots_to_others():
-    scheduler, caller = waiting(upload=1)
-    assert offers(scheduler, MANY, 0) == 1
-    assert scheduler.on_large_call("first", caller, 0, MANY, 1) is Verdict.START
-    assert scheduler.on_large_call("without an offer", caller, 0, MANY, 1) is None
-    assert offers(scheduler, MANY, 1) == 1
-    scheduler.on_demand(Link(None, None, 0), 0, Demand(64), 1)
-    assert offers(scheduler, MANY, 1) == 7
+def test_only_the_offer_of_a_busy_slot_is_early():
+    scheduler, caller = waiting(upload=6, running=2)
+    ((_, _, offer),) = scheduler.advance(Capacity(2, 1, 1), 0).offers
+    assert (offer.calls, offer.early) == (3, 2)
+    assert scheduler.on_large_call("first", caller, 0, FREE, 1) is Verdict.START
+    assert scheduler.awaits_offer(caller, 0, is_large=False)
+    other = Link(None, None, 0)
+    assert scheduler.on_large_call("without an offer", other, 0, FREE, 1) is None
+    assert not scheduler.awaits_offer(other, 0, is_large=True)
 
 
-def test_a_caller_whose_requests_have_become_small_is_no_longer_held_back():
+def tentative():
+    """Return a scheduler that has just asked for the confirmation of a job."""
     scheduler, caller = waiting(upload=1)
-    for _ in range(30):
-        offers(scheduler, FREE, 0)
-        scheduler.on_loose_call("small", caller, 0, FREE, 0)
-    assert (offers(scheduler, MANY, 0), caller.uploads) == (8, {})
+    offers(scheduler, FULL, 8)
+    assert scheduler.on_tentative_call("next", caller, 0, 9) is Verdict.HOLD
+    scheduler.on_demand(caller, 0, Demand(64), 9)
+    assert not scheduler.on_confirm("next")  # it has no slot yet
+    actions = scheduler.advance(FREE, 10)
+    assert (actions.start, actions.ask, actions.offers) == ([], ["next"], [])
+    return scheduler
+
+
+def test_a_tentative_job_keeps_its_slot_until_its_caller_confirms_it():
+    scheduler = tentative()
+    actions = scheduler.expire(FREE, 12)
+    assert (actions.start, actions.ask, actions.give_back, actions.offers) == ([], [], [], [])
+    assert [scheduler.on_confirm("next") for _ in range(2)] == [True, False]
+    assert not offers(scheduler, FREE, 12)
+    scheduler.on_started(0)
+    assert offers(scheduler, FREE, 12) == 1
+
+
+def test_a_tentative_job_that_is_not_confirmed_loses_its_slot():
+    scheduler = tentative()
+    actions = scheduler.expire(FREE, 13)
+    assert (actions.give_back, len(actions.offers)) == (["next"], 1)
+    assert not scheduler.on_confirm("next")
+
+
+def test_a_transfer_is_measured_without_the_idle_time_around_it():
+    link = Throughput()
+    link.update(5 * MB, 0, 10)
+    link.add(MB, 10)
+    link.update(5 * MB, MB, 10.1)
+    assert (link.rate, link.queued) == (math.inf, MB)  # no acknowledgement can be expected yet
+    link.update(6 * MB, 0, 10.2)
+    link.update(6 * MB, 0, 1000)
+    assert (link.rate, link.is_busy, link.slow_at, link.recent_bytes) == (pytest.approx(5 * MB), False, -math.inf, 0)
+
+
+def test_other_traffic_does_not_prolong_a_transfer():
+    link = Throughput()
+    link.update(0, 0, 0)
+    link.add(MB, 0)
+    link.update(MB, 3 * MB, 1)
+    assert (link.is_busy, link.slow_at) == (False, 1)
 
 
 def test_while_results_queue_jobs_are_taken_at_the_pace_of_the_link():
     scheduler, caller = waiting(cost=2, running=0)
-    results = caller.results[0] = Results()
-    for number in range(4):
-        results.record(MB, 0, number * MB, 0)
+    caller.throughput.update(0, 0, 0)
+    for _ in range(4):
+        caller.results[0] = caller.throughput.add(MB, 0)
     counts = []
-    for now in range(9):
-        caller.output = now * MB // 2, 4 * MB - now * MB // 2
+    for now in range(1, 9):
+        caller.throughput.update(now * MB // 2, 4 * MB - now * MB // 2, now)
         counts.append(offers(scheduler, MANY, now))
-    assert counts == [0] * 6 + [1, 0, 7]
-    assert not offers(scheduler, MANY, 9)
+    assert counts == [0] * 5 + [1, 0, 7]
 
 
-def test_results_on_a_fast_link_hold_nothing_back():
+def test_results_on_a_link_that_has_not_been_measured_hold_nothing_back():
     scheduler, caller = waiting(cost=0.5)
-    caller.results[0], caller.output = Results(), (8 * MB, 0)
-    caller.results[0].record(8 * MB, 0, 0, 0)
-    assert offers(scheduler, MANY, 0.05) == 8
+    caller.results[0] = caller.throughput.add(8 * MB, 0)
+    assert offers(scheduler, MANY, 0) == 8
 
 
-def test_a_caller_wants_one_offer_until_the_node_has_seen_a_large_request():
-    told, node = [], info("a")
-    slots = RemoteSlots(SlotRule(SlotKind.CONCURRENCY, 8), told.append)
-    workers = SimpleNamespace(usable=lambda: (node,), reach=lambda _: slots, is_at_limit=lambda _: False, in_flight=id)
-    backlog = Backlog(workers, Random(0), QueuePolicy(1))
+def backlog_of(slots):
+    nodes = (info("a"),)
+    workers = SimpleNamespace(usable=lambda: nodes, reach=lambda _: slots, is_at_limit=lambda _: False, in_flight=id)
+    return Backlog(workers, Random(0), QueuePolicy(1))
+
+
+@pytest.mark.parametrize(("seconds", "wanted"), [(1, 1), (0.1, 3), (0.001, 8)])
+def test_a_caller_wants_the_offers_that_its_link_can_soon_use(seconds, wanted):
+    told, woken, link = [], [], Link(None, None, 0.001)
+    backlog = backlog_of(slots := remote_slots(SlotRule(SlotKind.CONCURRENCY, 8), told.append, link))
     for order in range(8):
-        backlog.add(QueuedCall(order, math.inf, 0, lambda _: None, size=MB))
-    for wanted in ([1], [1, 8]):
-        slots.on_offer(Offer(1, 8, 8, 0))
-        assert [demand.wanted for demand in told] == wanted
+        backlog.add(QueuedCall(order, math.inf, 0, woken.append, body=bytes(MB)))
+    assert told == [Demand(1)]
+    link.throughput.update(0, 0, 0)
+    link.throughput.add(MB, 0)
+    link.throughput.update(MB, 0, seconds)
+    slots.on_offer(Offer(2, 8, 8, 0, early=1))
+    assert told[-1] == Demand(wanted, upload=pytest.approx(seconds))
+    assert [grant.is_early for grant in woken] == [False, True]
 
 
-class Line:
-    def __init__(self):
-        self.path, self.output = Path(), (0, 0)
-        self.answer(-1, 0.03)
-
-    def answer(self, asked_at, seconds):
-        for wanted, at in [(1, asked_at), (2, asked_at + seconds / 2)]:
-            self.path.on_demand(0, wanted, at)
-        for at in (asked_at + seconds, asked_at + 9):  # only the first offer is immediate
-            self.path.on_offer(0, 0.03, self.output[1], at)
-        self.path.on_demand(0, 0, asked_at + seconds)
+def test_the_parts_that_a_node_has_take_no_time():
+    told, link = [], SimpleNamespace(bytes_to_send=lambda _: 100, throughput=Throughput(rate=10), round_trip=0)
+    backlog = backlog_of(RemoteSlots(SlotRule(SlotKind.CONCURRENCY, 8), told.append, link, goes_early=False))
+    for order in range(8):
+        backlog.add(QueuedCall(order, math.inf, 0, print, body=bytes(MB)))
+    assert told[-1] == Demand(8)
 
 
-def test_an_upload_waits_for_those_that_need_much_of_its_time():
-    uplink, one, other = Uplink(), Line(), Line()
-    assert [uplink.admit(line, MB, 6, 0) for line in (one, other, one)] == [True, False, True]
-    one.output = 0, MB
-    assert [uplink.admit(other, size, 6, 0.1) for size in (MB, 1000)] == [False, True]
-    assert uplink.admit(other, MB, 9, 0.1)
-    one.output = MB // 2, MB // 2
-    assert uplink.admit(Line(), MB, 6, 0.5)
+def line():
+    link = Link(None, None, 0.03)
+    answer(link, -1, 0.03)
+    return link
+
+
+def answer(link, asked_at, seconds, unsent=0):
+    for wanted, at in [(1, asked_at), (2, asked_at + seconds / 2)]:
+        link.path.on_demand(0, wanted, at)
+    for at in (asked_at + seconds, asked_at + 9):  # only the first offer is immediate
+        link.path.on_offer(0, 0.03, unsent, at)
+    link.path.on_demand(0, 0, asked_at + seconds)
+
+
+def uploading(size, sent, now):
+    """Return the turns, and a link that has sent a part of an upload since the time 0."""
+    turns, link = UploadTurns(), line()
+    assert turns.admit(link, size, 6, 0)
+    link.throughput.update(0, 0, 0)
+    link.throughput.add(size, 0)
+    link.throughput.update(sent, size - sent, now)
+    return turns, link
+
+
+def test_uploads_start_together_until_one_has_proved_slow():
+    turns, _ = uploading(MB, 1000, 0.2)
+    assert all(turns.admit(link, MB, 0.1, 0.2) for link in [line() for _ in range(8)])
+
+
+def test_on_a_slow_link_an_upload_waits_for_those_that_need_much_of_its_time():
+    (turns, one), other = uploading(2 * MB, MB // 2, 0.5), line()
+    assert [turns.admit(other, size, 6, 0.5) for size in (MB, 1000)] == [False, True]
+    assert turns.admit(one, MB, 6, 0.5)
+    assert turns.admit(other, MB, 12, 0.5)
+    assert not turns.admit(line(), MB, 12, 0.5)  # although that upload has not begun yet
+
+
+@pytest.mark.parametrize(("now", "admitted"), [(1.5, [True, False]), (2.5, [True, True])])
+def test_a_slow_link_is_forgotten_after_a_calm_second(now, admitted):
+    turns, _slow = uploading(MB, MB, 1)
+    assert [turns.admit(link, MB, 2, now) for link in [line(), line()]] == admitted
 
 
 def test_a_fast_link_carries_more_uploads_together():
-    uplink, one = Uplink(), Line()
-    uplink.admit(one, 100 * MB, 6, 0)
-    one.output = 60 * MB, 40 * MB
-    assert uplink.admit(Line(), MB, 6, 0.5)
+    turns, _fast = uploading(100 * MB, 60 * MB, 0.5)
+    assert turns.admit(line(), MB, 6, 0.5)
 
 
 @pytest.mark.parametrize(
@@ -153,30 +226,28 @@ def test_a_fast_link_carries_more_uploads_together():
     ],
 )
 def test_a_node_that_answers_as_usual_does_not_wait_for_a_slow_upload(answers, unsent, passes):
-    uplink, slow, other = Uplink(), Line(), Line()
-    uplink.admit(slow, MB, 6, 0)
-    slow.output, other.output = (0, MB), (0, unsent)
+    now, other = max(answers) + 0.2, line()
+    turns, _slow = uploading(MB, 1000, now)
     for asked_at, seconds in answers.items():
-        other.answer(asked_at, seconds)
-    assert uplink.admit(other, MB, 6, max(answers) + 0.1) == passes
+        answer(other, asked_at, seconds, unsent)
+    assert turns.admit(other, MB, 6, now) == passes
 
 
 def test_the_offer_for_a_waiting_upload_or_a_probe_is_declined():
-    told, woken, node, answers = [], [], info("a"), iter([False, True])
-    slots = RemoteSlots(SlotRule(SlotKind.CONCURRENCY, 1), told.append)
-    workers = SimpleNamespace(usable=lambda: (node,), reach=lambda _: slots, is_at_limit=lambda _: False, in_flight=id)
+    told, woken, answers = [], [], iter([False, True])
+    slots = remote_slots(SlotRule(SlotKind.CONCURRENCY, 1), told.append)
     for _ in range(2):
         slots.probe()
     slots.on_offer(Offer(0, 1, 1, 0))
     assert told == [Demand(1), Demand(0)]
-    backlog = Backlog(workers, Random(0), QueuePolicy(1))
-    backlog.add(QueuedCall(0, 6, 0, woken.append, size=MB, admit=lambda _: next(answers)))
+    backlog = backlog_of(slots)
+    backlog.add(QueuedCall(0, 6, 0, woken.append, body=bytes(MB), admit=lambda _: next(answers)))
     slots.on_offer(Offer(1, 1, 1, 0))
     assert (woken, told[-1]) == ([], Demand(0, declined=1))
     backlog.review(0.1)
     assert told[-1].wanted == 1
     slots.on_offer(Offer(1, 1, 1, 0))
-    assert [grant.node for grant in woken] == [node]
+    assert [grant.node.id for grant in woken] == ["a"]
 
 
 @pytest.mark.slow

@@ -25,12 +25,12 @@ def test_a_batch_on_a_thin_link_is_near_the_ideal(name):
     assert ratio < 1.15
 
 
-async def batch(farm, lengths, size, meanwhile=trio.lowlevel.checkpoint):
+async def batch(farm, lengths, size, meanwhile=trio.lowlevel.checkpoint, method="once"):
     """Return when each job has ended."""
 
     async def call(job, seconds):
         await trio.sleep(job / 1000)
-        await farm.client.stub(Jobs).once(job, seconds, Random(job).randbytes(size))
+        await getattr(farm.client.stub(Jobs), method)(job, seconds, Random(job).randbytes(size))
         ends[job] = trio.current_time() - begun
 
     begun, ends = trio.current_time(), [0] * len(lengths)
@@ -49,8 +49,9 @@ async def behind_a_thin_link(cluster, *sizes):
     return farm
 
 
-async def test_the_next_argument_travels_while_a_job_runs(simulated_cluster):
-    ends = sorted(await batch(await behind_a_thin_link(simulated_cluster, 1), [1] * 8, 40_000))
+@pytest.mark.parametrize("method", ["work", "once"])
+async def test_the_next_argument_travels_while_a_job_runs(simulated_cluster, method):
+    ends = sorted(await batch(await behind_a_thin_link(simulated_cluster, 1), [1] * 8, 40_000, method=method))
     assert ends[-1] - ends[1] < 6.2
 
 
@@ -58,8 +59,9 @@ async def test_a_distant_worker_binds_only_the_job_that_it_receives(simulated_cl
     assert max(await batch(await behind_a_thin_link(simulated_cluster, 8, 2), [1] * 9, 260_000)) < 6
 
 
+@pytest.mark.parametrize("method", ["work", "once"])
 @pytest.mark.parametrize("drains", [False, True])
-async def test_an_early_job_leaves_a_slot_that_stays_busy(simulated_cluster, drains):
+async def test_an_early_job_leaves_a_slot_that_stays_busy(simulated_cluster, drains, method):
     async def another_joins():
         await trio.sleep(10.5)
         assert not farm.client.statistics().waiting_calls  # the last job has been sent
@@ -68,10 +70,35 @@ async def test_an_early_job_leaves_a_slot_that_stays_busy(simulated_cluster, dra
             await farm.far.node.drain()
 
     farm = await behind_a_thin_link(simulated_cluster, 1)
-    await farm.client.stub(Jobs).once(0, 4)
+    await getattr(farm.client.stub(Jobs), method)(0, 4)
     farm.starts.clear()
-    ends = await batch(farm, [4, 14, 1], 40_000, another_joins)
+    ends = await batch(farm, [4, 14, 1], 40_000, another_joins, method)
     assert ends[2] < (13 if drains else 17) < ends[1]
+
+
+@pytest.mark.parametrize(
+    ("data", "metadata"),
+    [(bytes(40_000), {}), (bytes(40_000), {"user": "a"}), (bytes(130_000), {}), (bytes(140_000), {}), (b"", {})],
+    ids=["large", "metadata", "long", "shared", "small"],
+)
+async def test_a_job_whose_data_has_gone_ahead_survives_its_node(simulated_cluster, data, metadata):
+    async def call(job, data):
+        await trio.sleep(job / 1000)
+        with suppress(rpcnet.Unavailable):
+            names[job] = await farm.client.stub(Jobs, metadata=metadata).once(job, 4, data)
+
+    farm, names = await behind_a_thin_link(simulated_cluster, 1), {}
+    async with trio.open_nursery() as nursery:
+        for job, each in enumerate([Random(0).randbytes(40_000), b"", data, bytes(140_000)]):
+            nursery.start_soon(call, job, each)
+        await trio.sleep(1)
+        while not (farm.starts[1] and farm.far.node.statistics().active_calls == 2):  # noqa: ASYNC110 - no event
+            await trio.sleep(0.02)
+        assert not farm.starts[2]
+        await simulated_cluster.kill(farm.far)
+        other = await farm.add(1)
+    assert names == {0: farm.far.name, 2: other.name, 3: other.name}
+    assert farm.starts == dict.fromkeys(range(4), 1)
 
 
 @pytest.mark.parametrize("patience", [None, 8])
@@ -85,15 +112,31 @@ async def test_a_repeated_argument_fills_many_slots_soon_after_its_upload(simula
         assert farm.running.total() == 32
 
 
+async def test_idle_nodes_start_a_burst_with_a_short_deadline_together(simulated_cluster):
+    async def call(job):
+        await farm.client.stub(Jobs, timeout=0.15).once(job, 0.1, Random(job).randbytes(60_000))
+
+    farm = await Farm.make(simulated_cluster, *[1] * 4)
+    await batch(farm, [0.1] * 4, 0)
+    for _ in range(2):
+        await trio.sleep(2)
+        async with trio.open_nursery() as nursery:
+            for job in range(4):
+                nursery.start_soon(call, job)
+    assert farm.starts.total() == 12
+
+
 async def ends_within(farm, seconds, size):
-    """Start a job of a second for each worker, and return when those ended that did not time out."""
+    """Start a job of a second, and then one for each other worker; return when those ended that did not time out."""
 
     async def call(job):
+        await trio.sleep(0.3 if job else 0)  # by then, the first upload has proved slow
         with suppress(rpcnet.DeadlineExceeded):
             await farm.client.stub(Jobs, timeout=seconds).once(job, 1, Random(job).randbytes(size))
             ends.append(trio.current_time() - begun)
 
     farm.cluster.set_latency(farm.callers, None, 0.015, both_ways=True)
+    await batch(farm, [1] * 2 * len(farm.workers), 0)  # each node answers a demand on an idle link
     begun, ends = trio.current_time(), []
     async with trio.open_nursery() as nursery:
         for job in range(len(farm.workers)):
@@ -104,7 +147,7 @@ async def ends_within(farm, seconds, size):
 async def test_uploads_over_one_link_take_turns_so_that_not_all_are_late(simulated_cluster):
     farm = await Farm.make(simulated_cluster, *[1] * 8)
     simulated_cluster.set_bandwidth(farm.callers, None, 5e6)
-    assert len(await ends_within(farm, 5, 500_000)) >= 2  # together, the uploads take 7 s
+    assert len(await ends_within(farm, 5, 500_000)) >= 3  # together, the uploads take 7 s
 
 
 async def test_uploads_over_separate_links_do_not_wait_for_each_other(simulated_cluster):
