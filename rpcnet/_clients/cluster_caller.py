@@ -19,6 +19,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from random import Random
 from typing import Protocol
 
@@ -30,7 +31,7 @@ from rpcnet._core.balancing.balancing import LeastConnections, LoadBalancingStra
 from rpcnet._core.balancing.breaker import CircuitBreaker
 from rpcnet._core.balancing.ejections import KEYS_STAY, Tie
 from rpcnet._core.balancing.hedging import HedgePolicy
-from rpcnet._core.balancing.resilience import Prospect, RetryPolicy, RetryState
+from rpcnet._core.balancing.resilience import Prospect, RetryPolicy, RetryState, is_insistent
 from rpcnet._core.balancing.strategies import PreferZone
 from rpcnet._core.balancing.versions import Compatibility, count_arguments, explain
 from rpcnet._core.calls.bodies import MethodEntry, SlotKind
@@ -46,13 +47,14 @@ from rpcnet._tasks.channels.subscriptions import Listeners
 from rpcnet._util.checks import policy_or_none
 from rpcnet._util.context import served_call
 from rpcnet._util.middleware import Middleware
-from rpcnet.errors import ConfigError, NoWorkers, ResourceExhausted, StatusError, Unavailable
+from rpcnet.errors import ConfigError, Internal, NoWorkers, ResourceExhausted, StatusError, Unavailable
 from rpcnet.events import NodeInfo
 
 from .attempt import Attempt
 from .contracts import Incompatible, no_compatible_workers
 from .demand import UnseenDemand
 from .hedging import HedgingCaller
+from .job_places import RetryWait
 from .middleware import ClientCall
 from .targets import Request, Target
 from .waiting import WaitingCalls
@@ -156,6 +158,7 @@ class ClusterCaller(HedgingCaller):
             unsent=self.unsent,
             demand=host.demand,
             on_overload=self.watch.on_overload,
+            on_wait=self.watch.on_wait,
         )
         self._with_slots, self._lane_limit = self.waiting.methods, host.endpoint.config.lane_limit_bytes
 
@@ -398,7 +401,11 @@ class ClusterCaller(HedgingCaller):
         self, target: Target, body: bytes, avoided: tuple[str, ...], *, degraded: bool = False, since: float = 0.0
     ) -> tuple[NodeInfo, ...]:
         if avoided and self.is_job(target):
-            return self.watch.for_retry(target, self._reachable(self._serving(target, body)), avoided, since)
+            nodes, is_last = (
+                self._reachable(self._serving(target, body)),
+                not self._has_attempt(target, len(avoided) + 1),
+            )
+            return self.watch.for_retry(target, nodes, avoided, since, is_last=is_last)
         nodes = self._with_degraded(target, body) if degraded else self._candidates(target, body)
         if self._endpoint.redialling.unreachable and target.node is None:
             nodes = self._reachable(nodes)
@@ -414,8 +421,20 @@ class ClusterCaller(HedgingCaller):
         if method.concurrency:
             self.watch.places_of(attempt.target)
         left = attempt.deadline - self.pump.clock.current_time()
-        if self.waiting.is_loose(attempt.target, slots.rule, left) and not self._take(attempt, attempt.peer, slots):
+        if not self.waiting.is_loose(attempt.target, slots.rule, left):
+            return
+        if self._would_overtake(attempt, slots):
+            attempt.placement = Placement.FULL
             raise Returned
+        if not self._take(attempt, attempt.peer, slots):
+            raise Returned
+
+    def _would_overtake(self, attempt: Attempt[NodeInfo], slots: RemoteSlots) -> bool:
+        """Return whether a new job competes with others that have waited for a dial, since those wake in any order."""
+        if slots.rule.kind is not SlotKind.CONCURRENCY or attempt.request is not None or attempt.peer is None:
+            return False
+        is_crowded = self._dialling[attempt.peer.id, attempt.target.name] and self._active[attempt.peer.id] > slots.room
+        return bool(is_crowded) or self.waiting.has_backlog(attempt.target)
 
     def _goes_back(self, attempt: Attempt[NodeInfo], peer: NodeInfo, error: StatusError) -> bool:
         target = attempt.target
@@ -440,8 +459,17 @@ class ClusterCaller(HedgingCaller):
             return super()._prospect(request, peer, error)
         if isinstance(error, Unavailable):
             return Prospect.JOB
-        has_untried = any(tried.count(node.id) < self._places_on(target, node) for node in self.workers_of(target))
-        return Prospect.JOB if has_untried and self._endpoint.config.outlier_detection else Prospect.NONE
+        workers = self.workers_of(target)
+        has_untried = any(tried.count(node.id) < self._places_on(target, node) for node in workers)
+        runs = sum([any(node.id == each.place[0] for node in workers) for each in request.failures])
+        is_useful = is_insistent(self._retry) or (has_untried and self._has_attempt(target, runs))
+        return Prospect.JOB if is_useful and self._endpoint.config.outlier_detection else Prospect.NONE
+
+    def _has_attempt(self, target: Target, made: int) -> bool:
+        """Return whether a job that raises gets another attempt after so many: by default, one for each place."""
+        workers = self.workers_of(target)[: made + 1]
+        has_place = is_insistent(self._retry) or made < sum([self._places_on(target, node) for node in workers])
+        return has_place and made < self._retry.max_attempts
 
     def _places_on(self, target: Target, node: NodeInfo) -> int:
         """Return in how many processes a node may run a job, at most. Only a method in worker processes takes keys."""
@@ -449,19 +477,29 @@ class ClusterCaller(HedgingCaller):
         entry = None if session is None else session.methods.get(target.name)
         return max(entry.slots.slots, 1) if entry is not None and entry.slots is not None and entry.takes_key else 1
 
-    def _give_up(self, request: Request, error: StatusError) -> None:
-        super()._give_up(request, error)
-        if self.is_job(request.target):
-            self.watch.forgive(request.target, request.state.avoided)
+    def waiting_retries(self, target: Target) -> int:
+        return self.waiting.count_retries(target) + self.watch.places_of(target).count_retries()
 
-    async def _start_in_turn(
-        self, request: Request, preferred: NodeInfo | None, *, only_jobs: bool = False
-    ) -> Attempt[NodeInfo] | None:
+    async def _retry_in_turn(self, request: Request, error: StatusError, peer: NodeInfo) -> Attempt[NodeInfo] | None:
+        target = request.target
+        if not self.is_job(target):
+            return None
+        self.watch.repeats(request)
+        may_give_up = isinstance(error, Internal) and not is_insistent(self._retry)
+        pool_slots = partial(self._slots_of_only_worker, target, peer) if may_give_up else None
+        with RetryWait(self.watch.places_of(target), self._endpoint, peer, error.message, pool_slots):
+            return await self._start_in_turn(request, None)
+
+    def _slots_of_only_worker(self, target: Target, node: NodeInfo) -> int | None:
+        is_alone = [each.id for each in self.workers_of(target)] == [node.id]
+        return self._places_on(target, node) if is_alone else None
+
+    async def _start_in_turn(self, request: Request, preferred: NodeInfo | None) -> Attempt[NodeInfo] | None:
         target, waiting = request.target, self.waiting
         method = waiting.methods.get(target.name)
         if method is None or not waiting.is_loose(target, method.rule, request.deadline - trio.current_time()):
             return None
-        if request.deadline <= trio.current_time() or (only_jobs and not waiting.is_job(target)):
+        if request.deadline <= trio.current_time():
             return None
         grant = await waiting.wait_for_slot(request, preferred)
         if grant is None:

@@ -15,6 +15,7 @@ The rules of this file:
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 from math import inf
@@ -81,8 +82,10 @@ class HedgingCaller(Caller[NodeInfo]):
         super().__init__(endpoint, retry, rng, middleware)
         hedge, breaker = policy_or_none("hedge", hedge, HedgePolicy), policy_or_none("breaker", breaker, CircuitBreaker)
         self._hedging = None if hedge is None else Hedging(hedge)
-        self.watch: Watch = Watch(self, endpoint, rng, breaker, self._workers_changed, max_attempts=retry.max_attempts)
+        self.watch: Watch = Watch(self, endpoint, rng, breaker, self._workers_changed)
         self._on_begin = self.watch.begin if self._hedging is None else partial(self._begin_hedged, self._hedging)
+        self._dialling = Counter[tuple[str, tuple[str, str]]]()
+        """The attempts that wait for a connection, by node id and method."""
         self.hedges: int = 0
         """How many attempts were made beside another."""
         self.hedges_won: int = 0
@@ -138,11 +141,15 @@ class HedgingCaller(Caller[NodeInfo]):
         if (session := self._endpoint.session(peer.address, peer.name)) is not None:
             return session
         with trio.CancelScope() as scope:
-            attempt.leave_dial = partial(self._leave_dial, attempt, scope)
+            attempt.leave_dial, key = partial(self._leave_dial, attempt, scope), (peer.id, attempt.target.name)
+            self._dialling[key] += 1
             try:
                 session = await super()._connect(attempt, peer, is_early=is_early)
             finally:
                 attempt.leave_dial = None
+                self._dialling[key] -= 1
+                if not self._dialling[key]:
+                    del self._dialling[key]
             attempt.begun = self.pump.clock.current_time()  # a handshake does not make a call late
             return session
         raise Unavailable(f"{peer.name} does not answer", never_ran=True)
@@ -150,7 +157,7 @@ class HedgingCaller(Caller[NodeInfo]):
     def _leave_dial(self, attempt: Attempt[NodeInfo], scope: trio.CancelScope) -> None:
         others = (node for node in self.workers_of(attempt.target) if not self.watch.is_ejected(attempt.target, node))
         has_choice = any(self._endpoint.session(node.address, node.name) for node in others)
-        if has_choice and self._request(attempt).state.has_attempts_left():
+        if has_choice and self.request_of(attempt).state.has_attempts_left():
             scope.cancel()
 
     # --- the delay of a policy
@@ -193,7 +200,7 @@ class HedgingCaller(Caller[NodeInfo]):
             return await super()._result_of(attempt, peer)
         try:
             async with trio.open_nursery() as nursery:
-                race = _Race(self._request(attempt), nursery)
+                race = _Race(self.request_of(attempt), nursery)
                 race.add(attempt, peer)
                 nursery.start_soon(self._add_attempts, self._hedging, race, attempt, peer)
                 await self._take_part(race, attempt, peer)

@@ -46,6 +46,8 @@ class Supply(NamedTuple):
     sure_slots: int = 0
     """Those that requests can reach, with one for each worker without a connection."""
     in_flight: int = 0
+    retries: int = 0
+    """The jobs that have failed, and wait for a slot or for their next outcome."""
     request_bytes: int = 0
     """The size of a call that has waited lately."""
     unsent_bytes: int = 0
@@ -61,6 +63,7 @@ class _Caller(Protocol):
 
     def connections(self, target: Target) -> list[ClientSession | None] | None: ...
     def call_later(self, seconds: float, function: Callable[[], None]) -> None: ...
+    def waiting_retries(self, target: Target) -> int: ...
 
 
 @attrs.define(eq=False)
@@ -157,6 +160,7 @@ class _Stage:
             room=sum([each.room or 1 for each in found.values()]) * len(workers) // len(found),
             sure_slots=sure + len(workers) - len(found),
             in_flight=sum([each.in_flight for each in found.values()]),
+            retries=self.caller.waiting_retries(self.target),
             request_bytes=max([each.request_bytes for each in found.values()]),
             unsent_bytes=sum([session.unsent_bytes for session in others]),
             recent_bytes=sum([link.recent_bytes for link in links.values()]),

@@ -5,6 +5,7 @@ The rules of this file:
 * Items with a running call and items with an unread result are at most ``concurrency`` together.
 * Without ``concurrency``, that limit follows the slots of a farm. Results that only wait for an earlier item then count
   towards ``MAX_AHEAD_BYTES`` instead. Once the next result is ready, all count again, so a slow reader stops new calls.
+* A job that waits for a retry leaves that limit too, so that it holds up no new job.
 * An item counts with its request and its result, from ``add`` to ``take``. Beyond twice the slots, another one is only
   added below ``MAX_BYTES``. A request is dropped when its call ends.
 * A call's timeout runs while it waits for a slot. So under a timeout, only calls that end early let others wait.
@@ -133,11 +134,14 @@ class ScatterWindow:
         # The request of a function, or of a call with middleware, is only seen when it waits for a slot.
         size = max(self._usual_size, supply.request_bytes)
         used = max(self._bytes - (self._ahead_bytes if runs_ahead else 0), self._running * supply.request_bytes)
-        room = min(max(self._limit, 2 * supply.room), self.max_limit) - held
+        retries = min(supply.retries, self._running)  # the others belong to other calls
+        room = min(max(self._limit, 2 * supply.room) + retries, self.max_limit) - held
         room = min(room, max(2 * supply.slots - held, (MAX_BYTES - used) // size))
         if self._timeout is None:
             return room
-        return min(room, self.farm.slots_in_time(supply, size, self._timeout) + self._may_wait - self._running)
+        return min(
+            room, self.farm.slots_in_time(supply, size, self._timeout) + self._may_wait + retries - self._running
+        )
 
     def expect_method(self, timeout: float | None, now: Callable[[], float]) -> None:
         """Note that each item is one call, with a timeout on this clock. Its slots are not known yet."""

@@ -7,7 +7,7 @@
   handler does so unless it has little time, is a part of another call, or has a ``LoadLimit`` that decides instead.
 * A job with large arguments is only sent on an offer. So is the retry of a job, which thus never goes to a dead node.
 * A retry waits for a node that it has not tried, unless the first attempt of a job has only lost its connection.
-  ``places.py`` chooses among those for a job, and bounds that wait.
+  For a job, ``places.py`` chooses the nodes instead.
 * If a farm was at work a moment ago, its jobs wait through an outage in which no worker can be reached. Those of
   a handler whose own node serves them do not: that node drains then, and takes them without offers.
 * If the last workers drain, the other calls that have waited for their slots are sent, and wait there.
@@ -95,7 +95,7 @@ class _Group:
         self.method = queue.methods.get(target.name) if need is Need.SLOT else None
         self.backlog = Backlog(self, queue.rng, None if self.method is None else self.method.policy)
         self.timer: Expiry | None = None
-        self.is_patient = self.is_nested = False
+        self.is_patient = self.is_nested = self.has_retries = False
         self.asked: BoundedDict[str, NodeInfo] = BoundedDict(_MAX_ASKED)
         """Workers for whose slots it has waited, by id."""
 
@@ -139,7 +139,8 @@ class WaitingCalls:
         find: returns the latest record of a node, given its id.
         unsent: functions that return how many calls a batch has yet to make.
         demand: counts the calls that no worker does.
-        on_overload: is told when a call is refused a slot.
+        on_overload: is told when a call gets no slot in time, and returns whether that has made more workers usable.
+        on_wait: is told for how long the oldest call with a deadline has waited, and the time that it has left.
     """
 
     def __init__(
@@ -154,7 +155,8 @@ class WaitingCalls:
         find: Callable[[str], NodeInfo | None],
         unsent: Mapping[Callable[[], int], Target],
         demand: UnseenDemand,
-        on_overload: Callable[[Target], None],
+        on_overload: Callable[[Target], bool],
+        on_wait: Callable[[Target, float, float], None],
     ) -> None:
         self._endpoint, self._listeners, self.rng, self.limit = endpoint, listeners, rng, limit
         self._active, self._candidates, self._find, self._unsent = active, candidates, find, unsent
@@ -171,7 +173,7 @@ class WaitingCalls:
         """How many calls were refused."""
         self.is_exported = False
         """Whether the metrics of a node have the statistics of this client."""
-        self._demand, self._on_overload = demand, on_overload
+        self._demand, self._on_overload, self._on_wait = demand, on_overload, on_wait
         demand.sources.add(self)
 
     def by_service(self, *, reported: bool = False) -> dict[str, int]:
@@ -323,6 +325,11 @@ class WaitingCalls:
             for each in self.groups.values()
         )
 
+    def count_retries(self, target: Target) -> int:
+        """Return how many calls of a method wait after a failed attempt."""
+        groups = [each for each in self.groups.values() if each.has_retries and each.target.name == target.name]
+        return sum([len(each.backlog) for each in groups])
+
     # --- waiting
 
     async def wait_for_worker(self, target: Target, body: bytes) -> None:
@@ -337,7 +344,7 @@ class WaitingCalls:
             raise self._refusal(f"{why}, and {limit.max_waiting} wait already; see LoadLimit")
         with trio.move_on_after(limit.max_wait):
             grant = await self._wait(target, body, Need.LIMIT)
-            return None if grant is None else grant.node
+            return grant.node if isinstance(grant, Grant) else None
         raise self._refusal(f"{why}, and none has ended within {limit.max_wait:g} s; see LoadLimit")
 
     async def wait_for_slot(self, request: Request, preferred: NodeInfo | None) -> Grant | None:
@@ -360,7 +367,7 @@ class WaitingCalls:
         if limit is not None and limit.max_wait < timeout:
             timeout, setting = limit.max_wait, "LoadLimit"
         with trio.move_on_at(min(trio.current_time() + max(timeout, _TIME_TO_ASK), request.deadline)):
-            while (grant := await self._wait(target, request.body, Need.SLOT, request, preferred)) is not None:
+            while (grant := await self._wait_unless_late(request, preferred)) is not None:
                 if self._still_holds(grant, request):
                     break
                 self._pass_on(grant)
@@ -369,6 +376,15 @@ class WaitingCalls:
             return None
         self._on_overload(target)
         raise self._refusal(f"{why} after {timeout:g} s ({setting})")
+
+    async def _wait_unless_late(self, request: Request, preferred: NodeInfo | None) -> Grant | None:
+        target, wait = request.target, partial(self._wait, request.target, request.body, Need.SLOT, request, preferred)
+        outcome = await wait()
+        if isinstance(outcome, float) and self._on_overload(target):  # it may have been late because of a pause
+            outcome = await wait()
+        if isinstance(outcome, Grant | None):
+            return outcome
+        raise self._too_late(target, outcome, request.deadline)
 
     def _still_holds(self, grant: Grant, request: Request) -> bool:
         """Return whether a woken call may use its node, which may have failed a job or got its one trial since."""
@@ -393,7 +409,8 @@ class WaitingCalls:
 
     async def _wait(
         self, target: Target, body: bytes, need: Need, request: Request | None = None, preferred: NodeInfo | None = None
-    ) -> Grant | None:
+    ) -> Grant | float | None:
+        """Queue a call, and return what ``QueuedCall.wake`` gets."""
         order, deadline = (next_order(), inf) if request is None else (request.order, request.deadline)
         avoided = () if request is None else tuple(sorted(request.state.avoided))
         is_patient = request is not None and self._is_patient(deadline)
@@ -424,7 +441,7 @@ class WaitingCalls:
 
         admit = None if deadline == inf else partial(self._admit, body, deadline)
         call = QueuedCall(order, deadline, self._now(), wake, body=body, admit=admit)
-        group.is_patient, group.is_nested = is_patient, is_nested
+        group.is_patient, group.is_nested, group.has_retries = is_patient, is_nested, bool(avoided)
         if preferred is not None:
             group.asked[preferred.id] = preferred
         try:
@@ -446,8 +463,6 @@ class WaitingCalls:
                 self._close(key)
         if isinstance(outcome := outcomes[0], Grant):
             self._claim(outcome)
-        elif outcome is not None:
-            raise self._too_late(target, outcome, deadline)
         return outcome
 
     def _admit(self, body: bytes, deadline: float, node: NodeInfo) -> bool:
@@ -455,7 +470,6 @@ class WaitingCalls:
         return session is None or self._turns.admit(session, session.bytes_to_send(body), deadline - now, now)
 
     def _too_late(self, target: Target, wait: float, deadline: float) -> ResourceExhausted:
-        self._on_overload(target)
         return self._refusal(
             f"the workers of {target.full_name} are overloaded: after about {wait:.2f} s of waiting for a slot, "
             f"the call may not end in the {deadline - self._now():.2f} s that it has left. A caller's timeout "
@@ -494,6 +508,8 @@ class WaitingCalls:
         name, now = group.target.name, self._now()
         first = next(each for each in self.groups.values() if each.target.name == name and each.need is Need.SLOT)
         unsent = sum([count() for count, target in self._unsent.items() if target.name == name and group is first])
+        if group.backlog and (oldest := group.backlog.oldest()).deadline != inf:
+            self._on_wait(group.target, now - (oldest.waits_since or now), oldest.deadline - now)
         pause = group.backlog.review(now, unsent)
         self._release_if_stranded(group)
         group.timer = self._endpoint.expiries.add(now + pause, partial(self._review, group))

@@ -3,7 +3,7 @@
 The rules of this file:
 
 * A call that never ran is no evidence, and neither is the duration of one during which this process has stalled.
-* Jobs are judged by ``places.py``, and are never late. A lost connection says nothing about their node.
+* Jobs are judged through ``job_places.py``, and are never late. A lost connection says nothing about their node.
 * A stream, a large upload and a call with a key, whose owner may be loading its state, are never late.
 * An attempt that is late, or whose node is silent, is overdue; see ``hedging.py``.
 * The timer only ticks while an attempt can become overdue, and looks at the oldest attempts of each method.
@@ -26,7 +26,6 @@ from rpcnet._core.balancing.capacity import Capacities
 from rpcnet._core.balancing.ejections import ALL_METHODS, Ejection, Ejections, Nodes, Reason, Tie
 from rpcnet._core.balancing.failing import Announcements
 from rpcnet._core.balancing.outliers import Outliers
-from rpcnet._core.balancing.places import Places
 from rpcnet._core.calls.framing import FrameKind
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.expiries import Expiry, withdraw
@@ -37,8 +36,9 @@ from rpcnet.events import NodeInfo
 from rpcnet.service import Shape
 
 from .attempt import Attempt
+from .job_places import JobPlaces
 from .silence import TICK, Silence
-from .targets import Target
+from .targets import Request, Target
 
 log = logging.getLogger("rpcnet.client")
 _STALL = 0.1
@@ -70,6 +70,7 @@ class Watched(Protocol):
     def is_job(self, target: Target) -> bool: ...
     def tie_of(self, target: Target, body: bytes) -> Tie: ...
     def on_overdue(self, attempt: Attempt[NodeInfo]) -> None: ...
+    def request_of(self, attempt: Attempt[NodeInfo]) -> Request: ...
 
 
 class _Method:
@@ -79,10 +80,8 @@ class _Method:
         """The sets of workers whose announcements are known, by identity."""
         self.running: dict[Attempt[NodeInfo], NodeInfo] = {}
         """The attempts that have not been judged, the oldest first."""
-        self.places: Places | None = None
+        self.places: JobPlaces | None = None
         """Set once it is known to declare ``concurrency``."""
-        self.workers: Callable[[], Nodes] = tuple
-        """Returns those of the job that has failed last."""
 
 
 class Watch:
@@ -95,12 +94,10 @@ class Watch:
         rng: Random,
         breaker: CircuitBreaker | None,
         on_change: Callable[[], None],
-        *,
-        max_attempts: int,
     ) -> None:
         self._caller, self._endpoint, self._rng, self._on_change = caller, endpoint, rng, on_change
         self._now = endpoint.pump.clock.current_time
-        self._detects_outliers, self._max_attempts = endpoint.config.outlier_detection, max_attempts
+        self._detects_outliers = endpoint.config.outlier_detection
         policy = breaker or CircuitBreaker()
         self.ejections = Ejections(policy.probes, policy.max_ejected)
         self._breakers = None if breaker is None else Breakers(breaker, self.ejections)
@@ -158,50 +155,41 @@ class Watch:
         self._capacities = self._capacities or Capacities()
         return self._capacities.of(node_id, self._now())
 
-    def for_retry(self, target: Target, nodes: Nodes, tried: tuple[str, ...], waits_since: float) -> Nodes:
-        """Return the nodes for whose slots a failed job waits. Of all ejections, only a breaker's apply."""
-        method, nodes = self._method(target), self.ejections.usable(ALL_METHODS, nodes, Tie.STRICT_KEY)
-
-        def is_busy(node: NodeInfo) -> bool:
-            return any(other.id == node.id for other in method.running.values())
-
-        return self.places_of(target).for_retry(nodes, tried, waits_since, self._now(), is_busy)
-
     # --- jobs
 
-    def places_of(self, target: Target) -> Places:
+    def places_of(self, target: Target) -> JobPlaces:
         """Return what is known about the jobs of a method, and judge its calls as such from now on."""
         method = self._method(target)
-        method.places = method.places or Places(method.name, self.ejections, self._max_attempts)
+        method.places = method.places or JobPlaces(method.name, self.ejections, method.running)
         return method.places
 
-    def forgive(self, target: Target, tried: tuple[str, ...]) -> None:
-        """Record that a job has failed in all its attempts."""
-        self.places_of(target).forgive(tried)
-        self._review(self._method(target))
+    def for_retry(self, target: Target, nodes: Nodes, tried: tuple[str, ...], since: float, *, is_last: bool) -> Nodes:
+        """Return the nodes for whose slots a failed job waits. Of all ejections, only a breaker's apply."""
+        nodes = self.ejections.usable(ALL_METHODS, nodes, Tie.STRICT_KEY)
+        return self.places_of(target).for_retry(nodes, tried, since, self._now(), is_last=is_last)
+
+    def repeats(self, request: Request) -> None:
+        """Record that a job gets another attempt."""
+        if request.failures:
+            self.places_of(request.target).judge.repeats(request.failures[-1], self._now())
+            self._review(self._method(request.target))
 
     def _judge_job(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, error: StatusError) -> None:
         places, now = self.places_of(attempt.target), self._now()
         reason = Reason.ERRORS if isinstance(error, (Internal, Unavailable)) else Reason.REFUSALS
         if isinstance(error, DeadlineExceeded):
-            reason, had_time = Reason.TIMEOUTS, now - attempt.begun > 2 * (places.job_seconds or 0.0)
+            reason, had_time = Reason.TIMEOUTS, now - attempt.begun > 2 * (places.judge.job_seconds or 0.0)
             if now >= attempt.deadline - _STALL and (self._has_stalled(attempt) or not had_time):
                 return
         if self._endpoint.session(node.address, node.name) is not None:
-            method.workers = partial(self._caller.workers_of, attempt.target.changed(on_attempt=None, metadata=b""))
+            places.workers = partial(self._caller.workers_of, attempt.target.changed(on_attempt=None, metadata=b""))
             method.outliers.failed_job(node, now)
-            places.failed(node, reason, attempt.begun, now)
+            places.failed(self._caller.request_of(attempt), node, reason, attempt.begun, now)
 
     def _review(self, method: _Method) -> None:
-        if (due := self._review_places(method, self._now())) < self._due:
+        if method.places is not None and (due := method.places.review(self._now())) < self._due:
             self._tick_at(due)
         self._tick_if_changed()
-
-    def _review_places(self, method: _Method, now: float) -> float:
-        if method.places is None or not method.places.failing:
-            return inf
-        jobs = [(node, each.begun) for each, node in method.running.items() if each.leave_dial is None]
-        return method.places.review(method.workers(), jobs, now)
 
     # --- attempts
 
@@ -226,8 +214,10 @@ class Watch:
                 method.outliers.succeeded_late(node, attempt.begun, now)
         elif error is None:
             method.outliers.succeeded(node, attempt.begun, now)
-            if method.places is not None and method.places.succeeded(node, attempt.begun, now):
-                self._review(method)
+            if method.places is not None:
+                method.places.succeeded(attempt, node, now)
+                if method.places.judge.failing:
+                    self._review(method)
         else:
             self._judge_error(method, attempt, node, error)
             if method.places is not None and (self.ejections.current or verdict_on(error) is not Verdict.UNKNOWN):
@@ -242,14 +232,21 @@ class Watch:
         if self.ejections.has_changed:
             self._tick_if_changed()
 
-    def on_overload(self, target: Target) -> None:
-        """Try the ejected nodes again, because the others have no room for a call."""
-        if self.ejections.current:
-            method = self._method(target)
-            self.ejections.reconsider(method.name, self._now())
-            if method.places is not None:
-                method.places.reconsider(self._now())
-            self._review(method)
+    def on_overload(self, target: Target) -> bool:
+        """Try the ejected nodes again, because the others have no room; return whether that ends a pause."""
+        if not self.ejections.current:
+            return False
+        method = self._method(target)
+        self.ejections.reconsider(method.name, self._now())
+        has_ended = method.places is not None and method.places.judge.reconsider(self._now())
+        self._review(method)
+        return has_ended
+
+    def on_wait(self, target: Target, waited: float, time_left: float) -> None:
+        """End the pauses between jobs if the oldest waiting one would otherwise miss its deadline."""
+        places = self._method(target).places
+        if places is not None and places.judge.paused and places.cannot_wait(waited, time_left):
+            self.on_overload(target)
 
     def overtaken(self, attempt: Attempt[NodeInfo]) -> None:
         """Count an attempt that has lost against its hedge as late. Otherwise a node that hangs would look idle."""
@@ -277,7 +274,7 @@ class Watch:
             is_result = error.wire_fields is not None or attempt.target.keys.of(attempt.body) is not None
             (method.outliers.succeeded if is_result else method.outliers.refused)(node, attempt.begun, self._now())
             if method.places is not None:
-                method.places.succeeded(node, attempt.begun, self._now())
+                method.places.succeeded(attempt, node, self._now())
 
     def _has_stalled(self, attempt: Attempt[NodeInfo]) -> bool:
         return self._resumed_at > attempt.begun or self._now() >= self._due + _STALL
@@ -317,7 +314,7 @@ class Watch:
             pause = min(pause, self._find_late(method, now))
         if ejections.due() <= now:
             ejections.on_time(now)
-        pause = min([pause, *[self._review_places(method, now) - now for method in self._methods.values()]])
+        pause = min([pause, *[each.places.review(now) - now for each in self._methods.values() if each.places]])
         self._tick_at(max(min(now + pause, ejections.due()), now + TICK))
         self._log(now)
         if ejections.has_changed:

@@ -22,6 +22,7 @@ class Lab:
 
     @rpcnet.rpc
     def hold(self, name: str) -> int:
+        assert name
         (folder() / name).touch()
         while not (folder() / "go").exists():
             time.sleep(0.01)
@@ -66,6 +67,12 @@ class Lab:
             raise RuntimeError("no device")
         time.sleep(0.03)
         return os.getpid()
+
+    @rpcnet.rpc(idempotent=True)
+    def check(self, item: int) -> int:
+        """Refuse a negative item, and hold one above 1,000."""
+        assert item >= 0
+        return self.hold(str(item)) if item > 1000 else os.getpid()
 
 
 @rpcnet.service

@@ -100,6 +100,42 @@ async def test_a_retry_waits_for_an_untried_process_without_a_slot_and_not_for_a
         (folder() / "go").touch()
 
 
+async def test_invalid_inputs_in_a_row_idle_no_process_beside_a_long_job():
+    async with lab(2) as (node, _), trio.open_nursery() as nursery:
+        nursery.start_soon(node.stub(Lab).check, 1001)
+        await sign("1001")
+        async with rpcnet.scatter(node.stub(Lab).check, range(-80, 1), ordered=False, return_errors=True) as results:
+            while isinstance(await anext(results), rpcnet.Internal):
+                pass
+            assert results.item == 0
+        (folder() / "go").touch()
+
+
+async def test_a_caller_with_only_bad_requests_pauses_no_process_for_another():
+    async with lab(3) as (node, _), rpcnet.connect_cluster([node.address]) as other, trio.open_nursery() as nursery:
+        for _ in range(45):
+            with pytest.raises(rpcnet.Internal):
+                await other.stub(Lab).hold("")
+        with trio.fail_after(PATIENCE / 4):  # so many failures would cost a pause of 30 s
+            for name in "abc":
+                nursery.start_soon(node.stub(Lab).hold, name)
+                await sign(name)
+        (folder() / "go").touch()
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+async def test_the_error_of_a_job_does_not_wait_for_unusually_long_jobs(is_full):
+    async with lab(2) as (node, _), trio.open_nursery() as nursery:
+        stub = rpcnet.ClusterClient(node, retry=rpcnet.RetryPolicy(initial_backoff=1 if is_full else 0)).stub(Lab)
+        await stub.check(0)
+        nursery.start_soon(stub.check, 1001)
+        await sign("1001")
+        async with rpcnet.scatter(stub.check, [-1, 1002][: 1 + is_full], return_errors=True) as results:
+            with trio.fail_after(PATIENCE):
+                assert isinstance(await anext(results), rpcnet.Internal)
+            (folder() / "go").touch()
+
+
 async def test_a_stream_that_has_failed_does_not_wait_for_the_end_of_another():
     async def first_value():
         async with stub.watch() as values:

@@ -1,60 +1,90 @@
-"""Keeps a broken machine from using up a batch: which nodes get new jobs, and which get the retry of a failed one.
+"""Keeps a broken place from using up a batch, without taking bad inputs for a broken place.
 
-Jobs, the calls of a method with ``concurrency``, fail in milliseconds and succeed in minutes, so ``outliers.py``,
-which compares finished attempts, takes every failure for universal. A *place* is a node, as one caller sees it.
+A *place* runs jobs, the calls of a method with ``concurrency``. For a client it is a node, and for a node a worker
+process. A broken place fails in milliseconds, so it always has a free slot, and ``outliers.py``, which compares
+finished attempts, takes its failures for universal. But a healthy place fails a row of bad inputs just as quickly. Only
+running the same job elsewhere tells them apart.
 
 The rules of this file:
 
 * A place is *sound* unless its latest job has failed. Jobs count in the order of their start, and one that has run for
   twice as long as failures take counts as a success.
-* A failed job goes to a sound place that it has not tried, or else to the one with the latest success. After two
-  failures it prefers those that have worked since, because machines often break together.
-* A retry with an attempt to spare may at length try an idle place, which may only have had a bad input.
+* A place that fails jobs in a row pauses before each new job, while another one does better. The pause doubles.
+* Blame needs proof. If the failed jobs are repeated, the pauses end after a moment, until one succeeds elsewhere.
+* When a place recovers, its failures had another cause. So the others get a trial at once.
+* A retry waits for a sound place that it has not tried. If there is none, it takes the one that has worked last.
+* After the time of a job, it takes more places: an idle one if it has an attempt to spare, and any *trusted* one. That
+  is sound, and the jobs that it has failed have failed elsewhere too. So their failures count against no other place.
+* The processes of a pool share a machine and its code, so at most half of them pause without proof.
 * A retry stops waiting for a place on which its caller has had no job for long: the slots there may be stuck.
-* A place that is not sound pauses before each new job, as long as another one has worked since, or has failed far less.
-  The first failure costs nothing. The pause then starts at the duration of a failure, and doubles.
-* A job that has failed on several places, in all its attempts, was a bad input. These places are forgiven.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from math import inf
+from typing import Generic, NamedTuple, TypeVar
 
 import attrs
 
 from rpcnet._util.bounded_dict import BoundedDict
-from rpcnet.events import NodeInfo
 
-from .ejections import MAX_PAUSE, Ejection, Ejections, Nodes, Reason
+from .ejections import MAX_PAUSE
 
+K = TypeVar("K", bound=Hashable)
 _JITTER = 0.05
 """Seconds that the network and the event loops may add to a failure. Shorter pauses are skipped."""
 _PAUSE_PER_JOB = 0.2
 """The first pause is at least this share of a job, or of a second. That costs little, and saves several trials."""
-_FORGET_AFTER = 3 * MAX_PAUSE
+_PROOF_IN_JOBS, _LONGEST_WAIT_FOR_PROOF = 3, 1.0
+_FORGET_AFTER, _PROOF_LIFETIME = 3 * MAX_PAUSE, 600.0
 _PATIENCE_IN_JOBS, _MIN_PATIENCE, _UNKNOWN_PATIENCE, _HUNG_PATIENCE = 10, 60.0, 600.0, 2.0
+_POOL_PATIENCE_IN_JOBS, _MIN_POOL_PATIENCE = 3, 3.0
 _SMOOTHING = 0.1
-_FAR_MORE, _IDLE_JOBS = 6, 3
+_FAR_MORE, _BAD_INPUTS_FOR_TRUST = 6, 3
 _MAX_PLACES = 4096
+
+
+class Failure(NamedTuple, Generic[K]):
+    """An earlier attempt of a job."""
+
+    place: K
+    begun: float
+
+
+@attrs.define(eq=False)
+class _Run:
+    """The failures of a place since its latest success."""
+
+    since: float
+    """The start of the first one."""
+    length: int = 0
+    allowed: int = 1
+    """The length up to which it costs no pause."""
+    hangs: bool = False
+    """Whether the latest one was a timeout."""
+    fails_after: float = 0.0
+    pause: float = 0.0
+    resumes_at: float = -inf
+    unproven_at: float = inf
+    """When its pauses end for lack of proof."""
 
 
 @attrs.define(eq=False)
 class _Place:
-    node: NodeInfo
     succeeded: float = -inf
     """The start of its latest job that has succeeded."""
     lasting: float = -inf
     """The start of its latest running job that has outlasted failures."""
-    fails_since: float = -inf
-    """The start of the first job in its latest run of failures."""
-    in_a_row: int = 0
-    reason: Reason = Reason.ERRORS
-    fails_after: float = 0.0
-    pause: float = 0.0
-    resumes_at: float = -inf
+    hopeful: float = -inf
+    """The same without allowing for jitter, during which hundreds of jobs can fail."""
     ended_at: float = -inf
     """When its latest job has ended."""
+    run: _Run = attrs.Factory(lambda: _Run(-inf))
+    blamed_at: float = -inf
+    """When a job that had failed here has last succeeded elsewhere."""
+    bad_inputs: int = 0
+    """How many have failed elsewhere too."""
 
     @property
     def worked(self) -> float:
@@ -62,142 +92,224 @@ class _Place:
 
     @property
     def is_sound(self) -> bool:
-        return self.worked >= self.fails_since
+        return self.worked >= self.run.since
 
     @property
     def hangs(self) -> bool:
-        return self.reason is Reason.TIMEOUTS and not self.is_sound
+        return self.run.hangs and not self.is_sound
+
+    @property
+    def standing(self) -> float:
+        """The start of its latest job that has not failed; infinity if it is sound."""
+        return inf if self.is_sound else max(self.hopeful, self.worked)
+
+    @property
+    def is_proven_broken(self) -> bool:
+        return self.blamed_at >= self.run.since
+
+    def has_rested(self, now: float) -> bool:
+        """Return whether it may only have had bad inputs, and is due for a trial."""
+        return self.worked > -inf and now >= self.run.resumes_at and not (self.hangs or self.is_proven_broken)
+
+    def is_blamed(self, now: float) -> bool:
+        return now < self.blamed_at + _PROOF_LIFETIME
+
+    def is_trusted(self, now: float) -> bool:
+        return self.is_sound and self.bad_inputs >= _BAD_INPUTS_FOR_TRUST and not self.is_blamed(now)
 
 
-class Places:
-    """How the nodes run the jobs of one method for one client. :meth:`review` applies what the other methods record."""
+class Places(Generic[K]):
+    """How some places run the jobs of one method. :meth:`review` applies what the other methods record.
 
-    def __init__(self, method: str, ejections: Ejections, max_attempts: int) -> None:
-        self._method, self._ejections, self._max_attempts = method, ejections, max_attempts
-        self._places: BoundedDict[tuple[str, int], _Place] = BoundedDict(_MAX_PLACES)
-        self._fails_after = 0.0
-        self.failing: dict[_Place, None] = {}
+    Args:
+        share_one_machine: whether they are the processes of one pool.
+    """
+
+    def __init__(self, *, share_one_machine: bool = False) -> None:
+        self._share_one_machine = share_one_machine
+        self._places: BoundedDict[K, _Place] = BoundedDict(_MAX_PLACES)
+        self._fails_after, self._helped_at = 0.0, -inf
+        self.failing: dict[K, _Place] = {}
         """The places that have failed recently. Without any, no review is needed."""
+        self.paused: dict[K, int] = {}
+        """The places that only get trials, and how many they may get now."""
         self.job_seconds: float | None = None
         """The moving average of the jobs that have succeeded."""
 
-    def _place(self, node: NodeInfo) -> _Place:
-        place = self._places.get((node.id, node.boot_id))
+    def _place(self, key: K) -> _Place:
+        place = self._places.get(key)
         if place is None:
-            place = self._places[node.id, node.boot_id] = _Place(node)
+            place = self._places[key] = _Place()
         return place
 
     # --- outcomes
 
-    def succeeded(self, node: NodeInfo, begun: float, now: float) -> bool:
-        """Count a job with a result; return whether that needs a review."""
-        place, mean = self._place(node), self.job_seconds
+    def succeeded(self, key: K, begun: float, now: float, earlier: Iterable[Failure[K]] = ()) -> None:
+        """Count a job with a result, given its earlier attempts."""
+        place, mean = self._place(key), self.job_seconds
         place.succeeded, place.ended_at = max(place.succeeded, begun), now
         self.job_seconds = now - begun if mean is None else mean + _SMOOTHING * (now - begun - mean)
-        return place in self.failing
+        for failure in earlier:
+            self._helped_at = now
+            if failure.place != key:
+                other = self._place(failure.place)
+                other.blamed_at = now
+                if failure.begun >= other.run.since:
+                    other.run.unproven_at = inf
 
-    def failed(self, node: NodeInfo, reason: Reason, begun: float, now: float) -> None:
-        """Count a job that has failed or timed out."""
-        place = self._place(node)
-        if place.lasting == begun:
-            place.lasting = -inf
+    def failed(
+        self, key: K, begun: float, now: float, earlier: Collection[Failure[K]] = (), *, hangs: bool = False
+    ) -> int:
+        """Count a job that has failed or timed out; return how many in a row count against its place, if it does."""
+        place = self._place(key)
+        place.ended_at = now
+        if begun in (place.lasting, place.hopeful):
+            place.lasting = place.hopeful = -inf
+        for failure in [each for each in earlier if each.place != key]:
+            self._place(failure.place).bad_inputs += 1
+            self._demand_proof(failure, now)  # again, since an older one may have come from an error that has passed
+        if not hangs and any(self._place(failure.place).is_trusted(now) for failure in earlier):
+            return 0
         if place.is_sound:
-            place.fails_since, place.in_a_row, place.pause, place.resumes_at = begun, 0, 0.0, -inf
-        elif begun >= place.resumes_at or place.pause < _JITTER:  # jobs that were sent together count once
+            place.run = _Run(begun)
+        run = place.run
+        run.length += 1
+        if run.length > run.allowed and (begun >= run.resumes_at or run.pause < _JITTER):
+            # Jobs that were sent together count once.
             first = max(now - begun, _PAUSE_PER_JOB * min(self.job_seconds or 1.0, 1.0))
-            place.pause = min(2 * place.pause or first, MAX_PAUSE)
-            place.resumes_at = now + place.pause
-        place.reason, place.fails_after, place.ended_at = reason, now - begun, now
-        place.in_a_row += 1
-        self._fails_after = place.fails_after
-        self.failing[place] = None
+            run.pause = min(2 * run.pause or first, MAX_PAUSE)
+            run.resumes_at = now + run.pause
+        run.hangs, run.fails_after = hangs, now - begun
+        self._fails_after, self.failing[key] = run.fails_after, place
+        if earlier:
+            self.repeats(Failure(key, begun), now)
+        return run.length
 
-    def forgive(self, tried: Collection[str]) -> None:
-        """End the pauses of the nodes with these ids, on all of which one job has failed."""
-        for place in self.failing:
-            if place.node.id in tried and len(set(tried)) > 1 and not place.hangs:
-                place.in_a_row, place.pause, place.resumes_at = 1, 0.0, -inf
+    def repeats(self, failure: Failure[K], now: float) -> None:
+        """Record that a job gets another attempt after a failure, which may prove its place guilty."""
+        if not self._place(failure.place).is_proven_broken:
+            self._demand_proof(failure, now)
 
-    def reconsider(self, now: float) -> None:
-        """Let each place have its next trial now, because the others are overloaded."""
-        for place in self.failing:
-            place.resumes_at = min(place.resumes_at, now)
+    def _demand_proof(self, failure: Failure[K], now: float) -> None:
+        run, seconds = self._place(failure.place).run, _PROOF_IN_JOBS * (self.job_seconds or inf)
+        if failure.begun >= run.since:
+            run.unproven_at = min(run.unproven_at, now + min(seconds, _LONGEST_WAIT_FOR_PROOF))
+
+    def reconsider(self, now: float) -> bool:
+        """Let each place have its next trial now, because a job cannot wait; return whether one had to wait."""
+        waiting = [
+            place.run for key, place in self.failing.items() if key in self.paused and place.run.resumes_at > now
+        ]
+        for run in waiting:
+            run.resumes_at = now
+        return bool(waiting)
 
     # --- new jobs
 
-    def review(self, workers: Nodes, running: Iterable[tuple[NodeInfo, float]], now: float) -> float:
-        """Pause and resume places, given the jobs in flight with their starts; return when to do so again."""
-        places, on_trial, due = [self._place(node) for node in workers], set[_Place](), inf
-        hopeful = dict[_Place, float]()  # without allowing for jitter, during which hundreds of jobs can fail
-        for place in places:
-            place.lasting = -inf
-        for node, begun in running:
-            place = self._place(node)
-            lasts_at = begun + 2 * (place.fails_after if place in self.failing else self._fails_after)
+    def review(self, keys: Collection[K], running: Iterable[tuple[K, float]], now: float) -> float:
+        """Update ``paused``, given the usable places and the starts of running jobs; return when to do so again."""
+        on_trial, due = self._follow(keys, running, now)
+        for key, place in list(self.failing.items()):
+            run = place.run
+            if place.is_sound and run.length > 1:
+                self._excuse(run.length, now)
+                run.length = 1
+            forget_at = inf if key in on_trial else place.ended_at + _FORGET_AFTER
+            if place.succeeded >= run.since or now >= forget_at:
+                del self.failing[key]
+                run.pause, run.resumes_at = 0.0, -inf
+            else:
+                due = min([due, *[at for at in (run.resumes_at, run.unproven_at, forget_at) if at > now]])
+        self.paused = {
+            key: int(now >= self.failing[key].run.resumes_at and key not in on_trial)
+            for key in self._pausing(keys, now)
+        }
+        return due
+
+    def _follow(self, keys: Iterable[K], running: Iterable[tuple[K, float]], now: float) -> tuple[set[K], float]:
+        """Note the jobs that have outlasted failures; return the places on trial, and when the next job will."""
+        on_trial, due = set[K](), inf
+        for place in map(self._place, keys):
+            place.lasting = place.hopeful = -inf
+        for key, begun in running:
+            place = self._place(key)
+            lasts_at = begun + 2 * (place.run.fails_after if key in self.failing else self._fails_after)
             if now >= lasts_at:
-                hopeful[place] = begun
+                place.hopeful = max(place.hopeful, begun)
             if now >= lasts_at + _JITTER:
                 place.lasting = max(place.lasting, begun)
             else:
                 due = min(due, lasts_at + _JITTER)
-            if begun >= place.fails_since:
-                on_trial.add(place)
-        best = max([inf if each.is_sound else hopeful.get(each, each.worked) for each in places], default=-inf)
-        all_hang = all(each.hangs for each in places)
-        fewest = min([each.in_a_row for each in places if not (each.pause or each.hangs)], default=inf)
-        for place in list(self.failing):
-            forget_at = inf if place in on_trial else place.ended_at + _FORGET_AFTER
-            is_over = place.succeeded >= place.fails_since or now >= forget_at
-            is_worse = best >= place.fails_since or place.in_a_row > _FAR_MORE * fewest
-            is_needed = len(places) < 2 or (all_hang if place.hangs else not is_worse)
-            if is_over or (is_needed and place in places):
-                place.pause, place.resumes_at = 0.0, -inf
-            self._apply(place, now, trials=int(now >= place.resumes_at and place not in on_trial))
-            if is_over:
-                del self.failing[place]
-            else:
-                due = min(due, place.resumes_at if now < place.resumes_at else forget_at)
-        return due
+            if begun >= place.run.since:
+                on_trial.add(key)
+        return on_trial, due
 
-    def _apply(self, place: _Place, now: float, trials: int) -> None:
-        table, pauses = self._ejections, place.pause >= _JITTER and not place.is_sound
-        ejection = table.get(place.node, self._method)
-        if ejection is None and pauses:
-            table.add(Ejection(place.node, self._method, place.reason, now, inf, trials=trials))
-        elif ejection is not None and not ejection.is_timed:
-            table.set_trials(ejection, trials) if pauses else table.remove(ejection)
+    def _excuse(self, length: int, now: float) -> None:
+        """Try the other places, because one has recovered from so many failures. Processes may fail as often."""
+        for run in [place.run for place in self.failing.values() if not place.run.hangs]:
+            run.resumes_at = min(run.resumes_at, now)
+            if self._share_one_machine and run.length <= length:
+                run.allowed, run.pause = length, 0.0
+
+    def _pausing(self, keys: Collection[K], now: float) -> list[K]:
+        places = [self._place(key) for key in keys]
+        best = max([each.standing for each in places], default=-inf)
+        all_hang = all(each.hangs for each in places)
+        fewest = min([each.run.length for each in places if not (each.run.pause or each.hangs)], default=inf)
+        found = []
+        for key, place in self.failing.items():
+            run = place.run
+            is_worse = not all_hang if place.hangs else best >= run.since or run.length > _FAR_MORE * fewest
+            if key in keys and not (is_worse and len(places) > 1):
+                run.pause, run.resumes_at = 0.0, -inf
+            elif run.pause >= _JITTER and not place.is_sound and (now < run.unproven_at or place.hangs):
+                found.append(key)
+        if not self._share_one_machine:
+            return found
+        worst = sorted([key for key in found if key in keys], key=lambda key: self.failing[key].worked)
+        return [key for rank, key in enumerate(worst) if rank < len(keys) // 2 or self.failing[key].is_proven_broken]
 
     # --- retries
 
     def for_retry(
-        self, nodes: Nodes, tried: Collection[str], waits_since: float, now: float, is_busy: Callable[[NodeInfo], bool]
-    ) -> Nodes:
-        """Return the nodes for whose slots a failed job waits; ``is_busy`` says whether the caller has a job on one."""
+        self,
+        keys: Sequence[K],
+        tried: Collection[K],
+        waits_since: float,
+        now: float,
+        *,
+        is_last: bool,
+        is_busy: Callable[[K], bool],
+    ) -> list[K]:
+        """Return the places for whose slots a failed job waits.
+
+        Args:
+            keys: the usable places.
+            tried: the place of each earlier attempt.
+            waits_since: when the job began to wait.
+            now: the time.
+            is_last: whether this is its last attempt.
+            is_busy: returns whether a place is known to run a job.
+        """
         # A job that times out is lost, so a place that keeps hanging only gets its trials.
-        nodes = tuple([node for node in nodes if not ((place := self._place(node)).hangs and place.pause)]) or nodes
-        places = [self._place(node) for node in nodes]
-        untried = [each for each in places if each.node.id not in tried] or places
-        awaited = [
-            each
-            for each in untried
-            if now < max(each.ended_at, waits_since) + self._patience(each) or is_busy(each.node)
-        ]
-        if not awaited:
-            return nodes
-        chosen = [each for each in awaited if each.is_sound]
-        if len(tried) > 1:
-            broke = max([each.fails_since for each in places if each.node.id in tried], default=-inf)
-            proven = [each for each in chosen if each.worked > -inf]
-            chosen = [each for each in proven if each.worked >= broke] or proven or chosen
-        if not chosen:
-            best = max([(not each.hangs, each.worked) for each in awaited])
-            chosen = [each for each in awaited if (not each.hangs, each.worked) == best]
-        long_ago = now - _IDLE_JOBS * (self.job_seconds or inf)
-        if len(tried) + 1 < self._max_attempts and waits_since <= long_ago:
-            rested = [each for each in awaited if each.ended_at <= long_ago and each.resumes_at <= now]
-            chosen += [each for each in rested if not (each.is_sound or each.hangs or is_busy(each.node))]
-        ids = {each.node.id for each in chosen}
-        return tuple([node for node in nodes if node.id in ids])
+        places = {key: self._place(key) for key in keys}
+        places = {key: each for key, each in places.items() if not (each.hangs and each.run.pause)} or places
+        untried = {key: each for key, each in places.items() if key not in tried} or places
+        awaited = {
+            key: each
+            for key, each in untried.items()
+            if now < max(each.ended_at, waits_since) + self._patience(each) or is_busy(key)
+        }
+        if not awaited or (self._share_one_machine and now >= waits_since + self.patience_in_pool(tried, now)):
+            return list(places)
+        chosen = _safest(awaited.values(), [self._place(key) for key in tried])
+        if now >= waits_since + max(self.job_seconds or 0.0, self._fails_after):
+            chosen += [each for each in places.values() if each.is_trusted(now)]
+            chosen += [each for key, each in awaited.items() if not (is_last or is_busy(key)) and each.has_rested(now)]
+            if 2 * self._fails_after >= (self.job_seconds or inf):  # one place would need long for all such failures
+                latest = max([each.standing for each in awaited.values()])
+                chosen += [each for each in awaited.values() if each.worked > -inf and each.run.since > latest]
+        return [key for key, each in places.items() if each in chosen]
 
     def _patience(self, place: _Place) -> float:
         if place.hangs:
@@ -205,3 +317,24 @@ class Places:
         return (
             _UNKNOWN_PATIENCE if self.job_seconds is None else max(_PATIENCE_IN_JOBS * self.job_seconds, _MIN_PATIENCE)
         )
+
+    def patience_in_pool(self, tried: Iterable[K], now: float) -> float:
+        """Return for how long a retry waits behind unusually long jobs, in the pool in which it has failed.
+
+        That has no limit if the usual length is not known, if retries have helped, or if a place keeps failing.
+        """
+        keeps_failing = any(each.run.length > 1 and not each.is_sound for each in map(self._place, tried))
+        if self.job_seconds is None or keeps_failing or now < self._helped_at + _PROOF_LIFETIME:
+            return inf
+        return max(_POOL_PATIENCE_IN_JOBS * self.job_seconds, _MIN_POOL_PATIENCE)
+
+
+def _safest(places: Collection[_Place], tried: Collection[_Place]) -> list[_Place]:
+    """Return the sound places, or else those that have worked last."""
+    sound = [each for each in places if each.is_sound]
+    if len(tried) > 1:  # machines often break together
+        broke = max([each.run.since for each in tried])
+        proven = [each for each in sound if each.worked > -inf]
+        sound = [each for each in proven if each.worked >= broke] or proven or sound
+    best = max([(not each.hangs, each.standing) for each in places])
+    return sound or [each for each in places if (not each.hangs, each.standing) == best]

@@ -7,7 +7,8 @@ The rules of this file:
 * ``Internal`` may be caused by the call. So it is retried once, and only while the method works on other nodes.
 * ``Unavailable`` from a deeper tier was already retried there. Once such retries have failed too, it is treated like
   ``Internal`` for a minute, so that they do not multiply along a chain of services.
-* A job is retried on every place that it has not tried, also after ``Internal``; see ``places.py``.
+* A job is also retried after ``Internal``, once for each further place; see ``places.py``. A policy with more attempts
+  than the default was chosen to outlast an outage, so it uses them all.
 * Waits are exponential with full jitter ("Exponential Backoff and Jitter", AWS Architecture Blog, 2015), so that
   callers that failed together do not return together.
 * While a call waits for workers, attempts on nodes that are down but not declared failed yet do not count: they send
@@ -33,6 +34,7 @@ from rpcnet.events import NodeInfo
 if TYPE_CHECKING:
     from random import Random
 
+_DEFAULT_ATTEMPTS = 3
 _MAX_GROWTHS = 250
 """The wait stops growing after this many failures; a float would overflow not much later."""
 OUTAGE_MEMORY = 60.0
@@ -43,7 +45,7 @@ OUTAGE_MEMORY = 60.0
 class RetryPolicy:
     """When a call is retried on another worker. ``RetryPolicy(max_attempts=1)`` disables retries."""
 
-    max_attempts: int = attrs.field(default=3, validator=between(1, 100))
+    max_attempts: int = attrs.field(default=_DEFAULT_ATTEMPTS, validator=between(1, 100))
     """Attempts of one call, including the first."""
     initial_backoff: float = attrs.field(default=0.05, validator=between(0, 60))
     """The longest wait before the second attempt, in seconds. The actual wait is a random part of it."""
@@ -68,6 +70,11 @@ class RetryPolicy:
         """Return the longest wait in seconds after this many failed attempts of one call."""
         growth = self.multiplier ** min(failures - 1, _MAX_GROWTHS)
         return float(min(self.max_backoff, self.initial_backoff * growth))
+
+
+def is_insistent(policy: RetryPolicy) -> bool:
+    """Return whether a job uses all attempts of a policy, even on the places that it has tried."""
+    return policy.max_attempts > _DEFAULT_ATTEMPTS
 
 
 class Budgeted(Protocol):

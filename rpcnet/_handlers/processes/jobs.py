@@ -1,9 +1,12 @@
 """Which worker processes have a slot for a *job*, which is a call of a method with ``concurrency``.
 
-``_core/scheduling/process_soundness.py`` has the rules for failures. The rules of this file:
+``_core/balancing/places.py`` has the rules for failures. The rules of this file:
 
 * A slot belongs to a process. One that is worn out or frozen passes a slot to its successor when the job in it ends.
 * An undeclared error, a crash and the method's timeout count against a process. The failure of a nested call does not.
+* Neither does that of a caller whose jobs have failed in several processes, until one of its jobs works.
+* A process is known by its index, because its successor has the same device. But a single crash does not keep a job
+  from the successor.
 * Only callers repeat jobs. The node knows such a job by its arguments. While it waits for a process that it has not
   tried, it uses no slot. Equal jobs then count as new ones, or a whole batch of them could gather here.
 """
@@ -14,14 +17,17 @@ import contextlib
 import logging
 import zlib
 from collections import defaultdict
-from collections.abc import Generator, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from typing import cast
 
+import attrs
 import trio
 
+from rpcnet._core.balancing.places import Failure, Places
+from rpcnet._core.balancing.resilience import RetryPolicy
 from rpcnet._core.codec.typed_arrays import as_parts
-from rpcnet._core.scheduling.process_soundness import ProcessSoundness
 from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.errors import Status, StatusError
 from rpcnet.service import Shape
 
@@ -33,6 +39,42 @@ _SAMPLE_BYTES = 4096
 _WARN_AFTER = 5
 _NEARLY_ALL = 0.9
 """The share of its timeout after which a job's error is put down to it. The clock of its process starts earlier."""
+_MAX_FAILED_JOBS, _MAX_FAILURES_OF_A_JOB, _MAX_CALLERS = 4096, 8, 1024
+_USUAL_ATTEMPTS = RetryPolicy().max_attempts
+
+
+@attrs.frozen(eq=False)
+class Retry:
+    """A job that has failed in this pool before."""
+
+    route: Route
+    checksum: int
+    failures: Sequence[Failure[int]]
+    arrived_at: float
+
+    @property
+    def tried(self) -> tuple[int, ...]:
+        """The indexes of its processes."""
+        return tuple(sorted([each.place for each in self.failures]))
+
+
+@attrs.define(eq=False)
+class _Queue:
+    """The retries that wait for the same processes. Only the first one looks for a slot."""
+
+    turn: trio.Lock = attrs.Factory(trio.Lock)
+    retries: dict[Retry, None] = attrs.Factory(dict)
+
+
+class _History:
+    """The failures of one method."""
+
+    def __init__(self) -> None:
+        self.judge: Places[int] = Places(share_one_machine=True)
+        self.jobs: BoundedDict[int | None, Sequence[Failure[int]]] = BoundedDict(_MAX_FAILED_JOBS)
+        """The failures of each job, by its checksum."""
+        self.callers: BoundedDict[str, set[int]] = BoundedDict(_MAX_CALLERS)
+        """The processes in which the jobs of each caller have failed since its latest result, by its address."""
 
 
 class PoolJobs:
@@ -40,14 +82,15 @@ class PoolJobs:
 
     def __init__(self, processes: Sequence[WorkerProcess]) -> None:
         self._processes = processes
-        self._soundness = defaultdict[int, ProcessSoundness](ProcessSoundness)
-        self._waiting: dict[int, Route] = {}
-        """The retries that wait for an untried process, by checksum."""
+        self._histories = defaultdict[int, _History](_History)
+        self._queues: dict[tuple[int, tuple[int, ...]], _Queue] = {}
+        self._waiting: set[int] = set()
+        """The checksums of the retries in them."""
 
-    def choose(self, route: Route, takers: Sequence[WorkerProcess], retry: int | None) -> list[WorkerProcess]:
+    def choose(self, route: Route, takers: Sequence[WorkerProcess], retry: Retry | None) -> list[WorkerProcess]:
         """Return those of some processes that suit a job best: with a slot, the fewest jobs, and no failure."""
-        failures = self._soundness[route.number].failures
-        ranks = {each: (len(each.jobs), each.index in failures) for each in self._free(route, takers, retry)}
+        failing = self._histories[route.number].judge.failing
+        ranks = {each: (len(each.jobs), each.index in failing) for each in self._free(route, takers, retry)}
         best = min(ranks.values(), default=None)
         return [process for process, rank in ranks.items() if rank == best]
 
@@ -57,12 +100,11 @@ class PoolJobs:
         free = (
             self._left(key, route.method.service_concurrency, takers) if of_service else self._free(route, takers, None)
         )
-        retries = [
-            not self._free(other, takers, retry)
-            for retry, other in self._waiting.items()
-            if key in (other.service, other.number)
-        ]
-        return sum([each.jobs_of[key] for each in self._processes]) + sum(retries) + sum(free.values())
+        waiting = 0
+        for queue in self._queues.values():
+            if key in ((first := next(iter(queue.retries))).route.service, first.route.number):
+                waiting += len(queue.retries) - bool(self._free(first.route, takers, first))
+        return sum([each.jobs_of[key] for each in self._processes]) + waiting + sum(free.values())
 
     def _left(self, key: int | str, slots: int | None, takers: Sequence[WorkerProcess]) -> dict[WorkerProcess, int]:
         """Return the processes that are below a limit for a method or a service, and by how much."""
@@ -74,17 +116,25 @@ class PoolJobs:
         most = cast("int", slots)
         return {each: left for each in takers if (left := most - each.jobs_of[key] - kept.get(each.index, 0)) > 0}
 
-    def _free(self, route: Route, takers: Sequence[WorkerProcess], retry: int | None) -> dict[WorkerProcess, int]:
-        free, soundness = self._left(route.number, route.method.concurrency, takers), self._soundness[route.number]
+    def _free(self, route: Route, takers: Sequence[WorkerProcess], retry: Retry | None) -> dict[WorkerProcess, int]:
+        free, judge = self._left(route.number, route.method.concurrency, takers), self._histories[route.number].judge
         if free and route.method.service_concurrency is not None:
             shared = self._left(route.service, route.method.service_concurrency, list(free))
             free = {each: min(free[each], left) for each, left in shared.items()}
-        if free and (soundness.failures or retry is not None):
-            barred = soundness.barred(self._starts(route), retry, trio.current_time())
-            free = {each: left for each, left in free.items() if each.index not in barred}
-        return free
+        if not (free and (judge.failing or retry) and (starts := self._starts(route))):
+            return free
+        now = trio.current_time()
+        judge.review(starts, [(index, start) for index in starts for start in starts[index]], now)
+        if retry is None:
+            return {each: most for each, left in free.items() if (most := judge.paused.get(each.index, left))}
+        is_last = len(retry.failures) + 1 >= min(_USUAL_ATTEMPTS, len(starts))
+        chosen = judge.for_retry(
+            list(starts), retry.tried, retry.arrived_at, now, is_last=is_last, is_busy=lambda index: bool(starts[index])
+        )
+        return {each: left for each, left in free.items() if each.index in chosen or each.index not in starts}
 
     def _starts(self, route: Route) -> dict[int, list[float]]:
+        """Return the processes that are worth waiting for, with the starts of their jobs."""
         starts = {}
         for process in self._processes:
             live = [job for call_id, job in process.jobs.items() if call_id not in process.cancelled]
@@ -93,34 +143,63 @@ class PoolJobs:
                 starts[process.index] = [job.sent_at for job in live if job.route is route]
         return starts
 
-    def retry_of(self, route: Route, call: IncomingCall) -> int | None:
-        """Return the checksum of a call if it repeats a job that has failed here."""
-        if route.method.concurrency is None or not (tried := self._soundness[route.number].tried):
+    def retry_of(self, route: Route, call: IncomingCall) -> Retry | None:
+        """Return what is known about a call if it repeats a job that has failed here."""
+        if route.method.concurrency is None or not (history := self._histories[route.number]).jobs:
             return None
-        checksum = _checksum(route, call)
-        return checksum if checksum in tried and checksum not in self._waiting else None
+        checksum, now = _checksum(route, call), trio.current_time()
+        if checksum is None or checksum in self._waiting or (failures := history.jobs.get(checksum)) is None:
+            return None
+        history.judge.repeats(failures[-1], now)
+        return Retry(route, checksum, failures, now)
 
-    @contextlib.contextmanager
-    def waiting(self, route: Route, retry: int) -> Generator[None, None, None]:
-        """Let a retry use no slot during a block."""
-        self._waiting[retry] = route
+    @contextlib.asynccontextmanager
+    async def turn_of(self, retry: Retry) -> AsyncGenerator[None, None]:
+        """Wait until a retry is the oldest of its kind. It uses no slot until the end of the block."""
+        queue = self._queues.setdefault(key := (retry.route.number, retry.tried), _Queue())
+        queue.retries[retry] = None
+        self._waiting.add(retry.checksum)
         try:
-            yield
+            async with queue.turn:
+                yield
         finally:
-            del self._waiting[retry]
+            self._waiting.remove(retry.checksum)
+            del queue.retries[retry]
+            if not queue.retries:
+                del self._queues[key]
 
     def on_end(self, process: WorkerProcess, job: Job, error: StatusError | None) -> None:
         """Record the outcome of a job."""
         (route, call, sent_at), now = job, trio.current_time()
-        soundness = self._soundness[route.number]
+        history = self._histories[route.number]
         is_late = call.timeout is not None and now >= call.deadline - (1 - _NEARLY_ALL) * call.timeout
         if not call.is_cancelled and (error is None or error.wire_fields is not None):
-            soundness.on_success(process.index, _checksum(route, call) if soundness.tried else None, sent_at, now)
+            earlier = history.jobs.pop(_checksum(route, call), ()) if history.jobs else ()
+            history.judge.succeeded(process.index, sent_at, now, earlier)
+            history.callers.pop(call.session.peer_address, None)
         elif is_late or (error is not None and not call.is_cancelled and _is_failure(error)):
-            checksum, is_crash = None if is_late else _checksum(route, call), process.state is State.ENDED
-            if soundness.on_failure(process.index, checksum, sent_at, now, is_crash=is_crash) == _WARN_AFTER:
-                text = "%s has failed %d jobs of %s in a row; it gets fewer while other processes succeed"
-                log.warning(text, process, _WARN_AFTER, route.method.full_name)
+            self._on_failure(process, job, None if is_late else _checksum(route, call), now)
+
+    def _on_failure(self, process: WorkerProcess, job: Job, checksum: int | None, now: float) -> None:
+        history, index = self._histories[job.route.number], process.index
+        earlier, has_failed_before = history.jobs.get(checksum, ()), index in history.judge.failing
+        if checksum is not None and (has_failed_before or process.state is not State.ENDED):
+            history.jobs.renew(checksum, [*earlier, Failure(index, job.sent_at)][-_MAX_FAILURES_OF_A_JOB:])
+        if not earlier and self._has_only_bad_requests(job, index, now):
+            return
+        if history.judge.failed(index, job.sent_at, now, earlier) == _WARN_AFTER:
+            text = "%s has failed %d jobs of %s in a row; it gets fewer if it is broken"
+            log.warning(text, process, _WARN_AFTER, job.route.method.full_name)
+
+    def _has_only_bad_requests(self, job: Job, index: int, now: float) -> bool:
+        """Note a failure; return whether its caller has others elsewhere, and no job that has outlasted it."""
+        callers, address = self._histories[job.route.number].callers, job.call.session.peer_address
+        callers.renew(address, indexes := {index, *callers.get(address, ())})
+        return len(indexes) > 1 and not any(
+            other.call.session is job.call.session and now - other.sent_at > 2 * (now - job.sent_at)
+            for process in self._processes
+            for other in process.jobs.values()
+        )
 
 
 def _is_failure(error: StatusError) -> bool:

@@ -59,7 +59,7 @@ from . import reaper
 from .app_metrics import COLLECT_TIMEOUT, Family, Part, merged
 from .counters import Batches, ClientCounts, Loaded, total, total_client, total_loaded, without_waiting
 from .described import Described, changes, use_descriptions
-from .jobs import PoolJobs
+from .jobs import PoolJobs, Retry
 from .json_descriptions import JsonDescriptions
 from .launching import Launcher, spawn
 from .logs import log_levels
@@ -605,7 +605,7 @@ class PoolSupervisor:
         if self._waiting.total():
             self._changes.unpark_all()
 
-    async def _wait_for_untried(self, route: Route, call: IncomingCall, retry: int) -> WorkerProcess | None:
+    async def _wait_for_untried(self, route: Route, call: IncomingCall, retry: Retry) -> WorkerProcess | None:
         """Wait for a process in which a job has not failed, for at most half of its time."""
         seconds = min(call.deadline - trio.current_time(), self.config.rpc.queue_timeout or math.inf)
 
@@ -614,8 +614,9 @@ class PoolSupervisor:
 
         self._waiting[route.service] += 1
         try:
-            with self._jobs.waiting(route, retry), trio.move_on_after(max(seconds / 2, 0)):
-                await self._until(is_over)
+            with trio.move_on_after(max(seconds / 2, 0)):
+                async with self._jobs.turn_of(retry):
+                    await self._until(is_over)
         finally:
             self._waiting[route.service] -= 1
         return self._least_busy(route, retry)
@@ -635,7 +636,7 @@ class PoolSupervisor:
         finally:
             self._waiting[route.service] -= 1
 
-    def _least_busy(self, route: Route, retry: int | None = None) -> WorkerProcess | None:
+    def _least_busy(self, route: Route, retry: Retry | None = None) -> WorkerProcess | None:
         ready = self._takers(route.service)
         if self._is_exclusive:
             ready = [process for process in ready if not process.calls]

@@ -1,40 +1,58 @@
-"""Which nodes get new jobs, and which get the retry of a failed one. ``campaign/farms.py`` has the random cases."""
+"""Which places get new jobs, and which get the retry of a failed one."""
 
+import heapq
 import math
+from collections import Counter, defaultdict
+from random import Random
 
 import pytest
 
-from rpcnet._core.balancing.ejections import Ejection, Ejections, Reason
-from rpcnet._core.balancing.places import Places
-from rpcnet.events import NodeInfo, NodeState
+from rpcnet._core.balancing.ejections import MAX_PAUSE
+from rpcnet._core.balancing.places import Failure, Places
 
-NODES = {name: NodeInfo(name, name, "host:1", 1, 0, NodeState.ALIVE) for name in "abcd"}
-ALL, METHOD = tuple(NODES.values()), "Farm.job"
+ALL = "abcd"
 
 
 class Farm:
-    def __init__(self):
-        self.table = Ejections(1, 0.5)
-        self.places = Places(METHOD, self.table, 3)
+    def __init__(self, **options):
+        self.places = Places(**options)
 
-    def fail(self, names, begun, seconds=1, reason=Reason.ERRORS):
+    def fail(self, names, begun, seconds=1, **options):
         for name in names:
-            self.places.failed(NODES[name], reason, begun, begun + seconds)
+            self.places.failed(name, begun, begun + seconds, **options)
+
+    def fail_one_job(self, names, begun, *, then_succeed_on=None):
+        """Let the attempts of one job take a second each."""
+        earlier = []
+        for now, name in enumerate(names, begun):
+            if earlier:
+                self.places.repeats(earlier[-1], now)
+            self.places.failed(name, now, now + 1, earlier)
+            earlier.append(Failure(name, now))
+        if then_succeed_on:
+            self.places.repeats(earlier[-1], now + 1)
+            self.places.succeeded(then_succeed_on, now + 1, now + 2, earlier)
 
     def succeed(self, name, begun, seconds=1):
-        self.places.succeeded(NODES[name], begun, begun + seconds)
+        self.places.succeeded(name, begun, begun + seconds)
 
     def usable(self, now, **running):
-        self.due = self.places.review(ALL, [(NODES[name], begun) for name, begun in running.items()], now)
-        return "".join(node.id for node in self.table.usable(METHOD, ALL))
+        self.due = self.places.review(ALL, running.items(), now)
+        return "".join(name for name in ALL if self.places.paused.get(name, 1))
 
-    def retry(self, tried, now=0, busy=""):
-        return "".join(node.id for node in self.places.for_retry(ALL, tried, 0, now, lambda node: node.id in busy))
+    def retry(self, tried, now=0, busy="", since=0):
+        is_last = len(tried) > 1
+        return "".join(self.places.for_retry(ALL, tried, since, now, is_last=is_last, is_busy=busy.__contains__))
 
 
 @pytest.fixture
 def farm():
     return Farm()
+
+
+@pytest.fixture
+def pool():
+    return Farm(share_one_machine=True)
 
 
 def test_the_first_failure_costs_nothing_and_pauses_then_double_until_a_success(farm):
@@ -45,8 +63,7 @@ def test_the_first_failure_costs_nothing_and_pauses_then_double_until_a_success(
         assert (farm.usable(now + 1), farm.due) == ("bcd", now + 1 + pause)
         now = farm.due
         assert farm.usable(now) == "abcd"
-        farm.table.begin(NODES["a"], METHOD, now)
-        assert NODES["a"] not in farm.table.usable(METHOD, ALL)
+        assert farm.usable(now, a=now) == "bcd"
         farm.fail("a", now)
     farm.succeed("a", now + 1)
     assert (farm.usable(now + 2), farm.due, farm.places.failing) == ("abcd", math.inf, {})
@@ -69,30 +86,76 @@ def test_places_that_fail_together_do_not_pause_but_one_that_failed_before_does(
 
 
 def test_a_place_that_hangs_gets_one_trial_however_long_that_takes(farm):
-    farm.fail("aa", 0, 600, Reason.TIMEOUTS)
+    farm.fail("aa", 0, 600, hangs=True)
     assert [farm.usable(629), farm.usable(630), farm.usable(1229, a=630)] == ["bcd", "abcd", "bcd"]
     assert farm.retry("bcd") == "bcd"
 
 
-def test_a_bad_input_is_forgiven_if_it_has_failed_on_several_places(farm):
-    farm.fail("aabbcc", 0)
-    farm.places.forgive("aa")
-    assert farm.usable(1) == "d"
-    farm.places.forgive("ab")
-    assert farm.usable(1) == "abd"
+def test_a_place_whose_jobs_are_repeated_only_keeps_pausing_with_proof(farm):
+    farm.fail("aa", 0, seconds=20)
+    farm.places.repeats(Failure("a", 0), 20)
+    assert [farm.usable(20), farm.due, farm.usable(21)] == ["bcd", 21, "abcd"]
+    farm.fail_one_job("a", 21, then_succeed_on="b")
+    farm.places.repeats(Failure("a", 21), 23)
+    assert farm.usable(30) == "bcd"
+    farm.fail_one_job("ab", 30)
+    assert farm.usable(33) == "abcd"
+
+
+def test_an_earlier_run_of_failures_neither_gives_nor_needs_proof(farm):
+    farm.fail("a", 0)
+    farm.succeed("a", 1)
+    farm.fail("aa", 2, seconds=20)
+    farm.places.repeats(Failure("a", 0), 22)
+    assert farm.usable(24) == "bcd"
+    farm.places.repeats(Failure("a", 2), 24)
+    farm.places.succeeded("b", 24, 25, [Failure("a", 0), Failure("b", 2)])
+    assert farm.usable(25) == "abcd"
+
+
+def test_the_last_attempts_of_bad_inputs_pause_no_place(farm):
+    for begun in range(0, 30, 3):
+        farm.fail_one_job("abc", begun)
+    assert farm.usable(30) == "abcd"
+
+
+def test_a_recovery_gives_the_other_places_a_trial(farm):
+    farm.fail("aaabb", 0, seconds=10)
+    assert farm.usable(10) == "cd"
+    farm.succeed("b", 11)
+    assert (farm.usable(12), farm.places.paused) == ("abcd", {"a": 1})
+
+
+def test_a_process_may_fail_as_often_as_one_that_has_recovered(pool):
+    pool.fail("aabbbb", 0, seconds=10)
+    pool.succeed("b", 11)
+    pool.usable(12)
+    pool.fail("aa", 12)
+    assert pool.usable(13) == "abcd"
+    pool.fail("a", 13)
+    assert pool.usable(14) == "bcd"
+
+
+def test_at_most_half_of_the_processes_pause_without_proof(pool):
+    pool.succeed("b", -1)
+    pool.fail("aabbcc", 0, seconds=10)
+    assert pool.usable(10) == "bd"
+    pool.fail_one_job("b", 10, then_succeed_on="d")
+    assert pool.usable(12) == "d"
 
 
 def test_overload_ends_a_pause_and_an_idle_client_forgets_it(farm):
     farm.fail("aa", 0)
-    farm.places.reconsider(1)
-    assert (farm.usable(1), len(farm.table.current)) == ("abcd", 1)
+    farm.usable(1)
+    assert [farm.places.reconsider(1), farm.places.reconsider(1)] == [True, False]
+    assert (farm.usable(1), farm.places.paused) == ("abcd", {"a": 1})
     farm.usable(farm.due)
-    assert not farm.table.current
+    assert not farm.places.paused
 
 
 def test_a_job_that_selects_other_nodes_ends_no_pause(farm):
     farm.fail("aab", 0)
-    farm.places.review((NODES["b"],), [], 1)
+    farm.places.review("b", [], 1)
     assert farm.usable(1) == "bcd"
 
 
@@ -102,15 +165,12 @@ def test_a_place_that_fails_far_more_than_the_others_pauses_although_none_is_sou
 
 
 def test_a_retry_with_an_attempt_to_spare_may_try_an_idle_place(farm):
-    farm.succeed("d", 0)
-    farm.fail("abc", 0)
-    assert [farm.retry("a", 3), farm.retry("a", 4, busy="c"), farm.retry("ab", 4)] == ["d", "bd", "d"]
-
-
-def test_an_announcement_is_left_alone(farm):
-    farm.table.add(Ejection(NODES["a"], METHOD, Reason.ANNOUNCED, 0, 30))
-    farm.fail("aa", 0)
-    assert farm.usable(10) == "bcd"
+    for name in ALL:
+        farm.succeed(name, -1)
+    farm.fail("abc", 0, seconds=0.1)
+    assert [farm.retry("a", 0.9), farm.retry("a", 1, busy="c"), farm.retry("ab", 1)] == ["d", "bd", "d"]
+    farm.fail_one_job("b", 1, then_succeed_on="d")
+    assert farm.retry("a", 3) == "cd"
 
 
 def test_a_retry_goes_to_an_untried_sound_place_or_else_to_the_latest_success(farm):
@@ -121,8 +181,27 @@ def test_a_retry_goes_to_an_untried_sound_place_or_else_to_the_latest_success(fa
     farm.succeed("d", 4)
     assert farm.retry("ab") == "d"
     farm.fail("c", 5)
-    farm.fail("d", 5, reason=Reason.TIMEOUTS)
+    farm.fail("d", 5, hangs=True)
     assert farm.retry("a") == farm.retry("abcd") == "c"
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(0.1, "d"), (1, "cd")])
+def test_only_slow_failures_spread_over_the_places_that_have_failed_together(farm, seconds, expected):
+    for begun, name in enumerate(ALL):
+        farm.succeed(name, begun)
+    farm.fail(ALL, 5, seconds)
+    assert farm.retry("ab", 7, since=6) == expected
+
+
+def test_a_retry_returns_to_a_place_whose_failures_were_bad_inputs(farm):
+    for begun in (0, 2, 4):
+        farm.fail_one_job("ab", begun)
+        assert "a" not in farm.retry("a", 100)
+    farm.succeed("a", 6)
+    assert [farm.retry("a", 7, since=7), farm.retry("a", 8, since=7)] == ["cd", "acd"]
+    assert farm.places.failed("c", 8, 9, [Failure("a", 5)]) == 0
+    farm.places.succeeded("d", 9, 10, [Failure("a", 5)])
+    assert farm.retry("a", 11, since=7) == "cd"
 
 
 def test_a_retry_stops_waiting_for_a_place_without_progress(farm):
@@ -130,5 +209,75 @@ def test_a_retry_stops_waiting_for_a_place_without_progress(farm):
     assert [farm.retry("abc", 599), farm.retry("abc", 600), farm.retry("abc", 1e6, busy="d")] == ["d", "abcd", "d"]
     farm.succeed("d", 0, seconds=10)
     assert [farm.retry("abc", 109), farm.retry("abc", 110)] == ["d", "abcd"]
-    farm.fail("d", 10, reason=Reason.TIMEOUTS)
+    farm.fail("d", 10, hangs=True)
     assert farm.retry("abc", 13) == "abcd"
+
+
+@pytest.mark.parametrize("why", [None, "unknown length", "keeps failing", "retries help"])
+def test_a_retry_in_a_pool_waits_only_briefly_for_unusually_long_jobs(pool, why):
+    if why == "retries help":
+        pool.fail_one_job("a", -5, then_succeed_on="a")
+    if why != "unknown length":
+        pool.succeed("a", -1)
+    pool.fail("aa" if why == "keeps failing" else "a", 0)
+    assert [pool.retry("a", now, busy="bcd") for now in (2.9, 3)] == ["bcd", "bcd" if why else "abcd"]
+
+
+def run_pool(seed, attempts):
+    """Run a batch on a random pool; return the lost good jobs, the broken slots, its seconds and their ideal."""
+    draw, judge = Random(seed), Places(share_one_machine=True)
+    indexes, slots, jobs = range(draw.randint(2, 8)), draw.choice([1, 1, 2]), range(100)
+    work, to_fail = draw.choice([0.3, 2, 20]), draw.choice([0.002, 0.05, 0.2])
+    breaks = {index: draw.choice([0, 3 * work]) for index in draw.sample(indexes, draw.randint(0, len(indexes) // 2))}
+    corrupt = draw.choice([(), range(10), range(40, 50), draw.sample(jobs, 10), jobs])
+    seconds = [to_fail if job in corrupt else work * draw.uniform(0.5, 1.5) for job in jobs]
+    queues, running, failures, lost, now = {(): dict.fromkeys(jobs, 0.0)}, [], defaultdict(list), 0, 0.0
+
+    def start_next():
+        judge.review(indexes, [(index, begun) for _, begun, index, *_ in running], now)
+        used = Counter(each[2] for each in running)
+        for job, tried in sorted((min(queue), tried) for tried, queue in queues.items() if queue):
+            places = [index for index in indexes if judge.paused.get(index, 1)]
+            if tried:
+                is_last = len(tried) + 1 == attempts
+                places = judge.for_retry(indexes, tried, queues[tried][job], now, is_last=is_last, is_busy=used.get)
+            if free := [index for index in places if used[index] < slots]:
+                index = min(free, key=lambda each: (used[each], each in judge.failing))
+                fails = job in corrupt or now >= breaks.get(index, 1e9)
+                heapq.heappush(running, (now + (to_fail if fails else seconds[job]), now, index, job, fails))
+                return queues[tried].pop(job) >= 0
+        return False
+
+    while running or any(queues.values()):
+        while start_next():
+            pass
+        now = min(now + max(work / 10, 0.1), running[0][0])  # an idle pool always takes a job
+        if now == running[0][0]:
+            _, begun, index, job, fails = heapq.heappop(running)
+            (judge.failed if fails else judge.succeeded)(index, begun, now, failures[job])
+            failures[job].append(Failure(index, begun))
+            if fails and len(failures[job]) < attempts:
+                judge.repeats(failures[job][-1], now)
+                queues.setdefault(tuple(sorted(each.place for each in failures[job])), {})[job] = now
+            else:
+                lost += fails and job not in corrupt
+    healthy_slots = slots * (len(indexes) - len(breaks))
+    ideal = (sum(seconds) + (attempts - 1) * to_fail * len(corrupt)) / healthy_slots + 1.5 * work
+    return lost, len(breaks) * slots, now, ideal
+
+
+@pytest.mark.parametrize(
+    "pools", [pytest.param(40, marks=pytest.mark.slow), pytest.param(300, marks=pytest.mark.release)]
+)
+def test_random_pools_finish_their_good_jobs_in_time(pools):
+    outcomes = [run_pool(seed, attempts=3) for seed in range(pools)]
+    assert max(lost for lost, *_ in outcomes) <= 1
+    assert sum(not lost for lost, *_ in outcomes) >= 0.95 * pools
+    assert sum(seconds <= 1.3 * ideal + 10 for *_, seconds, ideal in outcomes) >= 0.95 * pools
+
+
+@pytest.mark.slow
+def test_pauses_bound_the_loss_of_jobs_that_are_not_repeated():
+    for seed in range(50):
+        lost, broken_slots, seconds, _ = run_pool(seed, attempts=1)
+        assert lost <= broken_slots * (15 + seconds / MAX_PAUSE), seed

@@ -1,0 +1,172 @@
+"""The nodes as the places of one method's jobs: applies the verdicts of ``_core/balancing/places.py`` to a client.
+
+The rules of this file:
+
+* A node that pauses is in the table of ejections, like any other that is avoided. Its trials are granted here.
+* A place is one process of a node, so a node that restarts begins without failures.
+* A job that would miss its deadline ends the pauses.
+* If a retry waits, its error is logged. If only unusually long jobs in its own pool keep it waiting, it is given up.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection
+from math import inf
+from types import TracebackType
+
+import trio
+
+from rpcnet._core.balancing.ejections import Ejection, Ejections, Nodes, Reason
+from rpcnet._core.balancing.places import Failure, Places
+from rpcnet._core.scheduling.backlog import REVIEW_INTERVAL
+from rpcnet._net.endpoint import Endpoint
+from rpcnet._net.rpc.expiries import withdraw
+from rpcnet.errors import ResourceExhausted
+from rpcnet.events import NodeInfo
+
+from .attempt import Attempt
+from .targets import Place, Request
+
+log = logging.getLogger("rpcnet.client")
+_LOG_INTERVAL, _CHECK_INTERVAL = 45.0, 1.0
+_RESERVE_IN_JOBS = 1.5
+
+
+def place_of(node: NodeInfo) -> Place:
+    """Return what identifies a node as a place."""
+    return node.id, node.boot_id
+
+
+class JobPlaces:
+    """What one client knows about the jobs of one method.
+
+    Args:
+        method: its full name.
+        ejections: gets the nodes that pause.
+        running: the attempts in flight, with their nodes.
+    """
+
+    def __init__(self, method: str, ejections: Ejections, running: dict[Attempt[NodeInfo], NodeInfo]) -> None:
+        self._method, self._ejections, self._running = method, ejections, running
+        self.judge: Places[Place] = Places()
+        self.workers: Callable[[], Nodes] = tuple
+        """Returns those of the job that has failed last."""
+        self._failing: dict[Place, tuple[NodeInfo, Reason]] = {}
+        self._report_at = -inf
+
+    def succeeded(self, attempt: Attempt[NodeInfo], node: NodeInfo, now: float) -> None:
+        """Count a job with a result."""
+        earlier = () if attempt.request is None else attempt.request.failures
+        self.judge.succeeded(place_of(node), attempt.begun, now, earlier)
+
+    def failed(self, request: Request, node: NodeInfo, reason: Reason, begun: float, now: float) -> None:
+        """Count a job that has failed or timed out."""
+        place = place_of(node)
+        self.judge.failed(place, begun, now, request.failures, hangs=reason is Reason.TIMEOUTS)
+        request.failures.append(Failure(place, begun))
+        if place in self.judge.failing:
+            self._failing[place] = node, reason
+
+    def review(self, now: float) -> float:
+        """Pause and resume nodes; return when to do so again."""
+        if not self._failing:
+            return inf
+        jobs = [(place_of(node), each.begun) for each, node in self._running.items() if each.leave_dial is None]
+        due, table = self.judge.review(dict.fromkeys(map(place_of, self.workers())), jobs, now), self._ejections
+        for place, (node, reason) in list(self._failing.items()):
+            ejection, trials = table.get(node, self._method), self.judge.paused.get(place)
+            if ejection is None and trials is not None:
+                table.add(Ejection(node, self._method, reason, now, inf, trials=trials))
+            elif ejection is not None and not ejection.is_timed:
+                table.remove(ejection) if trials is None else table.set_trials(ejection, trials)
+            if place not in self.judge.failing:
+                del self._failing[place]
+        return due
+
+    def for_retry(self, nodes: Nodes, tried: Collection[str], since: float, now: float, *, is_last: bool) -> Nodes:
+        """Return the nodes for whose slots a failed job waits, given the ids of those that it has tried."""
+        by_id = {node.id: place_of(node) for node in nodes}
+
+        def is_busy(place: Place) -> bool:
+            return any(node.id == place[0] for node in self._running.values())
+
+        earlier = [by_id.get(node_id, (node_id, 0)) for node_id in tried]
+        chosen = set(self.judge.for_retry(list(by_id.values()), earlier, since, now, is_last=is_last, is_busy=is_busy))
+        return tuple([node for node in nodes if by_id[node.id] in chosen])
+
+    def count_retries(self) -> int:
+        """Return how many of the attempts in flight follow a failure."""
+        return sum(map(_is_retry, self._running))
+
+    def is_stuck_in_pool(self, node: NodeInfo, slots: int, since: float, now: float) -> bool:
+        """Return whether a retry has waited too long for the only node, whose slots all have long jobs.
+
+        The process in which it has failed has one of those, so that process is not broken.
+        """
+        patience = self.judge.patience_in_pool([place_of(node)], now)
+        if now < since + patience:
+            return False
+        lasting = [each for each in self._running if each.begun < now - patience / 2 and not _is_retry(each)]
+        return len(lasting) >= slots
+
+    def cannot_wait(self, waited: float, time_left: float) -> bool:
+        """Return whether a job must start now to meet its deadline."""
+        usual = self.judge.job_seconds
+        return time_left < (waited if usual is None else _RESERVE_IN_JOBS * usual + 2 * REVIEW_INTERVAL)
+
+    def report_wait(self, node: NodeInfo, error: str, now: float) -> None:
+        """Log the error of a job whose retry waits, because its caller only gets that much later."""
+        if now >= self._report_at:
+            self._report_at = now + _LOG_INTERVAL
+            text = "a job of %s has failed on %s, and waits for a slot for its next attempt: %s"
+            log.warning(text, self._method, node.name, error, extra={"peer": node.name, "method": self._method})
+
+
+class RetryWait:
+    """The block in which a failed job waits for a slot. A timer logs its error, and may end the wait.
+
+    Args:
+        places: those of its method.
+        endpoint: has the timers.
+        node: where the job has failed.
+        error: its message.
+        pool_slots: returns the slots of that node if there is no other; None if the retry is never given up.
+
+    Raises:
+        ResourceExhausted: the retry is given up.
+    """
+
+    def __init__(
+        self,
+        places: JobPlaces,
+        endpoint: Endpoint,
+        node: NodeInfo,
+        error: str,
+        pool_slots: Callable[[], int | None] | None,
+    ) -> None:
+        self._places, self._node, self._error, self._pool_slots = places, node, error, pool_slots
+        self._add_timer, self._now = endpoint.expiries.add, endpoint.pump.clock.current_time
+        self._scope, self._since = trio.CancelScope(), self._now()
+
+    def __enter__(self) -> None:
+        self._scope.__enter__()
+        self._timer = self._add_timer(self._since + _CHECK_INTERVAL, self._check)
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+        withdraw(self._timer)
+        self._scope.__exit__(kind, error, at)
+        if self._scope.cancelled_caught:
+            raise ResourceExhausted("all worker processes have unusually long jobs", never_ran=True) from None
+
+    def _check(self) -> None:
+        now = self._now()
+        self._places.report_wait(self._node, self._error, now)
+        if self._pool_slots is not None and (slots := self._pool_slots()) is not None:
+            self._timer = self._add_timer(now + _CHECK_INTERVAL, self._check)
+            if self._places.is_stuck_in_pool(self._node, slots, self._since, now):
+                self._scope.cancel()
+
+
+def _is_retry(attempt: Attempt[NodeInfo]) -> bool:
+    return attempt.request is not None and bool(attempt.request.failures)

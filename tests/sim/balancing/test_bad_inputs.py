@@ -1,0 +1,113 @@
+"""Invalid inputs and short outages do not make a healthy farm slower, and fail none of its good jobs."""
+
+from collections import Counter
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+import rpcnet
+from campaign.farms import SELDOM_PROBES
+from rpcnet.testing import run
+
+
+class Site:
+    def __init__(self, *slots, idempotent=True):
+        self.slots, self.idempotent = slots, idempotent
+        self.runs, self.down_until = Counter(), 0.0
+
+    def service(self, slots):
+        site = self
+
+        @rpcnet.service
+        class Sweep:
+            @rpcnet.rpc(idempotent=site.idempotent, concurrency=slots)
+            async def fit(self, item: tuple[int, float, bool]) -> float:
+                number, seconds, is_valid = item
+                site.runs[number] += 1
+                if trio.current_time() < site.down_until:
+                    raise OSError("the database is down")
+                await trio.sleep(seconds)
+                if not is_valid:
+                    raise OSError("an invalid input")
+                return trio.current_time() - site.began
+
+        return Sweep
+
+    @asynccontextmanager
+    async def stub(self, cluster, **options):
+        for slots in self.slots:
+            [node] = await cluster.start(1, services=lambda _, n=slots: [self.service(n)()], config=SELDOM_PROBES)
+        await cluster.converged(within=300)
+        async with rpcnet.connect_cluster([node.address], security=cluster.security, **options) as client:
+            self.began = trio.current_time()
+            yield client.stub(self.service(1))
+
+    def play(self, jobs, *, outage=0, **options):
+        """Return when each job has ended, or its error, given its seconds and whether it is valid."""
+
+        async def scenario(cluster):
+            async with self.stub(cluster, **options) as stub:
+                self.down_until, items = self.began + outage, [(number, *job) for number, job in enumerate(jobs)]
+                async with rpcnet.scatter(stub.fit, items, return_errors=True) as results:
+                    outcomes.extend([each async for each in results])
+                self.took = trio.current_time() - self.began
+
+        outcomes = []
+        run(scenario, limit=10_000, max_trace_entries=10, allow_errors=(OSError,))
+        return outcomes
+
+
+@pytest.mark.slow
+def test_retries_that_wait_for_a_long_job_hold_up_no_new_jobs_and_are_logged(caplog):
+    outcomes = Site(1, 1, 1).play([(60, True), *[(0, False)] * 70, *[(2, True)] * 10])
+    assert max(outcomes[-10:]) < 15
+    assert "a job of Sweep.fit has failed on" in caplog.text
+
+
+@pytest.mark.slow
+def test_inputs_that_fail_late_do_not_queue_for_the_smallest_machine():
+    site = Site(12, 1)
+    site.play([(2, number % 4 > 0) for number in range(120)])
+    assert site.took < 1.4 * (120 + 30) * 2 / 13
+    assert set(site.runs.values()) == {1, 2}
+
+
+@pytest.mark.parametrize(("attempts", "runs"), [(3, 2), (4, 4)])
+def test_only_a_policy_with_more_attempts_than_the_default_uses_them_on_tried_nodes(attempts, runs):
+    site = Site(1, 1)
+    site.play([(0, False)], retry=rpcnet.RetryPolicy(max_attempts=attempts))
+    assert site.runs[0] == runs
+
+
+@pytest.mark.slow
+def test_a_patient_policy_outlasts_an_outage():
+    policy = rpcnet.RetryPolicy(max_attempts=10, initial_backoff=2, max_backoff=30)
+    outcomes = Site(4, 4).play([(1, True)] * 30, outage=5, retry=policy)
+    assert all(isinstance(each, float) for each in outcomes)
+
+
+def test_the_first_batch_of_a_client_starts_with_its_first_items():
+    site = Site(2)
+    site.play([(0.1, True)] * 20)
+    assert set(list(site.runs)[:2]) == {0, 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_length_known", [False, True])
+def test_no_job_misses_its_deadline_because_a_healthy_node_pauses(is_length_known):
+    async def scenario(cluster):
+        async with site.stub(cluster) as stub, trio.open_nursery() as nursery:
+            for _ in range(8 * is_length_known):
+                await stub.fit((0, 1, True))
+            nursery.start_soon(stub.fit, (1, 200, True))
+            await trio.sleep(1)
+            for _ in range(8):
+                with pytest.raises(rpcnet.Internal):
+                    await stub.fit((2, 0, False))
+            with trio.fail_after(4):
+                await stub.fit((3, 1, True))
+            nursery.cancel_scope.cancel()
+
+    site = Site(1, 1, idempotent=False)
+    run(scenario, limit=10_000, allow_errors=(OSError,))
