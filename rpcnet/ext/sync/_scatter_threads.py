@@ -34,7 +34,7 @@ class FunctionThreads(ThreadBridge):
 
     def __init__(self, function: ScatteredFunction, farm: Farm, max_threads: int) -> None:
         self.function, self.farm = function, farm
-        self._thread, self._pid = 0, os.getpid()
+        self._thread, self._pid, self.clock = 0, os.getpid(), None
         self._executor = ThreadPoolExecutor(max_threads, f"rpcnet scatter {function.name}")
         self._simulated, self._ended = 0, new_mailbox()
 
