@@ -9,7 +9,7 @@ from campaign.compare.intended import CHANGES, V0_4, V0_5
 from campaign.compare.verdict import changes_since, compare
 from campaign.compare.versions import RELEASES, ROOT, Outcome, started
 
-HEALTHY, SLOW_LINK, BROKEN, PROCESSES, GATEWAY = (0, 1, 2, 4, 5, 38, 70, 71, 215), 3, 7, 49, 19
+HEALTHY, SLOW_LINK, BROKEN, PROCESSES, GATEWAY = (0, 1, 2, 38, 71, 215, 440), 3, 7, 49, 19
 
 
 @pytest.fixture(scope="module")

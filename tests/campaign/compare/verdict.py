@@ -7,7 +7,7 @@ The rules of this file:
   seeds. The suspicion ends as soon as the means are close.
 * It is confirmed if each of the first runs of the candidate is clearly worse than each of the release, or if the
   Mann-Whitney test rules out chance. It also ends if that test shows no trend.
-* A candidate that serves clearly more good calls may take longer, and run more.
+* A caller that loses clearly fewer good calls may wait longer, and its jobs may run more often. No other caller may.
 """
 
 from __future__ import annotations
@@ -87,14 +87,15 @@ class Comparison:
 
     def suspicions(self) -> list[Figures]:
         figures = self.figures()
-        saved = sum(fmean(each.released) - fmean(each.candidate) for each in figures if each.what is Measure.FAILED)
-        excused = {*TIMES, Measure.GOOD_RERUNS} if saved >= 2 else set()
+        failures = [each for each in figures if each.what is Measure.FAILED]
+        served = {each.caller for each in failures if fmean(each.released) - fmean(each.candidate) >= 2}
+        excused = {(caller, what) for caller in served for what in (*TIMES, Measure.GOOD_RERUNS)}
         # A call that fails in the release too is not worse for failing before its run.
-        failing = {each.caller for each in figures if each.what is Measure.FAILED and self._is_worse(each)}
+        failing = {each.caller for each in failures if self._is_worse(each)}
         return [
             each
             for each in figures
-            if self._is_worse(each) and each.what not in excused
+            if self._is_worse(each) and (each.caller, each.what) not in excused
             if each.what is not Measure.NEVER_RAN or each.caller in failing
         ]
 
