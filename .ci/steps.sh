@@ -65,12 +65,12 @@ can_install() {
     is_updated=yes
 }
 
-# install_packages [APT OPTION] PROGRAM:PACKAGE...: install the package of each program that is missing.
+# install_packages [APT OPTION] PROGRAM:PACKAGE...: install the package of each program, or absolute path, that is missing.
 install_packages() {
     local needed options=(-q -y)
     case $1 in -*) options+=("$1"); shift ;; esac
     for needed in "$@"; do
-        if command -v "${needed%:*}" >/dev/null; then continue; fi
+        if command -v "${needed%:*}" >/dev/null || [[ $needed == /* && -e ${needed%:*} ]]; then continue; fi
         { can_install && apt-get install "${options[@]}" "${needed#*:}" >/dev/null; } ||
             echo "${needed#*:} could not be installed"
     done

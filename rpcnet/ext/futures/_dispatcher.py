@@ -157,8 +157,11 @@ class Dispatcher:
                 group.is_cancelled = True
             self._mailbox.put(partial(self._end_cancelled, list(chosen), kills=kills))
 
-    def close(self) -> None:
-        """Take no further tasks, and end the workers after the last one."""
+    def close(self, *, cancels: bool = False) -> None:
+        """Take no further tasks, and end the workers after the last one; perhaps cancel those that have to wait."""
+        if cancels:
+            self._mailbox.put(self._send_chunks)  # what a worker is free for does not depend on this thread's timing
+            self._mailbox.put(self.cancel)
         self._is_closing = True
         self.wake()
 
@@ -209,6 +212,9 @@ class Dispatcher:
         while self._ended:
             if (job := self._ended.popleft()) in self._calls:
                 self._receive(job)
+        self._send_chunks()
+
+    def _send_chunks(self) -> None:
         while (chunk := self._next_chunk()) is not None:
             self._send(chunk)
 

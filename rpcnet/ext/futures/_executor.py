@@ -194,9 +194,7 @@ class ClusterExecutor(Executor):
             wait: whether to wait for that. Otherwise the program does when it ends.
             cancel_futures: whether to cancel the tasks that have not been sent.
         """
-        if cancel_futures:
-            self._dispatcher.cancel()
-        self._dispatcher.close()
+        self._dispatcher.close(cancels=cancel_futures)
         if wait:
             self._dispatcher.join()
 
@@ -207,7 +205,7 @@ class ClusterExecutor(Executor):
         """
         from ._joblib import ClusterBackend  # noqa: PLC0415 - joblib is optional
 
-        return ClusterBackend(self._submit, self._dispatcher)
+        return ClusterBackend(submit=self._submit, dispatcher=self._dispatcher)
 
     def _check_open(self) -> None:
         _check_not_exiting()

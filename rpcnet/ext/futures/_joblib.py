@@ -4,15 +4,19 @@ The rules of this file:
 
 * Several ``Parallel`` objects may use one backend concurrently. Each gets a copy, so an error in one stops no other.
 * joblib dispatches twice as many batches as ``n_jobs``. If that is below the number of workers, the others wait here.
+* joblib takes further jobs from their iterable in the callback of a batch. That iterable may wait for the same
+  executor, so the callbacks of each ``Parallel`` have a thread of their own.
 * As with joblib's own processes, an error or a timeout kills the batches that still run.
 """
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from typing import Any, TypeAlias
 
 from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase, SequentialBackend
@@ -20,6 +24,8 @@ from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBacken
 from ._dispatcher import Dispatcher
 from ._groups import Group
 
+log = logging.getLogger("rpcnet.client")
+Callback: TypeAlias = Callable[[Future[Any]], object]
 Submit: TypeAlias = Callable[[Future[Any], object, object, object], Group]
 
 
@@ -29,11 +35,13 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     supports_retrieve_callback = True
     default_n_jobs = -1
 
-    def __init__(self, submit: Submit, dispatcher: Dispatcher, nesting_level: int | None = None) -> None:
+    def __init__(self, *, submit: Submit, dispatcher: Dispatcher, nesting_level: int | None = None) -> None:
         super().__init__(nesting_level=nesting_level)
         self.parallel: Any = None
         self._submit, self._dispatcher = submit, dispatcher
         self._n_jobs = 1
+        self._has_warned = False
+        self._callbacks = ThreadPoolExecutor(1, "rpcnet joblib")
         self._lock = threading.RLock()
         self._waiting: deque[tuple[Future[Any], object]] = deque()
         self._running: dict[Future[Any], Group | None] = {}
@@ -49,20 +57,25 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         return n_jobs if n_jobs > 0 else max(self._dispatcher.workers + 1 + n_jobs, 1)
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
+        if options.get("initializer") is not None:
+            raise ValueError("the workers have already started: pass the initializer to ClusterExecutor instead")
         if self.parallel is not parallel:
-            own = ClusterBackend(self._submit, self._dispatcher, self.nesting_level)
+            own = type(self)(submit=self._submit, dispatcher=self._dispatcher, nesting_level=self.nesting_level)
             own.parallel = parallel
             raise FallbackToBackend(own)
         self._n_jobs = self.effective_n_jobs(n_jobs)
         # With 1, joblib would run the jobs in the script. For -1 that is wrong: the only worker may be another machine.
         return 2 if n_jobs == -1 and self._n_jobs == 1 else self._n_jobs
 
-    def submit(self, func: object, callback: Callable[[Future[Any]], object] | None = None) -> Future[Any]:
-        self._dispatcher.check_open()
+    def start_call(self) -> None:
+        # After an error, joblib 1.6 keeps batches that it has not dispatched, and adds their results to the next call.
+        stale = getattr(self.parallel, "_ready_batches", None)
+        while stale is not None and not stale.empty():
+            stale.get_nowait()
+
+    def submit(self, func: object, callback: Callback | None = None) -> Future[Any]:
         future = Future[Any]()
-        future.add_done_callback(self._on_done)
-        if callback is not None:
-            future.add_done_callback(callback)
+        future.add_done_callback(partial(self._hand_over, callback))
         self._waiting.append((future, func))
         self._start_batches()
         return future
@@ -78,21 +91,34 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
 
     def terminate(self) -> None:
         self.reset_batch_stats()
+        ended, self._callbacks = self._callbacks, ThreadPoolExecutor(1, "rpcnet joblib")
+        ended.shutdown(wait=False)
 
-    def _on_done(self, future: Future[Any]) -> None:
+    def _hand_over(self, callback: Callback | None, future: Future[Any]) -> None:
+        try:
+            self._callbacks.submit(self._on_done, callback, future)
+        except RuntimeError:  # the program is ending
+            self._on_done(callback, future)
+
+    def _on_done(self, callback: Callback | None, future: Future[Any]) -> None:
         with self._lock:
             self._running.pop(future, None)
         if not future.cancelled() and future.exception() is None:
             self._start_batches()
+        if callback is not None:
+            callback(future)
 
     def _start_batches(self) -> None:
         while (batch := self._next_batch()) is not None:
             future, function = batch
             try:
                 group = self._submit(future, function, (), {})  # not under the lock: joblib's callback may run in it
-            except RuntimeError as error:
+            except RuntimeError as error:  # the executor is shut down; in a callback, joblib would miss it and hang
                 future.set_exception(error)
                 return
+            if group.pickler.has_writable_memmap and not self._has_warned:
+                self._has_warned = True
+                log.warning("a job gets a copy of a numpy.memmap, and cannot write to its file; return the values")
             with self._lock:
                 if future in self._running:
                     self._running[future] = group

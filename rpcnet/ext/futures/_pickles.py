@@ -84,6 +84,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 buffers.append(memory)
             return memory.nbytes < SHARED_BYTES
 
+        self.has_writable_memmap = False
+        """Whether it has copied an array that joblib's own processes would share."""
         self._written, self._buffers = written, buffers
         super().__init__(SimpleNamespace(write=written.append), 5, is_in_band)
 
@@ -91,6 +93,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         kind = type(value)
         if kind is CodeType:  # cloudpickle drops the name of the file, which a traceback needs
             return _code_in_file, (*self.dispatch_table[CodeType](value), value.co_filename)
+        if kind.__name__ == "memmap" and getattr(value, "mode", None) in ("r+", "w+"):
+            self.has_writable_memmap = True
         return self._reduce_definition(value) if kind is FunctionType or issubclass(kind, type) else NotImplemented
 
     def _reduce_definition(self, value: Any) -> _Reduced:

@@ -1,0 +1,126 @@
+"""Libraries that take an executor, its ``map``, or its backend for joblib."""
+
+import os
+import sys
+import time
+
+import joblib
+import numpy as np
+import pytest
+from joblib import Parallel, delayed
+
+from rpcnet.ext.futures import ClusterExecutor
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no worker processes")
+
+
+@pytest.fixture(scope="module")
+def pool():
+    with ClusterExecutor(3) as executor:
+        yield executor
+
+
+@pytest.fixture
+def backend(pool):
+    with joblib.parallel_config(backend=pool.joblib_backend(), n_jobs=-1):
+        yield
+
+
+def test_joblib_uses_threads_in_a_task_that_imports_it(pool):
+    def nested():
+        import joblib  # noqa: PLC0415 - the worker has not imported it yet
+
+        return set(joblib.Parallel(2)(joblib.delayed(os.getpid)() for _ in range(4))) == {os.getpid()}
+
+    assert pool.submit(nested).result()
+
+
+@pytest.mark.parametrize("return_as", ["list", "generator", "generator_unordered"])
+def test_joblib_runs_its_jobs_in_the_workers(backend, return_as):
+    assert joblib.effective_n_jobs(-1) == 3
+    results = list(Parallel(return_as=return_as)(delayed(lambda n: (n, os.getpid()))(n) for n in range(200)))
+    numbers, pids = zip(*(sorted(results) if "unordered" in return_as else results), strict=True)
+    assert numbers == tuple(range(200))
+    assert os.getpid() not in pids
+
+
+def test_nested_jobs_stay_in_their_worker(pool, backend):
+    def outer(inner_backend):
+        return set(Parallel(2, backend=inner_backend)(delayed(os.getpid)() for _ in range(4))) == {os.getpid()}
+
+    assert Parallel()(map(delayed(outer), [None, pool.joblib_backend()] * 3)) == [True] * 6
+
+
+def test_the_jobs_of_joblib_can_come_from_the_same_executor(pool, backend):
+    first = Parallel(return_as="generator")(map(delayed(abs), pool.map(abs, range(100), buffersize=4)))
+    assert Parallel(timeout=120)(map(delayed(str), first)) == list(map(str, range(100)))
+
+
+def test_n_jobs_limits_the_jobs_that_run_concurrently(backend):
+    def interval():
+        return time.monotonic(), time.sleep(0.05) or time.monotonic()
+
+    times = Parallel(2, batch_size=1, pre_dispatch="all")(delayed(interval)() for _ in range(9))
+    assert max(sum(start <= moment < end for start, end in times) for moment, _ in times) <= 2
+
+
+def test_an_error_stops_only_its_own_parallel(backend, tmp_path):
+    def held():
+        while not (tmp_path / "go").exists():
+            time.sleep(0.01)
+        return "done"
+
+    other = Parallel(return_as="generator")([delayed(held)()])
+    with Parallel() as parallel:
+        with pytest.raises(ZeroDivisionError):
+            parallel(delayed(divmod)(1, n - 5) for n in range(200))
+        assert parallel(delayed(abs)(-n) for n in range(3)) == [0, 1, 2]
+    (tmp_path / "go").touch()
+    assert list(other) == ["done"]
+
+
+def test_options_that_only_joblibs_own_processes_have_are_not_ignored(backend, tmp_path, caplog):
+    with pytest.raises(ValueError, match="pass the initializer to ClusterExecutor"):
+        Parallel(initializer=int)([delayed(int)()])
+    assert Parallel()([delayed(len)(np.memmap(tmp_path / "out", float, "w+", shape=4))]) == [4]
+    assert "cannot write to its file" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_grid_search_has_its_serial_result(pool, monkeypatch):
+    monkeypatch.setenv("KMP_DUPLICATE_LIB_OK", "True")  # importing scikit-learn sets these two
+    monkeypatch.setenv("KMP_INIT_AT_FORK", "FALSE")
+    selection, linear = (pytest.importorskip(f"sklearn.{name}") for name in ("model_selection", "linear_model"))
+    x = np.random.default_rng(0).random((3000, 20))
+    y = x[:, 0] + x[:, 1] > 1
+
+    def search():
+        return selection.GridSearchCV(linear.LogisticRegression(), {"C": [0.01, 0.1, 1]}, cv=3).fit(x, y)
+
+    serial = search()
+    with joblib.parallel_config(backend=pool.joblib_backend(), n_jobs=-1):
+        parallel = search()
+    assert "sklearn" in {name for _ in range(9) for name in pool.submit(lambda: list(sys.modules)).result()}
+    assert parallel.cv_results_["mean_test_score"].tolist() == serial.cv_results_["mean_test_score"].tolist()
+    assert pool.submit(parallel.predict, x).result().tolist() == serial.predict(x).tolist()
+
+
+@pytest.mark.slow
+def test_dask_computes_its_serial_result(pool):
+    dask = pytest.importorskip("dask")
+    total = dask.delayed(sum)([dask.delayed(lambda n: n * n)(n) for n in range(50)])
+    pid = dask.delayed(os.getpid)()
+    result, worker = dask.compute(total, pid, scheduler=pool)
+    assert result == total.compute(scheduler="synchronous")
+    assert worker != os.getpid()
+
+
+@pytest.mark.slow
+def test_scipy_finds_its_serial_result(pool):
+    optimize = pytest.importorskip("scipy.optimize")
+
+    def minimum(workers):
+        options = {"seed": 1, "maxiter": 10, "updating": "deferred", "polish": False, "workers": workers}
+        return optimize.differential_evolution(lambda x: ((x - 1) ** 2).sum(), [(-3, 3)] * 2, **options).x.tolist()
+
+    assert minimum(pool.map) == minimum(1)

@@ -1,0 +1,172 @@
+"""Whole programs with a ``ClusterExecutor``: scripts without a guard, notebooks, signals, and the end."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+LIMIT = 200
+
+
+@contextmanager
+def script(directory, text):
+    (directory / "script.py").write_text(text)
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen([sys.executable, "-u", "script.py"], cwd=directory, text=True, **pipes) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def output_of(directory, text):
+    with script(directory, text) as process:
+        output, errors = process.communicate(timeout=LIMIT)
+    assert process.returncode == 0, errors
+    return output.splitlines(), errors
+
+
+def is_alive(pid):
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
+WITHOUT_GUARD = """
+import enum, os, threading, warnings
+from rpcnet.ext.futures import ClusterExecutor
+
+print("the script runs")
+warnings.simplefilter("error", DeprecationWarning)
+model, cache, FACTOR = None, {}, 2
+
+class Colour(enum.Enum):
+    RED = 1
+
+def load(name):
+    global model
+    model, cache["lock"] = name * FACTOR, threading.Lock()
+
+def describe(colour):
+    return model, list(cache), FACTOR, colour
+
+pool = ClusterExecutor(1, initializer=load, initargs=("m",))
+first = pool.submit(describe, Colour.RED)
+FACTOR = 3
+print(first.result(), *pool.map(describe, Colour), first.result()[-1] is Colour.RED)
+print(repr(pool.submit(warnings.warn, "old", DeprecationWarning).exception()))
+if not (child := os.fork()):
+    try:
+        pool.submit(int)
+    except RuntimeError as error:
+        print(error)
+    os._exit(0)
+os.waitpid(child, 0)
+pool.submit(print, "the last task runs")
+"""
+
+
+def test_a_script_needs_no_guard_and_its_tasks_see_the_globals_of_the_initializer(tmp_path):
+    lines, errors = output_of(tmp_path, WITHOUT_GUARD)
+    assert lines == [
+        "the script runs",
+        "('mm', ['lock'], 2, <Colour.RED: 1>) ('mm', ['lock'], 3, <Colour.RED: 1>) True",
+        "DeprecationWarning('old')",
+        "this executor belongs to the parent process: create another one after a fork",
+        "the last task runs",
+    ]
+    assert not errors
+
+
+ENDLESS = """
+import os, time
+from concurrent.futures import wait
+from rpcnet.ext.futures import ClusterExecutor
+
+def spin(_):
+    os.write(1, b"%d\\n" % os.getpid())
+    sum(range(10**15))  # holds the GIL
+
+pool = ClusterExecutor(2)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("ending", "number"),
+    [
+        ("list(pool.map(spin, range(9)))", signal.SIGINT),
+        ("with pool: wait([pool.submit(spin, n) for n in range(9)])", signal.SIGINT),
+        ("with pool: pool.map(spin, range(9))", signal.SIGINT),
+        ("pool.map(spin, range(9)); time.sleep(999)", signal.SIGINT),
+        ("pool.map(spin, range(9))", signal.SIGINT),
+        ("list(pool.map(spin, range(9)))", signal.SIGKILL),
+    ],
+)
+def test_no_worker_outlives_a_program_that_is_stopped(tmp_path, ending, number):
+    with script(tmp_path, ENDLESS + ending) as process:
+        pids = [int(process.stdout.readline()) for _ in range(2)]
+        process.send_signal(number)
+        output, errors = process.communicate(timeout=LIMIT)  # the workers hold the pipes too
+    assert not output
+    assert ("KeyboardInterrupt" in errors) == (number == signal.SIGINT)
+    end = time.monotonic() + LIMIT
+    while any(map(is_alive, pids)):
+        assert time.monotonic() < end
+        time.sleep(0.01)
+
+
+@pytest.mark.slow
+def test_an_executor_that_is_dropped_finishes_its_tasks_and_ends(tmp_path):
+    program = """
+import os, threading
+from rpcnet.ext.futures import ClusterExecutor
+
+print(list(ClusterExecutor(1).map(abs, range(-5, 0), buffersize=2)))
+pid = ClusterExecutor(1).submit(os.getpid).result()
+for thread in threading.enumerate():
+    if thread.name == "rpcnet executor":
+        thread.join()
+print(os.path.exists(f"/proc/{pid}"))
+"""
+    assert output_of(tmp_path, program) == (["[5, 4, 3, 2, 1]", "False"], "")
+
+
+NOTEBOOK = r"""
+import os, time
+from jupyter_client.manager import start_new_kernel
+
+manager, kernel = start_new_kernel(startup_timeout=200)
+def cell(code):
+    shown = []
+    reply = kernel.execute_interactive(code, timeout=200, output_hook=lambda message: shown.append(message["content"]))
+    print(*[one["data"]["text/plain"] for one in shown if "data" in one] or [reply["content"]["status"]])
+try:
+    cell("import time; from rpcnet.ext.futures import ClusterExecutor; pool = ClusterExecutor(1)")
+    cell("def work(n):\n    return 6 // n\nlist(pool.map(work, [1, 2]))")
+    cell("'return 6 // n' in str(pool.submit(work, 0).exception().__cause__)")
+    kernel.execute("list(pool.map(lambda n: open('started', 'w') and time.sleep(999), range(9)))", stop_on_error=False)
+    while not os.path.exists("started"):
+        time.sleep(0.01)
+    manager.interrupt_kernel()
+    print(kernel.get_shell_msg(timeout=200)["content"]["ename"])
+    cell("def work(n):\n    return -n\nlist(pool.map(work, [1, 2]))")
+finally:
+    kernel.stop_channels()
+    manager.shutdown_kernel(now=True)
+"""
+
+
+@pytest.mark.slow
+def test_a_notebook_sends_its_cells_and_goes_on_after_an_interrupt(tmp_path, monkeypatch):
+    pytest.importorskip("ipykernel")
+    for name in ("IPYTHONDIR", "JUPYTER_RUNTIME_DIR", "JUPYTER_DATA_DIR"):
+        monkeypatch.setenv(name, os.fspath(tmp_path))
+    assert output_of(tmp_path, NOTEBOOK)[0] == ["ok", "[6, 3]", "True", "KeyboardInterrupt", "[-1, -2]"]

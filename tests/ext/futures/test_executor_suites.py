@@ -1,0 +1,60 @@
+"""The tests that CPython has for executors and joblib for its backends, run from where they are installed.
+
+``_cpython_suite.py`` and ``_joblib_suite.py`` list the tests that are left out, with the reasons.
+"""
+
+import importlib.util
+import os
+import re
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+import pytest
+
+pytestmark = [
+    pytest.mark.skipif(sys.platform == "win32", reason="Windows has no worker processes"),
+    pytest.mark.slow,
+    pytest.mark.untraced,
+]
+HERE = Path(__file__).parent
+
+
+def run(directory, *arguments, path):
+    variables = {"PYTHONPATH": str(path), "PYTHONDONTWRITEBYTECODE": "1", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, *arguments]
+    done = subprocess.run(
+        command, cwd=directory, env=os.environ | variables, capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, (done.stdout + done.stderr)[-20_000:]
+    return done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(
+    ("classes", "least"),
+    [
+        ("ExecutorTest WaitTests AsCompletedTests", 22),
+        ("ExecutorShutdownTest InitializerMixin FailingInitializerMixin", 8),
+        pytest.param("ProcessPoolExecutorTest ExecutorDeadlockTest", 12, marks=pytest.mark.release),
+    ],
+)
+def test_cpythons_tests_of_executors_pass(classes, least, tmp_path):
+    version = sysconfig.get_python_version()
+    places = [Path(sysconfig.get_path("stdlib"), "test"), Path(f"/usr/lib/python{version}/test")]
+    found = [place for place in places if (place / "test_concurrent_futures.py").exists()]
+    if not found:
+        pytest.skip("needs CPython's test/test_concurrent_futures.py, as in Debian 12's libpython3.11-testsuite")
+    (tmp_path / "test").symlink_to(found[0])
+    output = run(tmp_path, HERE / "_cpython_suite.py", *classes.split(), path=tmp_path)
+    assert int(re.search(r"Ran (\d+) tests", output)[1]) >= least
+
+
+@pytest.mark.parametrize(("options", "least"), [("", 50), pytest.param("--timed", 40, marks=pytest.mark.release)])
+def test_joblibs_tests_of_process_backends_pass(options, least, tmp_path):
+    if importlib.util.find_spec("joblib.test") is None:
+        pytest.skip("this installation of joblib has no tests")
+    arguments = f"-m pytest -q -p _joblib_suite -p no:cacheprovider {options} --pyargs joblib.test.test_parallel"
+    (tmp_path / "pytest.ini").touch()
+    output = run(tmp_path, *arguments.split(), "-c", "pytest.ini", path=HERE)
+    assert int(re.search(r"(\d+) passed", output)[1]) >= least
