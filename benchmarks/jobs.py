@@ -1,5 +1,7 @@
 """Jobs that compute and carry data, on two worker processes: rpcnet, joblib, ``ProcessPoolExecutor`` and Dask.
 
+rpcnet takes part three times: with a typed service, with ``ClusterExecutor.map``, and as a backend of joblib.
+
 Run it with ``python benchmarks/jobs.py``. It needs the extra ``interop``, Linux, root and iproute2: everything runs in
 a network namespace that has only loopback. The first run installs joblib and Dask in a directory of their own.
 
@@ -28,11 +30,18 @@ from harness import BENCHMARKS
 from harness.launcher import Launcher
 from harness.measure import machine
 from harness.network import NoNetwork, leave_network, sent_bytes
-from harness.real_jobs import BATCHES, PROCESSES, checksum
+from harness.real_jobs import ALL_BATCHES, BATCHES, SLEEPING, checksum
 from harness.session import PeerFailed
 
-CANDIDATES = {"rpcnet": "rpcnet", "joblib": "joblib", "executor": "`ProcessPoolExecutor`", "dask": "Dask"}
-PACKAGES = {"joblib": "joblib==1.6.0", "dask": f"distributed=={DASK_VERSION}"}
+CANDIDATES = {
+    "rpcnet": "rpcnet",
+    "cluster_map": "`ClusterExecutor`",
+    "cluster_joblib": "its backend of joblib",
+    "joblib": "joblib",
+    "executor": "`ProcessPoolExecutor`",
+    "dask": "Dask",
+}
+PACKAGES = {"joblib": "joblib==1.6.0", "cluster_joblib": "joblib==1.6.0", "dask": f"distributed=={DASK_VERSION}"}
 ADDRESS = "127.0.0.1:7946"
 _ONE_THREAD = dict.fromkeys(["OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"], "1")
 
@@ -72,7 +81,8 @@ def run_round(candidate: str, name: str, jobs: int, peers: Path, *, samples_memo
         variables = {"BATCH": name, "TMPDIR": scratch, **_ONE_THREAD}
         command = [sys.executable, BENCHMARKS / "peers/jobs_callers.py", candidate, str(jobs)]
         if candidate == "rpcnet":
-            node = f"-m rpcnet run peers.jobs_rpcnet:Jobs --workers {PROCESSES} --bind {ADDRESS}".split()
+            processes = ALL_BATCHES[name].processes
+            node = f"-m rpcnet run peers.jobs_rpcnet:Jobs --workers {processes} --bind {ADDRESS}".split()
             launcher.start([sys.executable, *node], **variables).line(f" at {ADDRESS}")
             command.append(ADDRESS)
         elif candidate in PACKAGES:
@@ -95,9 +105,10 @@ def run_round(candidate: str, name: str, jobs: int, peers: Path, *, samples_memo
 
 def measure(name: str, options: argparse.Namespace) -> str:
     """Return the row of a batch."""
-    batch, rounds = BATCHES[name], defaultdict(list)
+    batch, rounds = ALL_BATCHES[name], defaultdict(list)
     jobs, shared = options.jobs or batch.jobs, batch.shared()
-    expected = checksum(batch.function(batch.item(number), **shared) for number in range(jobs))
+    serial = (batch.function(batch.item(number), **shared) for number in range(jobs))
+    expected = checksum(range(jobs) if name in SLEEPING else serial)
     for number in range(1 + options.rounds):
         for candidate in options.candidates[:: -1 if number % 2 else 1]:
             result = run_round(candidate, name, jobs, options.peers, samples_memory=not number)
@@ -115,7 +126,7 @@ def measure(name: str, options: argparse.Namespace) -> str:
 def main() -> None:
     """Measure, and print the table."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", nargs="+", choices=BATCHES, default=list(BATCHES))
+    parser.add_argument("--only", nargs="+", choices=ALL_BATCHES, default=list(BATCHES))
     parser.add_argument("--candidates", nargs="+", choices=CANDIDATES, default=list(CANDIDATES))
     parser.add_argument("--rounds", type=int, default=3, help="with 0, the time is that of the round for memory")
     parser.add_argument("--jobs", type=int, help="run this many jobs of each batch, as a smoke test")
@@ -123,7 +134,7 @@ def main() -> None:
     parser.add_argument("--peers", type=Path, default=peers, help="the directory for joblib and Dask")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    packages = [PACKAGES[each] for each in options.candidates if each in PACKAGES]
+    packages = sorted({PACKAGES[each] for each in options.candidates if each in PACKAGES})
     for package in packages:
         install(package, options.peers)
     try:

@@ -124,6 +124,13 @@ def run_job(job: Sequence[Any], machine: int, slowness: float) -> tuple[int, int
     return job[0], machine, start, time.monotonic()
 
 
+def nap(job: tuple[int, float]) -> int:
+    """Sleep for some seconds, and return the number of the job. Its module is quick to import in many processes."""
+    if job[1]:
+        time.sleep(job[1])
+    return job[0]
+
+
 def tell(value: object) -> None:
     """Send a value to the benchmark."""
     print(json.dumps(value), flush=True)

@@ -13,7 +13,7 @@ import pandas as pd
 import pyarrow as pa
 from PIL import Image
 
-from harness.farm_scenarios import tell
+from harness.farm_scenarios import nap, tell
 
 PROCESSES = 2
 
@@ -88,6 +88,7 @@ class Batch(NamedTuple):
     item: Callable[[int], Any]
     shared: Callable[[], dict[str, Any]] = dict
     """Returns the keyword arguments of every job."""
+    processes: int = PROCESSES
 
 
 BATCHES = {
@@ -107,6 +108,12 @@ BATCHES = {
     "1.5ms": Batch("jobs of 1.5 ms", 2000, spin, lambda n: (n, 0.0015)),
     "0.1ms": Batch("jobs of 0.1 ms", 5000, spin, lambda n: (n, 0.0001)),
 }
+SLEEPING = {
+    "wide": Batch("jobs that sleep for 10 ms, on 32 workers", 10_000, nap, lambda n: (n, 0.01), processes=32),
+    "uneven": Batch("jobs, of which only the last 16 sleep, for 0.25 s", 1016, nap, lambda n: (n, 0.25 * (n >= 1000))),
+}
+"""These show how a candidate spreads jobs, whatever the number of cores. They run only on request."""
+ALL_BATCHES = BATCHES | SLEEPING
 
 
 def checksum(results: Iterable[Any]) -> int:
@@ -123,6 +130,8 @@ def take_part(batch: Batch, jobs: int, run: Callable[[list[Any], dict[str, Any]]
     items, shared = [batch.item(number) for number in range(jobs)], batch.shared()
     for _ in range(2):
         run([batch.item(jobs + n) for n in range(2 * PROCESSES)], {name: data[:10] for name, data in shared.items()})
+    if batch.processes > PROCESSES:  # so many take seconds to start
+        run([(0, 0.25)] * 40 * batch.processes, {})
     tell("ready")
     input()
     begun = time.perf_counter()

@@ -8,7 +8,7 @@ import sys
 from functools import partial
 from typing import Any
 
-from harness.real_jobs import BATCHES, PROCESSES, Batch, spin, take_part
+from harness.real_jobs import ALL_BATCHES, PROCESSES, Batch, spin, take_part
 
 _WAKE_ALL = [(0, 0.3)] * 2 * PROCESSES
 """Jobs that make every process of a pool start, and import the functions."""
@@ -28,14 +28,33 @@ def rpcnet(batch: Batch, jobs: int, address: str) -> None:
         take_part(batch, jobs, run)
 
 
+def cluster_map(batch: Batch, jobs: int) -> None:
+    """Use ``ClusterExecutor.map``."""
+    from rpcnet.ext.futures import ClusterExecutor
+
+    with ClusterExecutor(batch.processes) as pool:
+        list(pool.map(spin, _WAKE_ALL))
+        take_part(batch, jobs, lambda items, shared: list(pool.map(partial(batch.function, **shared), items)))
+
+
+def cluster_joblib(batch: Batch, jobs: int) -> None:
+    """Use joblib with the backend of a ``ClusterExecutor``."""
+    from joblib import parallel_config
+
+    from rpcnet.ext.futures import ClusterExecutor
+
+    with ClusterExecutor(batch.processes) as pool, parallel_config(backend=pool.joblib_backend()):
+        joblib(batch, jobs)
+
+
 def joblib(batch: Batch, jobs: int) -> None:
     """Use the defaults, which map large arrays into memory and send short jobs in chunks."""
     from joblib import Parallel, delayed
 
     def run(items: list[Any], shared: dict[str, Any]) -> list[Any]:
-        return Parallel(PROCESSES)(delayed(batch.function)(item, **shared) for item in items)
+        return Parallel(batch.processes)(delayed(batch.function)(item, **shared) for item in items)
 
-    Parallel(PROCESSES)(map(delayed(spin), _WAKE_ALL))
+    Parallel(batch.processes)(map(delayed(spin), _WAKE_ALL))
     take_part(batch, jobs, run)
 
 
@@ -44,7 +63,7 @@ def executor(batch: Batch, jobs: int) -> None:
     from concurrent.futures import ProcessPoolExecutor
     from multiprocessing import get_context
 
-    with ProcessPoolExecutor(PROCESSES, get_context("spawn")) as pool:
+    with ProcessPoolExecutor(batch.processes, get_context("spawn")) as pool:
         list(pool.map(spin, _WAKE_ALL))
         take_part(batch, jobs, lambda items, shared: list(pool.map(partial(batch.function, **shared), items)))
 
@@ -60,7 +79,9 @@ def dask(batch: Batch, jobs: int) -> None:
         return client.gather(client.map(batch.function, items, pure=False, **shared))
 
     with (
-        LocalCluster(n_workers=PROCESSES, threads_per_worker=1, host="127.0.0.1", dashboard_address=None) as cluster,
+        LocalCluster(
+            n_workers=batch.processes, threads_per_worker=1, host="127.0.0.1", dashboard_address=None
+        ) as cluster,
         Client(cluster, direct_to_workers=True) as client,
     ):
         client.run(spin, (0, 0))
@@ -68,5 +89,7 @@ def dask(batch: Batch, jobs: int) -> None:
 
 
 if __name__ == "__main__":
-    caller = {each.__name__: each for each in (rpcnet, joblib, executor, dask)}[sys.argv[1]]
-    caller(BATCHES[os.environ["BATCH"]], int(sys.argv[2]), *sys.argv[3:])
+    caller = {each.__name__: each for each in (rpcnet, cluster_map, cluster_joblib, joblib, executor, dask)}[
+        sys.argv[1]
+    ]
+    caller(ALL_BATCHES[os.environ["BATCH"]], int(sys.argv[2]), *sys.argv[3:])

@@ -4,12 +4,12 @@ import os
 from typing import get_type_hints
 
 import numpy as np
-from harness.real_jobs import BATCHES, fit
+from harness.real_jobs import ALL_BATCHES, fit
 
 import rpcnet
 import rpcnet.ext.arrow
 
-function = BATCHES[os.environ["BATCH"]].function
+function = ALL_BATCHES[os.environ["BATCH"]].function
 Item, *_, Result = get_type_hints(function).values()
 
 
