@@ -17,6 +17,7 @@ nav:
       - comparison.md
       - Examples: source/examples/README.md
   - Use cases:
+      - executor.md
       - pipelines.md
       - hosts.md
       - job-farm.md
@@ -72,6 +73,7 @@ nav:
           - reference/nursery.md
           - reference/asyncio.md
           - reference/blocking.md
+          - reference/executor.md
           - reference/hosts.md
           - reference/connections.md
           - reference/testing.md

@@ -8,8 +8,8 @@ The rules of this file, which authors of documents have to know:
 * A ``python`` block is a complete program, which a reader runs with ``python example.py``. How it runs here depends
   on its text:
 
-  * If it calls ``asyncio.run``, or uses the blocking client, a ``local_cluster``, a ``ProcessPool``, a dashboard or
-    httpx, it is a process on loopback.
+  * If it calls ``asyncio.run``, or uses the blocking client, the executor, a ``local_cluster``, a ``ProcessPool``, a
+    dashboard or httpx, it is a process on loopback.
   * If it ends with ``run(scenario)``, it has a simulation of its own. It is the only block of its section.
   * Otherwise it runs in this process, on the simulated network and in virtual time, which costs far less. That
     includes a last line ``trio.run(main)``. Such a block sees the names of the earlier ones of its section.
@@ -55,7 +55,9 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 _FENCE = re.compile(r"^```(\w*)$")
 _CELL_END = re.compile(r"(?<!\\)\|")
 _FILE = re.compile(r"# (\w+\.py)$")
-_PROCESS = re.compile(r"\b(asyncio\.run\(|rpcnet\.ext\.sync\b|local_cluster\(|ProcessPool\(|dashboard=|httpx\b)")
+_PROCESS = re.compile(
+    r"\b(asyncio\.run\(|rpcnet\.ext\.(sync|futures)\b|local_cluster\(|ProcessPool\(|dashboard=|httpx\b)"
+)
 _TRIO_RUN = re.compile(r"^trio\.run\((\w+)\)\n\Z", re.MULTILINE)
 _SERVING = ("rpcnet run", "rpcnet agent", "rpcnet dashboard", "rpcnet gateway")
 _OF_CLUSTERS = {"call", "schema"}

@@ -170,3 +170,73 @@ def test_a_notebook_sends_its_cells_and_goes_on_after_an_interrupt(tmp_path, mon
     for name in ("IPYTHONDIR", "JUPYTER_RUNTIME_DIR", "JUPYTER_DATA_DIR"):
         monkeypatch.setenv(name, os.fspath(tmp_path))
     assert output_of(tmp_path, NOTEBOOK)[0] == ["ok", "[6, 3]", "True", "KeyboardInterrupt", "[-1, -2]"]
+
+
+TWO_HOSTS = """
+import importlib, os, signal, time
+from concurrent.futures import wait
+from pathlib import Path
+import rpcnet
+from rpcnet.ext.futures import ClusterExecutor
+from rpcnet.ext.sync import Host
+
+hosts = [Host("bare", command=["env"]), Host("full", command=["env", f"PYTHONPATH={Path.cwd().parent / 'packages'}"])]
+
+class Needs:
+    def __init__(self, name):
+        self.name = name
+    def __reduce__(self):
+        return importlib.import_module, (self.name,)
+
+def where(*_):
+    return rpcnet.current_node().name
+
+def held(number):
+    Path(f"{where()}.{os.getppid()}.{number}.runs").touch()
+    while not os.path.exists("go"):
+        time.sleep(0.01)
+    return number
+"""
+
+
+def output_on_two_hosts(directory, text):
+    for name in "packages", "program":
+        (directory / name).mkdir()
+    (directory / "packages/rare.py").touch()
+    return output_of(directory / "program", TWO_HOSTS + text)
+
+
+@pytest.mark.slow
+def test_a_task_that_one_host_cannot_load_goes_to_another(tmp_path):
+    program = """
+with ClusterExecutor(1, hosts=hosts) as pool:
+    rare = Needs("rare")
+    print(*set(pool.map(lambda n: rare and where(), range(50))), *set(pool.map(where, [rare] * 50)))
+    print(*{future.result() for future in [pool.submit(where, rare) for _ in range(8)]})
+    print(repr(pool.submit(where, Needs("nowhere")).exception()))
+    print("on full:" in str(pool.submit(lambda _: 1 / 0, rare).exception().__cause__))
+"""
+    lines, errors = output_on_two_hosts(tmp_path, program)
+    assert lines == ["full full", "full", "ModuleNotFoundError(\"No module named 'nowhere'\")", "True"]
+    warning = "bare cannot load a task, which goes to another host: ModuleNotFoundError: No module named 'rare'"
+    assert errors.count(warning) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("idempotent", [False, True])
+def test_a_lost_host_fails_only_the_tasks_that_were_sent_there(tmp_path, idempotent):
+    program = f"""
+with ClusterExecutor(1, hosts=hosts, idempotent={idempotent}) as pool:
+    futures = [pool.submit(held, number) for number in range(6)]
+    while len(list(Path().glob("*.runs"))) < 2:
+        time.sleep(0.01)
+    _, node, number, _ = next(Path().glob("bare.*")).name.split(".")
+    os.kill(int(node), signal.SIGKILL)
+    while any(each.is_usable and each.name == "bare" for each in pool._dispatcher._cluster.nodes()):
+        time.sleep(0.01)
+    Path("go").touch()
+    lost = futures.pop(int(number)).exception()
+    print(type(lost).__name__, "bare" in str(lost), [future.exception() for future in futures])
+"""
+    lines, _ = output_on_two_hosts(tmp_path, program)
+    assert lines == [f"{'NoneType False' if idempotent else 'WorkerLost True'} {[None] * 5}"]
