@@ -30,8 +30,9 @@ from rpcnet._services.application import (
     import_middleware,
     import_pool,
 )
+from rpcnet._services.code import Code
 from rpcnet.config import NodeConfig
-from rpcnet.errors import ConfigError, NodeCrashed
+from rpcnet.errors import ConfigError, FailedPrecondition, NodeCrashed
 from rpcnet.processes import ProcessPool
 
 from .worker_process import services_of_pool
@@ -142,6 +143,28 @@ class ProcessPools:
     def processes(self) -> list[WorkerProcess]:
         """Return the worker processes of all pools."""
         return [process for supervisor in self._supervisors for process in supervisor.processes]
+
+    @property
+    def are_running(self) -> bool:
+        """Whether there are worker processes, which a simulation does not have."""
+        return bool(self._supervisors)
+
+    def code(self, *, also_earlier: bool = False) -> dict[int, Code]:
+        """Return the code of the worker processes that take calls, by digest, and optionally that of earlier ones."""
+        found = (supervisor.code(also_earlier=also_earlier) for supervisor in self._supervisors)
+        return {digest: code for by_digest in found for digest, code in by_digest.items()}
+
+    async def wait_reloaded(self) -> None:
+        """Wait for the end of the reload that was just asked for. A checkpoint.
+
+        Raises:
+            FailedPrecondition: a pool still has old code; the message says why.
+        """
+        requested = trio.Event()  # `ProcessPool.reload` reaches its supervisor through the same queue
+        trio.lowlevel.current_trio_token().run_sync_soon(requested.set)
+        await requested.wait()
+        if problems := [problem for each in self._supervisors if (problem := await each.wait_reloaded())]:
+            raise FailedPrecondition("; ".join(problems))
 
     def with_their_calls(self, own: ClientStatistics) -> ClientStatistics:
         """Return the counters of the node's client together with those of the worker processes."""

@@ -35,6 +35,7 @@ from rpcnet._net.endpoint import Endpoint, Role
 from rpcnet._net.environment import current_environment
 from rpcnet._net.ports import Environment
 from rpcnet._net.security.identity import Security, default_name, has_expired
+from rpcnet._services.code import Code, code_of
 from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.channels.snapshots import nodes_of
 from rpcnet._tasks.rpc_server import RpcServerTask
@@ -48,7 +49,7 @@ from rpcnet._util.randomness import child
 from rpcnet._util.threads import check_run, enter_run
 from rpcnet.call import CallHost, ServerCall
 from rpcnet.config import NodeConfig, RpcConfig
-from rpcnet.errors import ConfigError
+from rpcnet.errors import ConfigError, FailedPrecondition
 from rpcnet.events import NodeInfo
 from rpcnet.processes import ProcessPool
 from rpcnet.service import MethodDefinition
@@ -139,7 +140,7 @@ class ServerAssembly:
         self.pools = tuple(each for each in given if isinstance(each, ProcessPool))
         self._services = [each for each in given if not isinstance(each, ProcessPool)]
         self.health = HealthState(self._draining)
-        everywhere = [HealthService(self.health), ReflectionService(lambda: self.table.definitions)]
+        everywhere = [HealthService(self.health), ReflectionService(lambda: self.table.definitions, self._list_code)]
         configure_logs(config.rpc.log_metadata)
         self._host = host = CallHost(owner, find_node, self._draining, config.rpc)
         served = [*self._services, *everywhere, *builtin]
@@ -157,6 +158,9 @@ class ServerAssembly:
                 self._on_table_complete,
                 is_ready_elsewhere=self._is_ready_elsewhere,
             )
+        self._own_code: dict[int, Code] = {}
+        self.on_reload: Callable[[], None] = self._reload_pools
+        """Begins a reload that ``rpcnet reload`` has asked for. ``rpcnet run`` also reads its settings file again."""
         self._said: Hello | None = None
         self.bus = Bus(config.supervision.inbox_size) if bus is None else bus
         self.supervisor = Supervisor(config.supervision, self.bus)
@@ -304,14 +308,33 @@ class ServerAssembly:
 
     async def _lifetimes(self) -> ServiceLifetimes:
         """Return what is entered before the first call; a simulation has no processes, so it loads their services."""
+        is_simulated = hasattr(current_environment(), "usual_engine")  # only simulated ones have it
+        if not is_simulated and (code := code_of(self._services)) is not None:
+            self._own_code[code.digest], self.endpoint.calls.code = code, code.digest
         if self._processes is None:
             return ServiceLifetimes(self._services, self.table)
-        if hasattr(current_environment(), "usual_engine"):  # only simulated ones have it
+        if is_simulated:
             loaded = await self._processes.load_here()
             return ServiceLifetimes([*loaded, *self._services], self.table)
         self.endpoint.reserve_connections(_CONNECTIONS_PER_PROCESS * self._processes.n_processes)
         running = self._processes.running(self.name, self.config, self.endpoint.draining, self._for_processes())
         return ServiceLifetimes(self._services, self.table, [running])
+
+    def _list_code(self, *, also_earlier: bool = False) -> dict[int, Code]:
+        return self._own_code | ({} if self._processes is None else self._processes.code(also_earlier=also_earlier))
+
+    def _reload_pools(self) -> None:
+        for pool in self.pools:
+            pool.reload()
+
+    async def reload(self, *, wait: bool) -> list[str]:
+        """Replace the worker processes, and return the digests of their code; see ``Admin.reload``."""
+        if self._processes is None or not self._processes.are_running:
+            raise FailedPrecondition(f"{self.name} has no worker processes; restart it to run new code")
+        self.on_reload()
+        if wait:
+            await self._processes.wait_reloaded()
+        return sorted(f"{digest:08x}" for digest in self._processes.code())
 
     @trio.lowlevel.enable_ki_protection
     async def _watch_expiry(self, security: Security) -> None:

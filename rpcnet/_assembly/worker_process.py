@@ -30,6 +30,7 @@ from rpcnet._json.app_arguments import converted_arguments
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.security.identity import import_security
 from rpcnet._services.application import import_middleware, make_services
+from rpcnet._services.code import code_of, stamps
 from rpcnet._util.app_context import AppContext, app_context
 from rpcnet._util.context import logged_as, own_node
 from rpcnet._util.hidden import Hidden
@@ -238,7 +239,8 @@ class WorkerProcessAssembly:
 
     async def _report_readiness(self) -> None:
         """Tell the node that this worker process is ready, and then which services are not, until cancelled."""
-        self._socket.tell(Message.READY)
+        code = code_of(self._services, is_worker=True)
+        self._socket.tell(Message.READY, (code, stamps()))
         reported: tuple[str, ...] = ()
         while True:
             await self._health.wait_not_ready_changed(reported)

@@ -7,7 +7,7 @@ The rules of this file:
   in there, but not every remote process that knows the secret. ``NodeConfig.admins`` replaces this rule by names, which
   certificates prove. Tags would not be safe, because every member chooses its own.
 * Stacks are for callers that may see tracebacks.
-* Nothing here runs code, reads files or reveals a key.
+* No caller can send code, name a file or see a key. A reload only imports what is on the node's disk.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from __future__ import annotations
 import fnmatch
 import platform
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import attrs
 import trio
 
 from rpcnet._core.addresses import format_address, is_loopback, is_wildcard, parse_address
-from rpcnet._core.builtin_contracts import Health, KeyListing
+from rpcnet._core.builtin_contracts import Health, KeyListing, Reflection
 from rpcnet._core.calls.call_meter import SHORT_DURATIONS, MethodCalls
 from rpcnet._core.keys.keyring import GossipKey
 from rpcnet._core.membership.load_gossip import FULL
@@ -40,6 +40,7 @@ from rpcnet.errors import (
     NameConflict,
     NotFound,
     PermissionDenied,
+    RpcNetError,
     SecurityError,
     Unavailable,
 )
@@ -54,6 +55,7 @@ from .keys import KeyReport
 
 _MOST_CALLS = 100
 _KEY_BYTES = 32
+_CODE_TIMEOUT, _MAX_ASKED = 2.0, 32
 _ANYBODY = "*"
 _BUILTIN = "rpcnet."
 
@@ -224,7 +226,32 @@ class AdminService(Admin):
     async def keys(self) -> KeyRings:
         return _rings(await current_call().node.keys.list())
 
+    @rpc(idempotent=True)
+    async def code_digests(self, where: str = "") -> dict[str, list[str]]:
+        with _refusals():
+            selector = Selector.parse(where)
+        here, found = current_call().node, dict[str, list[str]]()
+        alive = (node for node in here.registry.nodes() if node.state is NodeState.ALIVE and node.services)
+        waiting = [node.id for node in alive if selector.matches(node.tags)]
+
+        async def ask_some() -> None:
+            while waiting:
+                with suppress(RpcNetError):  # such as an older node
+                    node_id = waiting.pop()
+                    found[node_id] = await here.stub(Reflection, node=node_id).code_digests()
+
+        with trio.move_on_after(_CODE_TIMEOUT):
+            async with trio.open_nursery() as nursery:
+                for _ in waiting[:_MAX_ASKED]:
+                    nursery.start_soon(ask_some)
+        return found
+
     # --- changing
+
+    @rpc
+    async def reload(self, wait: bool = False) -> list[str]:  # noqa: FBT001, FBT002 - see the contract
+        with self._permitted():
+            return await current_call().node._assembly.reload(wait=wait)  # noqa: SLF001 - part of the package
 
     @rpc(idempotent=True)
     async def join(self, seeds: list[str]) -> int:

@@ -147,7 +147,7 @@ class Admin:
     """The built-in service for operators, on every node of a cluster; ``stub(rpcnet.Admin, node=...)``.
 
     Every client that can connect may read. Only callers that ``NodeConfig.admins`` allows may make changes; others get
-    ``PermissionDenied``. Nothing here runs code or reads files.
+    ``PermissionDenied``. No caller can send it code or name a file.
     """
 
     @rpc(idempotent=True)
@@ -205,6 +205,30 @@ class Admin:
     @rpc(idempotent=True)
     async def keys(self) -> KeyRings:
         """Return which keys for membership datagrams the live nodes have, without revealing the keys."""
+        raise NotImplementedError
+
+    @rpc(idempotent=True)
+    async def code_digests(self, where: str = "") -> dict[str, list[str]]:
+        """Return by id the digests of the application's code on the live members whose tags match.
+
+        The node asks them, and leaves out those that have not answered within two seconds.
+
+        Raises:
+            InvalidArgument: the selector is malformed.
+        """
+        raise NotImplementedError
+
+    @rpc
+    async def reload(self, wait: bool = False) -> list[str]:  # noqa: FBT001, FBT002 - sent as is
+        """Replace the node's worker processes, as SIGHUP does, and return the digests of the code that takes calls.
+
+        Args:
+            wait: whether to return only when all of them have been replaced.
+
+        Raises:
+            PermissionDenied: the caller may not make changes.
+            FailedPrecondition: the node has no worker processes or, with ``wait``, some still have old code.
+        """
         raise NotImplementedError
 
     @rpc(idempotent=True)

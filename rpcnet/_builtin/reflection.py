@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Protocol
 
 import trio
 
 from rpcnet._core.builtin_contracts import Reflection, ServiceSummary
 from rpcnet._core.schemas.contracts import contract_of
 from rpcnet._json.styles import Style
+from rpcnet._services.code import Code
 from rpcnet._services.sizes import is_small
 from rpcnet._util.threads import run_in_thread
 from rpcnet.errors import NotFound
 from rpcnet.service import ServiceDefinition, rpc
+
+
+class CodeListing(Protocol):
+    """Returns the code of the processes that take calls, by digest; with ``also_earlier``, that of others too."""
+
+    def __call__(self, *, also_earlier: bool = False) -> Mapping[int, Code]: ...
 
 
 class ReflectionService(Reflection):
@@ -21,10 +28,11 @@ class ReflectionService(Reflection):
 
     Args:
         served: returns the services of the node.
+        code: returns the code of its processes.
     """
 
-    def __init__(self, served: Callable[[], Iterable[ServiceDefinition]]) -> None:
-        self._served = served
+    def __init__(self, served: Callable[[], Iterable[ServiceDefinition]], code: CodeListing) -> None:
+        self._served, self._code = served, code
         self._describing = trio.Lock()
 
     @property
@@ -60,6 +68,17 @@ class ReflectionService(Reflection):
         if style not in described and contract.fetch_json_description is not None:
             return await contract.fetch_json_description(style)
         return await self._once(described, style, lambda: describe_json(definition, Style(style)))
+
+    @rpc(idempotent=True)
+    async def code_digests(self) -> list[str]:
+        return sorted(f"{digest:08x}" for digest in self._code())
+
+    @rpc(idempotent=True)
+    async def describe_code(self, digest: str) -> dict[str, dict[str, str]]:
+        for known, code in self._code(also_earlier=True).items():
+            if f"{known:08x}" == digest:
+                return {"services": dict(code.services), "files": dict(code.files)}
+        raise NotFound(f"no process here has had the code {digest!r:.40} lately")
 
     async def _once(
         self, known: dict[str, dict[str, Any]], key: str, compute: Callable[[], dict[str, Any]]

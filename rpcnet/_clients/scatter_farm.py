@@ -24,6 +24,7 @@ from rpcnet._core.scheduling.backlog import RemoteSlots
 from rpcnet._net.pump import PortPump
 from rpcnet._net.rpc.client_session import ClientSession
 
+from .scatter_code import CodeCaller, CodeCheck
 from .targets import Target
 
 _FIRST_INTERVAL, _LONGEST_INTERVAL = 0.01, 0.25
@@ -57,7 +58,7 @@ class Supply(NamedTuple):
     """The longest time for which one of them has had much to send."""
 
 
-class _Caller(Protocol):
+class _Caller(CodeCaller, Protocol):
     unsent: dict[Callable[[], int], Target]
     pump: PortPump
 
@@ -81,6 +82,7 @@ class Farm:
     taken: int = 0
     """The number of items that have been taken."""
     stages: dict[object, _Stage] = attrs.field(factory=dict)
+    code: CodeCheck = attrs.field(factory=CodeCheck)
 
     def note(self, caller: _Caller, target: Target, calls: float = 1) -> None:
         """Count calls for the items; infinitely many if every item makes one."""
@@ -90,6 +92,7 @@ class Farm:
         elif len(self.stages) < _MAX_STAGES and self.on_change is not None:
             stage = self.stages[key] = _Stage(self, caller, target, calls)
             caller.unsent[stage.unsent] = target
+            self.code.watch(caller, target)
             stage.poll()
 
     def slots_in_time(self, supply: Supply, size: int, timeout: float) -> int:
@@ -105,6 +108,7 @@ class Farm:
     def close(self) -> None:
         """End the reports; each stage leaves its caller at its next poll."""
         self.on_change, self.total, self.stages = None, 0, {}
+        self.code.stop()
 
 
 @attrs.define(eq=False)

@@ -97,6 +97,20 @@ class Reflection:
         """
         raise NotImplementedError
 
+    @rpc(idempotent=True)
+    async def code_digests(self) -> list[str]:
+        """Return the digests of the application's code in the processes that take calls, sorted."""
+        raise NotImplementedError
+
+    @rpc(idempotent=True)
+    async def describe_code(self, digest: str) -> dict[str, dict[str, str]]:
+        """Return what a digest stands for: the classes of the ``"services"``, and the digests of the ``"files"``.
+
+        Raises:
+            NotFound: no process of the node has had this code lately.
+        """
+        raise NotImplementedError
+
 
 @attrs.frozen
 class KeyInfo:

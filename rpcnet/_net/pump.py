@@ -23,7 +23,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from functools import cache, partial
 from threading import get_ident
-from typing import Protocol
+from typing import Any, Protocol
 
 import attrs
 import trio
@@ -35,6 +35,7 @@ from rpcnet._net.security.health_datagrams import QUESTION_TYPE
 from rpcnet._net.security.sealing import Sealer
 from rpcnet._net.udp.deadline_timer import DeadlineTimer
 from rpcnet._net.udp.unknown_sources import UnknownSourceLimiter
+from rpcnet._services.code import Code
 from rpcnet._util.bounded_dict import BoundedDict
 
 from .host_loop import HostedPort, WatchablePort, host_loop
@@ -49,7 +50,8 @@ _SEALED_FIRST, _SEALED_LAST = 0x20, 0x3F
 _LARGE_BLOCK = 8 << 20
 _MIN_BURST, _MAX_BURST = 4, 64
 _MAX_DROPPED = 512
-_MAX_BEFORE_START = _MAX_STARTING = 1024
+_MAX_BEFORE_START = _MAX_KNOWN_CODE = 64
+_MAX_STARTING = 1024
 _STARTING = b"\x1e"
 """The answer of a starting server to the first packet of a connection. Anyone can forge it; see docs/protocol.md."""
 _FIRST_PACKET_BYTES = 1200  # RFC 9000, 14.1
@@ -156,6 +158,9 @@ class PortPump(Corkable):
         """The thread of the Trio run that the port belongs to."""
         self.expiries: Expiries = Expiries()
         """The timer for the calls and connections of the port."""
+        self.code_watchers: dict[Callable[[Any, int], None], None] = {}
+        """Each takes a ``ClientSession``, and the digest of the code behind its results; see ``scatter_code.py``."""
+        self.known_code: BoundedDict[int, Code] = BoundedDict(_MAX_KNOWN_CODE)
         self.clock: trio.abc.Clock = trio.lowlevel.current_clock()
         """Tells the time as ``trio.current_time`` does, three times as fast."""
         self.now: float = self.clock.current_time()

@@ -39,6 +39,7 @@ GROUPS = {
         "agent": "Run a member of a cluster that serves nothing itself.",
         "join": "Make a node join other nodes.",
         "leave": "Shut a node down gracefully.",
+        "reload": "Make the worker processes of a node run new code.",
         "tags": "Change the tags of a running node.",
         "event": "Broadcast a small event to all nodes.",
         "query": "Query all nodes and print their responses.",

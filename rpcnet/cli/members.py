@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 
+import trio
 import typer
 from rich.console import Group, RenderableType
 from rich.table import Table
@@ -20,6 +22,7 @@ from ._tables import call_time, duration, listed, milliseconds, print_table, tab
 __all__ = ["members", "members_table", "read_members"]
 
 _MAX_DEPARTED = 20
+_CODE_INTERVAL = 5.0
 
 
 @asking
@@ -36,7 +39,8 @@ def members(
     """Show the members of the cluster, including the last 20 that have failed or left.
 
     'phi' shows how improbable a member's silence is, 'load' how many calls it is handling, and 'since' how long it has
-    been in its state. With --json, each member is a line; to follow changes as JSON, use 'rpcnet monitor --json'.
+    been in its state. 'code' is a digest of the application's own modules: it is equal on nodes that run the same code.
+    With --json, each member is a line; to follow changes as JSON, use 'rpcnet monitor --json'.
 
     If the node is not writable, a line below the table names the missing voters and the remedy.
     """
@@ -44,8 +48,18 @@ def members(
     async def ask(stub_of: StubMaker) -> None:
         admin = stub_of(rpcnet.Admin)
 
+        code, asked_at = dict[str, list[str]](), -math.inf
+
+        async def read_code() -> dict[str, list[str]]:
+            nonlocal code, asked_at
+            if trio.current_time() >= asked_at + _CODE_INTERVAL:  # the node calls every member for it
+                with contextlib.suppress(rpcnet.StatusError):  # an older node
+                    code = await admin.code_digests(where)
+                asked_at = trio.current_time()
+            return code
+
         async def look() -> RenderableType:
-            shown = members_table(await read_members(admin, where), show_all=show_all)
+            shown = members_table(await read_members(admin, where), show_all=show_all, code=await read_code())
             with contextlib.suppress(rpcnet.StatusError):  # the caller may only be allowed to list the members
                 node = await admin.info()
                 if reason := node.cluster.halt_reason:
@@ -58,7 +72,7 @@ def members(
             await watch_live(look)
         elif question.as_json:
             for member in await read_members(admin, where):
-                await print_json(data_of(member))
+                await print_json({**data_of(member), "code": (await read_code()).get(member.id, [])})
         else:
             await print_table(await look())
 
@@ -77,11 +91,15 @@ def members_table(
     processes: Mapping[str, Sequence[Mapping[str, Any]]] | None = None,
     *,
     show_all: bool = False,
+    code: Mapping[str, Sequence[str]] | None = None,
 ) -> Table:
-    """Return a table of the members, with call statistics and worker processes, by node id, if available."""
+    """Return a table of the members, with call statistics, worker processes and digests, by node id, if available."""
+    code = code if code and any(code.values()) else None
     numbers = ("phi", "load", *(() if calls is None else ("calls/s", "p99")), "rtt")
     numbers += ("workers", "restarts") if processes else ()
-    shown = table("name", "address", "state", *numbers, "since", "tags", "services", right=numbers)
+    shown = table(
+        "name", "address", "state", *numbers, "since", "tags", "services", *(["code"] if code else []), right=numbers
+    )
     departed = [member for member in found if member.state in (rpcnet.NodeState.FAILED, rpcnet.NodeState.LEFT)]
     departed.sort(key=lambda member: member.age)
     hidden = set() if show_all else {member.id for member in departed[_MAX_DEPARTED:]}
@@ -101,6 +119,7 @@ def members_table(
             duration(member.age),
             listed(member.tags),
             " ".join(member.services),
+            *([" ".join(code.get(member.id, ()))] if code else []),
         )
         shown.add_row(*map(text_of, cells))
     return shown

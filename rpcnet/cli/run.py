@@ -113,8 +113,8 @@ def run(
     refused, so that callers try other nodes, and running calls may finish within --drain-timeout. The exit code is 0
     after SIGTERM, 1 if calls were cancelled, and 130 after SIGINT. A second signal ends the process immediately.
 
-    With --workers, only worker processes import MODULE, and SIGHUP replaces them one by one: a zero-downtime reload.
-    The new ones get the [arguments] that the file of --config has then.
+    With --workers, only worker processes import MODULE, and SIGHUP or 'rpcnet reload' replaces them one by one: a
+    zero-downtime reload. The new ones get the [arguments] that the file of --config has then.
 
     --reload is for development, and needs the extra [reload].
     """
@@ -191,6 +191,8 @@ async def _serve(
     pools = getattr(getattr(server, "_assembly", None), "pools", ())
     reload = partial(source.reload, pools, passes_arguments=has_workers)
     reloads = [partial(trio.lowlevel.current_trio_token().run_sync_soon, reload)] if pools else []
+    if isinstance(server, rpcnet.Node):
+        server._assembly.on_reload = reload  # noqa: SLF001 - the command is part of the package
     with reloading_on_hangup(reloads, partial(_worker_pids, server)):
         return await serve(
             server, drain_timeout=timeout, output=options.output, metrics=options.metrics, shows_events=False

@@ -65,7 +65,7 @@ class FrameKind(enum.IntEnum):
     RESULT = 1
     """``a``: how many calls the node has in progress, including this one, at most 65,535; 0 if it does not report this.
 
-    Body: the result.
+    ``b``: a digest of the code that has made the result; 0 if it is unknown. Body: the result.
     """
     ERROR = 2
     """``a``: the status; ``b``: 1 if no handler ran, or as in ``calls.py``; body: see ``bodies.encode_error``."""

@@ -40,6 +40,7 @@ from rpcnet._core.codec.spliced import Spliced
 from rpcnet._core.codec.typed_arrays import for_sending
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._services.code import Code, Stamps, has_changed
 from rpcnet._services.loaded import LoadedStatistics
 from rpcnet.errors import ProtocolError, RpcNetError, StatusError, Unavailable
 from rpcnet.service import MethodDefinition
@@ -113,6 +114,11 @@ class WorkerProcess:
     """The fewest seconds that any of its jobs has had until its deadline; None if it has had no job."""
     lost: Sequence[Route] = ()
     """The methods of the calls with which it has ended."""
+    code: Code | None = None
+    """What it has imported; None until it is ready, or if it only has rpcnet's own services."""
+    digest = 0
+    stamps: Stamps | None = None
+    """Those of its files; None until it is ready, and once they have changed."""
     _lendable = 0
     """As last reported by its ``ThreadLimiter``."""
 
@@ -189,14 +195,22 @@ class WorkerProcess:
         """Whether it was told to stop, and has exited with code 0."""
         return self._was_told_to_stop and self._process is not None and self._process.returncode == 0
 
+    def has_current_files(self) -> bool:
+        """Return whether the files on disk are those that it has imported, so that a successor should start too."""
+        if self.stamps is not None and has_changed(self.stamps):
+            self.stamps = None
+        return self.stamps is not None
+
     # --- transitions
 
     def note_entered(self, services: Sequence[Described]) -> None:
         """Record that it has entered its services."""
         self.has_entered, self._services = True, services
 
-    def become_ready(self) -> Sequence[Described]:
-        """Let a starting process take calls, and return its services."""
+    def become_ready(self, code: Sequence[Any] | None, stamps: Stamps) -> Sequence[Described]:
+        """Let a starting process take calls, given the argument of ``Message.READY``, and return its services."""
+        self.code, self.stamps = None if code is None else Code(*code), stamps
+        self.digest = 0 if self.code is None else self.code.digest
         self.state, self.ready_since = State.READY, trio.current_time()
         services, self._services = self._services, ()
         return services
@@ -495,7 +509,9 @@ class WorkerProcess:
             elif kind == FrameKind.CREDIT:
                 stream.grant(frame.b)
             elif kind == RESULT:
-                if frame.b and (call := self._origins[call_id][1]).arrived_at is not None:
+                call = self._origins[call_id][1]
+                call.code = self.digest
+                if frame.b and call.arrived_at is not None:
                     # The node's clock may have stood still while the handler ran.
                     call.started_at = max(trio.current_time() - frame.b * RUN_TIME_UNIT, call.arrived_at)
                 self._end_call(call_id, None)

@@ -62,7 +62,7 @@ class Message(enum.IntEnum):
     NODE_RUNS = 3
     """To the worker process: the node's name and address, and what a client needs."""
     READY = 4
-    """To the node: the worker process takes calls."""
+    """To the node: the worker process takes calls. With its ``Code`` or None, and the stamps of its files."""
     HEALTH = 5
     """To the node: the services that the application has marked as not ready."""
     LOG = 6

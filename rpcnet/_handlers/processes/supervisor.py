@@ -22,7 +22,8 @@ The rules of this file:
 * A process that is frozen for ``kill_after`` is killed if that fails no call. Otherwise it is replaced as on a reload,
   like one that is worn out. That waits until its predecessor has ended, so that it fails no call either.
 * Such a process is *spent*, and gets no further job, if its jobs have the time to wait for the successor. Once it is
-  idle, it stops without waiting for its turn, unless it is the last one, or its keys would have to move.
+  idle, it stops without waiting for its turn, unless it is the last one, or its keys would have to move. If its files
+  have changed, it waits too: the new code may not start, and a process that has stopped cannot be brought back.
 """
 
 from __future__ import annotations
@@ -31,10 +32,11 @@ import contextlib
 import logging
 import math
 import os
+import re
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from random import Random
 from typing import Any
 
@@ -48,7 +50,9 @@ from rpcnet._core.scheduling.messages import PATIENT_AFTER
 from rpcnet._handlers.method_slots import Usage
 from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT
 from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._services.code import Code
 from rpcnet._services.keys import NEVER
+from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet._util.hidden import Hidden
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, NodeCrashed, RpcNetError, StatusError, Unavailable
@@ -77,6 +81,9 @@ _GIVE_BACK_AFTER = 1.0
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.1, 10.0
 _STABLE_AFTER = 10.0
 _MAX_FAILED_STARTS = 5
+_MAX_RECENT_CODE = 16
+_RAISED = re.compile(r"^  .*\n([\w.]+)(?=:|$)", re.MULTILINE)
+"""Finds the class of an exception below its traceback."""
 
 
 @attrs.define(eq=False)
@@ -170,6 +177,9 @@ class PoolSupervisor:
         self._ended_client: ClientCounts = {}
         self._ended_metrics: Sequence[Family] = ()
         self._wants_reload = self._is_closing = False
+        self._reload_problem: str | None = ""
+        """Why the latest reload has left old code; empty if it has worked, and None until it has ended."""
+        self._recent_code: BoundedDict[int, Code] = BoundedDict(_MAX_RECENT_CODE)
         self._logged_failure = ""
         self._working_arguments = settings._arguments  # noqa: SLF001 - a pool and its supervisor are one component
 
@@ -195,6 +205,12 @@ class PoolSupervisor:
     def running_processes(self) -> list[WorkerProcess]:
         """Return the processes that take calls, and are not stalled."""
         return [each for each in self._processes if _state_of(each) == "ready"]
+
+    def code(self, *, also_earlier: bool = False) -> dict[int, Code]:
+        """Return the code of the processes that take calls, by digest, and optionally that of earlier ones."""
+        chosen = (each for each in self._processes if also_earlier or each.state is State.READY)
+        found = {each.digest: each.code for each in chosen if each.code is not None}
+        return {**self._recent_code, **found} if also_earlier else found
 
     def waiting_calls(self) -> Counter[str]:
         """Return by service how many calls wait for a process or inside one."""
@@ -434,8 +450,10 @@ class PoolSupervisor:
         elif message is Message.THRASHING:
             self._move_key(process, *argument)
         elif process.state is State.STARTING:
-            for definition, described in zip(self.definitions, process.become_ready(), strict=False):
+            for definition, described in zip(self.definitions, process.become_ready(*argument), strict=False):
                 use_descriptions(definition, described)
+            if process.code is not None:
+                self._recent_code.renew(process.digest, process.code)
         self._note_change()
 
     def _check_services(self, process: WorkerProcess, services: Sequence[Described]) -> None:
@@ -451,11 +469,17 @@ class PoolSupervisor:
 
     def reload(self) -> None:
         """Replace the processes one by one, in the background."""
-        self._wants_reload, self._logged_failure = True, ""
+        log.warning("the reload of %s begins", self.settings.app)  # at a level that is shown by default
+        self._wants_reload, self._logged_failure, self._reload_problem = True, "", None
         for process in self._processes:  # a successor has older code, and its start may hang
             if not process.has_entered and self._slots[process.index].is_serving:
                 process.supersede()
         self._changes.unpark_all()
+
+    async def wait_reloaded(self) -> str:
+        """Wait until no reload is in progress, and return why the latest one has left old code, if it has."""
+        await self._until(lambda: self._reload_problem is not None or self._draining.is_set())
+        return "the node stops before the end of the reload" if self._reload_problem is None else self._reload_problem
 
     def _ask_for_successor(self, process: WorkerProcess, reason: str, is_warning: bool) -> None:  # noqa: FBT001
         if process.request_successor():
@@ -484,7 +508,8 @@ class PoolSupervisor:
             return False
         others = [each for each in self._processes if each is not process]
         has_successor = any(each.index == process.index for each in others)
-        return not has_successor and any(_state_of(each) == "ready" and not each.not_ready for each in others)
+        is_last = not any(_state_of(each) == "ready" and not each.not_ready for each in others)
+        return not has_successor and not is_last and process.has_current_files()
 
     @enable_ki_protection
     async def _replace_on_request(self) -> None:
@@ -507,9 +532,21 @@ class PoolSupervisor:
             if not has_worked:
                 self.settings._arguments = self._working_arguments  # noqa: SLF001 - or no crashed process could restart
                 log.error("the reload of %s has stopped; the remaining processes keep running", self.settings.app)
+                self._end_reload(f"{_why_not_started(slot.last_failed)}; the old processes keep running")
                 return
         self._working_arguments = arguments
-        log.info("the worker processes of %s were reloaded", self.settings.app)
+        digests = " and ".join(f"{digest:08x}" for digest in self.code())
+        log.warning(
+            "the worker processes of %s were reloaded%s", self.settings.app, digests and f", with the code {digests}"
+        )
+        is_mixed = _have_different_files(self.code().values())
+        self._end_reload(
+            f"the files of {self.settings.app} have changed during the reload; repeat it" if is_mixed else ""
+        )
+
+    def _end_reload(self, problem: str) -> None:
+        self._reload_problem = problem
+        self._changes.unpark_all()
 
     async def _replace(self, slot: _Slot) -> bool:
         """Start a new process in a slot, and return whether that has worked."""
@@ -712,6 +749,21 @@ class PoolSupervisor:
         self._limit(process)
         if len(process.cancelled) == len(process.calls) or now >= process.kill_at:
             process.kill(f"was killed, because {reason}")
+
+
+def _why_not_started(process: WorkerProcess | None) -> str:
+    """Describe a failed start for a caller. The traceback and the text of an exception are only for the log."""
+    if process is None:
+        return "a new worker process was not started"
+    if process.is_misconfigured or "\n" not in process.failure:
+        return f"the new {process} cannot start: {process.failure}"
+    raised = [*_RAISED.findall(process.failure)[-1:], "an exception"][0]
+    return f"the new {process} has failed with {raised}, whose traceback is in the node's log"
+
+
+def _have_different_files(codes: Iterable[Code]) -> bool:
+    versions = {version for code in codes for version in code.files.items()}
+    return len(dict(versions)) < len(versions)
 
 
 def _needs_watching(process: WorkerProcess) -> bool:

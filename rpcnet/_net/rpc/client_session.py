@@ -93,7 +93,10 @@ _MIN_SPLIT_CALLS = 8
 _MAX_UPLOADS = 2
 _OWN_KINDS = (StreamKind.CALL, StreamKind.STATE)
 _ABOUT_SLOTS = (FrameKind.OFFER, FrameKind.CONFIRM)
-UDP_HINT = "(rpcnet needs UDP, which a firewall may block; a client can use TCP through 'rpcnet relay')"
+UDP_HINT = (
+    "(rpcnet needs UDP: without --bind a node only listens on loopback, and a firewall may block it; "
+    "a client can use TCP through 'rpcnet relay')"
+)
 """Follows the message that an address has not answered at all."""
 _REFUSED_FOR = 0.3
 """Seconds after which a closed port counts; QUIC tries several times meanwhile."""
@@ -644,9 +647,9 @@ class ClientSession(Session):
         except KeyError:
             self.fail(ProtocolError("the server wrote on a lane that the client has not used"))
             return b""
-        offset, size, before = 0, len(data), len(calls)
+        offset, size, before, noted = 0, len(data), len(calls), 0
         while size - offset >= HEADER_BYTES:
-            length, kind, call_id, load, _ = unpack_head(data, offset)
+            length, kind, call_id, load, code = unpack_head(data, offset)
             start = offset + HEADER_BYTES
             end = start + length
             waiter = calls.get(call_id)
@@ -656,11 +659,19 @@ class ClientSession(Session):
                 self._end_measuring(has_result=True)
             del calls[call_id]
             self._reported_load = load
+            if code != noted and self._pump.code_watchers:
+                noted = code
+                self._note_code(code)
             waiter.succeed(data[start:end])
             offset = end
         woken = before - len(calls)
         self._flush_after = woken // 2 if woken >= _MIN_SPLIT_CALLS and woken > 2 * len(calls) else 0
         return data[offset:] if offset else data
+
+    def _note_code(self, digest: int) -> None:
+        """Tell the running scatters which code has made a result, before that can end them."""
+        for watcher in tuple(self._pump.code_watchers) if digest else ():
+            watcher(self, digest)
 
     def expire_streams(self, timeout: float) -> None:
         """Keep a stalled result while calls wait: it may belong to any of them, and is not sent again."""
@@ -698,6 +709,7 @@ class ClientSession(Session):
             self._end_measuring(has_result=error is None)
         if error is None:
             self._reported_load = frame.a
+            self._note_code(frame.b)
             waiter.succeed(frame.body)
         else:
             waiter.fail(error)
@@ -732,6 +744,7 @@ class ClientSession(Session):
         stream.call_id = None
         if waiter is not None:
             if error is None:
+                self._note_code(frame.b)
                 waiter.succeed(frame.body)
             else:
                 waiter.fail(error)

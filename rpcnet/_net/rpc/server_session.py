@@ -186,6 +186,8 @@ class IncomingCall:
     """An error that no handler here has raised, and that is sent unchanged if the call ends with it."""
     failed_in: Context | None = None
     """The context variables at its first error, until it ends."""
+    code: int = 0
+    """The digest of the code in the worker process that has returned its result."""
     trace_id: int = 0
     """That of its span, for the log."""
     log_id: str | None = None
@@ -241,6 +243,8 @@ class CallSink(Protocol):
 
     in_progress: int
     """The number of calls that the node is processing, including the one that is being answered."""
+    code: int
+    """The digest of the application's code in this process; 0 if it has no services of the application."""
     waiting: deque[IncomingCall]
     """Calls that have arrived and not started."""
     on_demand: Callable[[ServerSession, int, Demand], None] | None
@@ -401,7 +405,7 @@ class ServerSession(Session):
         if is_short and not (call.own_stream or call.is_cancelled):  # as most answers
             del self._incoming[call_id]
             load = self._sink.in_progress
-            frame = pack_head(size, RESULT, call_id, min(_MAX_LOAD, load), 0) + body
+            frame = pack_head(size, RESULT, call_id, min(_MAX_LOAD, load), call.code or self._sink.code) + body
             parts = self._output.get(call.stream_id)
             if parts is not None:
                 parts.append(frame)
@@ -417,7 +421,7 @@ class ServerSession(Session):
         if size > LARGE_RESULT_BYTES and call.number in self._demands and self._closed is None:
             self.results[call.number] = self._time_transfer(size)
         load = min(self._sink.in_progress, _MAX_LOAD)
-        self._send(call, encode_head(RESULT, call.call_id, load, 0, size), body)
+        self._send(call, encode_head(RESULT, call.call_id, load, call.code or self._sink.code, size), body)
 
     def refuse(self, call: IncomingCall, error: StatusError) -> None:
         """Send the error that a call ended with."""

@@ -190,10 +190,13 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
             self._close()  # also for an error that is not an Exception: a job raises it once, and then returns None
         self._window.raise_error()
 
-    def _leave(self) -> None:
+    def _leave(self, *, has_raised: bool) -> None:
         self._close()
         if isinstance(self._called, FunctionThreads):
             self._called.join()
+        if not has_raised:
+            self._window.farm.code.block_for_answers()
+        self._window.farm.code.warn()
 
     def _close(self) -> None:
         self._items = None
@@ -214,13 +217,13 @@ class _Scatter(Generic[_T, _R]):
     def __enter__(self) -> ScatterResults[_T, _R]:
         try:
             self._results._open()  # noqa: SLF001 - private only for users
-        except BaseException:
-            self.__exit__()
+        except BaseException as error:
+            self.__exit__(error)
             raise
         return self._results
 
     def __exit__(self, *error: object) -> None:
-        self._results._leave()  # noqa: SLF001 - as above
+        self._results._leave(has_raised=any(each is not None for each in error))  # noqa: SLF001 - as above
 
     if not TYPE_CHECKING:  # type checkers find this mistake themselves
 

@@ -18,10 +18,11 @@ from rpcnet.testing import SimulatedCluster, run
 
 pytestmark = pytest.mark.traced
 
-READING = {"calls", "info", "members", "events", "rtt", "keys", "served"}
+READING = {"calls", "code_digests", "info", "members", "events", "rtt", "keys", "served"}
 CHANGING: dict[str, tuple[Any, ...]] = {
     "join": (["10.9.9.9:1"],),
     "leave": (),
+    "reload": (),
     "change_tags": ({"a": "b"}, []),
     "publish": ("deploy",),
     "query": ("load",),

@@ -1,0 +1,226 @@
+"""Warns if the results of a ``scatter`` come from different code.
+
+The rules of this file:
+
+* A result has the digest of the code that has made it. The files behind a digest are fetched once for each client.
+* Two processes differ if they both have a file, with different content. Equal code may well have two digests, because
+  one process imports more than the other.
+* The caller's own files count if it has the implementation of the service, and not only a contract.
+* Nothing is refused, because a rolling upgrade mixes code on purpose. A ``scatter`` warns once, a moment after the
+  first difference or at its end, so that the warning can name all nodes.
+* Results arrive in the thread of their client, and a ``scatter`` may end in another one.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import itertools
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, Protocol
+
+import trio
+
+from rpcnet._core.builtin_contracts import Reflection
+from rpcnet._core.calls.framing import FrameKind
+from rpcnet._core.schemas.contracts import contract_of
+from rpcnet._net.pump import PortPump
+from rpcnet._net.rpc.client_session import ClientSession
+from rpcnet._net.rpc.pending_call import PendingCall
+from rpcnet._services.code import MAX_FILES, Code, imported_class, imported_digest
+from rpcnet._services.direct import written
+from rpcnet._util.bounded_dict import BoundedDict
+from rpcnet.errors import StatusError
+from rpcnet.service import definition_of
+
+from .targets import Target
+
+log = logging.getLogger("rpcnet.client")
+_ANSWER_TIMEOUT = 1.0
+"""Seconds for which the end of a ``scatter`` waits for the files of a digest."""
+_WARN_AFTER, _REPEAT_AFTER, _RETRY_INTERVAL = 1.0, 60.0, 0.01
+_MAX_DIGESTS, _MAX_NAMED, _MAX_DEPTH, _MAX_NAME_CHARS = 64, 5, 8, 200
+_DESCRIBE = ("rpcnet.Reflection", "describe_code")
+_CALLER = "this program"
+_warned_at: BoundedDict[str, float] = BoundedDict(64)
+"""By the text of a warning; a server may make a ``scatter`` for each of its requests."""
+
+
+class CodeCaller(Protocol):
+    """The caller of a stage."""
+
+    pump: PortPump
+
+    def workers_of(self, target: Target) -> tuple[Any, ...]: ...
+    def call_later(self, seconds: float, function: Callable[[], None]) -> None: ...
+
+
+class CodeCheck:
+    """The code behind the results of one ``scatter``."""
+
+    def __init__(self) -> None:
+        self._on_answered: Callable[[], object] | None = None
+        self._nodes: dict[Target, dict[int, dict[str, None]]] = {}
+        """For each stage and digest, the names of the nodes that have returned results."""
+        self._codes: dict[int, Code] = {}
+        self._asking: set[int] = set()
+        self._watchers: list[tuple[PortPump, Callable[[ClientSession, int], None]]] = []
+        self._is_stopped = False
+        self._warnings = itertools.count()
+
+    @property
+    def is_asking(self) -> bool:
+        """Whether a node has yet to list its files."""
+        return bool(self._asking)
+
+    def watch(self, caller: CodeCaller, target: Target) -> None:
+        """Begin to look at the results of a stage."""
+        self._nodes[target], watcher = {}, partial(self._on_result, caller, target)
+        caller.pump.code_watchers[watcher] = None
+        self._watchers.append((caller.pump, watcher))
+        if self._is_stopped:
+            self.stop()
+
+    def stop(self) -> None:
+        """Look at no further results."""
+        self._is_stopped = True
+        for pump, watcher in tuple(self._watchers):
+            pump.code_watchers.pop(watcher, None)
+
+    def _on_result(self, caller: CodeCaller, target: Target, session: ClientSession, digest: int) -> None:
+        by_digest, node = self._nodes[target], session.peer_name or ""
+        if node in by_digest.get(digest, ()) or not _may_serve(session, caller, target):
+            return
+        if digest not in by_digest and len(by_digest) >= _MAX_DIGESTS:
+            return
+        by_digest.setdefault(digest, {})[node] = None
+        if digest in self._codes or digest in self._asking:
+            return
+        if (code := caller.pump.known_code.get(digest)) is not None:
+            self._learn(caller, digest, code)
+        elif _DESCRIBE in session.methods:
+            self._asking.add(digest)
+            caller.call_later(0, partial(self._ask, caller, session, digest))  # not while the session reads results
+
+    def _ask(self, caller: CodeCaller, session: ClientSession, digest: int) -> None:
+        codec = contract_of(definition_of(Reflection)).codecs(_MAX_DEPTH, session.message_limit)[_DESCRIBE[1]]
+        body = codec.encode_arguments((f"{digest:08x}",), {})
+
+        def on_end(call: PendingCall | None) -> None:
+            if call is not None and call.result is not None:
+                with suppress(StatusError, KeyError):
+                    code = caller.pump.known_code[digest] = _code_in(codec.decode_result(call.result))
+                    self._learn(caller, digest, code)
+            self._asking.discard(digest)
+            if not self._asking and (on_answered := self._on_answered) is not None:
+                on_answered()
+
+        if not session.is_open:
+            on_end(None)
+        elif session.can_send(body):
+            call = PendingCall()
+            call.on_end = on_end
+            session.send_call(call, FrameKind.CALL, session.methods[_DESCRIBE].number, body, 0)
+        else:  # the connection has as many calls as it allows
+            caller.call_later(_RETRY_INTERVAL, partial(self._ask, caller, session, digest))
+
+    def _learn(self, caller: CodeCaller, digest: int, code: Code) -> None:
+        self._codes[digest] = code
+        if not self._is_stopped:
+            caller.call_later(_WARN_AFTER, self._warn_while_running)
+
+    def _warn_while_running(self) -> None:
+        if not self._is_stopped:
+            self.warn()
+
+    async def wait_for_answers(self) -> None:
+        """Wait for a moment, until the nodes have listed their files."""
+        answered = trio.Event()
+        self._on_answered = partial(trio.lowlevel.current_trio_token().run_sync_soon, answered.set)
+        try:
+            with trio.move_on_after(_ANSWER_TIMEOUT):
+                if self._asking:
+                    await answered.wait()
+        finally:
+            self._on_answered = None
+
+    def block_for_answers(self) -> None:
+        """Do the same in a thread."""
+        if self._asking:
+            answered = threading.Event()
+            self._on_answered = answered.set
+            if self._asking:  # the last answer may have come just now
+                answered.wait(_ANSWER_TIMEOUT)
+
+    def warn(self) -> None:
+        """Log the differences that are known, unless that has been done."""
+        for service, copies in self._copies().items():
+            if (differences := _differences(copies)) and next(self._warnings) == 0:
+                text, now = f"{service}: the results of a scatter come from different code. {differences}", time.time()
+                if not 0 <= now - _warned_at.get(text, -math.inf) < _REPEAT_AFTER:
+                    _warned_at.renew(text, now)
+                    log.warning("%s. Copy the code to the nodes, and run 'rpcnet reload --wait' or restart them", text)
+
+    def _copies(self) -> dict[str, list[tuple[list[str], Mapping[str, str]]]]:
+        """Return for each service the copies of its code: who has one, and its files."""
+        found: dict[str, list[tuple[list[str], Mapping[str, str]]]] = {}
+        for target, by_digest in list(self._nodes.items()):
+            service, method = target.name
+            for digest, nodes in list(by_digest.items()):
+                if (code := self._codes.get(digest)) is not None and service in code.services:
+                    found.setdefault(service, []).append((list(nodes), code.files))
+                    if _implements(imported_class(code.services[service]), method):
+                        own = {file: mine for file in code.files if (mine := imported_digest(file))}
+                        found[service].append(([_CALLER], own))
+        return found
+
+
+def _may_serve(session: ClientSession, caller: CodeCaller, target: Target) -> bool:
+    """Return whether a result can belong to a stage. The client may make other calls too, as to a canary."""
+    if target.node is not None:
+        return target.node in (session.peer_name, session.peer_hello and session.peer_hello.node_id)
+    return not target.where.terms or any(node.name == session.peer_name for node in caller.workers_of(target))
+
+
+def _code_in(described: Any) -> Code:
+    files = itertools.islice(described["files"].items(), MAX_FILES)
+    return Code(described["services"], {name[:_MAX_NAME_CHARS]: digest for name, digest in files})
+
+
+def _implements(cls: type | None, method: str) -> bool:
+    """Return whether a class has a method whose body is more than ``...`` or ``raise NotImplementedError``."""
+    function = inspect.getattr_static(cls, method, None)
+    if not inspect.isfunction(function):
+        return False
+    code = getattr(inspect.unwrap(written(function)), "__code__", function.__code__)
+    if code.co_names == ("NotImplementedError",):
+        return False
+    loads = (each for each in dis.get_instructions(code) if each.opname.startswith(("LOAD", "BUILD", "RETURN_CONST")))
+    return any(each.argval is not None for each in loads)
+
+
+def _differences(copies: list[tuple[list[str], Mapping[str, str]]]) -> str:
+    """Return a sentence about the files of which there are several versions; empty if there are none."""
+    versions: dict[str, dict[str, set[str]]] = {}
+    for owners, files in copies if len(copies) > 1 else ():
+        for file, digest in files.items():
+            versions.setdefault(file, {}).setdefault(digest, set()).update(owners)
+    by_split: dict[str, list[str]] = {}
+    for file in sorted(file for file, found in versions.items() if len(found) > 1):
+        first, *others = sorted(map(_listed, versions[file].values()))
+        split = f"one version in {first}" + "".join(f"; another in {each}" for each in sorted(set(others))[:_MAX_NAMED])
+        by_split.setdefault(split, []).append(file)
+    sentences = (f"Of {_listed(files)}, there is {split}" for split, files in by_split.items())
+    return ". ".join(itertools.islice(sentences, _MAX_NAMED))
+
+
+def _listed(names: Iterable[str]) -> str:
+    ordered = sorted(names, key=lambda name: (name != _CALLER, name))
+    *first, last = [*ordered[:_MAX_NAMED], *([f"{len(ordered) - _MAX_NAMED} more"] if ordered[_MAX_NAMED:] else [])]
+    return f"{', '.join(first)} and {last}" if first else last

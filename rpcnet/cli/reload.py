@@ -1,0 +1,62 @@
+"""``rpcnet reload``: replace the worker processes of a node with ones that import the code again."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import trio
+import typer
+from rich.console import Console
+
+import rpcnet
+
+from ._asking import Question, StubMaker, asking
+
+__all__ = ["reload"]
+
+_TIME_TO_EXPLAIN = 0.05
+"""Seconds before the end of ``--timeout``, whose own message would say that the node has not answered."""
+
+
+@asking
+def reload(
+    question: Question,
+    *,
+    wait: Annotated[
+        bool, typer.Option("--wait", help="Wait until only new processes take calls, or the reload has failed.")
+    ] = False,
+) -> None:
+    """Replace the worker processes of a node one by one, as SIGHUP does. The new ones import the code again.
+
+    It applies to the local node, or to the one given by --node. By default, only callers on the node's own machine may
+    do this. With --wait, the exit code is 0 only if all processes that take calls have the new code.
+    """
+
+    async def ask(stub_of: StubMaker) -> None:
+        admin = stub_of(rpcnet.Admin)
+        try:
+            digests = await (_reload_and_wait(admin) if wait else admin.reload())
+        except rpcnet.Unimplemented as error:
+            error.add_note("a node with an older rpcnet only reloads on SIGHUP")
+            raise
+        if not wait:
+            await question.show({"state": "reloading"}, "reloading")
+            return
+        old = sum(each["state"] == "stopping" for each in (await admin.info()).statistics["processes"])
+        text = f"reloaded, with the code {' '.join(digests)}" if digests else "reloaded"
+        text += f"; old processes that only finish their calls: {old}" if old else ""
+        await question.show({"state": "reloaded", "code": digests, "stopping": old}, text)
+
+    question.ask(ask, changes_it=True)
+
+
+async def _reload_and_wait(admin: rpcnet.Admin) -> list[str]:
+    with (
+        Console(stderr=True).status("reloading"),
+        trio.move_on_at(trio.current_effective_deadline() - _TIME_TO_EXPLAIN),
+    ):
+        try:
+            return await admin.reload(wait=True)
+        except rpcnet.DeadlineExceeded:
+            pass  # the node has noticed it first
+    raise rpcnet.DeadlineExceeded("a new worker process is still starting; the reload goes on")
