@@ -18,8 +18,6 @@ import struct
 import sys
 from collections.abc import Iterator
 
-import attrs
-
 MAX_FIELDS = 10_000
 MAX_HEADER_BYTES = 4 << 20
 FREE_VALUES = 1 << 25
@@ -28,31 +26,36 @@ VALUES_PER_BYTE = 16
 _CONTINUATION, _VERSION_5 = 0xFFFF_FFFF, 4
 _SCHEMA, _DICTIONARY, _BATCH = 1, 2, 3
 _TIMESTAMP, _UNION, _LAST_PLAIN_TYPE = 10, 14, 21
+_MOST_FIELDS = 7
+"""No table that is read here has more."""
 
 
-@attrs.frozen
 class _Table:
     """A table of FlatBuffers: an object whose fields have numbers."""
 
-    data: bytes
-    start: int
+    __slots__ = ("_offsets", "data", "start")
+
+    def __init__(self, data: bytes, start: int) -> None:
+        self.data, self.start = data, start
+        offsets = start - self._read("<i", start)
+        count = min(max(self._read("<H", offsets) - 3, 0) // 2, _MOST_FIELDS)
+        self._offsets: tuple[int, ...] = struct.unpack_from(f"<4x{count}H", data, offsets)
 
     def _read(self, code: str, position: int) -> int:
-        number: int = struct.unpack_from(f"<{code}", self.data, position)[0]
+        number: int = struct.unpack_from(code, self.data, position)[0]
         return number
 
     def _position(self, field: int) -> int | None:
-        offsets, entry = self.start - self._read("i", self.start), 4 + 2 * field
-        offset = self._read("H", offsets + entry) if entry < self._read("H", offsets) else 0
+        offset = self._offsets[field] if field < len(self._offsets) else 0
         return self.start + offset if offset else None
 
     def _target(self, field: int) -> int | None:
         position = self._position(field)
-        return None if position is None else position + self._read("I", position)
+        return None if position is None else position + self._read("<I", position)
 
     def number(self, field: int, code: str) -> int:
         position = self._position(field)
-        return 0 if position is None else self._read(code, position)
+        return 0 if position is None else self._read(f"<{code}", position)
 
     def table(self, field: int) -> _Table | None:
         start = self._target(field)
@@ -66,7 +69,7 @@ class _Table:
 
     def vector(self, field: int, item_bytes: int = 1) -> bytes:
         start = self._target(field)
-        return b"" if start is None else self.data[start + 4 : start + 4 + item_bytes * self._read("I", start)]
+        return b"" if start is None else self.data[start + 4 : start + 4 + item_bytes * self._read("<I", start)]
 
     def tables(self, field: int) -> Iterator[_Table]:
         first = (self._target(field) or 0) + 4

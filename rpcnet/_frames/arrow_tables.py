@@ -6,8 +6,10 @@ a mark in the metadata of their field.
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import Callable, Iterator
+import importlib
+from collections.abc import Callable, Iterable, Iterator
 
 import pyarrow as pa
 
@@ -20,12 +22,24 @@ _ALIGNMENT = 8
 _VIEW_MARK = b"rpcnet:view"
 _PLAIN = {pa.string_view().id: pa.large_string(), pa.binary_view().id: pa.large_binary()}
 _VIEWS = {pa.large_string().id: pa.string_view(), pa.large_binary().id: pa.binary_view()}
+_VIEW = pa.binary(16)
+"""One view as plain bytes. The first four are its length."""
 
 
 def encode_table(table: pa.Table) -> memoryview:
     """Return the stream for a table."""
-    table = _in_one_chunk(_cast(table, _without_view))
-    check_stream(memoryview(table.schema.serialize()).cast("B"))  # it names the column, unlike the errors of pyarrow
+    validate(table)
+    table = in_one_chunk(_cast(table, _without_view))
+    try:
+        stream = _written(table)
+    except (ValueError, pa.ArrowException):
+        check_stream(memoryview(table.schema.serialize()).cast("B"))  # it names the column, unlike pyarrow
+        raise
+    check_stream(stream)  # so that a result which no caller accepts is reported at the server
+    return stream
+
+
+def _written(table: pa.Table) -> memoryview:
     sink = pa.BufferOutputStream()
     options = pa.ipc.IpcWriteOptions(use_threads=False)  # without options, environment variables choose the format
     with pa.ipc.new_stream(sink, table.schema, options=options) as writer:
@@ -34,9 +48,7 @@ def encode_table(table: pa.Table) -> memoryview:
             writer.write_batch(pa.record_batch(arrays, schema=table.schema))
         else:
             writer.write_table(table)
-    stream = memoryview(sink.getvalue()).cast("B")
-    check_stream(stream)  # so that a result which no caller accepts is reported at the server
-    return stream
+    return memoryview(sink.getvalue()).cast("B")
 
 
 def decode_table(data: memoryview) -> pa.Table:
@@ -46,8 +58,70 @@ def decode_table(data: memoryview) -> pa.Table:
     if stream.address % _ALIGNMENT:
         stream = pa.py_buffer(bytearray(data))
     table = pa.ipc.open_stream(stream, options=pa.ipc.IpcReadOptions(use_threads=False)).read_all()
-    table.validate(full=True)  # otherwise a wrong offset would read other memory of the process
+    validate(table, full=True)  # otherwise a wrong offset would read other memory of the process
     return _cast(table, _with_view)
+
+
+def validate(table: pa.Table, *, full: bool = False) -> None:
+    """Check each column of a table, as :func:`check_sizes` does; if ``full``, also every offset and all text."""
+    try:
+        table.validate(full=full)
+    except pa.ArrowException:  # its message only has the number of the column
+        _validate_columns(table, range(table.num_columns), full=full)
+        raise
+    _validate_columns(table, [index for index, kind in enumerate(table.schema.types) if _has_parts(kind)], full=False)
+
+
+def _validate_columns(table: pa.Table, indices: Iterable[int], *, full: bool) -> None:
+    for index in indices:
+        with naming(f"column {table.field(index).name!r:.60}"):
+            check_sizes(table.column(index))
+            table.column(index).validate(full=full)
+
+
+def _has_parts(kind: pa.DataType) -> bool:
+    return bool(kind.num_fields) or isinstance(kind, pa.DictionaryType)
+
+
+def check_sizes(values: pa.ChunkedArray | pa.Array) -> None:
+    """Check that the parts of an array are long enough. If not, pyarrow reads other memory, or aborts the process.
+
+    Raises:
+        ValueError: they are not, as in some slices that Polars exports.
+    """
+    values.validate()
+    waiting = list(getattr(values, "chunks", [values])) if _has_parts(values.type) else []
+    while waiting:
+        array = waiting.pop()
+        size = getattr(array.type, "list_size", 0)
+        if size and len(array) and len(array.values) < (array.offset + len(array)) * size:
+            raise ValueError("a list of fixed size lacks values")  # pyarrow 18 overlooks the offset
+        waiting += arrays_in(array)
+
+
+def viewed_bytes(values: pa.Table | pa.ChunkedArray | pa.Array) -> int:
+    """Return the size of the text and bytes in views, which may all show the same memory."""
+    if isinstance(values, pa.Table):
+        kinds = enumerate(values.schema.types)
+        return sum(viewed_bytes(values.column(at)) for at, kind in kinds if kind.num_fields or kind.id in _PLAIN)
+    if not any(field.type.id in _PLAIN for field in fields_in(pa.field("", values.type))):
+        return 0
+    with contextlib.suppress(ValueError, pa.ArrowException):  # encoding reports what is wrong
+        check_sizes(values)
+        return sum(map(_viewed_bytes, getattr(values, "chunks", [values])))
+    return 0
+
+
+def _viewed_bytes(array: pa.Array) -> int:
+    kind = array.type
+    if kind.id in _PLAIN and len(array):
+        views = pa.Array.from_buffers(_VIEW, len(array), array.buffers()[:2], offset=array.offset).drop_null()
+        words = memoryview(views.buffers()[1] or b"")[16 * views.offset : 16 * (views.offset + len(views))].cast("I")
+        return sum(words[::4])
+    if pa.types.is_struct(kind):
+        return sum(_viewed_bytes(array.field(index)) for index in range(kind.num_fields))
+    is_list = pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind)
+    return _viewed_bytes(array.flatten()) if is_list else 0
 
 
 def fields_in(field: pa.Field) -> Iterator[pa.Field]:
@@ -71,14 +145,49 @@ def _own_values(column: pa.ChunkedArray, name: str) -> pa.Array:
             return column.take(pa.array(range(len(column)), pa.int64())).combine_chunks()
 
 
-def _in_one_chunk(table: pa.Table) -> pa.Table:
+def in_one_chunk(table: pa.Table) -> pa.Table:
+    """Join the chunks of each column."""
     try:
-        return table.combine_chunks()
+        joined = table.combine_chunks()
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError):  # some dictionaries cannot be joined
+        joined = table
         for index in range(table.num_columns):
-            joined = _joined(table.select([index]))
-            table = table.set_column(index, joined.field(0), joined.column(0))
-        return table
+            single = _joined(table.select([index]))
+            joined = joined.set_column(index, single.field(0), single.column(0))
+    for index, column in enumerate(table.columns):
+        if column.num_chunks > 1 and any(getattr(one.type, "ordered", 0) for one in fields_in(table.field(index))):
+            with naming(f"column {table.field(index).name!r:.60}"):
+                _check_order(column, joined.column(index))
+    return joined
+
+
+def _check_order(column: pa.ChunkedArray, joined: pa.ChunkedArray) -> None:
+    """Check that joining has kept the order of each chunk's categories. It appends those that a chunk adds."""
+    for position, categories in enumerate(_ordered_categories(joined.chunk(0))):
+        for chunk in filter(len, column.chunks):
+            own = _ordered_categories(chunk)[position]
+            if not own.equals(categories) and not categories.filter(_is_in(categories, own)).equals(own):
+                raise ValueError("its chunks have different ordered categories; give all of them the same dictionary")
+
+
+def _is_in(values: pa.Array, others: pa.Array) -> pa.Array:
+    return importlib.import_module("pyarrow.compute").is_in(values, others)  # its import is slow, and rarely needed
+
+
+def _ordered_categories(array: pa.Array) -> list[pa.Array]:
+    if pa.types.is_dictionary(array.type):
+        return [array.dictionary] if array.type.ordered else []
+    return [categories for inner in arrays_in(array) for categories in _ordered_categories(inner)]
+
+
+def arrays_in(array: pa.Array) -> list[pa.Array]:
+    """Return the arrays that an array consists of. It must have passed :func:`check_sizes`."""
+    kind = array.type
+    if pa.types.is_dictionary(kind):
+        return [array.dictionary]
+    if pa.types.is_struct(kind) or pa.types.is_union(kind):
+        return list(map(array.field, range(kind.num_fields)))
+    return [array.values] if kind.num_fields else []
 
 
 def _joined(single: pa.Table) -> pa.Table:
@@ -122,6 +231,8 @@ def _cast(table: pa.Table, change: Callable[[pa.Field], pa.Field]) -> pa.Table:
 
 def _changed(change: Callable[[pa.Field], pa.Field], field: pa.Field) -> pa.Field:
     kind, inside = field.type, functools.partial(_changed, change)
+    if not _has_parts(kind):
+        return change(field)
     if pa.types.is_dictionary(kind):
         field = change(field.with_type(kind.value_type))
         kind = pa.dictionary(kind.index_type, field.type, kind.ordered)
@@ -136,4 +247,4 @@ def _changed(change: Callable[[pa.Field], pa.Field], field: pa.Field) -> pa.Fiel
     return change(field.with_type(kind))
 
 
-TYPES = {"Table": CustomType(memoryview, encode_table, decode_table)}
+TYPES = {"Table": CustomType(memoryview, encode_table, decode_table, least_bytes=viewed_bytes)}

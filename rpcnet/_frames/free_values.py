@@ -13,6 +13,7 @@ import pyarrow as pa
 from rpcnet._util.json_budget import VALUE_BYTES, spend_on_json
 
 from .arrow_headers import VALUES_PER_BYTE
+from .arrow_tables import arrays_in
 from .common import json_cell
 
 _LONGEST_ESCAPE = 6
@@ -42,18 +43,8 @@ def _in_array(array: Any) -> int:
     return int(math.prod(length or 1 for length in array.shape) - VALUES_PER_BYTE * array.nbytes)
 
 
-def _inner(array: Any) -> list[Any]:
-    """Return the arrays that an Arrow array consists of."""
-    kind = array.type
-    if pa.types.is_dictionary(kind):
-        return [array.dictionary]
-    if pa.types.is_struct(kind) or pa.types.is_union(kind):
-        return list(map(array.field, range(kind.num_fields)))
-    return [array.values] if kind.num_fields else []
-
-
 def _arrow_values(array: Any) -> int:
-    return len(array) + sum(map(_arrow_values, _inner(array)))
+    return len(array) + sum(map(_arrow_values, arrays_in(array)))
 
 
 def repeated_bytes(value: Any) -> int:
@@ -91,7 +82,7 @@ def _cell_bytes(cell: Any) -> int:
 
 def _arrow_bytes(array: Any, *, is_repeated: bool) -> int:
     """Return an upper bound of the repeated bytes. If the array is repeated itself, that is all of it."""
-    kind, inner = array.type, _inner(array)
+    kind, inner = array.type, arrays_in(array)
     own = VALUE_BYTES * len(array) if is_repeated else 0
     if not inner:
         return own + _LONGEST_ESCAPE * int(array.get_total_buffer_size()) * is_repeated
@@ -100,7 +91,7 @@ def _arrow_bytes(array: Any, *, is_repeated: bool) -> int:
         own += len(array) * sum(_cell_bytes(field.name) for field in kind)
     elif pa.types.is_dictionary(kind):
         positions = np.asarray(array.indices.drop_null()).astype(np.int64)
-        if not _inner(inner[0]):
+        if not arrays_in(inner[0]):
             return own + _label_bytes(inner[0], positions)
     elif getattr(kind, "mode", "") == "dense" and len(array):
         positions = np.asarray(array.offsets).astype(np.int64) << 8 | np.asarray(array.type_codes)

@@ -13,10 +13,12 @@ from __future__ import annotations
 import contextlib
 import datetime as dt
 import decimal
+import functools
+import importlib
 import itertools
 import math
+import operator
 import re
-import sys
 import uuid
 import zoneinfo
 from typing import Any
@@ -31,13 +33,18 @@ from rpcnet._types.arrays import ELEMENTS, name_of, pack_array
 from rpcnet._types.delegation import MAX_HASHED
 from rpcnet._types.time_zones import key_of, zone_keys
 
-from .arrow_tables import decode_table, encode_table, fields_in
+from .arrow_tables import decode_table, encode_table, fields_in, in_one_chunk, validate
+from .memory import detached
 
 MAX_CELL_DEPTH = 32
 _MAX_INTEGER_BITS = 8192
+_SAMPLE = 1000
 _YEAR_NANOSECONDS = 366 * 86_400 * 10**9
 _FREQUENCY = re.compile(r"-?[0-9]{0,18}[A-Za-z]{1,4}(-[A-Z0-9]{1,4}){0,4}")
 _OFFSET = re.compile(r"UTC|[-+][0-9]{2}:[0-9]{2}")
+_PYTZ_YEARS = dt.datetime.fromisoformat("1901-12-14"), dt.datetime.fromisoformat("2037-12-31")
+_LAST_ODD_OFFSET = dt.datetime.fromisoformat("1972-01-08")
+"""Since then, the offsets of all zones are whole minutes."""
 _MASKED = {"b": pd.arrays.BooleanArray, "f": pd.arrays.FloatingArray, **dict.fromkeys("iu", pd.arrays.IntegerArray)}
 _MISSING = (None, np.nan, pd.NA, pd.NaT)
 _CONTAINERS = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
@@ -78,11 +85,23 @@ def pack_column(values: Any, depth: int = MAX_CELL_DEPTH) -> Any:
         case pd.IntervalDtype:
             return ["interval", pack_column(array.left), pack_column(array.right), array.closed]
         case pd.ArrowDtype:
-            table = _with_known_zones(pa.table({"values": pa.array(array)})).combine_chunks()
-            return ["arrow", np.frombuffer(encode_table(table), np.uint8)]
+            return ["arrow", _arrow_stream(pa.table({"values": pa.array(array)}))]
     if type(array) in _MASKED.values():
         return ["masked", array.to_numpy(dtype.numpy_dtype, na_value=dtype.type(0)), array.isna()]
     raise TypeError(f"the dtype {dtype} is not supported; convert it with astype()")
+
+
+def _arrow_stream(single: Any) -> Any:
+    validate(single)
+    joined = in_one_chunk(_with_known_zones(single))
+    if joined.field(0).type != single.field(0).type:
+        raise TypeError("its chunks have too many categories together; convert it to wider indices")
+    return np.frombuffer(encode_table(joined), np.uint8)
+
+
+def unpack_values(sent: Any) -> Any:
+    """Unpack a column for a frame, which decides itself whether to copy plain numbers out of their message."""
+    return _checked_vector(sent, "biufcmM") if isinstance(sent, np.ndarray) else unpack_column(sent)
 
 
 def unpack_column(sent: Any) -> Any:
@@ -93,20 +112,16 @@ def unpack_column(sent: Any) -> Any:
         case ["objects", list(cells)]:
             return np.fromiter(map(unpack_cell, cells), object, len(cells))
         case ["text", "object" | "python" | "pyarrow" as storage, missing, lengths, data, mask]:
-            return _text_column(_unpack_text(lengths, data, mask), storage, _missing(missing))
+            return _text_column(_unpack_text(lengths, _vector(data, "u"), mask), storage, _missing(missing))
         case ["dates", missing, days, mask]:
             return _dates(_missing(missing), _vector(days, "i"), _vector(mask, "b"))
         case ["masked", data, mask]:
             return _masked(_vector(data, "biuf"), _vector(mask, "b"))
         case ["category", codes, categories, bool(ordered)]:
             labels = _unpack_level(categories)
-            if labels.hasnans:
-                raise ValueError("a category is missing")
-            labels._cache["is_unique"] = True  # noqa: SLF001 - or pandas 2.2 would hash them all the same
-            dtype = pd.CategoricalDtype._from_fastpath(labels, ordered)  # noqa: SLF001 - the constructor hashes them
-            return pd.Categorical.from_codes(_codes(codes, labels), dtype=dtype)
+            return pd.Categorical.from_codes(_codes(codes, labels), dtype=_categorical_dtype(labels, ordered=ordered))
         case ["zoned", instants, list(zone)]:
-            return pd.array(_vector(instants, "M"), copy=False).tz_localize(dt.UTC).tz_convert(_unpack_zone(zone))
+            return _zoned(pd.array(_vector(instants, "M"), copy=False), zone)
         case ["period", ordinals, str(frequency)] if _FREQUENCY.fullmatch(frequency):
             return pd.arrays.PeriodArray(_vector(ordinals, "i"), dtype=pd.PeriodDtype(frequency))
         case ["interval", left, right, str(closed)]:
@@ -118,6 +133,10 @@ def unpack_column(sent: Any) -> Any:
 
 
 def _vector(sent: Any, kinds: str) -> Any:
+    return detached(_checked_vector(sent, kinds))
+
+
+def _checked_vector(sent: Any, kinds: str) -> Any:
     if type(sent) is not np.ndarray or sent.ndim != 1 or sent.dtype.kind not in kinds:
         raise ValueError("an array has the wrong type or shape")
     return sent
@@ -125,6 +144,14 @@ def _vector(sent: Any, kinds: str) -> Any:
 
 def _masked(data: Any, mask: Any) -> Any:
     return _MASKED[data.dtype.kind](data, mask)
+
+
+def _categorical_dtype(labels: Any, *, ordered: bool) -> Any:
+    """Return the dtype for distinct labels. Its constructor would hash them, so it is only the fallback."""
+    if labels.hasnans:
+        raise ValueError("a category is missing")
+    getattr(labels, "_cache", {})["is_unique"] = True  # or pandas 2.2 would hash them all the same
+    return getattr(pd.CategoricalDtype, "_from_fastpath", pd.CategoricalDtype)(labels, ordered)
 
 
 def _codes(sent: Any, labels: Any) -> Any:
@@ -165,7 +192,8 @@ def _missing(sent: Any) -> Any:
 
 def _dates(missing: Any, days: Any, mask: Any) -> Any:
     cells = np.full(len(mask), np.array(missing, object))
-    cells[~mask] = np.fromiter(map(dt.date.fromordinal, days), object, len(days))
+    distinct, positions = np.unique(days, return_inverse=True)
+    cells[~mask] = np.fromiter(map(dt.date.fromordinal, distinct), object, len(distinct))[positions]
     return cells
 
 
@@ -183,9 +211,9 @@ def _pack_text(text: Any) -> list[Any]:
 
 
 def _unpack_text(lengths: Any, data: Any, mask: Any) -> Any:
-    ends = np.zeros(len(_vector(lengths, "u")) + 1, np.int64)
+    ends = np.zeros(len(_checked_vector(lengths, "u")) + 1, np.int64)
     np.cumsum(lengths, dtype=np.int64, out=ends[1:])
-    if ends[-1] != _vector(data, "u").nbytes or (mask is not None and len(_vector(mask, "b")) != len(lengths)):
+    if ends[-1] != data.nbytes or (mask is not None and len(_checked_vector(mask, "b")) != len(lengths)):
         raise ValueError("the lengths of its text are wrong")
     present = None if mask is None else pa.py_buffer(np.packbits(~mask, bitorder="little"))
     text = pa.Array.from_buffers(pa.large_string(), len(lengths), [present, pa.py_buffer(ends), pa.py_buffer(data)])
@@ -195,11 +223,25 @@ def _unpack_text(lengths: Any, data: Any, mask: Any) -> Any:
 
 def _text_column(text: Any, storage: str, missing: Any) -> Any:
     if storage == "object":
-        return np.where(np.asarray(text.is_null()), np.array(missing, object), np.asarray(text))
+        return _text_objects(text, missing)
     if missing is pd.NA:
-        return pd.StringDtype(storage).__from_arrow__(text)
-    is_old = pd.__version__.startswith("2.2.")  # which has the dtype "str" under another name
-    return (pd.StringDtype("pyarrow_numpy") if is_old else pd.StringDtype(storage, np.nan)).__from_arrow__(text)
+        dtype = pd.StringDtype(storage)
+    else:
+        is_old = pd.__version__.startswith("2.2.")  # which has the dtype "str" under another name
+        dtype = pd.StringDtype("pyarrow_numpy") if is_old else pd.StringDtype(storage, np.nan)
+    if dtype.storage == "python":
+        return pd.array(_text_objects(text, dtype.na_value), dtype, copy=False)
+    return dtype.__from_arrow__(text)
+
+
+def _text_objects(text: Any, missing: Any) -> Any:
+    """Return text as objects. If a sample repeats, equal rows share one, which makes the column smaller and faster."""
+    cells = np.asarray(text)
+    samples = cells[:_SAMPLE], cells[:: len(cells) // _SAMPLE + 1]
+    if any(len(set(sample)) < 0.99 * len(sample) for sample in samples):
+        seen: dict[str, str] = {}  # the hash of pyarrow has no secret seed
+        cells = np.fromiter(map(seen.setdefault, cells, cells), object, len(cells))
+    return np.where(np.asarray(text.is_null()), np.array(missing, object), cells)
 
 
 # --- time zones and frequencies
@@ -212,10 +254,11 @@ def _pack_zone(zone: Any) -> list[Any] | None:
         return ["zoneinfo", key]
     if type(zone).__module__.startswith("pytz") and zone.zone in zone_keys():
         return ["pytz", zone.zone]
-    if (offset := zone.utcoffset(None)) is not None:
-        sent = ["offset", int(offset.total_seconds())]
-        if pd.DatetimeTZDtype(tz=_unpack_zone(sent)) == pd.DatetimeTZDtype(tz=zone):
-            return sent
+    offset = zone.utcoffset(None)
+    sent = ["offset", int(offset.total_seconds()) if offset else 0]
+    # UTC has many classes, which pandas does not all treat as equal.
+    if offset == dt.timedelta(0) or pd.DatetimeTZDtype(tz=_unpack_zone(sent)) == pd.DatetimeTZDtype(tz=zone):
+        return sent
     raise TypeError(f"the time zone {zone!r:.80} is not supported; use tz_convert() with the name of a zone")
 
 
@@ -226,9 +269,39 @@ def _unpack_zone(sent: Any) -> Any:
         case ["offset", int(seconds)]:
             return dt.timezone(dt.timedelta(seconds=seconds))
         case ["zoneinfo" | "pytz" as library, str(key)] if key in zone_keys():
-            pytz = sys.modules.get("pytz")
-            return pytz.timezone(key) if pytz and library == "pytz" else zoneinfo.ZoneInfo(key)
+            return _pytz().timezone(key) if library == "pytz" and _pytz() else zoneinfo.ZoneInfo(key)
     raise ValueError(f"this machine lacks the time zone {sent!r:.80}; install or update the package tzdata")
+
+
+@functools.cache
+def _pytz() -> Any:
+    try:
+        return importlib.import_module("pytz")
+    except ImportError:
+        return None
+
+
+def _zoned(instants: Any, sent: Any) -> Any:
+    """Return a Timestamp or an array of them in a zone, given their clock times in UTC."""
+    zone = _unpack_zone(sent)
+    zoned = instants.tz_localize(dt.UTC).tz_convert(zone)
+    if isinstance(zone, zoneinfo.ZoneInfo) and sent[0] == "pytz" and zone.utcoffset(None) is None:
+        _check_pytz_agrees(pd.DatetimeIndex([instants] if isinstance(instants, pd.Timestamp) else instants), zone)
+    return zoned
+
+
+def _check_pytz_agrees(instants: Any, zone: zoneinfo.ZoneInfo) -> None:
+    """Reject times that pytz shows differently: it knows no change outside its years, and rounds offsets to minutes."""
+    first, last = _PYTZ_YEARS
+    instants = instants[(instants < _LAST_ODD_OFFSET) | (instants > last)]
+    offsets = instants.tz_localize(dt.UTC).tz_convert(zone).tz_localize(None) - instants
+    is_wrong = (instants < first) | (offsets.total_seconds() % 60 != 0)
+    is_wrong |= (instants > last) & (offsets != zone.utcoffset(last))
+    if is_wrong.any():
+        raise ValueError(
+            f"a time in pytz's zone {zone.key} would get another clock time, because this machine lacks pytz; "
+            "install it, or use tz_convert() with a ZoneInfo"
+        )
 
 
 def _with_known_zones(table: Any) -> Any:
@@ -267,15 +340,41 @@ def _set_frequency(labels: Any, name: str) -> None:
 
 
 def pack_axis(labels: Any) -> list[Any]:
-    """Pack an index."""
+    """Pack the labels of the rows or columns."""
+    if type(labels) is pd.MultiIndex:
+        levels = list(map(_plain_labels, labels.levels))
+        if any(map(operator.is_not, levels, labels.levels)):
+            labels = labels.set_levels(levels, verify_integrity=False)
+    return _pack_index(_plain_labels(labels))
+
+
+def plain_label(label: Any) -> Any:
+    """Return a label of a subclass of ``str``, such as SQLAlchemy's names of columns, as a ``str``."""
+    return str.__str__(label) if _is_text_subclass(type(label)) else label
+
+
+def _is_text_subclass(kind: type) -> bool:
+    return issubclass(kind, str) and kind not in (str, np.str_)
+
+
+def _plain_labels(labels: Any) -> Any:
+    if type(labels) is not pd.Index or labels.dtype != object:
+        return labels
+    cells = np.asarray(labels)
+    if not any(map(_is_text_subclass, set(map(type, cells)))):
+        return labels
+    return pd.Index(np.fromiter(map(plain_label, cells), object), object, name=labels.name, tupleize_cols=False)
+
+
+def _pack_index(labels: Any) -> list[Any]:
     if type(labels) is pd.RangeIndex:
-        return ["range", pack_cell(labels.name), labels.start, labels.stop, labels.step]
+        return ["range", pack_cell(plain_label(labels.name)), labels.start, labels.stop, labels.step]
     if type(labels) is pd.MultiIndex:
         levels = list(map(_pack_level, labels.levels))
-        return ["levels", pack_cell(list(labels.names)), levels, list(map(np.asarray, labels.codes))]
+        return ["levels", pack_cell(list(map(plain_label, labels.names))), levels, list(map(np.asarray, labels.codes))]
     if type(labels) is not getattr(pd, type(labels).__name__, None):
         raise TypeError(f"a {type(labels).__name__} is not supported")
-    return ["labels", pack_cell(labels.name), pack_column(labels), _pack_frequency(labels)]
+    return ["labels", pack_cell(plain_label(labels.name)), pack_column(labels), _pack_frequency(labels)]
 
 
 def unpack_axis(sent: Any) -> Any:
@@ -302,7 +401,7 @@ def _pack_level(labels: Any) -> list[Any]:
     _check_level(labels)
     if labels.dtype == object and labels.inferred_type != "string":
         _are_distinct(labels)  # raises if the receiver could not tell
-    return [*pack_axis(labels), np.asarray(labels)] if type(labels) is pd.RangeIndex else pack_axis(labels)
+    return [*_pack_index(labels), np.asarray(labels)] if type(labels) is pd.RangeIndex else _pack_index(labels)
 
 
 def _unpack_level(sent: Any) -> Any:
@@ -427,7 +526,7 @@ def _unpack_scalar(sent: list[Any]) -> Any:
         case ["timedelta", int(microseconds)]:
             return dt.timedelta(microseconds=microseconds)
         case ["Timestamp", np.ndarray(ndim=0, dtype=np.dtype(kind="M")) as instant, zone]:
-            return pd.Timestamp(instant[()]).tz_localize(dt.UTC).tz_convert(_unpack_zone(zone))
+            return _zoned(pd.Timestamp(instant[()]), zone)
         case ["Timedelta", np.ndarray(ndim=0, dtype=np.dtype(kind="m")) as duration]:
             return pd.Timedelta(duration[()])
         case ["Period", int(ordinal), str(frequency)] if _FREQUENCY.fullmatch(frequency):

@@ -1,8 +1,8 @@
 """The frames and series of pandas. Columns and axes are sent separately; see ``pandas_columns.py``."""
 
+import contextlib
+import operator
 from collections.abc import Callable
-from importlib import import_module
-from importlib.util import find_spec
 from typing import Any, NotRequired, TypedDict
 
 import numpy as np
@@ -12,14 +12,23 @@ import pyarrow as pa
 from rpcnet._types.custom_types import CustomType, JsonForm
 
 from .arrow_headers import FREE_VALUES, MAX_FIELDS
+from .arrow_tables import viewed_bytes
 from .common import cells_of, check_class, columns_of, common_type, json_cell, naming
 from .free_values import free_values, spend_on
-from .pandas_columns import is_numeric, pack_axis, pack_cell, pack_column, unpack_axis, unpack_cell, unpack_column
+from .memory import detached
+from .pandas_blocks import MAX_BLOCKS, block_numbers, column_arrays, column_dtypes, frame_of
+from .pandas_columns import (
+    is_numeric,
+    pack_axis,
+    pack_cell,
+    pack_column,
+    plain_label,
+    unpack_axis,
+    unpack_cell,
+    unpack_column,
+    unpack_values,
+)
 
-_WIDE = 50
-"""More columns are joined by dtype, which takes a copy: pandas is slow with many separate ones, and warns above 100."""
-_FROM_BLOCKS = find_spec("pandas.api.internals") and import_module("pandas.api.internals").create_dataframe_from_blocks
-"""From pandas 3 on. It takes a tenth of the constructor's time, and neither checks nor converts the values."""
 _Array = np.ndarray[Any, Any]
 
 
@@ -93,29 +102,35 @@ def _encode_frame(frame: Any) -> PandasFrame:
     head = _pack_head(frame, pd.DataFrame)
     with naming("the labels of the columns"):
         labels = pack_axis(frame.columns)
-    if len(frame) and frame.shape[1] > _WIDE and is_numeric((dtypes := _dtypes(frame))[0]) and len(set(dtypes)) == 1:
-        return {"pandas": (*head, labels, frame.to_numpy())}
+    dtypes = column_dtypes(frame)
+    numbers = block_numbers(frame, dtypes)
+    is_one_block = numbers is None or len(dtypes) > MAX_BLOCKS
+    if is_one_block and len(frame) and len(dtypes) > 1 and is_numeric(dtypes[0]) and len(set(dtypes)) == 1:
+        values = frame.to_numpy()  # the codec would copy a slice row by row, which makes its columns slow
+        return {"pandas": (*head, labels, values if values.flags.forc else np.asfortranarray(values))}
     _check_shape(*frame.shape)
-    columns = _arrays(frame)
-    packed = _each_column(pack_column, columns, frame.columns)
+    columns = column_arrays(frame)
+    sent: PandasFrame = {"pandas": (*head, labels, _each_column(pack_column, columns, frame.columns))}
     _check_free_values(columns)
-    return {"pandas": (*head, labels, packed)}
+    if numbers is not None:
+        sent["columns"] = numbers  # 0.5.0 ignores this field here, and a new one would change the contract
+    return sent
 
 
 def _decode_frame(sent: PandasFrame) -> Any:
     if "pandas" not in sent:
         columns = list(map(_json_column, columns_of(sent)))
-        return _frame(columns, _json_index(sent), _json_labels(sent["columns"]))
+        return _frame(columns, None, _json_index(sent), _json_labels(sent["columns"]))
     (attributes, index), (_, _, axis, values) = _unpack_head(*sent["pandas"][:2]), sent["pandas"]
     with naming("the labels of the columns"):
         labels = unpack_axis(axis)
     if isinstance(values, list) and len(values) == len(labels):
         _check_shape(len(index), len(values))
-        frame = _frame(_each_column(unpack_column, values, labels), index, labels)
+        frame = _frame(_each_column(unpack_values, values, labels), sent.get("columns"), index, labels)
     elif isinstance(values, list) or not values.size or not is_numeric(values.dtype) or values.ndim != 2:
         raise ValueError("its values do not match its labels")
     else:
-        frame = pd.DataFrame(values, index, labels, copy=False)
+        frame = pd.DataFrame(detached(values), index, labels, copy=False)
     frame.attrs = attributes
     return frame
 
@@ -139,21 +154,11 @@ def _shown(labels: Any, position: int) -> str:
     return f"at position {position}"
 
 
-def _frame(columns: list[Any], index: Any, labels: Any) -> Any:
+def _frame(columns: list[Any], numbers: list[Any] | None, index: Any, labels: Any) -> Any:
     _check_free_values(columns)
     for column in columns:
         _check_length(column, index)
-    if _FROM_BLOCKS and len(columns) <= _WIDE and all(map(_is_plain, columns)):
-        return _FROM_BLOCKS([(one[None], np.array([at])) for at, one in enumerate(columns)], index, labels)
-    rows = pd.RangeIndex(len(index))  # with the real labels, pandas would align the columns
-    kept = (_series(one, rows) if one.dtype == object else one for one in columns)  # it would infer other dtypes
-    frame = pd.DataFrame(dict(enumerate(kept)), rows, copy=len(columns) > _WIDE)
-    frame.index, frame.columns = index, labels
-    return frame
-
-
-def _is_plain(column: Any) -> bool:
-    return type(column) is np.ndarray and column.dtype.kind in "biufc"
+    return frame_of(columns, numbers, index, labels)
 
 
 def _check_length(values: Any, index: Any) -> None:
@@ -171,7 +176,7 @@ def _series(values: Any, index: Any, name: Any = None) -> Any:
 def _encode_series(series: Any) -> PandasSeries:
     head = _pack_head(series, pd.Series)
     with naming(f"column {series.name!r:.60}"):
-        return {"pandas_series": (*head, pack_cell(series.name), pack_column(series))}
+        return {"pandas_series": (*head, pack_cell(plain_label(series.name)), pack_column(series))}
 
 
 def _decode_series(sent: PandasSeries) -> Any:
@@ -184,25 +189,36 @@ def _decode_series(sent: PandasSeries) -> Any:
     return series
 
 
-def _arrays(frame: Any) -> list[Any]:
-    return list(frame._iter_column_arrays())  # noqa: SLF001 - a Series for each would take longer than all the rest
-
-
-def _dtypes(frame: Any) -> Any:
-    return frame._mgr.get_dtypes()  # noqa: SLF001 - `dtypes` would create a Series
-
-
 def _count_objects(value: Any) -> int:
-    dtypes = [value.index.dtype, *(_dtypes(value) if value.ndim == 2 else [value.dtype])]
+    dtypes = [value.index.dtype, *(column_dtypes(value) if value.ndim == 2 else [value.dtype])]
     columns = sum(isinstance(one, np.dtypes.ObjectDType) for one in dtypes) - isinstance(value.index, pd.MultiIndex)
     return len(value) * columns
+
+
+def _least_bytes(value: Any) -> int:
+    """Return the length of the text in the columns whose rows can share it."""
+    dtypes = column_dtypes(value) if value.ndim == 2 else [value.dtype]
+    columns = [] if isinstance(value.index, (pd.RangeIndex, pd.MultiIndex)) else [value.index]
+    if not all(isinstance(dtype, np.dtype) and dtype.kind != "O" for dtype in dtypes):
+        columns += column_arrays(value) if value.ndim == 2 else [value]
+    return sum(map(_text_bytes, columns))
+
+
+def _text_bytes(column: Any) -> int:
+    dtype = column.dtype
+    with contextlib.suppress(Exception):  # encoding reports what is wrong
+        if isinstance(dtype, pd.ArrowDtype):
+            return viewed_bytes(pa.array(getattr(column, "array", column)))
+        if isinstance(dtype, np.dtypes.ObjectDType) or getattr(dtype, "storage", None) == "python":
+            return sum(map(operator.length_hint, np.asarray(column)))
+    return 0
 
 
 # --- JSON
 
 
 def _frame_json(frame: Any) -> FrameRows:
-    spend_on([frame.columns, frame.index, *_arrays(frame)])
+    spend_on([frame.columns, frame.index, *column_arrays(frame)])
     columns = [json_cell(column) for _, column in frame.items()]
     rows = [[column[row] for column in columns] for row in range(len(frame))]
     return {"columns": json_cell(frame.columns), "index": json_cell(frame.index), "data": rows}
@@ -244,6 +260,7 @@ TYPES = {
         json=JsonForm(FrameRows, _frame_json),
         copy=pd.DataFrame.copy,
         count_objects=_count_objects,
+        least_bytes=_least_bytes,
     ),
     "Series": CustomType(
         PandasSeries,
@@ -252,5 +269,6 @@ TYPES = {
         json=JsonForm(SeriesValues, _series_json),
         copy=pd.Series.copy,
         count_objects=_count_objects,
+        least_bytes=_least_bytes,
     ),
 }

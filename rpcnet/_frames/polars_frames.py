@@ -2,11 +2,14 @@
 
 Polars only gets the types and the metadata that it writes itself. It would expand others, such as a dictionary of long
 lists, far beyond the size of the message.
+
+A call of Polars costs as much as thousands of values, so all columns are converted together. Only after a failure are
+they converted one by one, to find the column.
 """
 
 import contextlib
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NotRequired, TypedDict
 
 import polars as pl
@@ -16,14 +19,17 @@ from rpcnet._types.custom_types import CustomType, JsonForm
 from rpcnet._util.json_budget import spend_on_json
 
 from .arrow_headers import VALUES_PER_BYTE
-from .arrow_tables import decode_table, encode_table, fields_in
+from .arrow_tables import check_sizes, decode_table, encode_table, fields_in
 from .common import cells_of, check_class, columns_of, common_type, json_cell, naming
 from .free_values import free_values, repeated_bytes
+from .memory import is_small_part, memory_bytes
 
 _KINDS = "null boolean integer floating decimal128 date32 time64 timestamp duration large_string large_binary"
 _IS_KNOWN = [getattr(pa.types, f"is_{kind}") for kind in (*_KINDS.split(), "large_list", "fixed_size_list", "struct")]
 _METADATA = re.compile(rb"_PL_(ENUM_VALUES|CATEGORICAL)[0-9]*")
 _VERSION = tuple(map(int, pl.__version__.split(".")[:2]))
+_HAS_FLOAT16 = hasattr(pl, "Float16")
+"""Older versions read it as ``Float32``."""
 _FREE_IN_COPY = 100_000
 """Polars takes over 100 bytes for each null that it copies into an ``Array``."""
 
@@ -64,53 +70,126 @@ class PolarsSeries(TypedDict, total=False):
 def _encode(frame: Any) -> memoryview:
     if frame.height and not frame.width:
         raise ValueError("it has rows, but no columns")
-    fields, columns = [], []
-    for series in frame:
-        with naming(f"column {series.name!r:.60}"):
-            single = _table(series)
-        fields.append(single.field(0))
-        columns.append(single.column(0))
-    return encode_table(pa.table(columns, schema=pa.schema(fields)))
+    return encode_table(_naming_columns(_table, frame, frame.columns, lambda at: frame.to_series(at).to_frame()))
 
 
-def _table(series: Any) -> Any:
-    """Return a table with one column, if Polars reads that back with the same dtype."""
-    single = None if series.dtype == pl.Object else _exported(series)
-    if single is None or _series(single.slice(0, 0)).dtype != series.dtype:
-        raise TypeError(f"the dtype {series.dtype} is not supported; convert it with cast()")
-    return single
+def _naming_columns(convert: Callable[[Any], Any], whole: Any, names: list[str], single: Callable[[int], Any]) -> Any:
+    """Convert a frame or a table. If that fails, raise the error of the first column that fails alone."""
+    try:
+        with naming("its columns"):
+            return convert(whole)
+    except ValueError:
+        for position, name in enumerate(names):
+            with naming(f"column {name!r:.60}"):
+                convert(single(position))
+        raise
 
 
-def _exported(series: Any) -> Any:
-    if series.dtype.is_nested() and _VERSION < (2, 2):  # older ones export slices with wrong offsets, so copy it
-        count = 0
-        with contextlib.suppress(pa.ArrowException):
-            count = free_values(series.to_arrow())
-        if count > _FREE_IN_COPY:
-            raise ValueError(f"before Polars 2.2, at most {_FREE_IN_COPY} of its values may take no space")
-        series = series.gather(pl.int_range(len(series), eager=True))
-    return series.to_frame().rechunk().to_arrow()
+def _table(frame: Any) -> Any:
+    """Return a table, if Polars reads that back with the same dtypes."""
+    dtypes = frame.dtypes
+    table = None if any(isinstance(dtype, pl.Object) for dtype in dtypes) else _exported(frame)
+    if table is None or _imported(table.slice(0, 0)).dtypes != dtypes:
+        raise TypeError(f"the dtype {dtypes[0]} is not supported; convert it with cast()")
+    return table
 
 
-def _decode(stream: memoryview) -> list[Any]:
-    table, columns = decode_table(stream).replace_schema_metadata(), []
-    for position, name in enumerate(table.column_names):
-        with naming(f"column {name!r:.60}"):
-            columns.append(_series(table.select([position])))
-    return columns
+def _exported(frame: Any) -> Any:
+    if _VERSION >= (2, 2) or not any(dtype.is_nested() for dtype in frame.dtypes):
+        return frame.rechunk().to_arrow()
+    frame = pl.DataFrame({one.name: _copied(one) if one.dtype.is_nested() else one for one in frame})
+    with naming(f"Polars {pl.__version__} cannot export it; upgrade to 2.2"):
+        table = frame.rechunk().to_arrow()
+        for column in table.columns:
+            check_sizes(column)
+    return table
 
 
-def _series(single: Any) -> Any:
-    """Convert a table with one column."""
-    for field in fields_in(single.field(0)):
+def _copied(series: Any) -> Any:
+    """Copy a nested column, because Polars before 2.2 exports slices with wrong offsets."""
+    if _free_values(series) > _FREE_IN_COPY:
+        raise ValueError(f"before Polars 2.2, at most {_FREE_IN_COPY} of its values may take no space")
+    return series.gather(pl.int_range(len(series), eager=True))
+
+
+def _free_values(series: Any) -> int:
+    size = 0
+    try:
+        array = series.to_arrow()
+        size = array.get_total_buffer_size()
+        check_sizes(array)
+    except (ValueError, pa.ArrowException):  # looking inside it could abort the process
+        return sum(map(len, _levels(series))) - VALUES_PER_BYTE * max(size, int(series.estimated_size()))
+    return free_values(array)
+
+
+def _levels(series: Any) -> Iterator[Any]:
+    """Yield a series, and the values at each depth inside it."""
+    yield series
+    if isinstance(series.dtype, pl.Struct):
+        for field in series.struct.unnest():
+            yield from _levels(field)
+    elif series.dtype.is_nested():
+        lists = series.alias("values").drop_nulls()
+        yield from _levels(lists.list.explode() if isinstance(series.dtype, pl.List) else lists.arr.explode())
+
+
+def _has_text(dtype: Any) -> bool:
+    if isinstance(dtype, pl.Struct):
+        return any(_has_text(field.dtype) for field in dtype.fields)
+    return _has_text(dtype.inner) if dtype.is_nested() else isinstance(dtype, (pl.String, pl.Binary))
+
+
+def _least_bytes(value: Any) -> int:
+    """Return the size of all text and bytes. After a join, many rows share the same."""
+    frame = value.to_frame() if isinstance(value, pl.Series) else value
+    columns = [frame.to_series(at) for at, dtype in enumerate(frame.dtypes) if _has_text(dtype)]
+    with contextlib.suppress(ValueError), naming("its text"):  # encoding reports what is wrong
+        levels = [level for column in columns for level in _levels(column)]
+        texts = [level.cast(pl.Binary) for level in levels if isinstance(level.dtype, (pl.String, pl.Binary))]
+        return int(pl.concat(texts, rechunk=False).bin.size().cast(pl.UInt64).sum()) if texts else 0
+    return 0
+
+
+def _decode(stream: memoryview) -> Any:
+    table, size = decode_table(stream).replace_schema_metadata(), memory_bytes(stream)
+    if len(set(table.column_names)) < table.num_columns:
+        raise ValueError("two columns have the same name")
+    return _naming_columns(
+        lambda part: _imported(_detached(part, size)), table, table.column_names, lambda at: table.select([at])
+    )
+
+
+def _detached(table: Any, message_bytes: int) -> Any:
+    """Copy the small columns out of their message; see ``memory.py``."""
+    if not table.num_rows or not is_small_part(0, message_bytes):
+        return table
+    columns = [
+        pa.concat_arrays(column.chunks) if is_small_part(column.get_total_buffer_size(), message_bytes) else column
+        for column in table.columns
+    ]
+    return pa.table(columns, schema=table.schema)
+
+
+def _imported(table: Any) -> Any:
+    for field in (inner for column in table.schema for inner in fields_in(column)):
         kind = field.type
+        if pa.types.is_float16(kind) and not _HAS_FLOAT16:
+            raise TypeError(f"Polars {pl.__version__} lacks the type Float16; upgrade it, or convert it with cast()")
         if pa.types.is_dictionary(kind):
             is_known = pa.types.is_large_string(kind.value_type)
         else:
             is_known = any(check(kind) for check in _IS_KNOWN)
         if not is_known or not all(map(_METADATA.fullmatch, field.metadata or ())):
             raise TypeError(f"the type {kind!s:.80} or its metadata is not supported; convert it with cast()")
-    return pl.from_arrow(single).to_series().alias(single.field(0).name)
+    if not table.num_columns:
+        return pl.DataFrame()
+    names = table.column_names
+    if "" not in names:
+        return pl.from_arrow(table)
+    frame = pl.from_arrow(table.rename_columns(list(map(str, range(len(names))))))  # Polars would invent a name
+    frame.columns = names
+    return frame
 
 
 def _encode_frame(frame: Any) -> PolarsFrame:
@@ -119,7 +198,9 @@ def _encode_frame(frame: Any) -> PolarsFrame:
 
 
 def _decode_frame(sent: PolarsFrame) -> Any:
-    columns = _decode(sent["polars"]) if "polars" in sent else list(map(_from_json, columns_of(sent), sent["columns"]))
+    if "polars" in sent:
+        return _decode(sent["polars"])
+    columns = list(map(_from_json, columns_of(sent), sent["columns"]))
     by_name = {column.name: column for column in columns}  # from a list, Polars would rename a column without a name
     if len(by_name) < len(columns):
         raise ValueError("two columns have the same name")
@@ -151,7 +232,7 @@ def _spend_on(columns: Iterable[Any]) -> None:
     for series in columns:
         if series.dtype.is_nested() or series.dtype in (pl.Categorical, pl.Enum):
             with naming(f"column {series.name!r:.60}"):
-                array = _exported(series).column(0)
+                array = _exported(series.to_frame()).column(0)
                 values, repeated = values + free_values(array), repeated + repeated_bytes(array)
         else:
             values += len(series) * (1 if series.dtype == pl.Null else -VALUES_PER_BYTE)
@@ -178,9 +259,19 @@ def _frame_json(frame: Any) -> TableRows:
 
 TYPES = {
     "DataFrame": CustomType(
-        PolarsFrame, _encode_frame, _decode_frame, json=JsonForm(TableRows, _frame_json), copy=pl.DataFrame.clone
+        PolarsFrame,
+        _encode_frame,
+        _decode_frame,
+        json=JsonForm(TableRows, _frame_json),
+        copy=pl.DataFrame.clone,
+        least_bytes=_least_bytes,
     ),
     "Series": CustomType(
-        PolarsSeries, _encode_series, _decode_series, json=JsonForm(ColumnValues, _series_json), copy=pl.Series.clone
+        PolarsSeries,
+        _encode_series,
+        _decode_series,
+        json=JsonForm(ColumnValues, _series_json),
+        copy=pl.Series.clone,
+        least_bytes=_least_bytes,
     ),
 }

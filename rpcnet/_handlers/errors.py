@@ -37,8 +37,10 @@ from .asyncio.hints import HINT, lacks_asyncio
 
 _WRONG_TYPE = re.compile(
     r": (returned the wrong type: result(?:\.\w+|\[[^]]*\])*)(: expected [^;:]+?, got [A-Za-z_][\w.]*)?"
+    r"|: (returned an unsupported value: result.{,500})"
 )
-"""The path and the types in the codec's message about a result. Its other reasons may quote the value."""
+"""The path and the types in the codec's message about a result, or why it rejects a frame. Other reasons may quote
+the value."""
 
 
 def note_failure() -> None:

@@ -25,7 +25,7 @@ from rpcnet._types.annotations import Form, describe, is_stream, show, strip, un
 from rpcnet._types.arrays import read_array_type
 from rpcnet._types.constraints import is_field_info
 from rpcnet._types.custom_types import is_library_type, sent_as
-from rpcnet._types.fields import Unsupported
+from rpcnet._types.fields import Unsupported, evaluate_hints
 from rpcnet._util.checks import check_whole
 from rpcnet._util.introspection import signature_of
 from rpcnet.errors import ConfigError, Internal
@@ -158,7 +158,7 @@ def _for_one(method: Callable[..., Any]) -> Callable[..., Any]:
 def _result_annotation(method: Callable[..., Any]) -> Any:
     """Return the annotation of one result as the method itself has it; ``Any`` if it has none that can be read."""
     try:
-        found = item_annotations({"return": typing.get_type_hints(method)["return"]}, "")["return"]
+        found = item_annotations({"return": evaluate_hints(method)["return"]}, "")["return"]
         describe(found)
     except (KeyError, NameError, ConfigError, Unsupported):
         return Any

@@ -22,7 +22,6 @@ import functools
 import inspect
 import sys
 import threading
-import typing
 from collections.abc import AsyncIterable, AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
@@ -31,6 +30,7 @@ from typing import Any
 import trio
 
 from rpcnet._types.annotations import is_plain_stream, is_stream
+from rpcnet._types.fields import evaluate_hints
 from rpcnet._util.blocks import Block
 from rpcnet._util.introspection import own_annotations
 from rpcnet._util.threads import Portal, in_asyncio_task, in_event_loop, run_in_thread, run_with_portal
@@ -155,7 +155,7 @@ def _result_of(function: Callable[..., Any]) -> Any:
     """
     holder = SimpleNamespace(__annotations__={"return": own_annotations(function).get("return", Any)})
     try:
-        return typing.get_type_hints(holder, globalns=getattr(inspect.unwrap(function), "__globals__", {}))["return"]
+        return evaluate_hints(holder, globalns=getattr(inspect.unwrap(function), "__globals__", {}))["return"]
     except (TypeError, SyntaxError):
         return None  # the class decorator reports what is wrong
 

@@ -32,7 +32,7 @@ from rpcnet._types.annotations import (
     strip,
 )
 from rpcnet._types.constraints import is_dependency, is_field_info, with_constraints
-from rpcnet._types.fields import read_fields
+from rpcnet._types.fields import evaluate_hints, read_fields
 from rpcnet._util.introspection import own_annotations, signature_of
 from rpcnet.errors import ApplicationError, ConfigError
 from rpcnet.selectors import Selector
@@ -176,7 +176,7 @@ def _resolve(
 ) -> dict[str, Any]:
     holder = types.SimpleNamespace(__annotations__=own_annotations(function), __wrapped__=function)
     try:
-        hints = typing.get_type_hints(holder, localns=dict(names), include_extras=include_extras)
+        hints = evaluate_hints(holder, localns=dict(names), include_extras=include_extras)
     except NameError as error:
         word = re.compile(rf"\b{re.escape(str(error.name))}\b")
         texts = own_annotations(function).items()

@@ -15,7 +15,7 @@ import typing
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from .fields import Unsupported
+from .fields import Unsupported, evaluate_hints
 
 MAX_NESTING = 16
 """How deep type arguments may nest. A type that contains itself with ever longer arguments has no end."""
@@ -63,7 +63,7 @@ def alias_value(annotation: Any, *, include_extras: bool = False) -> Any:
     module = getattr(sys.modules.get(alias.__module__), "__dict__", {})
     try:
         holder = types.SimpleNamespace(__annotations__={"value": alias.__value__})
-        value = typing.get_type_hints(holder, module, names, include_extras=include_extras)["value"]
+        value = evaluate_hints(holder, module, names, include_extras=include_extras)["value"]
         types_of = dict(zip(parameters, arguments, strict=False))
         for parameter in parameters[len(arguments) :]:
             has_default = hasattr(parameter, "has_default") and parameter.has_default()

@@ -42,7 +42,7 @@ from rpcnet.errors import ConfigError
 from .aliases import MAX_NESTING, QUALIFIERS, filled, is_alias, nesting, unspecified, without_alias
 from .arrays import TypedArray, data_advice, read_array_type
 from .constraints import Constraint, with_constraints
-from .custom_types import CUSTOM_TYPES, is_library_type, sent_as
+from .custom_types import CUSTOM_TYPES, is_library_scalar, is_library_type, sent_as
 from .delegation import (
     OPAQUE,
     delegated,
@@ -704,6 +704,10 @@ def _with_released_unions(field: Field) -> Field:
         return sum(not is_library_type(member) for part in found for member in union_tags(part.arguments))
 
     with contextlib.suppress(ConfigError, Unsupported):
+        rest = without_opaque(field.annotation, is_library_scalar)
+        if rest is not field.annotation and rest is not OPAQUE and _without_recent(rest) is not rest:
+            # 0.5.0 sends the frames of such a field, but not its scalars.
+            field = attrs.evolve(field, annotation=rest, declared=field.declared or field.annotation)
         rest = without_opaque(field.annotation, is_library_type)
         if rest not in (field.annotation, OPAQUE, type(None)) and tagged(rest) < tagged(field.annotation):
             return attrs.evolve(field, annotation=rest, declared=field.declared or field.annotation)

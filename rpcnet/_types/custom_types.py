@@ -1,7 +1,8 @@
 """The classes that are converted to a supported type and back.
 
-``register_type`` in ``registration.py`` adds those of the application. Frames, tables and sparse matrices have
-conversions in ``_frames``, each of which is imported when an annotation first names its class.
+``register_type`` in ``registration.py`` adds those of the application. Frames, tables, sparse matrices and the scalars
+of numpy and pandas have conversions in ``_frames``, each of which is imported when an annotation first names its
+class.
 """
 
 from __future__ import annotations
@@ -18,13 +19,18 @@ from .constraints import with_constraints
 from .fields import Unsupported
 
 _SPARSE = [f"{form}_{kind}" for form in ("csr", "csc", "coo") for kind in ("array", "matrix")]
+NUMPY_SCALARS = (
+    *(f"{kind}{bits}" for kind in ("int", "uint") for bits in (8, 16, 32, 64)),
+    *("float16", "float32", "float64", "bool", "bool_"),
+)
 _LIBRARIES = {
-    "pandas": ("pandas_frames", ["DataFrame", "Series"]),
-    "polars": ("polars_frames", ["DataFrame", "Series"]),
-    "pyarrow": ("arrow_tables", ["Table"]),
-    "scipy.sparse": ("sparse_matrices", _SPARSE),
+    "numpy": dict.fromkeys(NUMPY_SCALARS, "scalars"),
+    "pandas": {"DataFrame": "pandas_frames", "Series": "pandas_frames", "Timestamp": "scalars", "Timedelta": "scalars"},
+    "polars": dict.fromkeys(["DataFrame", "Series"], "polars_frames"),
+    "pyarrow": {"Table": "arrow_tables"},
+    "scipy.sparse": dict.fromkeys(_SPARSE, "sparse_matrices"),
 }
-"""For each library: its module in ``_frames``, and its classes."""
+"""For each library: its classes, each with its module in ``_frames``."""
 WITH_JSON_FORM = ("pandas.DataFrame", "pandas.Series", "polars.DataFrame", "polars.Series")
 
 
@@ -51,6 +57,12 @@ class CustomType:
     """Quickly copies an object that a thread encodes later."""
     count_objects: Callable[[Any], int] = lambda _: 0
     """Returns how many objects ``encode`` would visit, so that the event loop does not begin a long conversion."""
+    least_bytes: Callable[[Any], int] = lambda _: 0
+    """Returns a lower bound of the encoded size. Rows can share one text, which ``encode`` would write out for each."""
+    stands_for: tuple[type, ...] = ()
+    """For an immutable scalar: the other classes that ``encode`` accepts."""
+    has_public_errors: bool = False
+    """Whether a caller may read why ``encode`` rejects a result. The application's own messages stay in its log."""
     library_name: str = ""
     """The full name of the class, such as ``pandas.Series``, if the conversion is one of ``_frames``."""
 
@@ -67,16 +79,17 @@ def library_type(name: str) -> CustomType:
     """
     library, _, short = name.rpartition(".")
     try:
-        found: CustomType = importlib.import_module(f"rpcnet._frames.{_LIBRARIES[library][0]}").TYPES[short]
+        found: CustomType = importlib.import_module(f"rpcnet._frames.{_LIBRARIES[library][short]}").TYPES[short]
     except (ImportError, AttributeError) as error:
         extra = library.partition(".")[0].removeprefix("py")
         raise Unsupported(f"it needs the packages of rpcnet's extra '{extra}' ({error})") from None
-    return attrs.evolve(found, library_name=name)
+    return attrs.evolve(found, library_name=name, has_public_errors=True)
 
 
 def _library_name(cls: type) -> str:
-    for library, (_, names) in _LIBRARIES.items():
-        if cls.__name__ in names and getattr(sys.modules.get(library), cls.__name__, None) is cls:
+    for library, names in _LIBRARIES.items():
+        is_candidate = cls.__name__ in names and cls.__module__.startswith(library)  # numpy 1 warns about `np.bool`
+        if is_candidate and getattr(sys.modules.get(library), cls.__name__, None) is cls:
             return f"{library}.{cls.__name__}"
     return ""
 
@@ -86,6 +99,14 @@ def is_library_type(annotation: Any) -> bool:
     if not isinstance(annotation, type):
         return False
     return bool(CUSTOM_TYPES[annotation].library_name if annotation in CUSTOM_TYPES else _library_name(annotation))
+
+
+def is_library_scalar(annotation: Any) -> bool:
+    """Return whether an annotation is a scalar of numpy or pandas that ``_frames`` converts."""
+    if not is_library_type(annotation):
+        return False
+    library, _, short = _library_name(annotation).rpartition(".")
+    return _LIBRARIES[library][short] == "scalars"
 
 
 def sent_as(annotation: Any) -> Any | None:
@@ -112,5 +133,9 @@ def _secret(cls: type) -> CustomType:
 
 
 def custom_type_of(value: object) -> CustomType | None:
-    """Return the conversion for an object of a registered class or of a subclass; None for other objects."""
-    return next(filter(None, map(CUSTOM_TYPES.get, type(value).__mro__)), None) if CUSTOM_TYPES else None
+    """Return the conversion for an object of a registered class or of a subclass; None for other objects.
+
+    Scalars count as other objects, because they are also valid where the annotation names their builtin.
+    """
+    found = next(filter(None, map(CUSTOM_TYPES.get, type(value).__mro__)), None) if CUSTOM_TYPES else None
+    return None if found is None or found.stands_for else found

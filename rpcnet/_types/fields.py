@@ -10,9 +10,12 @@ The rules of this file:
 from __future__ import annotations
 
 import collections
+import contextlib
 import dataclasses
 import functools
 import inspect
+import sys
+import threading
 import types
 import typing
 import weakref
@@ -184,6 +187,27 @@ def read_fields(cls: type) -> Mapping[str, Field]:
     return fields
 
 
+def evaluate_hints(holder: Any, *arguments: Any, **options: Any) -> dict[str, Any]:
+    """Return ``typing.get_type_hints(...)``, in which ``pd.Series[float]`` means ``pd.Series``.
+
+    That class is only generic for type checkers, so it is made subscriptable while the annotations are evaluated.
+    """
+    try:
+        return typing.get_type_hints(holder, *arguments, **options)
+    except TypeError:
+        series = getattr(sys.modules.get("pandas"), "Series", None)
+        if series is None:
+            raise
+    with _SUBSCRIPTING, contextlib.ExitStack() as stack:
+        if not hasattr(series, "__class_getitem__"):
+            series.__class_getitem__ = classmethod(lambda cls, _: cls)
+            stack.callback(delattr, series, "__class_getitem__")
+        return typing.get_type_hints(holder, *arguments, **options)
+
+
+_SUBSCRIPTING = threading.RLock()
+
+
 def type_hints(cls: type, *, include_extras: bool = False) -> dict[str, Any]:
     """Return the resolved annotations of a class.
 
@@ -191,7 +215,7 @@ def type_hints(cls: type, *, include_extras: bool = False) -> dict[str, Any]:
         Unsupported: one of them contains an undefined name.
     """
     try:
-        return typing.get_type_hints(cls, include_extras=include_extras)
+        return evaluate_hints(cls, include_extras=include_extras)
     except NameError as error:
         raise Unsupported(f"{cls.__name__} names {error.name!r}, which is not defined at module level") from None
 

@@ -20,6 +20,9 @@ class Job:
     source: str | pd.DataFrame
     words: list[str] | NDArray[np.str_]
     options: dict[str, int] | pd.DataFrame
+    day: str | pd.Timestamp = "today"
+    share: float | np.float32 = 0.5
+    size: str | np.int64 = "large"
 
 
 @dataclasses.dataclass
@@ -30,6 +33,7 @@ class Part:
 class Options(TypedDict):
     frame: NotRequired[pd.DataFrame]
     series: pd.Series | None
+    count: NotRequired[np.int64]
 
 
 class Report(pydantic.BaseModel, arbitrary_types_allowed=True):
@@ -39,6 +43,7 @@ class Report(pydantic.BaseModel, arbitrary_types_allowed=True):
     frame: pd.DataFrame | None = None
     either: pd.DataFrame | pd.Series | None = None
     frames: list[pd.DataFrame] = []
+    at: pd.Timestamp | None = None
     labels: NDArray[np.object_] | None = None
 
 

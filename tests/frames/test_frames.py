@@ -225,12 +225,8 @@ def test_the_receiver_rejects_what_is_unsafe_to_use():
             codec_of(cls).decode_arguments(encoded(data, Any))
 
 
-needs_polars_2 = pytest.mark.skipif(pl.__version__.startswith("1."), reason="Polars 1 cannot export some of these")
-
-
-@needs_polars_2
 def test_slices_of_nested_polars_columns_arrive():
-    rows = [{"a": row, "b": [{"c": str(row)}, None]} if row % 3 else None for row in range(20)]
+    rows = [{"a": row, "b": [{"c": str(row)}, None], "d": {"e": row}} if row % 3 else None for row in range(20)]
     pairs = [[row, row] if at % 4 else None for at, row in enumerate(rows)]
     numbers = pl.Series([[at, None] if at % 4 else None for at in range(20)], dtype=pl.Array(pl.Int8, 2))
     structs = pl.Series(rows)
@@ -242,7 +238,22 @@ def test_slices_of_nested_polars_columns_arrive():
         numbers,
     ):
         for start, stop in itertools.product((0, 1, 8, 9), (10, 20)):
-            assert arrived(series[start:stop]).to_list() == series.to_list()[start:stop]
+            assert_arrives_unless_polars_is_old(series[start:stop], series.to_list()[start:stop])
+
+
+def assert_arrives_unless_polars_is_old(series, cells):
+    try:
+        outcome = arrived(series).to_list()
+    except rpcnet.InvalidArgument as error:
+        outcome = str(error)
+    assert outcome == cells or (pl.__version__.startswith("1.") and "cannot export it" in outcome)
+
+
+def test_slices_of_lists_of_arrays_do_not_change():
+    cells = [[[at, None], None, [at, -at]] if at % 3 else None for at in range(12)]
+    series = pl.Series(cells, dtype=pl.List(pl.Array(pl.Int8, 2)))
+    for start in range(12):
+        assert_arrives_unless_polars_is_old(series[start : start + 1], cells[start : start + 1])
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the memory limit needs Linux")
@@ -364,10 +375,15 @@ def test_libraries_are_imported_on_demand_and_a_registration_wins():
     assert "extra 'polars'" in run("-c", PROGRAM)
 
 
-def test_fields_that_worked_without_their_frames_still_work_with_that_release(tmp_path):
-    unpack_release("cb6e9977", tmp_path)
+@pytest.mark.parametrize(
+    ("release", "program"),
+    [("cb6e9977", "_two_versions.py"), ("90f23570", "_two_versions.py"), ("90f23570", "_frames_between_versions.py")],
+    ids=["fields without their frames, 0.4.0", "fields without their scalars, 0.5.0", "frames, 0.5.0"],
+)
+def test_values_cross_to_a_release_and_back(tmp_path, release, program):
+    unpack_release(release, tmp_path)
     folders = [tmp_path, Path(rpcnet.__file__).parents[1]]
-    command = [sys.executable, Path(__file__).with_name("_two_versions.py")]
+    command = [sys.executable, Path(__file__).with_name(program)]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
     with (
         subprocess.Popen(command, env=os.environ | {"PYTHONPATH": str(folders[0])}, **pipes) as old,

@@ -9,25 +9,32 @@ from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.models import explain
 
 from .bulky import Bulky
-from .cbor import MessageSizer
+from .cbor import MessageSizer, TooLarge
 from .scalars import Conversion, Mismatch
+
+
+class UnsupportedValue(Mismatch):
+    """A conversion of ``_frames`` rejects a value. Unlike the application's messages, the caller may read this."""
 
 
 def custom_conversion(cls: type, sent_as: Conversion, sizer: MessageSizer) -> Conversion:
     """Return the conversion of a registered class. ``decode`` only gets values that ``sent_as`` has checked."""
     custom, name = CUSTOM_TYPES[cls], cls.__name__
+    accepted, refusal = (cls, *custom.stands_for), UnsupportedValue if custom.has_public_errors else Mismatch
     if custom.is_secret:
         sent_as = concealed(sent_as, f"the content of a {name}")
 
     def pack(value: Any) -> Any:
-        if not isinstance(value, cls):
+        if not isinstance(value, accepted):
             raise Mismatch.of(name, value)
         if custom.count_objects(value) > sizer.max_count:
             raise Bulky
+        if custom.least_bytes(value) > sizer.max_bytes:
+            raise TooLarge
         try:
             encoded = custom.encode(value)
         except Exception as error:  # noqa: BLE001 - code of the application
-            raise Mismatch(f"the {name} cannot be sent: {explain(error)[1]}") from None
+            raise refusal(f"the {name} cannot be sent: {explain(error)[1]}") from None
         return sent_as.pack(encoded)
 
     def unpack(value: Any, _: Any) -> Any:

@@ -30,6 +30,8 @@ from .ownership import ownership
 _CONTAINERS = frozenset({list, dict, set, *COLLECTIONS})
 _FEW_ELEMENTS = 1000
 _OUTER_DEPTH = 12
+_MOST_TEXT_BYTES = 128 << 20
+"""A frame with more text is not encoded to copy it, because it probably exceeds the limit of a message."""
 _OUTER_BUDGET, _COPY_COST = 10_000_000, 500
 """In elements of a list that are copied; each container or object takes about as long as 500."""
 
@@ -119,6 +121,8 @@ class _DeepCopy:
         """Copy an object through what it is sent as, if possible: ``deepcopy`` takes all of a tensor's storage."""
         if custom.count_objects(value) > self._elements:
             raise Bulky
+        if custom.least_bytes(value) > _MOST_TEXT_BYTES:
+            return _copy_or_keep(copy.deepcopy, value)
         outer, self._copy_buffer = self._copy_buffer, own_copy  # `decode` may write to them
         try:
             sent = custom.encode(value)

@@ -28,6 +28,7 @@ from rpcnet.service import MethodDefinition
 
 from .bulky import BULKY_BYTES, Bulky, TooManyValues, is_out_of_memory
 from .cbor import CBOR_ERRORS, LARGE, MessageSizer, TooLarge, reason, size_advice
+from .custom import UnsupportedValue
 from .native import DECLINING, Native, decode_long
 from .scalars import Conversion, Mismatch
 from .shared_parts import SHARED_BYTES, join_arguments, with_shared_parts
@@ -187,7 +188,8 @@ class ResultCodec(ValueCodec):
 
     def _unsent(self, error: BaseException, packed: Any) -> Exception:
         if isinstance(error, Mismatch):
-            problem = f"the wrong type: result{error.path}: {error.problem}"
+            what = "an unsupported value" if isinstance(error, UnsupportedValue) else "the wrong type"
+            problem = f"{what}: result{error.path}: {error.problem}"
         else:
             problem = f"a value that cannot be sent: {reason(error)}"
         return self._exhausted("result", error) or TypeError(f"{self._name}: returned {problem}")

@@ -16,6 +16,7 @@ from _contracts import LIMIT, NATIVE
 from numpy.typing import NDArray
 
 import rpcnet
+from rpcnet._core.codec import private_copies
 from rpcnet._core.codec.bulky import Bulky
 from rpcnet._core.codec.method_codec import compile_method
 from rpcnet._core.codec.private_copies import copy_of_arguments
@@ -216,3 +217,14 @@ def test_a_frame_is_named_in_its_schema_and_copied_for_a_thread(monkeypatch):
     assert captured.inner == 1
     with pytest.raises(Bulky):
         codec_of(cls).encode_result(frame, may_block=False)
+
+
+def test_a_frame_that_is_known_to_be_too_large_is_never_encoded(monkeypatch):
+    cls, encoded = type("Frame", (Wrapper,), {}), []
+    monkeypatch.setitem(CUSTOM_TYPES, cls, CustomType(int, encoded.append, cls, least_bytes=lambda _: 1 << 40))
+    with pytest.raises(rpcnet.ResourceExhausted, match="result has more than"):
+        codec_of(cls).encode_result(cls(1))
+    frame = cls([1])
+    made = private_copies._DeepCopy(id, may_block=True).of(frame)
+    frame.inner.clear()
+    assert (made.inner, encoded) == ([1], [])

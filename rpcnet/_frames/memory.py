@@ -1,0 +1,59 @@
+"""Decides which columns stay in the memory of the message in which they arrived.
+
+That saves a copy, but a column that the program keeps then keeps the whole message. So a column only stays if it is a
+large part of it.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+_MOST_KEPT = 8
+"""A column keeps at most this many times its own size."""
+_LEAST_MESSAGE_BYTES = 64 << 10
+"""In a shorter message, copies cost more than they free."""
+
+
+def is_small_part(size: int, message_bytes: int) -> bool:
+    """Return whether a column of some size should be copied out of its message."""
+    return message_bytes > max(_MOST_KEPT * size, _LEAST_MESSAGE_BYTES)
+
+
+def detached(array: Any) -> Any:
+    """Return an array, or its copy if it would keep far more memory than it uses."""
+    return array.copy() if is_small_part(array.nbytes, memory_bytes(array)) else array
+
+
+def memory_bytes(buffer: Any) -> int:
+    """Return the size of the memory that an array or a memoryview keeps."""
+    owner = _owner(buffer)
+    return int(owner.nbytes if isinstance(owner, np.ndarray) else memoryview(owner).nbytes)
+
+
+def stacked(arrays: list[Any]) -> Any:
+    """Return arrays of one length and dtype as the rows of one. It is a view if they are evenly spaced in a message."""
+    first = arrays[0]
+    if len(arrays) == 1:
+        return detached(first)[None]
+    owner = _owner(first)
+    if isinstance(owner, bytearray) and all(_owner(one) is owner and one.flags.c_contiguous for one in arrays):
+        memory = np.frombuffer(owner, np.uint8)
+        starts = [one.ctypes.data - memory.ctypes.data for one in arrays]
+        step = starts[1] - starts[0]
+        if step >= first.nbytes > 0 and starts == list(range(starts[0], starts[-1] + 1, step)):
+            shape, strides = (len(arrays), len(first)), (step, first.itemsize)
+            return detached(np.ndarray(shape, first.dtype, memory, starts[0], strides))
+    return np.array(arrays, first.dtype)
+
+
+def _owner(buffer: Any) -> Any:
+    """Return the object whose memory an array or a memoryview uses."""
+    while True:
+        if isinstance(buffer, memoryview):
+            buffer = buffer.obj
+        elif isinstance(buffer, np.ndarray) and isinstance(buffer.base, (np.ndarray, memoryview, bytes, bytearray)):
+            buffer = buffer.base
+        else:
+            return buffer

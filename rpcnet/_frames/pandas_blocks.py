@@ -1,0 +1,82 @@
+"""Gives a frame that arrives the blocks of the one that was sent, as pickle does.
+
+pandas keeps columns of one dtype together in blocks of two dimensions. Programs notice that: ``frame.values`` is only a
+view of a single block, and operations on rows or groups take time for each block.
+
+pandas has no public API that reads blocks. Each use of its internals here has a fallback, which is only slower, or
+joins all columns of a dtype.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import Any
+
+import numpy as np
+import pandas as pd
+
+from .memory import stacked
+
+MAX_BLOCKS = 50
+"""With more, a frame arrives with one block for each dtype: pandas is slow with many, and warns above 100."""
+_IS_PANDAS_2 = pd.__version__.startswith("2.")
+_UNITS = ("s", "ms", "us", "ns")
+
+
+def column_arrays(frame: Any) -> list[Any]:
+    """Return the values of each column."""
+    try:
+        return list(frame._iter_column_arrays())  # noqa: SLF001 - a Series for each would take longer than all the rest
+    except AttributeError:
+        return [column for _, column in frame.items()]
+
+
+def column_dtypes(frame: Any) -> Any:
+    """Return the dtype of each column."""
+    try:
+        return frame._mgr.get_dtypes()  # noqa: SLF001 - `dtypes` would create a Series
+    except AttributeError:
+        return frame.dtypes.to_numpy()
+
+
+def block_numbers(frame: Any, dtypes: Any) -> list[int] | None:
+    """Return the number of each column's block, from the left; None if the receiver should join them by dtype."""
+    try:
+        blocks = frame._mgr.blknos.tolist()  # noqa: SLF001 - see above
+    except AttributeError:
+        return None
+    plain = {block: dtype for block, dtype in zip(blocks, dtypes, strict=True) if isinstance(dtype, np.dtype)}
+    if len(plain) > MAX_BLOCKS or len(set(plain.values())) == len(plain):
+        return None
+    numbers = {block: number for number, block in enumerate(plain)}
+    return [numbers.get(block, 0) for block in blocks]  # a column of another kind always has its own
+
+
+def frame_of(columns: list[Any], numbers: list[Any] | None, index: Any, labels: Any) -> Any:
+    """Return a frame. The caller must check the lengths of the columns, which pandas does not do here."""
+    if numbers is None:
+        numbers = [0] * len(columns)
+    elif len(numbers) != len(columns) or not all(type(one) is int and 0 <= one < MAX_BLOCKS for one in numbers):
+        raise ValueError("its blocks are malformed")
+    columns = list(map(_in_supported_unit, columns))
+    places: dict[Any, list[int]] = {}
+    for place, (number, column) in enumerate(zip(numbers, columns, strict=True)):
+        places.setdefault((number, column.dtype.str) if type(column) is np.ndarray else place, []).append(place)
+    blocks = [(_block([columns[place] for place in group]), np.array(group, np.intp)) for group in places.values()]
+    if not _IS_PANDAS_2:
+        return import_module("pandas.api.internals").create_dataframe_from_blocks(blocks, index, labels)
+    internals = import_module("pandas.core.internals")  # those of pandas 2 no longer change
+    made = [internals.api.make_block(values, group, ndim=2) for values, group in blocks]
+    return pd.DataFrame._from_mgr(internals.BlockManager(made, [labels, index]), [labels, index])  # noqa: SLF001
+
+
+def _in_supported_unit(column: Any) -> Any:
+    """Convert or reject times that a block cannot hold, as the constructor of a frame does."""
+    if type(column) is not np.ndarray or column.dtype.kind not in "mM":
+        return column
+    unit, count = np.datetime_data(column.dtype)
+    return column if unit in _UNITS and count == 1 and column.dtype.isnative else np.array(pd.Series(column))
+
+
+def _block(columns: list[Any]) -> Any:
+    return stacked(columns) if type(columns[0]) is np.ndarray else columns[0]

@@ -1,0 +1,65 @@
+"""The scalars of numpy and pandas as annotations. Each is sent as the equal builtin, and accepts that too."""
+
+from __future__ import annotations
+
+import datetime as dt
+import math
+import sys
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from rpcnet._types.custom_types import NUMPY_SCALARS, CustomType
+
+
+def _number(cls: Any, value: Any) -> Any:
+    """Return a number as a scalar of numpy, which would wrap around or become infinite if it is too large."""
+    if issubclass(cls, np.integer):
+        limits = np.iinfo(cls)
+        if not limits.min <= value <= limits.max:
+            raise ValueError(f"it must be between {limits.min} and {limits.max}")
+        return cls(value)
+    with np.errstate(over="ignore"):
+        number = cls(value)
+    if math.isinf(number) and not math.isinf(value):
+        raise ValueError("it is too large")
+    return number
+
+
+def _builtin_number(cls: Any, value: Any) -> Any:
+    plain = value.item() if isinstance(value, np.generic) else value
+    if type(plain) is bool and cls is not np.bool_:
+        raise TypeError("it is a bool")
+    _number(cls, plain)
+    return plain
+
+
+def _number_type(cls: Any) -> CustomType:
+    accepted = {bool: (bool,), int: (int, np.integer), float: (float, int, np.floating, np.integer)}
+    builtin = type(cls(0).item())
+    return CustomType(builtin, partial(_builtin_number, cls), partial(_number, cls), stands_for=accepted[builtin])
+
+
+def _builtin_time(value: Any) -> Any:
+    if value is sys.modules["pandas"].NaT:
+        raise ValueError("it is NaT; send None, and allow that in the annotation")
+    if getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0):
+        raise ValueError("its nanoseconds would be lost; use round('us'), or send a Series")
+    convert = getattr(value, "to_pydatetime", None) or getattr(value, "to_pytimedelta", None)
+    return value if convert is None else convert()
+
+
+def _time_type(name: str, builtin: type) -> CustomType:
+    def decode(value: Any) -> Any:
+        return getattr(sys.modules["pandas"], name)(value)  # an annotation has named it, so pandas is imported
+
+    return CustomType(builtin, _builtin_time, decode, stands_for=(builtin,))
+
+
+TYPES = {
+    **{name: _number_type(getattr(np, name)) for name in NUMPY_SCALARS if not name.startswith("bool")},
+    np.bool_.__name__: _number_type(np.bool_),
+    "Timestamp": _time_type("Timestamp", dt.datetime),
+    "Timedelta": _time_type("Timedelta", dt.timedelta),
+}
