@@ -36,6 +36,7 @@ from ._services.definitions import (
     ServiceDefinition,
     Shape,
     asyncio_services,
+    declared_services,
     service_functions,
 )
 from ._services.direct import direct, is_covered, written
@@ -337,6 +338,7 @@ def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: A
         chosen, version, types.MappingProxyType(methods), cls, asyncio, enter, periodic, concurrency=concurrency
     )
     setattr(cls, _DEFINITION, declared)
+    declared_services.add(cls)
     return cls
 
 

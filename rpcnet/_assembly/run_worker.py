@@ -22,14 +22,19 @@ import sys
 import threading
 import traceback
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 if __name__ == "__main__":
     gc.disable()  # it would slow down these imports, and find nothing to free
 
+from outcome import Error, Outcome
+
 from rpcnet._assembly.worker_process import WorkerProcessAssembly, services_of_pool
 from rpcnet._handlers.processes.claims import ClaimHolder
+from rpcnet._handlers.processes.exiting import exit_without_main_thread, release
+from rpcnet._handlers.processes.homes import Homes, wants_main_thread
 from rpcnet._handlers.processes.logs import printable, send_log
 from rpcnet._handlers.processes.process_socket import (
     OLDEST_NODE_VERSION,
@@ -39,7 +44,7 @@ from rpcnet._handlers.processes.process_socket import (
     ProcessSocket,
     message_of,
 )
-from rpcnet._handlers.serving_loop import run_serving
+from rpcnet._handlers.serving_loop import needs_asyncio_loop, run_serving
 from rpcnet._services.application import (
     ApplicationConfigError,
     ApplicationFailure,
@@ -55,6 +60,7 @@ from rpcnet._util.hidden import Hidden
 from rpcnet._util.logs import configure_logs
 from rpcnet._util.middleware import sole_error
 from rpcnet._util.terminal import detach_closed_terminal
+from rpcnet._util.trio_internals import keep_forever
 from rpcnet.errors import ConfigError
 
 log = logging.getLogger("rpcnet.node")
@@ -70,6 +76,7 @@ def main(arguments: Sequence[str]) -> int:
     for descriptor in descriptors:
         os.set_inheritable(descriptor, False)  # noqa: FBT003 - positional only
     sock, log_socket = (ProcessSocket(socket.socket(fileno=each), waits=True) for each in descriptors[:2])
+    keep_forever((sock, log_socket))  # they close with the process, without a ResourceWarning
     settings = _receive_settings(sock)
     if settings is None or not _agree_on_version(sock, settings):
         return 1
@@ -77,19 +84,52 @@ def main(arguments: Sequence[str]) -> int:
     configure_logs(settings["rpc"]["log_metadata"])
     send_log(log_socket, settings["log_levels"])
     sys.breakpointhook = _skip_breakpoint
+    services: list[object] = []
+    code = _run_application(app, settings, sock, descriptors[2:], services)
+    release(services)
+    return code
+
+
+def _run_application(
+    app: str, settings: Mapping[str, Any], sock: ProcessSocket, descriptors: Sequence[int], services: list[object]
+) -> int:
+    """Import and serve the application, add its objects to a list, and return the exit code."""
+    homes = Homes()
+
+    async def serve() -> None:
+        services.extend(await services_of_pool(app, found, settings["arguments"], homes))
+        assembly = WorkerProcessAssembly(services, settings, sock, ClaimHolder(descriptors[0]), homes)
+        start_default_log()
+        await assembly.run(*descriptors[1:3])
+
     try:
         with settings["inheritance"].applied():
             found = import_pool(app, settings["inheritance"].script)
-        serve = partial(_serve, app, found, settings, sock, descriptors[2:])
-        run_serving(serve, found, _early_middleware(settings))
-    except (ApplicationConfigError, ConfigError) as error:
-        sock.tell(Message.FAILED, (True, printable(error)))
+        middleware = _early_middleware(settings)
+        run_loop = partial(run_serving, serve, found, middleware)
+        if wants_main_thread(found) and not needs_asyncio_loop(found, middleware):
+            homes.run_loop_aside(run_loop, lambda outcome: exit_without_main_thread(_code_of(outcome, sock)))
+        else:
+            run_loop()
     except Exception as error:  # noqa: BLE001 - from the application
+        _report_failure(error, sock)
+        return 1
+    return 0
+
+
+def _code_of(outcome: Outcome[None], sock: ProcessSocket) -> int:
+    if isinstance(outcome, Error):
+        with suppress(OSError):
+            _report_failure(outcome.error, sock)
+    return int(isinstance(outcome, Error))
+
+
+def _report_failure(error: BaseException, sock: ProcessSocket) -> None:
+    if isinstance(error, (ApplicationConfigError, ConfigError)):
+        sock.tell(Message.FAILED, (True, printable(error)))
+    else:
         text = str(error) if isinstance(error, ApplicationFailure) else users_traceback(sole_error(error))
         sock.tell(Message.FAILED, (False, f"has failed:\n{printable(text)}"))
-    else:
-        return 0
-    return 1
 
 
 def _agree_on_version(sock: ProcessSocket, settings: Mapping[str, Any]) -> bool:
@@ -106,15 +146,6 @@ def _early_middleware(settings: Mapping[str, Any]) -> list[object]:
     """Import the middleware that can decide about the event loop. A single name may rely on the factory having run."""
     lists = [settings[key] for key in ("middleware", "client_middleware") if isinstance(settings[key], list)]
     return [import_named(name) for names in lists for name in names]
-
-
-async def _serve(
-    app: str, found: object, settings: Mapping[str, Any], sock: ProcessSocket, descriptors: Sequence[int]
-) -> None:
-    services = await services_of_pool(app, found, settings["arguments"])
-    assembly = WorkerProcessAssembly(services, settings, sock, ClaimHolder(descriptors[0]))
-    start_default_log()
-    await assembly.run(*descriptors[1:3])
 
 
 def _disregard_signals() -> None:

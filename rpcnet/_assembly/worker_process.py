@@ -19,6 +19,7 @@ from rpcnet._handlers.handlers import Handler
 from rpcnet._handlers.processes.app_metrics import AppMetrics, Family
 from rpcnet._handlers.processes.claims import ClaimHolder
 from rpcnet._handlers.processes.described import Described, describe
+from rpcnet._handlers.processes.homes import Homes
 from rpcnet._handlers.processes.json_descriptions import JsonDescriber
 from rpcnet._handlers.processes.logs import log_for_node, offer_own_log
 from rpcnet._handlers.processes.process_socket import Message, ProcessSocket
@@ -29,7 +30,7 @@ from rpcnet._handlers.service_lifetimes import ServiceLifetimes
 from rpcnet._json.app_arguments import converted_arguments
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.security.identity import import_security
-from rpcnet._services.application import import_middleware, make_services
+from rpcnet._services.application import Arguments, import_middleware, make_services
 from rpcnet._services.code import code_of, stamps
 from rpcnet._util.app_context import AppContext, app_context
 from rpcnet._util.context import logged_as, own_node
@@ -49,10 +50,18 @@ _COMPARES_SEEDS_SINCE = 3
 """A ``SOCKET_VERSION``."""
 
 
-async def services_of_pool(app: str, found: object, arguments: Hidden[bytes]) -> list[object]:
+async def services_of_pool(
+    app: str, found: object, arguments: Hidden[bytes], homes: Homes | None = None
+) -> list[object]:
     """Create the service objects of a pool, given its application's name, that object and its pickled arguments."""
-    given = Hidden(pickle.loads(arguments.reveal()))  # noqa: S301 - from the node, which has started this process
-    return await make_services(app, found, converted_arguments(app, found, given))
+
+    def load() -> Arguments:
+        given = Hidden(pickle.loads(arguments.reveal()))  # noqa: S301 - from the node, which has started this process
+        return converted_arguments(app, found, given)
+
+    if homes is None:
+        return await make_services(app, found, load())
+    return await make_services(app, found, homes.in_main_thread(load), homes.create)
 
 
 class ParentNode:
@@ -118,24 +127,31 @@ class WorkerProcessAssembly:
         settings: the argument of ``Message.START``, with the credentials in a ``Hidden``.
         sock: the connection with the node.
         claims: says which calls the node has taken back.
+        homes: the threads of the services.
     """
 
     def __init__(
-        self, services: Sequence[object], settings: Mapping[str, Any], sock: ProcessSocket, claims: ClaimHolder
+        self,
+        services: Sequence[object],
+        settings: Mapping[str, Any],
+        sock: ProcessSocket,
+        claims: ClaimHolder,
+        homes: Homes,
     ) -> None:
         self._services, self._socket = services, sock
         self._name = settings["name"]
         self._node_compares_seeds = settings["version"] >= _COMPARES_SEEDS_SINCE
         self._exit_timeout: float = settings["drain_timeout"]
         self._config = config = RpcConfig(**settings["rpc"])
-        self._client_middleware = import_middleware(settings["client_middleware"])
+        self._client_middleware = homes.in_main_thread(lambda: import_middleware(settings["client_middleware"]))
         self._draining, self._node_runs = trio.Event(), trio.Event()
         self._health = HealthState(lambda: self._draining)
         self._node = ParentNode(self._health)
         self._about_node: Mapping[str, Any] = settings["node"]
         self._services_of_node: list[str] = []
         self._host = host = _ProcessCallHost(self._node, lambda _: None, lambda: self._draining, config)
-        self._table = HandlerTable(services, config, host, import_middleware(settings["middleware"]), is_complete=False)
+        middleware = homes.in_main_thread(lambda: import_middleware(settings["middleware"]))
+        self._table = HandlerTable(services, config, host, middleware, is_complete=False, home_of=homes.home_of)
         self._health.know(self._table.service_names)
         wear = Wear(settings["max_calls"], settings["max_memory_bytes"], lambda *why: sock.tell(Message.WORN_OUT, why))
         self._server = ProcessServer(sock, claims, self._table, config, self._take, wear=wear)

@@ -48,7 +48,7 @@ class ServiceLifetimes:
     def __init__(
         self, services: Sequence[object], table: HandlerTable, around: Sequence[AbstractAsyncContextManager[Any]] = ()
     ) -> None:
-        own = [lifetime for lifetime in map(_lifetime, services) if lifetime is not None]
+        own = [lifetime for each in services if (lifetime := _lifetime(each, table)) is not None]
         if table.loaded:
             own = [table.loaded.running(), self._reporting(), *own, table.loaded.closing_unused()]
         self._managers = [*([] if table.asyncio is None else [table.asyncio.open()]), *around, *own]
@@ -177,8 +177,8 @@ class ServiceLifetimes:
             on_crash(_as_exception(failure))
 
 
-def _lifetime(service: object) -> AbstractAsyncContextManager[Any] | None:
-    lifetime = lifetime_of(service)
+def _lifetime(service: object, table: HandlerTable) -> AbstractAsyncContextManager[Any] | None:
+    lifetime = lifetime_of(service, table.home_of(service))
     if lifetime is service and definition_of(service).asyncio:
         from rpcnet._asyncio.serving import entered_in_asyncio  # noqa: PLC0415 - Trio programs do not import asyncio
 

@@ -23,11 +23,16 @@ def run_serving(main: Callable[[], Awaitable[T]], application: object, middlewar
             asyncio if any asyncio service has been declared.
         middleware: middleware, or lists of it, which may need asyncio too.
     """
-    if not (_needs_asyncio(application) or _is_for_asyncio(middleware)):
+    if not needs_asyncio_loop(application, middleware):
         return trio.run(without_asyncio, main)
     from rpcnet._asyncio.program import run_as_guest  # noqa: PLC0415 - Trio programs do not import asyncio
 
     return run_as_guest(main)
+
+
+def needs_asyncio_loop(application: object, middleware: Sequence[object]) -> bool:
+    """Return whether :func:`run_serving` would use asyncio."""
+    return _needs_asyncio(application) or _is_for_asyncio(middleware)
 
 
 def _is_for_asyncio(middleware: object) -> bool:

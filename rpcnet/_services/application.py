@@ -45,6 +45,8 @@ _RULE = (
 Arguments = Hidden[Mapping[str, object]]
 """Those of an application, by name. They may contain passwords."""
 _NO_ARGUMENTS: Arguments = Hidden(MappingProxyType({}))
+Create = Callable[[object, Callable[[], Any]], Any]
+"""Takes a class or a function and a call of it, makes that call in the right thread, and returns its result."""
 _imports: list[str] = []
 """The modules of the application that are being imported."""
 
@@ -177,13 +179,24 @@ def _import(name: str) -> ModuleType:
         raise
 
 
-async def make_application(spec: str, found: object, arguments: Arguments = _NO_ARGUMENTS) -> Server | list[object]:
+def _create_here(_: object, call: Callable[[], Any]) -> Any:
+    return call()
+
+
+def _called(maker: Callable[..., Any], arguments: Arguments, create: Create) -> Any:
+    return create(maker, lambda: maker(**arguments.reveal()))
+
+
+async def make_application(
+    spec: str, found: object, arguments: Arguments = _NO_ARGUMENTS, create: Create = _create_here
+) -> Server | list[object]:
     """Return the server or the service objects that an application object provides; functions are called.
 
     Args:
         spec: the name that the user gave, for messages.
         found: the result of :func:`import_application`.
         arguments: for a class or a function, by name; :func:`parameter_for` has accepted each.
+        create: calls the classes and the function.
 
     Raises:
         ApplicationConfigError: it cannot be served.
@@ -192,7 +205,7 @@ async def make_application(spec: str, found: object, arguments: Arguments = _NO_
     if _is_function(found):
         _check_required(f"{spec}: the function", found, arguments)
         with _users_code():
-            found = found(**arguments.reveal())
+            found = _called(found, arguments, create)
             if inspect.isawaitable(found):
                 found = await found
         spec, arguments = f"{spec}()", _NO_ARGUMENTS
@@ -201,13 +214,13 @@ async def make_application(spec: str, found: object, arguments: Arguments = _NO_
     if isinstance(found, Sequence) and not isinstance(found, (str, bytes)) and not _is_service(found):
         if not found:
             raise ApplicationConfigError(f"{spec}: is empty: {_RULE}")
-        return [_service(f"{spec}[{number}]", each) for number, each in enumerate(found)]
-    return [_service(spec, found, arguments)]
+        return [_service(f"{spec}[{number}]", each, _NO_ARGUMENTS, create) for number, each in enumerate(found)]
+    return [_service(spec, found, arguments, create)]
 
 
-async def make_services(spec: str, found: object, arguments: Arguments) -> list[object]:
+async def make_services(spec: str, found: object, arguments: Arguments, create: Create | None = None) -> list[object]:
     """Return the service objects of an application for worker processes; see :func:`make_application`."""
-    made = await make_application(spec, found, arguments)
+    made = await make_application(spec, found, arguments, create or _create_here)
     if not isinstance(made, list):
         raise ApplicationConfigError(
             f"{spec}: is a {type(made).__name__}, but worker processes run services; give it a ProcessPool as a service"
@@ -274,7 +287,7 @@ def parameter_for(spec: str, found: object, name: str) -> inspect.Parameter:
     return parameter
 
 
-def _service(origin: str, found: object, arguments: Arguments = _NO_ARGUMENTS) -> object:
+def _service(origin: str, found: object, arguments: Arguments, create: Create) -> object:
     if type(found).__module__ == "rpcnet._asyncio.managers":
         raise ApplicationConfigError(
             f"{origin}: is for an asyncio program of your own; pass an rpcnet.Node or an rpcnet.Server with the same "
@@ -291,7 +304,7 @@ def _service(origin: str, found: object, arguments: Arguments = _NO_ARGUMENTS) -
         raise ApplicationConfigError(f"{origin}: the class {found.__name__} is only a contract: {_RULE}")
     _check_required(f"{origin}: the class {found.__name__}", found, arguments)
     with _users_code():
-        return found(**arguments.reveal())
+        return _called(found, arguments, create)
 
 
 def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:

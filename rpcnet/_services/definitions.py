@@ -24,6 +24,8 @@ from .keys import KeyRule
 BUILTIN_PREFIX = "rpcnet."
 """The prefix of built-in services; the names of other services contain no dot."""
 
+declared_services: WeakSet[type] = WeakSet()
+"""The classes that have been declared as services in this process."""
 asyncio_services: WeakSet[type] = WeakSet()
 """The classes that have been declared with ``asyncio=True`` in this process."""
 service_functions: WeakSet[object] = WeakSet()

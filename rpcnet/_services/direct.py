@@ -13,6 +13,7 @@ The rules of this file:
 * In an asyncio task, an async generator runs in the task of its reader, and a plain function in a thread of asyncio.
 * Code in a thread without a loop cannot await, so for it a plain function runs at once, as if it were not decorated. In
   the main thread, a call without an event loop returns a coroutine, because ``asyncio.run`` may be about to start one.
+  That does not apply while the main thread of a worker process runs a handler.
 * The wrapper keeps the original function, which the server runs.
 """
 
@@ -34,7 +35,7 @@ from rpcnet._types.fields import evaluate_hints
 from rpcnet._util.blocks import Block
 from rpcnet._util.introspection import own_annotations
 from rpcnet._util.threads import Portal, in_asyncio_task, in_event_loop, run_in_thread, run_with_portal
-from rpcnet._util.trio_internals import runs_inline
+from rpcnet._util.trio_internals import is_worker_thread
 
 from .thread_streams import ValuesForThread, one_by_one, values_from_thread
 
@@ -78,7 +79,7 @@ def direct(function: Callable[..., Any], *, streams: bool | None = None) -> Call
 
 
 def _in_plain_code() -> bool:
-    return not in_event_loop() and (threading.current_thread() is not threading.main_thread() or runs_inline())
+    return not in_event_loop() and (threading.current_thread() is not threading.main_thread() or is_worker_thread())
 
 
 async def _in_thread(start: functools.partial[Any]) -> Any:

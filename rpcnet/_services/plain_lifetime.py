@@ -3,6 +3,7 @@
 The rules of this file:
 
 * Both methods run in the same thread, because a database connection may have to be closed where it was opened.
+  If the object has a home thread, they run there. Only if an abandoned handler still holds that, ``__exit__`` does not.
 * An object that also has ``__aenter__`` is only entered in that way.
 * ``@service(enter=...)`` says whether the node enters an object. Without it, the node guesses, and logs its guess. It
   leaves an object alone that the application enters itself: one that is inside a ``with`` block already, and one whose
@@ -16,14 +17,22 @@ import functools
 import inspect
 import logging
 from collections import Counter
-from collections.abc import AsyncGenerator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+)
+from contextvars import copy_context
 from itertools import pairwise
 from typing import Any
 
 import trio
 
 from rpcnet._util.app_context import note_app_context
+from rpcnet._util.home_thread import HomeThread
 from rpcnet._util.threads import Portal, run_with_portal
 from rpcnet.errors import ConfigError
 
@@ -32,7 +41,7 @@ _entered: Counter[int] = Counter()
 """How often each service object, by its id, has been entered and not left."""
 
 
-def lifetime_of(service: Any) -> AbstractAsyncContextManager[Any] | None:
+def lifetime_of(service: Any, home: HomeThread | None = None) -> AbstractAsyncContextManager[Any] | None:
     """Return what a node enters to start and stop a service object; None if there is nothing.
 
     Raises:
@@ -49,7 +58,7 @@ def lifetime_of(service: Any) -> AbstractAsyncContextManager[Any] | None:
         enter = not _is_entered_by_application(service)
         does = "calls" if enter else "does not call"
         log.info("the node %s %s.__enter__; to change that, write @rpcnet.service(enter=%s)", does, name, not enter)
-    return _in_thread(service) if enter else None
+    return _in_thread(service, home) if enter else None
 
 
 def _is_entered_by_application(service: object) -> bool:
@@ -100,8 +109,8 @@ def _has_with_self(function: object) -> bool:
 
 
 @asynccontextmanager
-async def _in_thread(service: AbstractContextManager[Any]) -> AsyncGenerator[None, None]:
-    """Enter an object in a thread, which waits for the end of the block and then leaves it."""
+async def _in_thread(service: AbstractContextManager[Any], home: HomeThread | None) -> AsyncGenerator[None, None]:
+    """Enter an object in a thread, which leaves it after the block. Unless it is a home, it only waits meanwhile."""
     entered, leaving = trio.Event(), trio.Event()
     errors: list[BaseException] = []
 
@@ -119,7 +128,7 @@ async def _in_thread(service: AbstractContextManager[Any]) -> AsyncGenerator[Non
 
     async def run() -> None:
         try:
-            await run_with_portal(live)
+            await (run_with_portal(live) if home is None else _live_at_home(service, home, stay))
         except Exception as error:  # noqa: BLE001 - raised below, without a group
             errors.append(error)
         finally:
@@ -137,3 +146,25 @@ async def _in_thread(service: AbstractContextManager[Any]) -> AsyncGenerator[Non
             leaving.set()
     if errors:
         raise errors[-1]
+
+
+async def _live_at_home(
+    service: AbstractContextManager[Any], home: HomeThread, stay: Callable[[], Awaitable[None]]
+) -> None:
+    context, entered = copy_context(), ExitStack()  # `__exit__` may reset a variable that `__enter__` has set
+
+    def enter() -> None:
+        entered.enter_context(service)
+        note_app_context()
+
+    async def leave(*error: Any) -> bool | None:
+        free = home
+        if home.is_busy:
+            (free := HomeThread()).start(f"rpcnet exit of {type(service).__name__}")
+        return await free.run(context.run, entered.__exit__, *error)
+
+    await trio.lowlevel.checkpoint_if_cancelled()
+    async with AsyncExitStack() as stack:
+        await home.run(context.run, enter)
+        stack.push_async_exit(leave)
+        await stay()

@@ -35,7 +35,7 @@ from typing import Any, Generic, TypeVar
 import trio
 
 from rpcnet._types.arrays import is_array
-from rpcnet._util.threads import Portal, has_real_threads, run_abandonable, run_with_portal
+from rpcnet._util.threads import Portal, ThreadSource, has_real_threads, run_abandonable, run_with_portal
 from rpcnet._util.tracebacks import clear_own_frames
 from rpcnet.files import blocks_of, opened_file
 
@@ -160,7 +160,7 @@ async def values_from_thread(
     start: Callable[[Portal], object],
     encode: Callable[[Any], bytes] | None = None,
     *,
-    limiter: trio.CapacityLimiter | None = None,
+    limiter: ThreadSource | None = None,
     may_abandon: bool = False,
     wanted: Callable[[], int] = lambda: 1,
     is_large: Callable[[Any], bool] = lambda _: False,
@@ -175,7 +175,7 @@ async def values_from_thread(
         start: the function; it is called in the thread.
         encode: turns each value into bytes, in the thread. Without it, the next value is only computed when it is
             requested, because the generator may change a value that it has yielded.
-        limiter: limits how many threads run.
+        limiter: limits how many threads run, or is the thread.
         may_abandon: whether the block ends without the thread if the current value takes long. The thread then drops
             that value. It does not count towards ``limiter``.
         wanted: without ``encode``, returns how many values to compute when the reader requests one.
@@ -273,7 +273,7 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
     async def run(
         self,
         start: Callable[[Portal], object],
-        limiter: trio.CapacityLimiter | None,
+        limiter: ThreadSource | None,
         may_abandon: bool,  # noqa: FBT001 - start_soon takes no keywords
     ) -> None:
         """Run the function until it ends or is cancelled."""

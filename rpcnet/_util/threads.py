@@ -24,12 +24,15 @@ import trio
 from outcome import Outcome, capture
 
 from .context import ServingRun
+from .home_thread import HomeThread
 from .tracebacks import clear_own_frames
 from .trio_internals import is_worker_thread, runs_inline
 
 T = TypeVar("T")
 ThreadRunner = Callable[..., Awaitable[Any]]
 """Takes a function, its arguments, and a limiter or None as a keyword argument."""
+ThreadSource = trio.CapacityLimiter | HomeThread
+"""Where a function gets its thread: any that a limiter allows, or a certain one."""
 _runner: trio.lowlevel.RunVar[ThreadRunner] = trio.lowlevel.RunVar("rpcnet threads", trio.to_thread.run_sync)
 _modules = sys.modules
 _SIMULATED_LOOP = "rpcnet.testing._asyncio_loop"
@@ -108,12 +111,15 @@ async def _run_with_trio_portal(function: Callable[[Portal], T], *, limiter: tri
 _portal_runner: trio.lowlevel.RunVar[PortalRunner] = trio.lowlevel.RunVar("rpcnet portals", _run_with_trio_portal)
 
 
-async def run_with_portal(function: Callable[[Portal], T], *, limiter: trio.CapacityLimiter | None = None) -> T:
+async def run_with_portal(function: Callable[[Portal], T], *, limiter: ThreadSource | None = None) -> T:
     """Run a plain function that exchanges values with Trio while it runs in a thread; return its result. A checkpoint.
 
     It can be cancelled like one that :func:`run_in_thread` runs. Without a limiter, it starts at once: it may wait for
     other functions that need a thread, so it does not take one of Trio's limited places.
     """
+    if isinstance(limiter, HomeThread):
+        await trio.lowlevel.checkpoint_if_cancelled()
+        return await run_without_cycles(limiter.run, function, _TrioPortal())
     return await _portal_runner.get()(function, limiter=limiter or trio.CapacityLimiter(1))
 
 

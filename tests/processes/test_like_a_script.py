@@ -313,6 +313,7 @@ def test_a_normal_run_logs_nothing_and_an_error_shows_only_the_frames_of_the_pro
     assert output.startswith("closed\n")
     here, _, remote = errors.partition("rpcnet.Internal")
     assert here.count("  File ") == 1, errors
+    assert "Warning" not in errors
     assert remote.endswith("raised for the item at index 0 of scatter\n")
 
 

@@ -14,9 +14,9 @@ import json
 import logging
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 import trio
@@ -61,8 +61,12 @@ class Inspector:
         return b"".join(parts)
 
 
-def answer_in_thread(descriptor: int, answer: Callable[..., object]) -> None:
-    """Start the thread that passes the arguments of each request to a function, and sends its result."""
+@contextmanager
+def answering_in_thread(descriptor: int, answer: Callable[..., object]) -> Iterator[None]:
+    """Start the thread that passes the arguments of each request to a function, and sends its result.
+
+    After the block it lets go of the function, because a daemon thread would keep the services from being freed.
+    """
     token, is_loop_free = trio.lowlevel.current_trio_token(), threading.Event()
     is_loop_free.set()
 
@@ -98,6 +102,14 @@ def answer_in_thread(descriptor: int, answer: Callable[..., object]) -> None:
                 sock.sendall(respond(request))
 
     threading.Thread(target=serve, name="rpcnet inspection", daemon=True).start()
+    try:
+        yield
+    finally:
+        answer = _no_details
+
+
+def _no_details(*_: object) -> None:
+    return None
 
 
 def _line(value: object) -> bytes:

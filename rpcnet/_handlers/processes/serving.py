@@ -42,7 +42,7 @@ from rpcnet.service import Kind
 
 from .claims import ClaimHolder
 from .counters import ClientCounts
-from .inspection import answer_in_thread
+from .inspection import answering_in_thread
 from .passed_parts import PassedParts
 from .placement import movable_slots
 from .process_socket import RUN_TIME_UNIT, CallHeader, Message, ProcessSocket, message_of
@@ -183,10 +183,13 @@ class ProcessServer:
         self._count_client = count_client
         self._parts = None if parts is None else PassedParts(parts)
         self._table.timeouts.tell_node = lambda call: self._socket.tell(Message.TIMEOUT, (call.call_id, call.timeout))
-        answer_in_thread(inspection, partial(self._inspect, LocalCalls(self._table, self._queue.waiting)))
         self._table.threads.queued, self._table.threads.claims_calls = self._queue.waiting, True
         self._wear.check_start()
         self._table.loaded.on_load = self._wear.note_load
+        with answering_in_thread(inspection, partial(self._inspect, LocalCalls(self._table, self._queue.waiting))):
+            await self._serve()
+
+    async def _serve(self) -> None:
         async with trio.open_nursery() as nursery:
             pump = _SocketPump(self._socket, self._take_all)
             dispatcher = self._dispatcher(nursery, pump)

@@ -12,6 +12,7 @@ handler does. The rules of this file:
   keep the GIL, and ever more rarely for a method that has taken longer.
 * For a handler, the thread is like one of ``trio.to_thread``: ``trio.from_thread`` works, and cancellation waits.
 * The threads come from Trio's cache, which ends idle ones. ``ThreadLimiter`` limits how many calls get here.
+* A method with a home thread only runs there, and its calls are not among those that other threads look for.
 """
 
 from __future__ import annotations
@@ -23,12 +24,14 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from typing import Any, cast
 
 import attrs
 import trio
 from outcome import Outcome, Value, capture
 
+from rpcnet._util.home_thread import HomeThread
 from rpcnet._util.tracebacks import clear_own_frames
 from rpcnet._util.trio_internals import ThreadWait
 
@@ -55,8 +58,17 @@ class Job(ThreadWait):
         self.method = method
         self.call: tuple[Any, ...] = (copy_context().run, function, *arguments)
         self.outcome: Outcome[Any] | None = None
+        self.unreported: Outcome[Any] | None = None
+        """The outcome, until the event loop may see it."""
         self.blocked_seconds = 0.0
         """Its share of the time for which the event loop has blocked."""
+
+    def run(self) -> None:
+        """Call the function in the current thread."""
+        self.enter_thread()
+        self.unreported = capture(*self.call)
+        self.leave_thread()
+        self.call = ()
 
     async def result(self) -> Any:
         """Wait for the function, and return its result. Cancelling waits until it returns."""
@@ -72,6 +84,8 @@ class HandlerThreads:
     """The threads of one server."""
 
     def __init__(self) -> None:
+        self.homes: dict[int, HomeThread] = {}
+        """By the number of the method."""
         self._lock = threading.Lock()
         self._waiting: deque[Job] = deque()
         self._looking = 0
@@ -94,9 +108,12 @@ class HandlerThreads:
         backoff = self._backoffs[job.method]
         is_short = may_block and backoff.left <= 0 and _SHORT_WAIT > 0
         with self._lock:
-            if not self._looking:
-                self._wake_thread()
-            self._waiting.append(job)
+            if (home := self.homes.get(job.method)) is not None:
+                home.submit(job.run, partial(self._report, job, looks_again=False))
+            else:
+                if not self._looking:
+                    self._wake_thread()
+                self._waiting.append(job)
             if is_short:
                 self._awaited.add(job)
         if is_short:
@@ -135,24 +152,23 @@ class HandlerThreads:
     def _work(self) -> None:
         """Run calls until none waits."""
         while (job := self._take()) is not None:
-            job.enter_thread()
-            outcome = capture(*job.call)
-            job.leave_thread()
-            job.call = ()
-            with self._lock:
-                self._looking += 1
-                job.outcome = outcome
-                del outcome  # the traceback of an error leads to this frame
-                self._ended.append(job)
-                if job in self._awaited:
-                    self._awaited.remove(job)
-                    if not self._awaited and self._done is not None:
-                        self._done.release()
-                    continue
-                is_reported, self._is_reported = self._is_reported, True
-            if not is_reported:
-                with suppress(trio.RunFinishedError):  # the thread was abandoned
-                    job.token.run_sync_soon(self._deliver)
+            job.run()
+            self._report(job, looks_again=True)
+
+    def _report(self, job: Job, *, looks_again: bool) -> None:
+        with self._lock:
+            self._looking += looks_again
+            job.outcome, job.unreported = job.unreported, None
+            self._ended.append(job)
+            if job in self._awaited:
+                self._awaited.remove(job)
+                if not self._awaited and self._done is not None:
+                    self._done.release()
+                return
+            is_reported, self._is_reported = self._is_reported, True
+        if not is_reported:
+            with suppress(trio.RunFinishedError):  # the thread was abandoned
+                job.token.run_sync_soon(self._deliver)
 
     def _take(self) -> Job | None:
         with self._lock:

@@ -77,7 +77,7 @@ def in_thread(
     async def run_with_streams(call: IncomingCall, arguments: list[object]) -> Captured[T]:
         stream = call.open_stream(window if index is not None else 0)
         requests = ReceivedValues(stream, codec.request_decoder())
-        has_started = False
+        has_started, source = False, threads.source_for(call)
 
         def start(portal: Portal) -> object:
             nonlocal has_started
@@ -88,13 +88,13 @@ def in_thread(
 
         if not method.shape.streams_results:
             try:
-                return await run_with_portal(lambda portal: called(start, call, [portal]), limiter=threads.capacity)
+                return await run_with_portal(lambda portal: called(start, call, [portal]), limiter=source)
             except RuntimeError as error:  # those of the handler are captured
                 raise no_thread(call, error) from error
         failures: list[Captured[T]] = []
         on_error = partial(_add_failure, failures, capture)
         try:
-            await send_from_thread(stream, start, codec.encode_result, threads.capacity, on_error, around=noting)
+            await send_from_thread(stream, start, codec.encode_result, source, on_error, around=noting)
         except Exception as error:
             if isinstance(error, RuntimeError) and not (failures or has_started):
                 raise no_thread(call, error) from error

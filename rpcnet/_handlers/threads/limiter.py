@@ -43,7 +43,7 @@ from rpcnet._handlers.handlers import Pending
 from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT, DRAINING, no_thread, overloaded, too_late, too_slow
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._util.context import call_depth, own_node, serving_run, while_calling
-from rpcnet._util.threads import check_thread, run_from_thread, run_in_thread, uses_trio_threads
+from rpcnet._util.threads import ThreadSource, check_thread, run_from_thread, run_in_thread, uses_trio_threads
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ResourceExhausted
 
@@ -129,6 +129,8 @@ class ThreadLimiter:
         self.is_crowded = False
         """Whether it should do so before any more are started."""
         self._threads = HandlerThreads()
+        self.homes = self._threads.homes
+        """The only thread in which a method may run, by its number."""
         self._config, self._drain = config, drain
         self._stall_seconds = config.deadlock_timeout or _DEADLOCK_AFTER
         self._policy = QueuePolicy(config.max_threads)
@@ -218,6 +220,10 @@ class ThreadLimiter:
         while_calling.set(partial(self._while_calling, use))
         call_depth.set(use.depth + 1)
         return use
+
+    def source_for(self, call: IncomingCall) -> ThreadSource:
+        """Return where a stream gets the thread that :meth:`acquire` has granted."""
+        return self.homes.get(call.number, self.capacity)
 
     async def run(self, call: IncomingCall, function: Callable[..., T], arguments: Sequence[object]) -> T:
         """Call a function in the thread that :meth:`acquire` has granted; see ``run_in_thread``."""

@@ -36,7 +36,7 @@ from rpcnet._core.codec.private_copies import OuterCopy
 from rpcnet._services.around import Around
 from rpcnet._services.direct import close_iterator
 from rpcnet._services.thread_streams import CLOSE_TIMEOUT, is_in_memory, values_from_thread
-from rpcnet._util.threads import Portal, check_thread
+from rpcnet._util.threads import Portal, ThreadSource, check_thread
 from rpcnet._util.tracebacks import without_traceback
 from rpcnet.errors import Aborted, RpcNetError
 from rpcnet.files import FileBlocks, blocks_of, opened_file
@@ -213,7 +213,7 @@ async def send_from_thread(
     stream: CallStream,
     start: Callable[[Portal], object],
     encode: Callable[[T], bytes],
-    limiter: trio.CapacityLimiter,
+    limiter: ThreadSource,
     on_error: Callable[[Exception], object],
     *,
     around: Around | None = None,
@@ -224,7 +224,7 @@ async def send_from_thread(
         stream: the stream.
         start: the function.
         encode: turns a value into bytes, in the thread.
-        limiter: limits how many threads run.
+        limiter: limits how many threads run, or is the thread.
         on_error: sees an error of the function or its iterator first, in the thread.
         around: surrounds the function and its iterator, in the thread.
     """

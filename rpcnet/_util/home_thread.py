@@ -1,0 +1,89 @@
+"""One thread in which everything of a service object runs, one function after another.
+
+A SQLite connection or a GPU context belongs to the thread that has made it, and only the main thread can set a signal
+handler. For a function, the thread is like one of ``trio.to_thread``: ``trio.from_thread`` works, and cancellation
+waits.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+import trio
+from outcome import Outcome, capture
+
+from .trio_internals import ThreadWait, lend_run
+
+T = TypeVar("T")
+
+
+class HomeThread:
+    """The queue of the thread that calls :meth:`serve`. All other methods are for the thread of the event loop."""
+
+    def __init__(self) -> None:
+        self._queue: SimpleQueue[tuple[Callable[[], object], Callable[[], object]] | None] = SimpleQueue()
+        self._submitted = self._finished = 0
+        """Each is only written by one thread."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a function runs or waits."""
+        return self._submitted != self._finished
+
+    def start(self, name: str) -> None:
+        """Serve in a new thread, which does not keep the process alive."""
+        threading.Thread(target=self.serve, name=name, daemon=True).start()
+
+    def serve(self) -> None:
+        """Run functions until :meth:`stop`."""
+        pid = os.getpid()
+        while (work := self._queue.get()) is not None:
+            work[0]()
+            if os.getpid() != pid:  # the function has forked, and nobody would ever stop this copy
+                os._exit(0)
+            self._finished += 1
+            work[1]()
+            del work  # so that an idle thread keeps no arguments
+
+    def stop(self) -> None:
+        """Let :meth:`serve` return after the functions that were submitted."""
+        self._queue.put(None)
+
+    def submit(self, function: Callable[[], object], report: Callable[[], object]) -> None:
+        """Call a function, and then one that reports its end while the thread counts as free. Neither may raise."""
+        self._submitted += 1
+        self._queue.put((function, report))
+
+    async def run(self, function: Callable[..., T], *args: Any) -> T:
+        """Call a function, even if the task is cancelled, and return its result."""
+        wait, context, outcomes = ThreadWait(), copy_context(), list[Outcome[T]]()
+
+        def call() -> None:
+            wait.enter_thread()
+            outcomes.append(capture(context.run, function, *args))
+            wait.leave_thread()
+
+        def report() -> None:
+            with suppress(trio.RunFinishedError):  # the function was abandoned
+                wait.token.run_sync_soon(wait.finish, outcomes.pop())
+
+        self.submit(call, report)
+        result: T = await wait.wait_for_thread()
+        return result
+
+    def call_blocking(self, function: Callable[[], T]) -> T:
+        """Call a function in place of the current task: the run stands still, and gets its context variables."""
+        context, outcomes, ended = copy_context(), list[Outcome[T]](), threading.Event()
+        call = partial(lend_run(), partial(context.run, function))
+        self.submit(lambda: outcomes.append(capture(call)), ended.set)
+        ended.wait()
+        for variable, value in context.items():
+            variable.set(value)
+        return outcomes.pop().unwrap()
