@@ -66,8 +66,8 @@ class CodeCheck:
 
     def __init__(self) -> None:
         self._on_answered: Callable[[], object] | None = None
-        self._nodes: dict[Target, dict[int, dict[str, None]]] = {}
-        """For each stage and digest, the names of the nodes that have returned results."""
+        self._nodes: dict[tuple[str, str], dict[int, dict[str, None]]] = {}
+        """For each method and digest, the names of the nodes that have returned results."""
         self._codes: dict[int, Code] = {}
         self._asking: set[int] = set()
         self._watchers: list[tuple[PortPump, Callable[[ClientSession, int], None]]] = []
@@ -81,7 +81,8 @@ class CodeCheck:
 
     def watch(self, caller: CodeCaller, target: Target) -> None:
         """Begin to look at the results of a stage."""
-        self._nodes[target], watcher = {}, partial(self._on_result, caller, target)
+        watcher = partial(self._on_result, caller, target)
+        self._nodes.setdefault(target.name, {})
         caller.pump.code_watchers[watcher] = None
         self._watchers.append((caller.pump, watcher))
         if self._is_stopped:
@@ -90,11 +91,13 @@ class CodeCheck:
     def stop(self) -> None:
         """Look at no further results."""
         self._is_stopped = True
-        for pump, watcher in tuple(self._watchers):
-            pump.code_watchers.pop(watcher, None)
+        with suppress(IndexError):  # two threads may get here
+            while self._watchers:
+                pump, watcher = self._watchers.pop()  # it refers to this object, and to the metadata of a call
+                del pump.code_watchers[watcher]
 
     def _on_result(self, caller: CodeCaller, target: Target, session: ClientSession, digest: int) -> None:
-        by_digest, node = self._nodes[target], session.peer_name or ""
+        by_digest, node = self._nodes[target.name], session.peer_name or ""
         if node in by_digest.get(digest, ()) or not _may_serve(session, caller, target):
             return
         if digest not in by_digest and len(by_digest) >= _MAX_DIGESTS:
@@ -170,8 +173,7 @@ class CodeCheck:
     def _copies(self) -> dict[str, list[tuple[list[str], Mapping[str, str]]]]:
         """Return for each service the copies of its code: who has one, and its files."""
         found: dict[str, list[tuple[list[str], Mapping[str, str]]]] = {}
-        for target, by_digest in list(self._nodes.items()):
-            service, method = target.name
+        for (service, method), by_digest in list(self._nodes.items()):
             for digest, nodes in list(by_digest.items()):
                 if (code := self._codes.get(digest)) is not None and service in code.services:
                     found.setdefault(service, []).append((list(nodes), code.files))
