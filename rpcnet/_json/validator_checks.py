@@ -14,8 +14,9 @@ import functools
 import inspect
 import itertools
 import logging
+import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from types import CellType, CodeType, FunctionType
 from typing import Any
 
@@ -28,7 +29,7 @@ from rpcnet._util.introspection import signature_of
 from rpcnet.errors import ConfigError
 from rpcnet.service import ServiceDefinition
 
-from .libraries import adapter_of, pydantic
+from .libraries import adapter_of, has_validator_methods, pydantic
 from .model_inputs import checked_as_data, fields_seen_as_input
 
 log = logging.getLogger("rpcnet.rpc")
@@ -48,6 +49,8 @@ def check_validators(definition: ServiceDefinition, *, once: bool) -> None:
         for annotation in (*(part.type for part in classes if fields_seen_as_input(part)), *outside):
             _check_keys(definition.name, annotation)
         return
+    if os.environ.get("RPCNET_WORKER_INDEX", "0") != "0":  # one warning is enough for a pool
+        return
     repeated = itertools.chain((part.type for part in classes if _is_repeated(part)), map(strip, outside))
     if names := list(dict.fromkeys(map(show, itertools.islice(repeated, _MAX_NAMED + 1)))):
         log.warning(
@@ -60,7 +63,11 @@ def check_validators(definition: ServiceDefinition, *, once: bool) -> None:
 
 def _is_repeated(described: Annotation) -> bool:
     """Return whether a validator sees input that has a second form: another key, or an object."""
-    if not (seen := fields_seen_as_input(described)):
+    if has_validator(described.type):
+        seen: Collection[str] = fields_seen_as_input(described)
+    else:  # pydantic only gets to know a plain class with the first request from a gateway
+        seen = fields_of(described) if has_validator_methods(described.type) else ()
+    if not seen:
         return False
     forms = (part.form for name in seen for part in parts(fields_of(described)[name].annotation))
     if any(form in (Form.CLASS, Form.ENUM, Form.LEAF) for form in forms):

@@ -228,6 +228,7 @@ async def test_reload_waits_for_the_new_code_or_says_why_not(load, tmp_path, cap
         (app / "hold").touch()
         status, text = await ask("reload", "--wait", "--timeout", "5")
         assert status != 0
+        assert "the reload goes on" in text or "has not answered" in text  # on a busy machine, it may not even connect
         (app / "hold").unlink()
         status, text = await ask("reload", "--wait")
         scatter_code._warned_at.clear()
