@@ -125,7 +125,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 def _joined(written: Iterable[Any]) -> list[Buffer]:
     """Join what a pickler has written, except for the long strings that it has passed on without a copy."""
     groups: list[list[Any]] = [[]]
-    for piece in written:
+    for each in written:
+        piece = each.raw() if isinstance(each, pickle.PickleBuffer) else each
         if len(piece) < SHARED_BYTES:
             groups[-1].append(piece)
         else:

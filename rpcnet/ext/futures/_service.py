@@ -142,6 +142,7 @@ class Tasks:
         for name, value in namespace.items():
             if name not in before or before[name][0] is not value or before[name][1] != self._content(value):
                 _pickles.initialized_globals[name] = value
+        _pickles.received_classes.clear()  # the script does not keep these alive
         self._is_initialized = True
 
     def _content(self, value: object) -> object:

@@ -120,7 +120,7 @@ def test_waiting_futures_need_no_threads_and_can_be_cancelled(pool, tmp_path):
     assert len(list(tmp_path.glob("ran*"))) == len(kept) <= 2
 
 
-@pytest.mark.parametrize("length", [10, 20_000, 300_000])
+@pytest.mark.parametrize("length", [10, 10_000, 20_000, 300_000])
 def test_a_task_gets_its_arguments_as_they_were(pool, length):
     def refilled():
         array = np.zeros(length)
@@ -133,7 +133,7 @@ def test_a_task_gets_its_arguments_as_they_were(pool, length):
     assert list(pool.map(lambda pair: pair[0][-1] + np.frombuffer(pair[1])[-1], refilled())) == list(range(0, 16, 2))
 
 
-@pytest.mark.parametrize("length", [10, 20_000, 300_000])
+@pytest.mark.parametrize("length", [10, 10_000, 20_000, 300_000])
 def test_the_tasks_of_a_chunk_share_nothing(pool, length):
     seen = []
 
@@ -148,6 +148,16 @@ def test_the_tasks_of_a_chunk_share_nothing(pool, length):
 
     item = [np.zeros(length), np.zeros(length)]
     assert list(pool.map(partial(change, np.zeros(length)), [item] * 6, chunksize=3)) == [(1, 1, 1, 2)] * 6
+
+
+@pytest.mark.parametrize("size", [0, (64 << 10) - 8, 64 << 10, (128 << 10) - 8, 128 << 10, (1 << 20) + 8])
+def test_buffers_around_the_limits_of_pickle_and_of_the_farm_return_unchanged(pool, size):
+    array = np.arange(size / 8)
+    arrays = [array, array[::2], np.asfortranarray([array, -array])]
+    others = [array.tobytes(), bytearray(array), "x" * size]
+    for found in pool.submit(list, arrays + others).result(), *pool.map(list, [arrays + others] * 2, chunksize=2):
+        assert all(map(np.array_equal, found, arrays))
+        assert found[3:] == others
 
 
 def test_a_later_task_of_a_chunk_does_not_change_a_result(pool):
@@ -408,6 +418,7 @@ def test_each_item_of_a_random_batch_has_its_own_outcome(seed, idempotent, tmp_p
     assert max(runs.values()) <= (4 if idempotent else 1)
 
 
+@pytest.mark.slow
 def test_ctrl_c_stops_all_tasks_and_the_executor_goes_on(pool, tmp_path):
     futures = [pool.submit(hold, tmp_path) for _ in range(6)]
     until(lambda: len(list(tmp_path.iterdir())) == 2)
