@@ -19,7 +19,7 @@ from rpcnet.ext.sync import Host, start_workers
 from rpcnet.processes import MAX_WORKERS
 
 from ._dispatcher import Dispatcher
-from ._groups import Group, Submission, Task
+from ._groups import Submission, Task
 from ._map import Map
 from ._pickles import TaskPickler, pack
 from ._service import Grant, Tasks
@@ -145,7 +145,7 @@ class ClusterExecutor(Executor):
         self._submit(future, fn, args, kwargs)
         return future
 
-    def _submit(self, future: Future[Any], fn: object, args: object, kwargs: object) -> Group:
+    def _submit(self, future: Future[Any], fn: object, args: object, kwargs: object) -> Submission:
         self._check_open()
         pickler = TaskPickler()
         group = Submission(pickler, future)
@@ -155,6 +155,7 @@ class ClusterExecutor(Executor):
             error.add_note("the function or the arguments of the task cannot be pickled")
             future.set_exception(error)
         else:
+            group.size = task.arguments.size
             self._dispatcher.add(group, [task])
         return group
 

@@ -21,7 +21,7 @@ from ._pickles import Pickle, TaskPickler, pack
 from ._service import Limits, call
 
 CHUNK_SECONDS = 0.05
-_SECONDS_PER_WORKER = 0.005
+_SECONDS_PER_WORKER = 0.01
 _OVERRUN = 1.5
 """A chunk that is only a little longer than planned should not cost another call."""
 _MAX_TASKS = 10_000
@@ -81,7 +81,7 @@ class Group:
         """Return when a worker must return the rest of a chunk."""
         if self._chunksize is not None:
             return Limits(math.inf, _MAX_CHUNK_BYTES)
-        return Limits(_OVERRUN * _chunk_seconds(workers), 2 * _CHUNK_BYTES)
+        return Limits(_OVERRUN * chunk_seconds(workers), 2 * _CHUNK_BYTES)
 
     def take(self, workers: int) -> list[Task]:
         """Remove the tasks of the next chunk and return them."""
@@ -101,7 +101,7 @@ class Group:
             return self._chunksize
         if sum(map(len, self.function.buffers)) > _CHUNK_BYTES:  # a task that is alone uses them without a copy
             return 1
-        in_time = round(_chunk_seconds(workers) / self._task_seconds)
+        in_time = round(chunk_seconds(workers) / self._task_seconds)
         return min(in_time, int(_CHUNK_BYTES / self._result_bytes), -(-len(self.waiting) // workers), _MAX_TASKS)
 
     def measure(self, seconds: float, results: list[Pickle]) -> None:
@@ -122,7 +122,8 @@ class Group:
         self.finish({task.position: CancelledError for task in tasks})
 
 
-def _chunk_seconds(workers: int) -> float:
+def chunk_seconds(workers: int) -> float:
+    """Return how long a chunk should run."""
     return max(CHUNK_SECONDS, workers * _SECONDS_PER_WORKER)
 
 
@@ -135,6 +136,14 @@ class Submission(Group):
     def __init__(self, pickler: TaskPickler, future: Future[Any]) -> None:
         super().__init__(_CALL, pickler, 1)
         self._future = future
+        self.size = 0
+        """The bytes of its pickle."""
+
+    @property
+    def seconds_if_small(self) -> float | None:
+        """How long it has run in the worker; None if it has not, or if sending it may have taken longer."""
+        is_small = self.size + self._result_bytes < _CHUNK_BYTES
+        return self._task_seconds if is_small and self._task_seconds < math.inf else None
 
     def start(self) -> bool:
         return self._future.running() or self._future.set_running_or_notify_cancel()

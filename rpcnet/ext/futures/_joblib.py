@@ -6,6 +6,8 @@ The rules of this file:
 * joblib dispatches twice as many batches as ``n_jobs``. If that is below the number of workers, the others wait here.
 * joblib takes further jobs from their iterable in the callback of a batch. That iterable may wait for the same
   executor, so the callbacks of each ``Parallel`` have a thread of their own.
+* joblib enlarges its batches until they take 0.2 s from dispatch to result. If the script is the bottleneck, even tiny
+  ones wait that long, and it would stay so. So joblib is told how long a batch has run, unless it carries much data.
 * As with joblib's own processes, an error or a timeout kills the batches that still run.
 """
 
@@ -22,11 +24,13 @@ from typing import Any, TypeAlias
 from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase, SequentialBackend
 
 from ._dispatcher import Dispatcher
-from ._groups import Group
+from ._groups import Submission, chunk_seconds
 
 log = logging.getLogger("rpcnet.client")
+_LEAST_SECONDS = 0.1
+"""As with joblib's own processes, where a batch waits for half of its 0.2 s."""
 Callback: TypeAlias = Callable[[Future[Any]], object]
-Submit: TypeAlias = Callable[[Future[Any], object, object, object], Group]
+Submit: TypeAlias = Callable[[Future[Any], object, object, object], Submission]
 
 
 class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
@@ -41,10 +45,11 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self._submit, self._dispatcher = submit, dispatcher
         self._n_jobs = 1
         self._has_warned = False
+        self._latest_seconds: float | None = None
         self._callbacks = ThreadPoolExecutor(1, "rpcnet joblib")
         self._lock = threading.RLock()
         self._waiting: deque[tuple[Future[Any], object]] = deque()
-        self._running: dict[Future[Any], Group | None] = {}
+        self._running: dict[Future[Any], Submission | None] = {}
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Become sequential in a task, which cannot reach the executor."""
@@ -83,6 +88,12 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     def retrieve_result_callback(self, out: Future[Any]) -> Any:
         return out.result()
 
+    def batch_completed(self, batch_size: int, duration: float) -> None:
+        if self._latest_seconds is not None:
+            least = max(_LEAST_SECONDS, chunk_seconds(self._n_jobs) / 2)  # joblib doubles a batch that is shorter
+            duration = self._latest_seconds * self.MIN_IDEAL_BATCH_DURATION / least
+        super().batch_completed(batch_size, duration)
+
     def abort_everything(self, ensure_ready: bool = True) -> None:  # noqa: FBT001, FBT002 - joblib's signature
         with self._lock:
             self._waiting.clear()
@@ -102,7 +113,8 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
 
     def _on_done(self, callback: Callback | None, future: Future[Any]) -> None:
         with self._lock:
-            self._running.pop(future, None)
+            group = self._running.pop(future, None)
+        self._latest_seconds = None if group is None else group.seconds_if_small
         if not future.cancelled() and future.exception() is None:
             self._start_batches()
         if callback is not None:

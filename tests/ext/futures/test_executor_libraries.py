@@ -56,6 +56,18 @@ def test_the_jobs_of_joblib_can_come_from_the_same_executor(pool, backend):
     assert Parallel(timeout=120)(map(delayed(str), first)) == list(map(str, range(100)))
 
 
+def test_batches_grow_although_they_wait_long_for_the_script(pool):
+    class Delayed(type(pool.joblib_backend())):
+        def batch_completed(self, batch_size, duration):
+            sizes.append(batch_size)
+            super().batch_completed(batch_size, duration + 1)
+
+    sizes = []
+    delayed_backend = Delayed(submit=pool._submit, dispatcher=pool._dispatcher)
+    assert Parallel(backend=delayed_backend)(map(delayed(abs), range(300))) == list(range(300))
+    assert max(sizes) > 1
+
+
 def test_n_jobs_limits_the_jobs_that_run_concurrently(backend):
     def interval():
         return time.monotonic(), time.sleep(0.05) or time.monotonic()

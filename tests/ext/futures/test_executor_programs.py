@@ -102,11 +102,11 @@ pool = ClusterExecutor(2)
 @pytest.mark.parametrize(
     ("ending", "number"),
     [
-        ("list(pool.map(spin, range(9)))", signal.SIGINT),
+        pytest.param("list(pool.map(spin, range(9)))", signal.SIGINT, marks=pytest.mark.release),
         ("with pool: wait([pool.submit(spin, n) for n in range(9)])", signal.SIGINT),
-        ("with pool: pool.map(spin, range(9))", signal.SIGINT),
+        pytest.param("with pool: pool.map(spin, range(9))", signal.SIGINT, marks=pytest.mark.release),
         ("pool.map(spin, range(9)); time.sleep(999)", signal.SIGINT),
-        ("pool.map(spin, range(9))", signal.SIGINT),
+        pytest.param("pool.map(spin, range(9))", signal.SIGINT, marks=pytest.mark.release),
         ("list(pool.map(spin, range(9)))", signal.SIGKILL),
     ],
 )
