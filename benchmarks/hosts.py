@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import signal
 import statistics
 import sys
 import time
@@ -127,6 +128,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5, help="for first and throughput")
     parser.add_argument("--cases", nargs="+", choices=CASES, default=["one", "four", "arguments", "results"])
     options = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     if reason := _ssh_lab.why_not():
         sys.exit(f"this benchmark {reason}")
     if options.what == "slow":

@@ -16,6 +16,7 @@ PATIENCE = 180
 
 SCRIPT = """
 import json, logging, os, sys, time, traceback
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -41,6 +42,22 @@ class Jobs:
     @rpcnet.rpc(idempotent=True)
     def repeatable(self, expression: str) -> str:
         return json.dumps(eval(expression))
+
+    @rpcnet.rpc
+    def echo(self, blocks: Iterator[bytes]) -> Iterator[bytes]:
+        yield from blocks
+
+
+def echoes(data):
+    blocks = [data, b"", data[::-1], data[:7]]
+    with cluster.stub(Jobs).echo(iter(blocks)) as results:
+        return list(results) == blocks
+
+
+def import_late():
+    import iniconfig
+
+    return iniconfig.__name__
 
 
 def here():

@@ -99,9 +99,11 @@ def make_plan(
         workers=workers,
         pool=pool,
         security=exported,
-        # The session decides when a host is lost. QUIC must outlast a suspended script, and a full queue of ssh.
         config=attrs.evolve(
             config,
+            # A tunnel loses nothing, so CUBIC would queue megabytes in ssh, and offers would wait behind them.
+            congestion_control="bbr",
+            # The session decides when a host is lost. QUIC must outlast a suspended script.
             idle_timeout=ABANDONED_AFTER,
             silence_timeout=ABANDONED_AFTER,
             connect_timeout=max(config.connect_timeout, _SILENCE_TIMEOUT),

@@ -65,9 +65,6 @@ def collect_code(include: Iterable[str | os.PathLike[str]]) -> Code:
         later.append(root)
     for path in own_module_files():  # whatever the search has missed
         files.add(path, str(path))
-    script = running_script()
-    if script is not None:
-        files.add(path := _absolute(os.fsdecode(script.path)), str(path))
     for path in _included(include):
         files.add(path, str(path))
     try:
@@ -78,8 +75,10 @@ def collect_code(include: Iterable[str | os.PathLike[str]]) -> Code:
 
 
 def own_module_files() -> list[Path]:
-    """Return the files of the program's own modules that have been imported."""
-    return [_absolute(spec.origin) for spec in _own_specs() if spec.origin is not None]
+    """Return the script, and the files of the program's own modules that have been imported."""
+    script = running_script()
+    paths = [spec.origin for spec in _own_specs()] + [script and os.fsdecode(script.path)]
+    return [_absolute(path) for path in paths if path]
 
 
 class _Files:

@@ -23,6 +23,7 @@ from typing import NoReturn
 
 import trio
 
+from rpcnet._handlers.processes.launching import spawn
 from rpcnet._net.environment import current_environment
 from rpcnet._net.ports import Address
 from rpcnet._util.hidden import hides_variables
@@ -31,7 +32,7 @@ from rpcnet._version import __version__
 
 from . import launcher, packages
 from .host import is_local
-from .keeper.frames import HEARTBEAT_INTERVAL, FrameError, FrameReader, Kind, encode_frame
+from .keeper.frames import HEARTBEAT_INTERVAL, FrameError, FrameReader, Kind, encode_frame, enlarge_pipe
 from .keeper.main import STOP_TIMEOUT, Settings
 from .output import Output
 from .plan import Plan
@@ -93,17 +94,14 @@ class Session:
                     theirs.callback(os.close, pipe.theirs)
                     getattr(current_environment(), "note_connection", bool)(pipe)  # a fork must not keep it open
                 streams = dict(zip(("stdin", "stdout", "stderr"), (pipe.theirs for pipe in pipes), strict=True))
-                environment = launcher.environment_of(self._host)
-                self._process = await trio.lowlevel.open_process(  # type: ignore[call-overload]
-                    command, env=environment, start_new_session=True, **streams
-                )
+                self._process = await spawn(command, env=launcher.environment_of(self._host), **streams)
             except OSError as error:
                 remedy = "install OpenSSH's client" if launcher.uses_ssh(self._host) else "check Host(command=...)"
                 raise HostLost(f"needs {command[0]}, which cannot be run: {error.strerror}; {remedy}") from None
             ours.pop_all()
         self._input, self._frames, self._errors = pipes
-        self._input.enlarge()
-        self._frames.enlarge()
+        enlarge_pipe(self._input.fileno())
+        enlarge_pipe(self._frames.fileno())
         self.address = self._port.attach(self._input)
 
     async def run(self, on_greeting: Callable[[], object]) -> NoReturn:
@@ -236,7 +234,6 @@ class Session:
             self._input.write(encode_frame(Kind.HEARTBEAT))
             await trio.sleep(tick)
             self._silent_ticks += 1
-        self._expects_farewell = False
         raise HostLost(f"has been silent for silence_timeout, {timeout:g} s; check the machine and the network")
 
     async def _read_errors(self) -> None:

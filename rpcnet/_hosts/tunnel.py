@@ -22,12 +22,12 @@ import trio
 
 from rpcnet._net.ports import Address, PortStatistics
 
-from .keeper.frames import READ_BYTES, Kind, encode_frame
+from .keeper.frames import READ_BYTES, encode_datagrams
 
-_PIPE_BYTES = 1 << 20
 _MAX_QUEUED_BYTES = 8 << 20
 _MAX_ARRIVED = 4096
-_DATAGRAM_BYTES = 16383  # the engine's maximum
+_DATAGRAM_BYTES = 16_000  # the keeper can pass on four in one system call
+_MAX_ARRIVING_BYTES = 16_383  # the engine's maximum
 _FIRST_ADDRESS = ipaddress.IPv4Address("240.0.0.1")
 _ADDRESS = re.compile(r"(?: at )?\b240\.\d+\.\d+\.\d+:1\b")
 
@@ -36,21 +36,12 @@ class Pipe:
     """The script's end of a pipe to a command, which never blocks. ``theirs`` is the descriptor for the command."""
 
     def __init__(self, *, is_input: bool) -> None:
-        if sys.platform == "win32":
-            raise NotImplementedError
         ends = os.pipe()
         self._descriptor, self.theirs = reversed(ends) if is_input else ends
-        os.set_blocking(self._descriptor, False)
+        if sys.platform != "win32":  # pragma: no branch: for mypy
+            os.set_blocking(self._descriptor, False)
         self._queued = bytearray()
         self._has_queued = trio.Event()
-
-    def enlarge(self) -> None:
-        """Ask for a larger buffer, with which both sides wake less often."""
-        if sys.platform == "linux":
-            import fcntl  # noqa: PLC0415 - Windows lacks it
-
-            with contextlib.suppress(OSError):
-                fcntl.fcntl(self._descriptor, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
 
     def fileno(self) -> int:
         """Return the descriptor; -1 if it is closed."""
@@ -122,7 +113,7 @@ class TunnelPort:
 
     def deliver(self, data: bytes, source: Address) -> None:
         """Take a datagram that has come through a tunnel."""
-        if len(self._arrived) >= _MAX_ARRIVED or len(data) > _DATAGRAM_BYTES:
+        if len(self._arrived) >= _MAX_ARRIVED or len(data) > _MAX_ARRIVING_BYTES:
             self._overflowed += 1
             return
         self._received += 1
@@ -151,7 +142,7 @@ class TunnelPort:
         for address, run in itertools.groupby(datagrams, lambda datagram: datagram[1]):
             if (pipe := self._pipes.get(address)) is not None and not pipe.is_full:
                 payloads = [data for data, _ in run]
-                pipe.write(b"".join([encode_frame(Kind.DATAGRAM, data) for data in payloads]))
+                pipe.write(encode_datagrams(payloads))
                 taken += len(payloads)
                 self._sent_bytes += sum(map(len, payloads))
         self._sent += taken

@@ -13,7 +13,7 @@ import pytest
 
 import rpcnet
 from rpcnet._hosts import code, packages
-from rpcnet._hosts.keeper.copies import unpack
+from rpcnet._hosts.keeper.copies import end_predecessor, remove_copy, unpack
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX")
 
@@ -84,6 +84,15 @@ def test_too_much_is_refused_with_the_largest_directory(tmp_path, copied):
     os.truncate(tmp_path / "project" / "data" / "big.bin", code.MAX_BYTES + 1)
     with pytest.raises(rpcnet.ConfigError, match=r"exceed 64 MiB.*project/data \(65536 KiB\)"):
         copied("data")
+
+
+def test_a_link_in_place_of_an_old_copy_is_not_followed(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write(tmp_path, "precious/code/a.py", "precious/lease")
+    (link := tmp_path / "rpcnet-old").symlink_to("precious")
+    end_predecessor(link)
+    assert remove_copy(link) == ""
+    assert sorted(path.name for path in (tmp_path / "precious").rglob("*")) == ["a.py", "code", "lease"]
 
 
 def test_a_host_installs_what_the_script_uses_and_nothing_under_a_name_that_is_not_from_an_index(

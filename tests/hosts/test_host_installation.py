@@ -18,7 +18,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.untraced,
 ]
-REQUIREMENTS = "__import__('rpcnet._hosts.packages')._hosts.packages.installation([]).requirements"
+REQUIREMENTS = "__import__('rpcnet._hosts.packages')._hosts.packages.installation([Path(__file__)]).requirements"
 
 
 def make_wheel(name, directory):
@@ -63,6 +63,7 @@ def test_an_installation_is_named_repaired_shared_and_reused(tmp_path):
         assert not unused.exists()
         about = "[sys.prefix, rpcnet.__file__.startswith(sys.prefix), __import__('trio').__version__]"
         assert one.on("new", about) == [str(environment), True, packages.installed_versions()["trio"]]
+        assert one.on("new", "import_late()") == "iniconfig"
 
         two.lines.clear()
         two("cluster.close()")

@@ -70,6 +70,7 @@ def test_hosts_run_the_code_of_the_start_and_leave_nothing(script, project, temp
     begin_waiting(script, "run", project / "go", 2)
     (project / "go").touch()
     assert script("finish()") == ["far", "localhost"]
+    assert script("echoes(os.urandom(700_000))")
 
     script.on("far", "[print('h\xe9llo'), logging.warning('careful'), Path('result').write_text('1')]")
     script.on("far", "Path(__file__).with_name('beside').write_text('2')")
@@ -130,6 +131,17 @@ def test_a_silent_host_is_replaced_and_its_old_processes_end(script, project, te
     assert script("finish()") == ["a"]
     assert script.end() == 0
     assert list(temporary.iterdir()) == []
+
+
+@pytest.mark.release
+def test_a_frozen_node_is_replaced(script):
+    script(f"start(hosts={ONE}, config=rpcnet.RpcConfig(silence_timeout=4))")
+    family = script.on("a", FAMILY)
+    os.kill(family[1], signal.SIGSTOP)
+    assert "a has been silent" in script.wait_for_line("a host is lost")
+    script.wait_for_line("a has started again")
+    assert list(filter(is_running, family)) == []
+    assert script.end() == 0
 
 
 @pytest.mark.slow

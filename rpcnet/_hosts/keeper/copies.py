@@ -15,6 +15,7 @@ import contextlib
 import os
 import pickle
 import shutil
+import stat
 import sys
 import time
 import zlib
@@ -22,7 +23,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import IO
 
-CODE, LEASE = "code", "lease"
+PREFIX, CODE, LEASE = "rpcnet-", "code", "lease"
 _COPIED_AT = 946_684_800  # the year 2000
 _SUCCESSION_TIMEOUT = 15.0
 
@@ -65,8 +66,20 @@ def try_lock(file: IO[bytes], *, is_shared: bool = False) -> bool:
     return True
 
 
+def _is_ours(directory: Path) -> bool:
+    """Return whether a keeper may have made a directory. After a reboot, anyone can take its name."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+    with contextlib.suppress(OSError):
+        status = directory.lstat()
+        return directory.name.startswith(PREFIX) and stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid()
+    return False
+
+
 def end_predecessor(directory: Path) -> None:
     """Make the keeper of a directory end, and wait a while for that. It may have died, or run on another machine."""
+    if not _is_ours(directory):
+        return
     with contextlib.suppress(OSError), (directory / LEASE).open("rb+") as lease:
         (directory / LEASE).unlink()
         until = time.monotonic() + _SUCCESSION_TIMEOUT
@@ -76,6 +89,8 @@ def end_predecessor(directory: Path) -> None:
 
 def remove_copy(directory: Path) -> str:
     """Remove a keeper's directory. Move what jobs have written to the working directory, and return a notice of it."""
+    if not _is_ours(directory):
+        return ""
     written: list[str] = []
     for parent, _, names in os.walk(directory / CODE, topdown=False):
         for path in (Path(parent, name) for name in names):

@@ -6,11 +6,15 @@ that a host cannot run code in the script.
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import struct
+import sys
+from collections.abc import Iterable
 
 _HEADER = struct.Struct("!BI")
 READ_BYTES = 256 << 10
+_PIPE_BYTES = 1 << 20
 HEARTBEAT_INTERVAL = 1.0
 
 
@@ -49,6 +53,20 @@ def encode_frame(kind: Kind, data: bytes = b"") -> bytes:
     return _HEADER.pack(kind, len(data)) + data
 
 
+def encode_datagrams(datagrams: Iterable[bytes]) -> bytes:
+    """Return the frames of some datagrams, with only one copy of each."""
+    return b"".join([part for data in datagrams for part in (_HEADER.pack(Kind.DATAGRAM, len(data)), data)])
+
+
+def enlarge_pipe(descriptor: int) -> None:
+    """Ask for a larger buffer, with which both ends wake less often."""
+    if sys.platform == "linux":
+        import fcntl  # noqa: PLC0415 - Windows lacks it
+
+        with contextlib.suppress(OSError):
+            fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+
+
 class FrameReader:
     """Splits a stream into frames of at most ``max_bytes``."""
 
@@ -56,7 +74,7 @@ class FrameReader:
         self._max_bytes = max_bytes
         self._buffer = bytearray()
 
-    def feed(self, data: bytes) -> list[tuple[Kind, bytes]]:
+    def feed(self, data: bytes | memoryview) -> list[tuple[Kind, bytes]]:
         """Return the frames that are complete with these bytes.
 
         Raises:

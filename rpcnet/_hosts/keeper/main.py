@@ -5,7 +5,6 @@ The rules of this file:
 * It ends when its input ends, on a signal, when its node ends, when a successor asks for that, or after an hour without
   a byte from the script. It cannot tell a suspended script from an unreachable one, so that time is long.
 * Any write to the script may block forever. So each job has its own thread, and cleaning up never waits for a write.
-* Its UDP socket is connected to the node's, so no other program can send anything to the script.
 """
 
 from __future__ import annotations
@@ -17,7 +16,6 @@ import os
 import pickle
 import queue
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -28,16 +26,15 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO, Any, NamedTuple, NoReturn
 
-from .copies import CODE, LEASE, StartFailure, end_predecessor, remove_copy, try_lock, unpack
+from .copies import CODE, LEASE, PREFIX, StartFailure, end_predecessor, remove_copy, try_lock, unpack
 from .environments import Environment, Installation, installed_versions
-from .frames import HEARTBEAT_INTERVAL, READ_BYTES, FrameReader, Kind, encode_frame
+from .frames import HEARTBEAT_INTERVAL, READ_BYTES, FrameReader, Kind, encode_datagrams, encode_frame, enlarge_pipe
+from .node_socket import NodeSocket
 
 ABANDONED_AFTER = 3600.0
 STOP_TIMEOUT = 7.0
 """Seconds for the node to leave its services, after which it is killed."""
 _FAREWELL_TIMEOUT = 1.0
-_SOCKET_BYTES = 4 << 20
-_DATAGRAMS_PER_WRITE = 16
 _INSTALL = "pass install=True, or choose another Python with Host(python=...)"
 
 
@@ -71,7 +68,7 @@ class Keeper:
         self._locks: list[IO[bytes]] = []
         self._child: subprocess.Popen[bytes] | None = None
         self._output: list[threading.Thread] = []
-        self._socket = socket.socket(type=socket.SOCK_DGRAM)
+        self._socket = NodeSocket()
 
     def run(self) -> NoReturn:
         """Serve the script until the process ends."""
@@ -79,6 +76,8 @@ class Keeper:
             raise NotImplementedError
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, lambda number, _: self._start(self._end, f"has got {signal.Signals(number).name}"))
+        for descriptor in (0, 1):
+            enlarge_pipe(descriptor)
         for job in (self._receive, self._serve, self._send_heartbeats):
             self._start(job)
         while time.monotonic() < self._heard_at + ABANDONED_AFTER:
@@ -122,15 +121,14 @@ class Keeper:
                 rest = rest[os.write(1, rest) :]
 
     def _receive(self) -> None:
-        reader = FrameReader(1 << 32)
+        reader, buffer = FrameReader(1 << 32), memoryview(bytearray(READ_BYTES))
         with contextlib.suppress(OSError):
-            while data := sys.stdin.buffer.read1(READ_BYTES):  # type: ignore[union-attr]
+            while size := sys.stdin.buffer.readinto1(buffer):  # type: ignore[union-attr]
                 self._heard_at = time.monotonic()
-                for kind, content in reader.feed(data):
-                    if kind is Kind.DATAGRAM:
-                        with contextlib.suppress(OSError):  # it is lost, as on any network
-                            self._socket.send(content)
-                    elif kind is not Kind.HEARTBEAT:
+                frames = reader.feed(buffer[:size])
+                self._socket.send([content for kind, content in frames if kind is Kind.DATAGRAM])
+                for kind, content in frames:
+                    if kind not in (Kind.DATAGRAM, Kind.HEARTBEAT):
                         self._messages.put(content)
         self._end()
 
@@ -140,15 +138,8 @@ class Keeper:
             time.sleep(HEARTBEAT_INTERVAL)
 
     def _send_datagrams(self) -> None:
-        if sys.platform == "win32":
-            raise NotImplementedError
         while True:
-            frames: list[bytes] = []
-            with contextlib.suppress(BlockingIOError, ConnectionRefusedError):
-                while len(frames) < _DATAGRAMS_PER_WRITE:
-                    datagram = self._socket.recv(65536, socket.MSG_DONTWAIT if frames else 0)
-                    frames.append(encode_frame(Kind.DATAGRAM, datagram))
-            self._write(b"".join(frames))
+            self._write(encode_datagrams(self._socket.receive()))
 
     def _send_output(self, kind: Kind, pipe: IO[bytes]) -> None:
         while data := os.read(pipe.fileno(), 65536):
@@ -184,10 +175,7 @@ class Keeper:
             )
         if "error" in (answer := json.loads(line)):
             raise StartFailure(answer["error"])
-        for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
-            with contextlib.suppress(OSError):
-                self._socket.setsockopt(socket.SOL_SOCKET, option, _SOCKET_BYTES)
-        self._socket.connect(("127.0.0.1", answer["port"]))
+        self._socket.connect(answer["port"])
         self._start(self._send_datagrams)
         self._send(Kind.READY, json.dumps(versions))
         self._end(f"has lost its node ({_status(node.wait())})")
@@ -195,7 +183,7 @@ class Keeper:
     def _store(self, code: bytes) -> Path:
         try:
             with self._changing:
-                directory = Path(tempfile.mkdtemp(prefix="rpcnet-")).resolve()
+                directory = Path(tempfile.mkdtemp(prefix=PREFIX)).resolve()
                 try:
                     self._locks.append(lease := (directory / LEASE).open("wb"))
                 finally:
