@@ -64,6 +64,11 @@ def simulate(scenario: Callable[[World, RawPeer], Awaitable[None]]) -> None:
 
 
 BROKEN: dict[str, tuple[bool, Callable[[Connection], object], str]] = {
+    "a tentative call without a demand": (
+        True,
+        lambda c: c.open(LANE + encode_frame(FrameKind.TENTATIVE_CALL, 1, 0, 0, b"\x80")),
+        "TENTATIVE_CALL frame: its method has had no DEMAND",
+    ),
     "a stream of no kind": (True, lambda c: c.open(b"\x63"), "stream of unknown kind 99"),
     "a lane before hello": (False, lambda c: c.open(LANE), "LANE stream before HELLO"),
     "a call before hello": (False, lambda c: c.open(CALL + call(1)), "CALL stream before HELLO"),
