@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import datetime as dt
 import math
-from collections.abc import Iterator
 from typing import Any
 
 from .arrow_headers import MAX_FIELDS
@@ -13,15 +11,20 @@ from .arrow_headers import MAX_FIELDS
 _EXACT_FLOATS = 1 << 53
 
 
-@contextlib.contextmanager
-def naming(place: str) -> Iterator[None]:
-    """Turn every failure into a ``ValueError`` that starts with a place, such as a column."""
-    try:
-        yield
-    except BaseException as error:
-        if not isinstance(error, Exception) and type(error).__name__ != "PanicException":  # that of Polars is none
-            raise
-        raise ValueError(f"{place}: {error}") from None
+class naming:  # noqa: N801 - like contextlib's own; a generator would take several times as long
+    """Turns every failure into a ``ValueError`` that starts with a place, such as a column."""
+
+    __slots__ = ("_place",)
+
+    def __init__(self, place: str) -> None:
+        self._place = place
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if isinstance(error, Exception) or type(error).__name__ == "PanicException":  # that of Polars is no Exception
+            raise ValueError(f"{self._place}: {error}") from None
 
 
 def check_class(value: object, cls: type) -> None:

@@ -40,7 +40,8 @@ def stacked(arrays: list[Any]) -> Any:
     owner = _owner(first)
     if isinstance(owner, bytearray) and all(_owner(one) is owner and one.flags.c_contiguous for one in arrays):
         memory = np.frombuffer(owner, np.uint8)
-        starts = [one.ctypes.data - memory.ctypes.data for one in arrays]
+        base = _address(memory)
+        starts = [_address(one) - base for one in arrays]
         step = starts[1] - starts[0]
         if step >= first.nbytes > 0 and starts == list(range(starts[0], starts[-1] + 1, step)):
             shape, strides = (len(arrays), len(first)), (step, first.itemsize)
@@ -48,10 +49,15 @@ def stacked(arrays: list[Any]) -> Any:
     return np.array(arrays, first.dtype)
 
 
+def _address(array: Any) -> int:
+    address: int = array.__array_interface__["data"][0]
+    return address
+
+
 def _owner(buffer: Any) -> Any:
     """Return the object whose memory an array or a memoryview uses."""
     while True:
-        if isinstance(buffer, memoryview):
+        if isinstance(buffer, memoryview) and buffer.obj is not None:
             buffer = buffer.obj
         elif isinstance(buffer, np.ndarray) and isinstance(buffer.base, (np.ndarray, memoryview, bytes, bytearray)):
             buffer = buffer.base

@@ -20,6 +20,8 @@ from .memory import stacked
 MAX_BLOCKS = 50
 """With more, a frame arrives with one block for each dtype: pandas is slow with many, and warns above 100."""
 _IS_PANDAS_2 = pd.__version__.startswith("2.")
+_INTERNALS = import_module("pandas.core.internals" if _IS_PANDAS_2 else "pandas.api.internals")
+"""Those of pandas 2 no longer change, and those of later versions are public."""
 _UNITS = ("s", "ms", "us", "ns")
 
 
@@ -61,13 +63,12 @@ def frame_of(columns: list[Any], numbers: list[Any] | None, index: Any, labels: 
     columns = list(map(_in_supported_unit, columns))
     places: dict[Any, list[int]] = {}
     for place, (number, column) in enumerate(zip(numbers, columns, strict=True)):
-        places.setdefault((number, column.dtype.str) if type(column) is np.ndarray else place, []).append(place)
+        places.setdefault((number, column.dtype) if type(column) is np.ndarray else place, []).append(place)
     blocks = [(_block([columns[place] for place in group]), np.array(group, np.intp)) for group in places.values()]
     if not _IS_PANDAS_2:
-        return import_module("pandas.api.internals").create_dataframe_from_blocks(blocks, index, labels)
-    internals = import_module("pandas.core.internals")  # those of pandas 2 no longer change
-    made = [internals.api.make_block(values, group, ndim=2) for values, group in blocks]
-    return pd.DataFrame._from_mgr(internals.BlockManager(made, [labels, index]), [labels, index])  # noqa: SLF001
+        return _INTERNALS.create_dataframe_from_blocks(blocks, index, labels)
+    made = [_INTERNALS.api.make_block(values, group, ndim=2) for values, group in blocks]
+    return pd.DataFrame._from_mgr(_INTERNALS.BlockManager(made, [labels, index]), [labels, index])  # noqa: SLF001
 
 
 def _in_supported_unit(column: Any) -> Any:

@@ -199,20 +199,21 @@ def _dates(missing: Any, days: Any, mask: Any) -> Any:
 
 def _pack_text(text: Any) -> list[Any]:
     """Return the lengths of strings, their UTF-8, and which are missing."""
-    text = text.combine_chunks() if isinstance(text, pa.ChunkedArray) else text
+    if isinstance(text, pa.ChunkedArray):
+        text = text.chunk(0) if text.num_chunks == 1 else text.combine_chunks()
     mask = None
     if text.null_count:
         mask, text = np.asarray(text.is_null()), text.fill_null("")
     _, offsets, data = text.buffers()
     ends = np.frombuffer(offsets, np.int64, len(text) + 1, 8 * text.offset) if len(text) else np.zeros(1, np.int64)
-    lengths = np.diff(ends)
+    lengths = ends[1:] - ends[:-1]
     smallest = np.min_scalar_type(lengths.max(initial=0))
     return [lengths.astype(smallest), np.frombuffer(data or b"", np.uint8)[ends[0] : ends[-1]], mask]
 
 
 def _unpack_text(lengths: Any, data: Any, mask: Any) -> Any:
     ends = np.zeros(len(_checked_vector(lengths, "u")) + 1, np.int64)
-    np.cumsum(lengths, dtype=np.int64, out=ends[1:])
+    np.add.accumulate(lengths, dtype=np.int64, out=ends[1:])
     if ends[-1] != data.nbytes or (mask is not None and len(_checked_vector(mask, "b")) != len(lengths)):
         raise ValueError("the lengths of its text are wrong")
     present = None if mask is None else pa.py_buffer(np.packbits(~mask, bitorder="little"))
@@ -224,14 +225,18 @@ def _unpack_text(lengths: Any, data: Any, mask: Any) -> Any:
 def _text_column(text: Any, storage: str, missing: Any) -> Any:
     if storage == "object":
         return _text_objects(text, missing)
-    if missing is pd.NA:
-        dtype = pd.StringDtype(storage)
-    else:
-        is_old = pd.__version__.startswith("2.2.")  # which has the dtype "str" under another name
-        dtype = pd.StringDtype("pyarrow_numpy") if is_old else pd.StringDtype(storage, np.nan)
+    dtype = _text_dtype(storage, has_na=missing is pd.NA)
     if dtype.storage == "python":
         return pd.array(_text_objects(text, dtype.na_value), dtype, copy=False)
     return dtype.__from_arrow__(text)
+
+
+@functools.cache
+def _text_dtype(storage: str, *, has_na: bool) -> Any:
+    if has_na:
+        return pd.StringDtype(storage)
+    is_old = pd.__version__.startswith("2.2.")  # which has the dtype "str" under another name
+    return pd.StringDtype("pyarrow_numpy") if is_old else pd.StringDtype(storage, np.nan)
 
 
 def _text_objects(text: Any, missing: Any) -> Any:
@@ -358,7 +363,7 @@ def _is_text_subclass(kind: type) -> bool:
 
 
 def _plain_labels(labels: Any) -> Any:
-    if type(labels) is not pd.Index or labels.dtype != object:
+    if type(labels) is not pd.Index or not isinstance(labels.dtype, np.dtypes.ObjectDType):
         return labels
     cells = np.asarray(labels)
     if not any(map(_is_text_subclass, set(map(type, cells)))):
@@ -381,7 +386,7 @@ def unpack_axis(sent: Any) -> Any:
     """Return an index. If it is a range, the caller must check its length."""
     match sent:
         case ["range", name, int(start), int(stop), int(step)]:
-            return pd.RangeIndex(start, stop, step, name=unpack_cell(name))
+            return pd.RangeIndex.from_range(range(start, stop, step), name=unpack_cell(name))
         case ["levels", ["list", *names], list(axes), list(codes)]:
             levels = list(map(_unpack_level, axes))
             codes = list(itertools.starmap(_codes, zip(codes, levels, strict=True)))
@@ -389,7 +394,8 @@ def unpack_axis(sent: Any) -> Any:
                 return pd.MultiIndex(levels, codes, names=list(map(unpack_cell, names)), verify_integrity=False)
         case ["labels", name, column, None | str() as frequency]:
             values = unpack_column(column)
-            labels = pd.Index(values, dtype=values.dtype, name=unpack_cell(name), copy=False, tupleize_cols=False)
+            dtype = values.dtype if isinstance(values, np.ndarray) else None  # an array of pandas keeps its own
+            labels = pd.Index(values, dtype=dtype, name=unpack_cell(name), copy=False, tupleize_cols=False)
             if frequency is not None:
                 _set_frequency(labels, frequency)
             return labels
