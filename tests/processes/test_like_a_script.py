@@ -18,6 +18,7 @@ import rpcnet
 from rpcnet._services.application import ApplicationConfigError, import_named
 from rpcnet._services.inheritance import Inheritance
 from rpcnet.ext.sync import start_workers
+from rpcnet.testing import local_cluster
 
 pytestmark = [pytest.mark.untraced, pytest.mark.skipif(sys.platform == "win32", reason="has no worker processes")]
 HEAD = "import os, sys, rpcnet\nfrom rpcnet.ext.sync import scatter, start_workers\n"
@@ -248,7 +249,25 @@ def test_a_script_name_need_not_be_an_identifier(monkeypatch, tmp_path):
 @rpcnet.service
 class Idle:
     @rpcnet.rpc
-    def nothing(self) -> None: ...
+    def one(self) -> int:
+        return 1
+
+
+def test_the_cluster_of_a_test_can_stand_in_for_the_workers():
+    with local_cluster(1, services=lambda _: [Idle()]) as cluster:
+        assert cluster.method(Idle.one, timeout=100)() == cluster.call(Idle.one) == 1
+
+
+@pytest.mark.slow
+def test_a_client_that_outlives_the_globals_of_modules_prints_no_error():
+    program = """
+import contextlib, os, sys
+from rpcnet.ext.sync import _clients, _jobs
+os.kept = _clients.OwnConnection(contextlib.nullcontext, "no server")
+os.kept.opened(_jobs.NEVER)
+sys.kept = os, _jobs  # Python clears the globals of modules that are still in use, one by one
+"""
+    assert python("-c", program) == ("", "")
 
 
 def test_a_frozen_program_is_refused(monkeypatch):
@@ -305,8 +324,7 @@ def test_a_normal_run_logs_nothing_and_an_error_shows_only_the_frames_of_the_pro
     with start_workers(Jobs, workers=2) as cluster:
         cluster.call(Jobs.square, 3)
     print("closed")
-    sys.kept = cluster = start_workers(Jobs, workers=1)  # is freed after the globals of modules
-    with scatter(cluster.method(Jobs.square), [-1]) as results:
+    with start_workers(Jobs, workers=1) as cluster, scatter(cluster.method(Jobs.square), [-1]) as results:
         list(results)
     """
     output, errors = run(SQUARES, main)
