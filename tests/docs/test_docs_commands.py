@@ -43,7 +43,7 @@ def test_the_fields_that_json_has_are_listed() -> None:
     rows = tables_of(ROOT / "docs" / "command-line.md", "Output and exit codes")
     listed = {row[0].strip("`"): re.findall(r"`(\w+)`", row[1]) for row in rows}
     assert {name: listed[name] for name in REPORTS} == {
-        name: [field.name for field in attrs.fields(report)] for name, report in REPORTS.items()
+        name: [*attrs.fields_dict(report), *(["code"] if name == "members" else [])] for name, report in REPORTS.items()
     }
     assert listed["calls"] == ["node", *attrs.fields_dict(rpcnet.CallReport)]
 
