@@ -52,7 +52,7 @@ def test_cpythons_tests_of_executors_pass(classes, least, tmp_path):
 
 @pytest.mark.parametrize(("options", "least"), [("", 50), pytest.param("--timed", 40, marks=pytest.mark.release)])
 def test_joblibs_tests_of_process_backends_pass(options, least, tmp_path):
-    if importlib.util.find_spec("joblib.test") is None:
+    if not Path(importlib.util.find_spec("joblib").origin).with_name("test").exists():  # importing it sets a variable
         pytest.skip("this installation of joblib has no tests")
     arguments = f"-m pytest -q -p _joblib_suite -p no:cacheprovider {options} --pyargs joblib.test.test_parallel"
     (tmp_path / "pytest.ini").touch()
