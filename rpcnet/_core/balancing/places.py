@@ -109,7 +109,7 @@ class _Place:
 
     def has_rested(self, now: float) -> bool:
         """Return whether it may only have had bad inputs, and is due for a trial."""
-        return self.worked > -inf and now >= self.run.resumes_at and not (self.hangs or self.is_proven_broken)
+        return now >= self.run.resumes_at and not (self.hangs or self.is_proven_broken)
 
     def is_blamed(self, now: float) -> bool:
         return now < self.blamed_at + _PROOF_LIFETIME

@@ -57,6 +57,21 @@ def _retries_invalid_inputs(history: History) -> bool:
     return _retries_jobs(history) and not all(job.is_valid for job in history.jobs)
 
 
+def _pauses_without_proof(history: History) -> bool:
+    is_repeated = history.is_idempotent and history.max_attempts != 1
+    has_invalid_inputs = not all(job.is_valid for job in history.jobs)
+    return history.limited_by == "concurrency" and has_invalid_inputs and not is_repeated
+
+
+def _with_pauses(history: History, caller: Caller, seconds: float) -> float:
+    """A pause lasts while another place is sound, and so at most until its job has ended."""
+    return seconds + max(job.seconds for job in history.jobs) * max(each.slowness for each in history.machines)
+
+
+def _uses_all_attempts(history: History) -> bool:
+    return _retries_jobs(history) and (history.max_attempts or 3) > 3
+
+
 CHANGES = (
     Change(
         reason="An idempotent job that raises is tried elsewhere, because its machine may be broken.",
@@ -92,5 +107,42 @@ CHANGES = (
         measures={Measure.GOOD_RERUNS},
         applies=lambda history: _retries_jobs(history) and history.has("outage", "raises", "hangs"),
         expected=lambda history, caller, _: _retries(history) * sum(job.is_valid for job in caller.jobs),
+    ),
+    Change(
+        reason="Invalid inputs pause a node if jobs are not repeated, since a lost job is worse than a late one.",
+        after=V0_4,
+        measures={Measure.MEAN_WAIT, Measure.DURATION},
+        applies=_pauses_without_proof,
+        expected=_with_pauses,
+    ),
+    Change(
+        reason="Such a pause can move good jobs into an outage.",
+        after=V0_4,
+        measures={Measure.FAILED},
+        applies=lambda history: _pauses_without_proof(history) and history.has("outage"),
+        expected=lambda history, caller, failed: failed + sum(each.slots for each in history.machines),
+    ),
+    Change(
+        reason="A broken machine fails first attempts until one of these jobs has succeeded elsewhere.",
+        after=V0_5,
+        measures={Measure.GOOD_RERUNS},
+        applies=lambda history: _retries_jobs(history) and history.has("raises"),
+        expected=lambda history, caller, reruns: reruns + sum(job.is_valid for job in caller.jobs),
+    ),
+    Change(
+        reason="A job uses all attempts of a policy with more than three, so that it outlasts an outage.",
+        after=V0_5,
+        measures={Measure.INVALID_RERUNS},
+        applies=_uses_all_attempts,
+        expected=lambda history, caller, _: _retries(history) * sum(not job.is_valid for job in caller.jobs),
+    ),
+    Change(
+        reason="These further attempts take time.",
+        after=V0_5,
+        measures={Measure.MEAN_WAIT, Measure.DURATION},
+        applies=lambda history: _uses_all_attempts(history) and _retries_invalid_inputs(history),
+        expected=lambda history, caller, seconds: _with_later_errors(
+            history, caller, _with_further_work(history, caller, seconds)
+        ),
     ),
 )

@@ -165,8 +165,7 @@ def test_a_place_that_fails_far_more_than_the_others_pauses_although_none_is_sou
 
 
 def test_a_retry_with_an_attempt_to_spare_may_try_an_idle_place(farm):
-    for name in ALL:
-        farm.succeed(name, -1)
+    farm.succeed("d", -1)
     farm.fail("abc", 0, seconds=0.1)
     assert [farm.retry("a", 0.9), farm.retry("a", 1, busy="c"), farm.retry("ab", 1)] == ["d", "bd", "d"]
     farm.fail_one_job("b", 1, then_succeed_on="d")
@@ -198,10 +197,10 @@ def test_a_retry_returns_to_a_place_whose_failures_were_bad_inputs(farm):
         farm.fail_one_job("ab", begun)
         assert "a" not in farm.retry("a", 100)
     farm.succeed("a", 6)
-    assert [farm.retry("a", 7, since=7), farm.retry("a", 8, since=7)] == ["cd", "acd"]
+    assert [farm.retry("a", 7, since=7), farm.retry("a", 8, busy="b", since=7)] == ["cd", "acd"]
     assert farm.places.failed("c", 8, 9, [Failure("a", 5)]) == 0
     farm.places.succeeded("d", 9, 10, [Failure("a", 5)])
-    assert farm.retry("a", 11, since=7) == "cd"
+    assert farm.retry("a", 11, busy="b", since=7) == "cd"
 
 
 def test_a_retry_stops_waiting_for_a_place_without_progress(farm):

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rpcnet._core.balancing.resilience import RetryBudget, RetryPolicy, RetryState, may_retry
+from rpcnet._core.balancing.resilience import RetryBudget, RetryPolicy, RetryState, is_insistent, may_retry
 from rpcnet.errors import (
     Aborted,
     ConfigError,
@@ -72,6 +72,10 @@ def test_the_first_attempt_counts_towards_the_limit() -> None:
     assert delay_of(one) is not None
     assert delay_of(one) is None
     assert one.failures == 3
+
+
+def test_a_policy_with_more_attempts_than_the_default_insists_on_them() -> None:
+    assert [is_insistent(RetryPolicy(max_attempts=count)) for count in (1, 3, 4)] == [False, False, True]
 
 
 def test_one_attempt_means_no_retry() -> None:
