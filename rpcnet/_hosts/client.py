@@ -101,8 +101,6 @@ def make_plan(
         security=exported,
         config=attrs.evolve(
             config,
-            # A tunnel loses nothing, so CUBIC would queue megabytes in ssh, and offers would wait behind them.
-            congestion_control="bbr",
             # The session decides when a host is lost. QUIC must outlast a suspended script.
             idle_timeout=ABANDONED_AFTER,
             silence_timeout=ABANDONED_AFTER,

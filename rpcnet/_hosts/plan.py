@@ -62,7 +62,8 @@ class Plan:
             workers=host.workers or self.workers,
             pool=self.pool,
             security=self.security,
-            config=self.config,
+            # A tunnel loses nothing, so CUBIC would queue megabytes of results in ssh, before the node's offers.
+            config=attrs.evolve(self.config, congestion_control="bbr"),
             log_levels=self.log_levels,
             first_roots=code.first_roots,
             later_roots=code.later_roots,
