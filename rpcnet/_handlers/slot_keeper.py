@@ -23,7 +23,7 @@ from rpcnet._core.calls.calls import Returned
 from rpcnet._core.scheduling.messages import Demand, Offer
 from rpcnet._core.scheduling.slots import Actions, Verdict
 from rpcnet._net.endpoint import CallQueue
-from rpcnet._net.rpc.server_session import BOUND, Binding, IncomingCall, ServerSession
+from rpcnet._net.rpc.server_session import BOUND, Binding, CallSession, IncomingCall, ServerSession
 from rpcnet._net.udp.deadline_timer import DeadlineTimer
 from rpcnet.config import RpcConfig
 from rpcnet.errors import DeadlineExceeded, ProtocolError, ResourceExhausted, StatusError, Unavailable
@@ -132,7 +132,9 @@ class SlotKeeper:
         for call in reversed(new):
             handler = self._table.get(call.number)
             if handler is not None and handler.slots is not None and call.binding is Binding.LOOSE:
-                if not (call.is_cancelled or self.admit(call, handler, handler.slots)):
+                # A tentative call would keep a slot while its caller is asked, before ``allow`` has refused it.
+                ends = call.is_cancelled or (call.is_tentative and not _is_allowed(call.session, call.number, handler))
+                if not (ends or self.admit(call, handler, handler.slots)):
                     continue
                 self.forget(call)
             elif handler is not None and not handler.is_builtin:
@@ -220,7 +222,8 @@ class SlotKeeper:
             )  # without a slot, so that its calls get the error
             return
         self._queue.shed += demand.refused
-        handler.slots.scheduler.on_demand(session, number, demand, self._now())
+        is_idempotent = handler.definition.idempotent
+        handler.slots.scheduler.on_demand(session, number, demand, self._now(), is_idempotent=is_idempotent)
         self._watch(handler.slots)
         self.advance()
 
@@ -303,7 +306,7 @@ class SlotKeeper:
             )
 
 
-def _is_allowed(session: ServerSession, number: int, handler: Handler) -> bool:
+def _is_allowed(session: CallSession, number: int, handler: Handler) -> bool:
     if handler.guard is not None:
         call = IncomingCall(session, 0, 0, number, b"")
         call.own_stream = True

@@ -137,6 +137,9 @@ class Driver:
         body = CODECS[name].encode_arguments(arguments[choices.below(len(arguments))], {})
         kind = FrameKind.CALL if choices.below(3) else FrameKind.LOOSE_CALL
         match choices.below(64):
+            case 54:
+                kind = FrameKind.TENTATIVE_CALL_WITH_METADATA
+                body = join_metadata(encode_metadata({"k": "v"}, 100), body)
             case 55 | 56:
                 kind, body = FrameKind.LOOSE_CALL_WITH_METADATA, join_metadata(encode_metadata({"k": "v"}, 100), body)
             case 57 | 58:
@@ -151,13 +154,20 @@ class Driver:
         return encode_frame(kind, choices.below(256), NUMBERS[name], (0, 0, 0, 1, 2000)[choices.below(5)], body)
 
     def about_slots(self) -> bytes:
-        """Return a well-formed demand or offer, with any numbers."""
+        """Return a well-formed demand, offer or confirmation, with any numbers."""
         below = self.choices.below
         method, calls = NUMBERS[WITH_SLOTS[below(2)]], (0, 1, 2, MAX_OFFERS)[below(4)]
         rest = [WILD[below(len(WILD))] for _ in range(3)]
         if self.link.is_client:
-            return encode_offer(method, Offer(calls, *rest))
-        return encode_demand(method, Demand(calls, *rest))
+            confirm = encode_frame(FrameKind.CONFIRM, self.any_call_on_a_lane(), method)
+            return confirm if below(2) else encode_offer(method, Offer(calls, *rest, early=WILD[below(len(WILD))]))
+        demand = encode_demand(method, Demand(calls, *rest, upload=(None, 0.0, 0.2, 1e9)[below(4)]))
+        numbers = [number for number, call in self.running.items() if call.is_tentative]
+        confirm = encode_frame(FrameKind.CONFIRM, [*numbers, below(256)][below(len(numbers) + 1)], method)
+        body = CODECS["blob"].encode_arguments(ARGUMENTS["blob"][0], {})
+        tentative = encode_frame(FrameKind.TENTATIVE_CALL, below(256), method, (0, 0, 1, 2000)[below(4)], body)
+        frames = (demand, demand + tentative, confirm, *([confirm + confirm] if numbers else [demand + tentative]) * 3)
+        return frames[below(len(frames))]
 
     def pick(self) -> int | None:
         """Return a stream to write on, usually not a control stream."""
@@ -198,7 +208,9 @@ class Driver:
         self.open_with((bytes([kind]) + more)[:size], end=self.choices.below(8) == 7)
 
     def call(self) -> None:
-        if not self.link.is_client:
+        if not (self.link.is_client or self.choices.below(3)):
+            self.open_with(bytes([StreamKind.LANE]) + self.about_slots())
+        elif not self.link.is_client:
             self.open_with(bytes([StreamKind.CALL]) + self.any_call(), end=self.choices.below(4) == 3)
         else:
             answer = encode_frame(FrameKind.RESULT, self.any_call_on_a_lane(), body=bytes(300))
@@ -233,7 +245,7 @@ class Driver:
         if stream.kind is StreamKind.LANE:
             running = list(self.running) or [1]
             cancel = encode_frame(FrameKind.CANCEL, running[self.choices.below(len(running))])
-            return self.any_call(), self.any_call(), cancel, self.about_slots()
+            return self.any_call(), self.any_call(), cancel, self.about_slots(), self.about_slots()
         if stream.kind is StreamKind.STATE and stream.call_id is None:
             return (encode_frame(FrameKind.STATE, 1, body=b"state"),)
         return (self.any_call(),) if stream.kind is StreamKind.CALL and stream.call_id is None else ()
@@ -407,6 +419,8 @@ async def _send(stream: CallStream) -> None:
 
 async def _call(session: ClientSession, turn: int) -> None:
     match turn % 5:
+        case 0 if turn % 2:
+            await session.call(FrameKind.TENTATIVE_CALL, NUMBERS["blob"], b"\x80", 0)
         case 0:
             await session.call(FrameKind.CALL, NUMBERS["add"], b"\x81\x03", 0)
         case 1:

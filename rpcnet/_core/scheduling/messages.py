@@ -30,8 +30,8 @@ class Demand(NamedTuple):
     """How many offers it gives back."""
     refused: int = 0
     """How many waiting calls it has refused since its last report."""
-    upload: float = 0.0
-    """Seconds that the arguments of its next call take; 0 if it wants no early offers."""
+    upload: float | None = 0.0
+    """Seconds that the arguments of its next call take; 0 if it wants no early offers, None if it measures nothing."""
 
 
 class Offer(NamedTuple):
@@ -51,7 +51,7 @@ class Offer(NamedTuple):
 
 def encode_demand(method: int, demand: Demand) -> bytes:
     """Encode a DEMAND frame."""
-    ticks = min(round(demand.upload * _TICKS_PER_SECOND), _MAX_NUMBER)
+    ticks = 0 if demand.upload is None else min(1 + round(demand.upload * _TICKS_PER_SECOND), _MAX_NUMBER)
     body = _pack(demand.backlog, demand.declined, demand.refused)
     return encode_frame(FrameKind.DEMAND, ticks, method, demand.wanted, body)
 
@@ -59,7 +59,8 @@ def encode_demand(method: int, demand: Demand) -> bytes:
 def decode_demand(frame: Frame) -> Demand:
     """Decode a DEMAND frame, or raise ProtocolError."""
     backlog, declined, refused = _unpack(frame)
-    return Demand(frame.b, backlog, declined, refused, frame.call_id / _TICKS_PER_SECOND)
+    upload = (frame.call_id - 1) / _TICKS_PER_SECOND if frame.call_id else None
+    return Demand(frame.b, backlog, declined, refused, upload)
 
 
 def encode_offer(method: int, offer: Offer) -> bytes:

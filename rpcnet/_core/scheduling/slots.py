@@ -14,7 +14,8 @@ The rules of this file:
   soon is returned after all, and its method is measured again.
 * Large requests and results move an offer to an earlier or a later time; see ``transfers.py``.
 * A job that has come early would be lost with its node. So unless it is idempotent, it is *tentative*: when it has a
-  slot, the node asks its caller, and until that has confirmed it, the caller knows that it has never run.
+  slot, the node asks its caller, and until that has confirmed it, the caller knows that it has never run. A
+  caller of 0.5 or earlier cannot confirm, so only its idempotent jobs come early.
 * A method may have fewer slots than those that it shares. Its calls beyond that keep no other method waiting.
 """
 
@@ -30,7 +31,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 import attrs
 
 from .messages import MAX_OFFERS, REFRESH_INTERVAL, Demand, Offer
-from .transfers import Sent, Throughput, early_offers, is_worth_hiding
+from .transfers import Arrivals, Sent, Throughput, early_offers, is_worth_hiding
 
 OFFER_TIMEOUT = 1.0
 """Seconds for which an offer holds a slot, in addition to four round trips."""
@@ -67,6 +68,8 @@ class Caller(Protocol):
 
     results: dict[int, Sent]
     """The latest large result of each method."""
+    arrivals: dict[int, Arrivals]
+    """By method; empty if the caller measures its uploads itself."""
 
 
 C = TypeVar("C")
@@ -150,7 +153,16 @@ class _Waiter(Generic[P]):
     demand: Demand
     since: float
     heard_at: float
+    is_idempotent: bool
     offers: deque[_Reservation] = attrs.field(factory=deque)
+
+    @property
+    def upload(self) -> float:
+        """The seconds that an early offer could hide."""
+        if self.demand.upload is not None:
+            return self.demand.upload
+        arrivals = self.caller.arrivals.get(self.method)
+        return arrivals.seconds if arrivals is not None and self.is_idempotent else 0.0
 
 
 @attrs.frozen
@@ -204,6 +216,8 @@ class SlotScheduler(Generic[C, P]):
     def on_loose_call(self, call: C, caller: P, method: int, capacity: Capacity, now: float) -> Verdict:
         """Decide about a call that may be returned."""
         offer = self.settle(caller, method)
+        if method in caller.arrivals:
+            caller.arrivals[method].fade()
         if offer is not None and offer.binds:
             return self.on_bound_call(call, method, capacity)
         if offer is None and (
@@ -214,8 +228,11 @@ class SlotScheduler(Generic[C, P]):
 
     def on_large_call(self, call: C, caller: P, method: int, capacity: Capacity, now: float) -> Verdict | None:
         """Decide about a loose call that should not be sent twice; None if it has no offer, which makes it bound."""
-        if (offer := self.settle(caller, method)) is None:
+        waiter = self._waiters.get((caller, method))
+        if waiter is None or (offer := self.settle(caller, method)) is None:
             return None
+        if waiter.demand.upload is None:
+            caller.arrivals.setdefault(method, Arrivals()).record(offer.made_at, now)
         if offer.binds:
             return self.on_bound_call(call, method, capacity)
         return self._on_prefetched(call, method, capacity, now + self._patience(method, now - offer.made_at))
@@ -293,9 +310,9 @@ class SlotScheduler(Generic[C, P]):
 
     # --- callers
 
-    def on_demand(self, caller: P, method: int, demand: Demand, now: float) -> None:
+    def on_demand(self, caller: P, method: int, demand: Demand, now: float, *, is_idempotent: bool = False) -> None:
         """Record what a caller wants."""
-        waiter = self._waiters.setdefault((caller, method), _Waiter(caller, method, Demand(0), now, now))
+        waiter = self._waiters.setdefault((caller, method), _Waiter(caller, method, Demand(0), now, now, is_idempotent))
         if demand.wanted and not waiter.demand.wanted:
             self._unanswered[waiter] = 0
         waiter.demand, waiter.heard_at = demand, now
@@ -304,7 +321,7 @@ class SlotScheduler(Generic[C, P]):
     def awaits_offer(self, caller: P, method: int, *, is_large: bool) -> bool:
         """Return whether a caller whose call has arrived may need a new offer, in order to begin its next upload."""
         waiter = self._waiters.get((caller, method))
-        return waiter is not None and (is_large or waiter.demand.upload > 0)
+        return waiter is not None and (is_large or waiter.upload > 0)
 
     def forget_callers(self) -> None:
         """Withdraw all offers, and make no others."""
@@ -361,7 +378,8 @@ class SlotScheduler(Generic[C, P]):
         for waiter, count in counts.items():
             slots = capacity.slots_of(waiter.method)
             room = slots + self._prefetch(waiter.caller, waiter.method, capacity, now)
-            early = sum([each.is_early for each in islice(reversed(waiter.offers), count)])
+            marked = 0 if waiter.demand.upload is None else count
+            early = sum([each.is_early for each in islice(reversed(waiter.offers), marked)])
             offer = Offer(count, slots, room, self._cost(waiter.method, default=0.0), early)
             actions.offers.append((waiter.caller, waiter.method, offer))
         return actions
@@ -383,7 +401,7 @@ class SlotScheduler(Generic[C, P]):
         self.awaits_transfers = False
         for waiter in self._turns:
             caller, method = waiter.caller, waiter.method
-            if method in caller.results and self._is_link_busy(waiter, capacity, now):
+            if (caller.results or caller.arrivals) and self._is_link_busy(waiter, capacity, now):
                 continue
             spare = capacity.spare(method, *self._promised)
             binds = spare > 0 or (has_ended and self._was_overtaken(method, capacity))
@@ -396,8 +414,12 @@ class SlotScheduler(Generic[C, P]):
         return None
 
     def _is_link_busy(self, waiter: _Waiter[P], capacity: Capacity, now: float) -> bool:
-        """Return whether the result of another job of a caller would only queue on its connection."""
+        """Return whether another job of a caller would only queue on its connection."""
         caller, method, offers = waiter.caller, waiter.method, len(waiter.offers)
+        if method in caller.arrivals and not caller.arrivals[method].has_room(offers, caller.round_trip):
+            return True
+        if method not in caller.results:
+            return False
         jobs = offers + min(caller.calls_in_flight, capacity.slots - capacity.free + len(self.held))
         seconds = caller.throughput.seconds_for(caller.results[method], jobs, now)
         is_busy = seconds > self._latest_cost(method) + 2 * caller.round_trip
@@ -406,7 +428,7 @@ class SlotScheduler(Generic[C, P]):
 
     def _early_slots(self, waiter: _Waiter[P], capacity: Capacity, now: float) -> int:
         """Return how many busy slots may be offered, so that the uploads end before those are free."""
-        caller, upload, cost = waiter.caller, waiter.demand.upload, self._latest_cost(waiter.method)
+        caller, upload, cost = waiter.caller, waiter.upload, self._latest_cost(waiter.method)
         if not is_worth_hiding(upload, cost, now - self._ended_at):
             return 0
         self.awaits_transfers = True

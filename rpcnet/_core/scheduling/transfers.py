@@ -6,7 +6,7 @@ queues on a slow link while other nodes have nothing to do.
 The rules of this file:
 
 * Each direction of a connection has one estimate, the :class:`Throughput` that its sender measures: the caller for
-  arguments, the node for results. A link that has not been measured is not taken to be slow.
+  arguments, the node for results. Callers up to 0.5 measure nothing, so the node times their :class:`Arrivals`.
 * A caller wants offers for one upload, and for as many more as take a moment together.
 * A busy slot is offered two upload times before it is expected to be free, because jobs and uploads vary.
 * While results queue, a job is only taken if the link will be almost free when that job ends.
@@ -15,6 +15,8 @@ If uploads to several nodes share a thin link, they all end late, so the caller 
 
 * That begins when an upload has taken longer than a moment, and ends after a second without uploads.
 * A job with a deadline then waits while the uploads to other nodes need over an eighth of the time that it has left.
+* An upload cannot be taken back. So before that, a job with seconds to spare does not join a burst that would be too
+  much for a thin link, unless the link has been measured to be faster. A job with less time never waits on suspicion.
 * A full link has a queue, which delays every packet. So a node that answers a demand as quickly as ever during
   uploads is not behind the same link, and its jobs do not wait.
 """
@@ -33,6 +35,9 @@ SMALL_BYTES, LARGE_RESULT_BYTES = 16 << 10, 64 << 10
 _FIRST_BYTES = 250_000
 """What a caller sends to find out how fast a link is, in addition to one request."""
 _INSTANT, _MOMENT = 0.001, 0.25
+_THIN_RATE = _FIRST_BYTES / _MOMENT
+_TIME_TO_SPARE = 3.0
+"""Seconds of which an eighth is enough to find out whether a link is slow, and to ask a node again."""
 _NEGLIGIBLE = 0.03
 """An upload that takes this share of a job is not worth binding the job early."""
 _CALM_AFTER = 1.0
@@ -129,6 +134,28 @@ class Throughput:
         return (queued + more * last.size) / self.rate - _MOMENT if now < self._congested_at + _CALM_AFTER else 0.0
 
 
+@attrs.define(eq=False)
+class Arrivals:
+    """The large requests of one method from a caller that does not pace them."""
+
+    seconds: float = 0.0
+    """The moving average for one of them, from its offer or from the end of the one before it."""
+    _arrived_at: float = -math.inf
+
+    def record(self, offered_at: float, now: float) -> None:
+        """Record that a request has arrived."""
+        seconds, self._arrived_at = now - max(offered_at, self._arrived_at), now
+        self.seconds = (3 * self.seconds + seconds) / 4 if seconds < self.seconds else seconds
+
+    def fade(self) -> None:
+        """Record a small request."""
+        self.seconds *= 3 / 4
+
+    def has_room(self, offers: int, round_trip: float) -> bool:
+        """Return whether an upload could begin soon, after those for some open offers."""
+        return offers * self.seconds <= _MOMENT + round_trip
+
+
 def is_worth_hiding(upload: float, cost: float, since_end: float) -> bool:
     """Return whether uploads of so many seconds would leave slots idle, and jobs of a length still end as expected."""
     return 0 < _NEGLIGIBLE * cost < upload and since_end < 2 * (cost + upload)
@@ -220,13 +247,18 @@ class UploadTurns:
         if not recent:
             self._busy_since, self._is_slow = now, False
         self._is_slow |= any(throughput.slow_at > self._busy_since for throughput, _ in recent.values())
+        passes = link.path.passes(self._busy_since)
+        ahead = sum([unsent for other, (_, unsent) in recent.items() if other is not link])
         if self._is_slow:
-            if link.path.passes(self._busy_since):
+            if passes:
                 return True
-            ahead = sum([unsent for other, (_, unsent) in recent.items() if other is not link])
             sent = sum([throughput.recent_bytes for throughput, _ in recent.values()])
             sending = sum([throughput.recent_seconds for throughput, _ in recent.values()])
             if ahead * min(sending, 1 - math.exp(self._busy_since - now)) > sent * seconds / 8:
+                return False
+        elif seconds >= _TIME_TO_SPARE and not passes:
+            rates = [throughput.rate for throughput, _ in recent.values() if throughput.rate != math.inf]
+            if ahead > max([_THIN_RATE, *rates]) * seconds / 8:
                 return False
         self._latest[link] = size, now
         return True

@@ -24,6 +24,7 @@ SUITES = {
         "tests/core/balancing/test_breaker.py",
         "tests/sim/balancing/test_broken_nodes.py",
     ),
+    "uploads": ("tests/sim/balancing/test_random_clusters.py",),
     "places": ("tests/core/balancing/test_places.py",),
     "sharing": ("tests/sim/security/test_shared_references.py", "tests/sim/calls/test_shared_arguments.py"),
     "quic": ("tests/net/quic/test_quic.py",),
@@ -295,6 +296,14 @@ MUTATIONS: tuple[Mutation, ...] = (
         replacement="            if True:",
         why="a job that its caller takes for never run is repeated after a crash",
         workload="slots",
+    ),
+    Mutation(
+        name="confirmed call counts as never run",
+        file="rpcnet/_net/rpc/client_session.py",
+        text="            waiter.is_tentative = False\n",
+        replacement="",
+        why="a job that is not idempotent is repeated after its node has died",
+        workload="uploads",
     ),
     Mutation(
         name="backlog reported to every node",

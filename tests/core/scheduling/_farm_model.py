@@ -89,6 +89,7 @@ class Link:
     throughput: Throughput = attrs.Factory(Throughput)
     path: Path = attrs.Factory(Path)
     results: dict = attrs.Factory(dict)
+    arrivals: dict = attrs.Factory(dict)
     bytes_to_send = staticmethod(len)
 
 

@@ -9,9 +9,10 @@ import pytest
 from _farm_model import Caller, Farm, Link, info, remote_slots
 
 from rpcnet._core.calls.bodies import SlotKind, SlotRule
+from rpcnet._core.calls.framing import FrameReader
 from rpcnet._core.calls.queue_policy import QueuePolicy
 from rpcnet._core.scheduling.backlog import Backlog, QueuedCall, RemoteSlots
-from rpcnet._core.scheduling.messages import Demand, Offer
+from rpcnet._core.scheduling.messages import Demand, Offer, decode_demand, encode_demand
 from rpcnet._core.scheduling.slots import Capacity, SlotScheduler, Verdict
 from rpcnet._core.scheduling.transfers import Throughput, UploadTurns
 
@@ -96,6 +97,38 @@ def test_a_tentative_job_that_is_not_confirmed_loses_its_slot():
     actions = scheduler.expire(FREE, 13)
     assert (actions.give_back, len(actions.offers)) == (["next"], 1)
     assert not scheduler.on_confirm("next")
+
+
+@pytest.mark.parametrize(("upload", "field"), [(None, 0), (0, 1), (0.5, 5001)])
+def test_a_demand_of_a_released_caller_differs_from_one_without_uploads(upload, field):
+    (frame,) = FrameReader(100).feed(encode_demand(0, Demand(1, upload=upload)))
+    assert (frame.call_id, decode_demand(frame).upload) == (field, upload)
+
+
+def released_caller(*, is_idempotent):
+    """Return a scheduler with jobs of 10 s, to which a caller that measures nothing has uploaded one in a second."""
+    scheduler, caller = SlotScheduler(), Link(None, None, 0.01, calls_in_flight=1)
+    scheduler.record(0, 10, 0)
+    scheduler.on_demand(caller, 0, Demand(64, upload=None), 0, is_idempotent=is_idempotent)
+    assert offers(scheduler, FREE, 0) == 1
+    assert scheduler.on_large_call("first", caller, 0, FREE, 1) is Verdict.START
+    return scheduler, caller
+
+
+@pytest.mark.parametrize(("is_idempotent", "expected"), [(True, [(1, 0)]), (False, [])])
+def test_a_released_caller_gets_unmarked_early_offers_for_idempotent_jobs_only(is_idempotent, expected):
+    scheduler, _ = released_caller(is_idempotent=is_idempotent)
+    assert not offers(scheduler, FULL, 7.9)
+    assert [(offer.calls, offer.early) for _, _, offer in scheduler.advance(FULL, 8).offers] == expected
+
+
+def test_a_released_caller_gets_one_offer_at_a_time_until_its_requests_are_small():
+    (scheduler, caller), counts = released_caller(is_idempotent=False), []
+    for _ in range(20):
+        counts.append(offers(scheduler, MANY, 1))
+        scheduler.on_loose_call("small", caller, 0, MANY, 1)
+    assert counts[0] == 1
+    assert sum(counts) == 19 + MANY.slots
 
 
 def test_a_transfer_is_measured_without_the_idle_time_around_it():
@@ -191,6 +224,17 @@ def uploading(size, sent, now):
 def test_uploads_start_together_until_one_has_proved_slow():
     turns, _ = uploading(MB, 1000, 0.2)
     assert all(turns.admit(link, MB, 0.1, 0.2) for link in [line() for _ in range(8)])
+
+
+@pytest.mark.parametrize(("seconds", "admitted"), [(0.2, 8), (2.9, 8), (5, 2), (60, 8)])
+def test_only_jobs_with_time_to_spare_wait_for_the_first_measurement(seconds, admitted):
+    turns, links = UploadTurns(), [line() for _ in range(8)]
+    assert sum(turns.admit(link, MB // 2, seconds, 0) for link in links) == admitted
+
+
+def test_a_link_that_was_fast_starts_its_next_burst_together():
+    turns, fast = uploading(MB, MB, 0.01)
+    assert all(turns.admit(link, MB // 2, 5, 60) for link in [fast, *[line() for _ in range(7)]])
 
 
 def test_on_a_slow_link_an_upload_waits_for_those_that_need_much_of_its_time():

@@ -1,8 +1,8 @@
-"""The short forms of the campaigns on healthy clusters and on broken farms."""
+"""The short forms of the campaigns on healthy clusters, on broken farms and on uploads."""
 
 import pytest
 
-from campaign import farms, healthy
+from campaign import farms, healthy, uploads
 
 pytestmark = pytest.mark.slow
 
@@ -24,3 +24,10 @@ def test_a_farm_loses_few_of_the_jobs_that_cannot_be_retried(number):
     farm = farms.play(number)
     assert farm.violations == []
     assert farm.lost <= 12
+
+
+@pytest.mark.parametrize("number", range(6))
+def test_a_job_that_has_travelled_ahead_runs_at_most_once_whatever_meets_its_confirmation(number):
+    history = uploads.play(number)
+    assert history.violations == []
+    assert history.disturbances.total() >= 2

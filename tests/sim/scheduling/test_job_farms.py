@@ -12,6 +12,7 @@ import trio
 from _farms import Farm, Jobs, batch
 
 import rpcnet
+from rpcnet._core.calls.framing import FrameKind
 from rpcnet._core.scheduling.messages import Demand
 from rpcnet._net.rpc.server_session import ServerSession
 from rpcnet.testing import run
@@ -456,6 +457,31 @@ async def test_a_forbidden_job_gets_its_error_and_a_recursive_one_a_warning(clus
     with pytest.raises(rpcnet.DeadlineExceeded):
         await stub.descend()
     assert caplog.text.count("Special.descend calls itself") == 1
+
+
+@pytest.mark.slow
+@simulated
+async def test_a_full_node_keeps_no_slot_for_a_forbidden_tentative_call(cluster, monkeypatch):
+    @rpcnet.service
+    class Busy:
+        @rpcnet.rpc
+        async def wait(self, seconds: float) -> None:
+            await trio.sleep(seconds)
+
+    config, asked = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_running_handlers=1)), []
+    monkeypatch.setattr(ServerSession, "ask_to_confirm", lambda _, call: asked.append(call))
+    (worker,) = await cluster.start(1, services=lambda _: [Special(), Busy()], config=config)
+    (caller,) = await cluster.start(1, seeds=[worker.address])
+    await cluster.converged()
+    with pytest.raises(rpcnet.PermissionDenied):
+        await caller.node.stub(Special).secret(bytes(20_000))  # with a demand
+    session = caller.node.client._caller._endpoint.session(worker.node.address, worker.name)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(caller.node.stub(Busy).wait, 2)
+        await trio.sleep(1)
+        with pytest.raises(rpcnet.PermissionDenied):
+            await session.call(FrameKind.TENTATIVE_CALL, session.methods["Special", "secret"].number, b"\x81\x40", 0)
+    assert not asked
 
 
 @pytest.mark.parametrize("value", [0, -1, 1.5, True, "2", 10**7])
