@@ -271,6 +271,10 @@ class Dispatcher:
         except RpcNetError as error:
             group.finish(dict.fromkeys([task.position for task in tasks], _lost(error)))
             return
+        except BaseException:  # such as MemoryError; `_break` must find these tasks
+            with self._lock:
+                group.waiting += tasks
+            raise
         job.on_end = partial(self._ended.append, job)
         with self._lock:
             self._calls[job] = chunk
@@ -382,5 +386,8 @@ def _lost(error: RpcNetError, count: int = 1) -> Callable[[], BaseException]:
     if isinstance(error, StatusError) and error.hops:
         text = f"on {_machine(error.hops[0].node)}: {_OWN_NAMES.sub('', error.message)}"
     if count > 1:
-        text += f"; the task was one of {count} in a chunk. With idempotent=True or chunksize=1, the others do not fail"
+        text += (
+            f"; all {count} tasks of its chunk fail, and another of them may be the cause. "
+            "With idempotent=True or chunksize=1, only the task that crashes fails"
+        )
     return partial(WorkerLost, text)

@@ -26,6 +26,11 @@ class RemoteTraceback(Exception):
     """The ``__cause__`` of an exception from a worker. Its text is the traceback there."""
 
 
+def is_ctrl_c(error: BaseException) -> bool:
+    """Return whether the script was interrupted. A ``KeyboardInterrupt`` that a task raises is only its outcome."""
+    return isinstance(error, KeyboardInterrupt) and not isinstance(error.__cause__, RemoteTraceback)
+
+
 class Failure(NamedTuple):
     """An exception, in a form that always arrives."""
 

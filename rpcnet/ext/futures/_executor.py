@@ -20,6 +20,7 @@ from rpcnet.processes import MAX_WORKERS
 
 from ._dispatcher import Dispatcher
 from ._groups import Submission, Task
+from ._interrupts import InterruptibleFuture
 from ._map import Map
 from ._pickles import TaskPickler, pack
 from ._service import Grant, Tasks
@@ -28,28 +29,6 @@ _P = ParamSpec("_P")
 _R = TypeVar("_R")
 _dispatchers: weakref.WeakSet[Dispatcher] = weakref.WeakSet()
 _exiting = threading.Event()
-
-
-class _Future(Future[_R]):
-    """Stops the tasks of its executor if Ctrl-C interrupts a wait for it. The signal does not reach the workers."""
-
-    def __init__(self, dispatcher: Dispatcher) -> None:
-        super().__init__()
-        self._dispatcher = dispatcher
-
-    def result(self, timeout: float | None = None) -> _R:
-        try:
-            self.exception(timeout)
-            return super().result()
-        finally:
-            del self  # the traceback of its exception refers to this frame
-
-    def exception(self, timeout: float | None = None) -> BaseException | None:
-        try:
-            return super().exception(timeout)
-        except KeyboardInterrupt:
-            self._dispatcher.cancel(kills=True)
-            raise
 
 
 class ClusterExecutor(Executor):
@@ -141,7 +120,7 @@ class ClusterExecutor(Executor):
         Raises:
             RuntimeError: the executor is shut down, or its initializer has failed.
         """
-        future = _Future[_R](self._dispatcher)
+        future = InterruptibleFuture[_R](self._dispatcher)
         self._submit(future, fn, args, kwargs)
         return future
 

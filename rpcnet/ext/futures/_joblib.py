@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
+from queue import Queue
 from typing import Any, TypeAlias
 
 from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase, SequentialBackend
@@ -74,8 +75,9 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
 
     def start_call(self) -> None:
         # After an error, joblib 1.6 keeps batches that it has not dispatched, and adds their results to the next call.
+        # If that queue changes, this does nothing, and a call behaves as it does with joblib's own backends.
         stale = getattr(self.parallel, "_ready_batches", None)
-        while stale is not None and not stale.empty():
+        while isinstance(stale, Queue) and not stale.empty():
             stale.get_nowait()
 
     def submit(self, func: object, callback: Callback | None = None) -> Future[Any]:

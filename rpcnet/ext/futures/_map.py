@@ -18,6 +18,7 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from ._dispatcher import POLL_INTERVAL, Dispatcher
+from ._errors import is_ctrl_c
 from ._groups import Group, Outcome, Task, value_of
 from ._pickles import TaskPickler, check_size
 
@@ -89,7 +90,7 @@ class Map(Group):
     def _abandon(self, error: BaseException) -> None:
         self._items = None
         self._outcomes.clear()
-        if isinstance(error, KeyboardInterrupt):
+        if is_ctrl_c(error):
             self._dispatcher.cancel(kills=True)
         self._dispatcher.cancel([self])
 

@@ -5,7 +5,8 @@ The rules of this file:
 * It cannot be created without a :class:`Grant`, which no command line, file or variable can express. So naming it does
   not make a node serve it. The nodes of ``start_workers`` only accept callers with the secret of their run.
 * Whatever a task raises is a part of the reply. So the farm neither retries it, nor blames a process for it.
-* Each task of a chunk loads the function again, and gets its own buffers.
+* Each task of a chunk loads the function again, and gets its own buffers and its own context variables. NumPy and
+  ``decimal`` keep their settings in those. Each call has a new context, so the initializer's are set again.
 * A chunk ends early when its time is over, when its results are large, and after an exception. The script sends the
   other tasks again.
 """
@@ -18,6 +19,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import ContextVar, copy_context
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
@@ -70,12 +72,13 @@ class Reply(NamedTuple):
 class Tasks:
     """Runs the tasks of one executor."""
 
-    def __init__(self, grant: object = None) -> None:
+    def __init__(self, grant: object = None) -> None:  # annotated as `Grant`, it would be built from a JSON argument
         if not isinstance(grant, Grant):
             raise rpcnet.ConfigError("this service runs pickled code, so only a ClusterExecutor can start it")
         self._grant = grant
         self._pickler = ResultPickler()
         self._is_initialized = grant.initializer is None
+        self._initialized_variables: dict[ContextVar[Any], object] = {}
         self._stage = Stage.RUNNING
         keep_joblib_in_threads()
 
@@ -98,6 +101,8 @@ class Tasks:
         try:
             if not self._is_initialized:
                 self._initialize()
+            for variable, value in self._initialized_variables.items():
+                variable.set(value)
             begun = time.perf_counter()
             self._run_tasks(pickled_function, tasks, limits, results)
         except BaseException as error:  # noqa: BLE001 - the script gets it
@@ -115,23 +120,26 @@ class Tasks:
     def _run_tasks(self, pickled_function: Pickle, tasks: list[Pickle], limits: Limits, results: list[Pickle]) -> None:
         until, room, is_shared = time.perf_counter() + limits.seconds, limits.result_bytes, len(tasks) > 1
         for task in tasks:
-            self._stage = Stage.LOADING_FUNCTION
-            function = pickled_function.load(copies=is_shared)
-            self._stage = Stage.LOADING_ARGUMENTS
-            args = task.load()
-            self._stage = Stage.RUNNING
-            value = function(*args)
-            self._stage = Stage.PICKLING_RESULT
-            result = self._pickler.pickled(value)
-            del function, args, value
+            result = copy_context().run(self._run_task, pickled_function, task, is_shared=is_shared)
             room -= result.size
             if task is tasks[-1] or room <= 0 or time.perf_counter() >= until:
                 results.append(result)
                 return
             results.append(result.captured())  # the next task may change an array that this one has returned
 
+    def _run_task(self, pickled_function: Pickle, task: Pickle, *, is_shared: bool) -> Pickle:
+        self._stage = Stage.LOADING_FUNCTION
+        function = pickled_function.load(copies=is_shared)
+        self._stage = Stage.LOADING_ARGUMENTS
+        args = task.load()
+        self._stage = Stage.RUNNING
+        value = function(*args)
+        self._stage = Stage.PICKLING_RESULT
+        return self._pickler.pickled(value)
+
     def _initialize(self) -> None:
-        """Run the initializer, and note which globals of the script it has set or changed."""
+        """Run the initializer, and note which globals of the script and context variables it has set or changed."""
+        context = copy_context()
         self._stage = Stage.LOADING_INITIALIZER
         parts = [] if self._grant.initializer is None else self._grant.initializer.reveal()
         initializer, args, witness = unpack([memoryview(part) for part in parts])[0][0].load(copies=True)
@@ -142,6 +150,9 @@ class Tasks:
         for name, value in namespace.items():
             if name not in before or before[name][0] is not value or before[name][1] != self._content(value):
                 _pickles.initialized_globals[name] = value
+        for variable, value in copy_context().items():
+            if variable not in context or context[variable] is not value:
+                self._initialized_variables[variable] = value
         _pickles.received_classes.clear()  # the script does not keep these alive
         self._is_initialized = True
 

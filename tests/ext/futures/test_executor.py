@@ -1,7 +1,9 @@
 """``ClusterExecutor`` with real worker processes. Most tests share one executor, which must survive all of them."""
 
 import asyncio
+import contextvars
 import dataclasses
+import decimal
 import errno
 import itertools
 import operator
@@ -16,7 +18,7 @@ import traceback
 import tracemalloc
 import types
 from collections import Counter
-from concurrent.futures import BrokenExecutor, CancelledError, wait
+from concurrent.futures import BrokenExecutor, CancelledError, as_completed, wait
 from concurrent.futures.process import BrokenProcessPool
 from functools import partial
 from pathlib import Path
@@ -79,9 +81,9 @@ def throw(make):
     raise make()
 
 
-def outcomes_of(pool, function, items):
+def outcomes_of(pool, function, items, chunksize=None):
     """Return the result or the exception of every item of a map, whose iterator ends at the first exception."""
-    tasks = Map(pool._dispatcher, function, zip(items), None, float("inf"))
+    tasks = Map(pool._dispatcher, function, zip(items), chunksize, float("inf"))
     tasks.results(None, pool)
     until(lambda: len(tasks._outcomes) == len(items))
     found = [tasks._outcomes[position] for position in range(len(items))]
@@ -158,6 +160,17 @@ def test_buffers_around_the_limits_of_pickle_and_of_the_farm_return_unchanged(po
     for found in pool.submit(list, arrays + others).result(), *pool.map(list, [arrays + others] * 2, chunksize=2):
         assert all(map(np.array_equal, found, arrays))
         assert found[3:] == others
+
+
+@pytest.mark.parametrize("chunksize", [1, 3])
+def test_a_context_variable_that_a_task_sets_ends_with_it(pool, chunksize):
+    def third(digits):
+        if digits:
+            decimal.getcontext().prec = int(digits)
+        return str(decimal.Decimal(1) / 3)
+
+    found = pool.map(third, map(decimal.Decimal, [2, 0, 0]), chunksize=chunksize)
+    assert list(found) == ["0.33", "0." + "3" * 28, "0." + "3" * 28]
 
 
 def test_a_later_task_of_a_chunk_does_not_change_a_result(pool):
@@ -244,7 +257,7 @@ def test_an_error_of_the_items_follows_the_results_before_it(pool):
         next(results)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_with_buffersize_more_items_need_no_more_memory(pool):
     def peak(count):
         tracemalloc.start()
@@ -332,6 +345,14 @@ def test_an_exception_does_not_wait_for_the_rest_of_its_chunk(pool, tmp_path):
     (tmp_path / "go").touch()
 
 
+def test_a_keyboard_interrupt_of_a_task_stops_no_other(pool, tmp_path):
+    other = pool.submit(hold, tmp_path)
+    with pytest.raises(KeyboardInterrupt):
+        list(pool.map(throw, [KeyboardInterrupt]))
+    (tmp_path / "go").touch()
+    assert other.result() == "held"
+
+
 class Unloadable:
     def __reduce__(self):
         return __import__, ("no_such_module",)
@@ -398,7 +419,7 @@ def eventful(directory, item):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("idempotent", [False, True])
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in (1, 2, 3))])
 def test_each_item_of_a_random_batch_has_its_own_outcome(seed, idempotent, tmp_path, chunks):
     kinds = ["quick"] * 600 + ["error", "slow", "lock"] * 6 + ["crash once", "crash"]
     random.Random(seed).shuffle(kinds)
@@ -419,13 +440,28 @@ def test_each_item_of_a_random_batch_has_its_own_outcome(seed, idempotent, tmp_p
 
 
 @pytest.mark.slow
-def test_ctrl_c_stops_all_tasks_and_the_executor_goes_on(pool, tmp_path):
+def test_no_future_hangs_if_its_task_cannot_be_sent(monkeypatch):
+    monkeypatch.setattr(Dispatcher, "_call", lambda *_: throw(MemoryError))
+    with ClusterExecutor(1) as pool, pytest.raises(BrokenExecutor, match="MemoryError"):
+        pool.submit(int).result(LIMIT / 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "wait_for",
+    [
+        pytest.param(lambda futures: futures[-1].result(), id="result"),
+        pytest.param(lambda futures: next(as_completed(futures)), id="as_completed"),
+        pytest.param(wait, id="wait", marks=pytest.mark.release),
+    ],
+)
+def test_ctrl_c_stops_all_tasks_and_the_executor_goes_on(pool, tmp_path, wait_for):
     futures = [pool.submit(hold, tmp_path) for _ in range(6)]
     until(lambda: len(list(tmp_path.iterdir())) == 2)
     pids = [int(path.suffix[1:]) for path in tmp_path.iterdir()]
     threading.Timer(0.2, signal.pthread_kill, (threading.get_ident(), signal.SIGINT)).start()
     with pytest.raises(KeyboardInterrupt):
-        futures[-1].result()
+        wait_for(futures)
     for future in futures:
         with pytest.raises(CancelledError):
             future.result(LIMIT / 2)
@@ -461,7 +497,68 @@ def test_a_failing_initializer_breaks_the_executor():
             pool.submit(int)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_max_tasks_per_child_counts_the_items_of_a_map():
     with ClusterExecutor(1, max_tasks_per_child=3) as pool:
         assert list(Counter(pool.map(lambda _: os.getpid(), range(7))).values()) == [3, 3, 1]
+
+
+# --- all features together
+
+
+def state_of_worker():
+    """Return a module, in which a worker keeps something between tasks."""
+    return sys.modules.setdefault("state", types.ModuleType("state"))
+
+
+def prepare(weights):
+    state = state_of_worker()
+    state.weights, state.unit = weights, contextvars.ContextVar("unit", default="none")
+    state.unit.set("kg")
+
+
+def weigh(directory, table, number):
+    eventful(directory, (number, {2: "error", 5: "crash once"}.get(number, "quick")))
+    table += number
+    return table.min(), table.max(), state_of_worker().weights[number], state_of_worker().unit.get(), os.getpid()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("idempotent", [pytest.param(False, marks=pytest.mark.release), True])
+@pytest.mark.parametrize("form", [pytest.param("map", marks=pytest.mark.release), "asyncio"])
+def test_replaced_workers_get_the_initializer_and_the_shared_arguments(form, idempotent, tmp_path):
+    """Workers are recycled and crash, while each task changes its copy of a large array."""
+    function, count = partial(weigh, tmp_path, np.ones(200_000)), 10
+
+    async def gathered():
+        futures = [asyncio.get_running_loop().run_in_executor(pool, function, number) for number in range(count)]
+        return await asyncio.gather(*futures, return_exceptions=True)
+
+    options = {"initializer": prepare, "initargs": (np.arange(200_000),), "max_tasks_per_child": 3}
+    with ClusterExecutor(1, idempotent=idempotent, **options) as pool:
+        if form == "map":
+            outcomes = outcomes_of(pool, function, range(count), chunksize=1)
+        else:
+            with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+                outcomes = runner.run(gathered())
+    outcomes = dict(enumerate(outcomes))
+    assert type(outcomes.pop(2)) is KeyError
+    assert idempotent or type(outcomes.pop(5)) is WorkerLost
+    assert [each[:4] for each in outcomes.values()] == [(n + 1, n + 1, n, "kg") for n in outcomes]
+    assert 1 < max(Counter(each[4] for each in outcomes.values()).values()) <= 3
+    assert sorted(map(int, (tmp_path / "runs").read_text().split())) == sorted([*range(count), *[5] * idempotent])
+
+
+def test_asyncio_cancels_a_task_that_waits(pool, tmp_path):
+    async def main():
+        run = partial(asyncio.get_running_loop().run_in_executor, pool)
+        held = [run(hold, tmp_path) for _ in range(4)]
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(run((tmp_path / "ran").touch), 0.01)
+        (tmp_path / "go").touch()
+        return await asyncio.gather(*held, run(int))
+
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        assert runner.run(main()) == ["held"] * 4 + [0]
+    until(lambda: not pool._dispatcher._calls)
+    assert not (tmp_path / "ran").exists()

@@ -3,6 +3,7 @@
 import os
 import sys
 import time
+from types import SimpleNamespace
 
 import joblib
 import numpy as np
@@ -91,6 +92,14 @@ def test_an_error_stops_only_its_own_parallel(backend, tmp_path):
     assert list(other) == ["done"]
 
 
+@pytest.mark.parametrize("parallel", [SimpleNamespace(), SimpleNamespace(_ready_batches=[1])])
+def test_a_call_starts_if_joblib_has_changed_its_private_queue(pool, parallel):
+    backend, before = pool.joblib_backend(), repr(parallel)
+    backend.parallel = parallel
+    backend.start_call()
+    assert repr(parallel) == before
+
+
 def test_options_that_only_joblibs_own_processes_have_are_not_ignored(backend, tmp_path, caplog):
     with pytest.raises(ValueError, match="pass the initializer to ClusterExecutor"):
         Parallel(initializer=int)([delayed(int)()])
@@ -127,7 +136,7 @@ def test_dask_computes_its_serial_result(pool):
     assert worker != os.getpid()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_scipy_finds_its_serial_result(pool):
     optimize = pytest.importorskip("scipy.optimize")
 

@@ -1,0 +1,72 @@
+"""Futures that stop the tasks of their executor if Ctrl-C interrupts a wait for them.
+
+The rules of this file:
+
+* The signal does not reach the workers, and a library must not install a handler. So each wait catches the exception.
+* ``wait`` and ``as_completed`` call no method of a future. They add a waiter to its private list, and wait for that
+  waiter's event. If Python changes this, they still work, and only Ctrl-C in them is no longer seen.
+"""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import Future
+from typing import Any, TypeVar
+
+from ._dispatcher import Dispatcher
+
+_R = TypeVar("_R")
+
+
+class InterruptibleFuture(Future[_R]):
+    """The future of a ``submit``."""
+
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        super().__init__()
+        self._dispatcher = dispatcher
+        if getattr(self, "_waiters", None) == []:
+            self._waiters = _Waiters(dispatcher)
+
+    def result(self, timeout: float | None = None) -> _R:
+        try:
+            self.exception(timeout)
+            return super().result()
+        finally:
+            del self  # the traceback of its exception refers to this frame
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        try:
+            return super().exception(timeout)
+        except KeyboardInterrupt:
+            self._dispatcher.cancel(kills=True)
+            raise
+
+
+class _Waiters(list[Any]):
+    """Replaces the event of each waiter. Nothing has set it yet, because the caller holds the futures' locks."""
+
+    __slots__ = ("_dispatcher",)
+
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        self._dispatcher = dispatcher
+
+    def append(self, waiter: Any) -> None:
+        if type(event := getattr(waiter, "event", None)) is threading.Event:
+            event = waiter.event = _InterruptibleEvent()
+        if isinstance(event, _InterruptibleEvent):
+            event.dispatchers.add(self._dispatcher)
+        super().append(waiter)
+
+
+class _InterruptibleEvent(threading.Event):
+    def __init__(self) -> None:
+        super().__init__()
+        self.dispatchers: set[Dispatcher] = set()
+
+    def wait(self, timeout: float | None = None) -> bool:
+        try:
+            return super().wait(timeout)
+        except KeyboardInterrupt:
+            for dispatcher in self.dispatchers:
+                dispatcher.cancel(kills=True)
+            raise
