@@ -107,7 +107,7 @@ def test_options_that_only_joblibs_own_processes_have_are_not_ignored(backend, t
     assert "cannot write to its file" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_grid_search_has_its_serial_result(pool, monkeypatch):
     monkeypatch.setenv("KMP_DUPLICATE_LIB_OK", "True")  # importing scikit-learn sets these two
     monkeypatch.setenv("KMP_INIT_AT_FORK", "FALSE")

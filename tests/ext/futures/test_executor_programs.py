@@ -103,7 +103,7 @@ pool = ClusterExecutor(2)
     ("ending", "number"),
     [
         pytest.param("list(pool.map(spin, range(9)))", signal.SIGINT, marks=pytest.mark.release),
-        ("with pool: wait([pool.submit(spin, n) for n in range(9)])", signal.SIGINT),
+        pytest.param("wait([pool.submit(spin, n) for n in range(9)])", signal.SIGINT, marks=pytest.mark.release),
         pytest.param("with pool: pool.map(spin, range(9))", signal.SIGINT, marks=pytest.mark.release),
         ("pool.map(spin, range(9)); time.sleep(999)", signal.SIGINT),
         pytest.param("pool.map(spin, range(9))", signal.SIGINT, marks=pytest.mark.release),
@@ -123,7 +123,7 @@ def test_no_worker_outlives_a_program_that_is_stopped(tmp_path, ending, number):
         time.sleep(0.01)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_an_executor_that_is_dropped_finishes_its_tasks_and_ends(tmp_path):
     program = """
 import os, threading
@@ -206,7 +206,7 @@ def output_on_two_hosts(directory, text):
     return output_of(directory / "program", TWO_HOSTS + text)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_task_that_one_host_cannot_load_goes_to_another(tmp_path):
     program = """
 with ClusterExecutor(1, hosts=hosts) as pool:
@@ -222,7 +222,7 @@ with ClusterExecutor(1, hosts=hosts) as pool:
     assert errors.count(warning) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("idempotent", [False, True])
 def test_a_lost_host_fails_only_the_tasks_that_were_sent_there(tmp_path, idempotent):
     program = f"""

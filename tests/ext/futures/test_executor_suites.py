@@ -35,7 +35,7 @@ def run(directory, *arguments, path):
     ("classes", "least"),
     [
         ("ExecutorTest WaitTests AsCompletedTests", 22),
-        ("ExecutorShutdownTest InitializerMixin FailingInitializerMixin", 8),
+        pytest.param("ExecutorShutdownTest InitializerMixin FailingInitializerMixin", 8, marks=pytest.mark.release),
         pytest.param("ProcessPoolExecutorTest ExecutorDeadlockTest", 12, marks=pytest.mark.release),
     ],
 )
@@ -50,7 +50,8 @@ def test_cpythons_tests_of_executors_pass(classes, least, tmp_path):
     assert int(re.search(r"Ran (\d+) tests", output)[1]) >= least
 
 
-@pytest.mark.parametrize(("options", "least"), [("", 50), pytest.param("--timed", 40, marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize(("options", "least"), [("", 50), ("--timed", 40)])
 def test_joblibs_tests_of_process_backends_pass(options, least, tmp_path):
     if not Path(importlib.util.find_spec("joblib").origin).with_name("test").exists():  # importing it sets a variable
         pytest.skip("this installation of joblib has no tests")
