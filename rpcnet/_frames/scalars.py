@@ -28,6 +28,8 @@ def _number(cls: Any, value: Any) -> Any:
 
 
 def _builtin_number(cls: Any, value: Any) -> Any:
+    if isinstance(value, np.timedelta64):  # numpy counts it among the integers
+        raise TypeError("it is a timedelta64, whose unit would be lost")
     plain = value.item() if isinstance(value, np.generic) else value
     if type(plain) is bool and cls is not np.bool_:
         raise TypeError("it is a bool")
@@ -47,7 +49,10 @@ def _builtin_time(value: Any) -> Any:
     if getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0):
         raise ValueError("its nanoseconds would be lost; use round('us'), or send a Series")
     convert = getattr(value, "to_pydatetime", None) or getattr(value, "to_pytimedelta", None)
-    return value if convert is None else convert()
+    try:
+        return value if convert is None else convert()
+    except (ValueError, OverflowError):  # their messages quote the value
+        raise ValueError("it is outside the range of Python's datetime module; send a Series") from None
 
 
 def _time_type(name: str, builtin: type) -> CustomType:

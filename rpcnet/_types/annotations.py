@@ -631,7 +631,7 @@ def _adapted(owner: Annotation, field: Field) -> Field:
     if not is_dict and _has_converter(field.annotation):
         return delegated(owner.type, field) if _has_own_conversion(owner, field) else _with_released_unions(field)
     try:
-        rest = without_opaque(field.annotation, _is_opaque)
+        rest = without_opaque(field.annotation, _or_unusable_scalar(field, _is_opaque))
     except Unsupported:
         return field
     if is_dict or not serializes_field(owner.type, field.name):
@@ -717,7 +717,7 @@ def _with_released_unions(field: Field) -> Field:
 def _with_known_members(field: Field) -> Field:
     """Return a field without the members of its unions that rpcnet cannot send, if more than None is left."""
     try:
-        rest = without_opaque(field.annotation, _is_unknown)
+        rest = without_opaque(field.annotation, _or_unusable_scalar(field, _is_unknown))
     except Unsupported:
         return field
     if rest is field.annotation or rest is OPAQUE or rest is type(None):
@@ -739,6 +739,20 @@ def _is_nominal(owner: Annotation, field: Field) -> bool:
     )
     has_text = any(part.form is Form.LEAF and part.type is not decimal.Decimal for part in found)  # JSON loses digits
     return has_text and not any(map(is_secret, found))
+
+
+def _or_unusable_scalar(field: Field, is_left_out: Callable[[Any], bool]) -> Callable[[Any], bool]:
+    """Also leave out the scalars of numpy and pandas, as 0.5.0 did, if a field cannot be sent with them."""
+
+    def is_unusable(annotation: Any) -> bool:
+        try:
+            if is_library_scalar(annotation):
+                collections.deque(_walk("", field.annotation, {}, lambda _: False), 0)
+        except ConfigError:
+            return True
+        return is_left_out(annotation)
+
+    return is_unusable
 
 
 def _is_opaque(annotation: Any) -> bool:

@@ -198,9 +198,14 @@ def evaluate_hints(holder: Any, *arguments: Any, **options: Any) -> dict[str, An
         series = getattr(sys.modules.get("pandas"), "Series", None)
         if series is None:
             raise
+
+    def subscript(cls: Any, item: Any) -> Any:
+        """Leave a subclass that is generic itself, such as pandera's, as it is: other threads see this method too."""
+        return getattr(super(series, cls), "__class_getitem__", lambda _: cls)(item)
+
     with _SUBSCRIPTING, contextlib.ExitStack() as stack:
         if not hasattr(series, "__class_getitem__"):
-            series.__class_getitem__ = classmethod(lambda cls, _: cls)
+            series.__class_getitem__ = classmethod(subscript)
             stack.callback(delattr, series, "__class_getitem__")
         return typing.get_type_hints(holder, *arguments, **options)
 

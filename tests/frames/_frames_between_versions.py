@@ -17,6 +17,9 @@ class Weights:
 
     rows: float | np.float64 | pd.Series
     columns: pd.Series | np.int64
+    is_final: bool | np.bool_ = True
+    by_id: dict[int | np.int64, str] = dataclasses.field(default_factory=lambda: {1: "a"})
+    scale: str | np.float64 = "auto"
 
 
 @rpcnet.service

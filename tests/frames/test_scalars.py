@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import datetime as dt
+import typing
 from zoneinfo import ZoneInfo
 
 import numpy as np
@@ -13,6 +14,7 @@ from _samples import arrived, as_json, assert_same, codec_of, encoded, pd
 
 import rpcnet
 from rpcnet._core.codec.private_copies import copy_of_arguments
+from rpcnet._types.fields import evaluate_hints
 
 NOON = pd.Timestamp("2024-10-27 12:00", tz=ZoneInfo("Europe/Berlin"))
 
@@ -46,6 +48,7 @@ def test_a_scalar_is_sent_as_its_builtin_and_arrives_with_its_class(value, built
         (np.uint8, np.int64(-1), "between 0 and 255"),
         (np.int64, 1.5, "expected int64, got float"),
         (np.int64, True, "it is a bool"),
+        (np.int64, np.timedelta64(3, "ns"), "unit would be lost"),
         (np.float32, 1e300, "too large"),
         (pd.Timestamp, pd.Timestamp(1), "nanoseconds"),
         (pd.Timedelta, pd.Timedelta(1), "nanoseconds"),
@@ -55,6 +58,20 @@ def test_a_scalar_is_sent_as_its_builtin_and_arrives_with_its_class(value, built
 def test_a_scalar_that_would_change_is_rejected(cls, value, problem):
     with pytest.raises(rpcnet.InvalidArgument, match=problem):
         encoded(value, cls)
+
+
+def test_a_union_with_a_scalar_accepts_its_builtin():
+    assert repr(arrived(NOON.to_pydatetime(), pd.Timestamp | None)) == repr(NOON)
+    assert as_json(1.5, np.float64 | None) == as_json(1.5)
+
+
+def test_a_generic_subclass_of_series_keeps_its_arguments():
+    class Column(pd.Series, typing.Generic[typing.AnyStr]):
+        pass
+
+    def handler(plain: pd.Series[float], own: Column[str]): ...
+
+    assert evaluate_hints(handler, localns={"Column": Column}) == {"plain": pd.Series, "own": Column[str]}
 
 
 def test_the_receiver_checks_the_range():

@@ -36,6 +36,7 @@ from rpcnet._types.annotations import (
 )
 from rpcnet._types.arrays import python_number
 from rpcnet._types.constraints import constraints_of
+from rpcnet._types.custom_types import CUSTOM_TYPES, is_library_scalar
 from rpcnet._types.fields import UNSET_KEY
 from rpcnet._types.models import same_classes
 
@@ -441,6 +442,8 @@ def members_by_wire(members: Collection[Any]) -> dict[type, Any]:
     by_wire = {kind: annotation for annotation in members for kind in wire_types(annotation)}
     if float in members and int not in by_wire:
         by_wire[int] = float
+    if float in by_wire and is_library_scalar(by_wire[float]):
+        by_wire.setdefault(int, by_wire[float])
     if bytes in by_wire:
         by_wire[memoryview] = by_wire[bytes]
     if str in by_wire:
@@ -453,6 +456,12 @@ def members_by_class(members: Collection[Any]) -> dict[type, Any]:
     exactly = {kind: annotation for annotation in members for kind in runtime_types(annotation)}
     if float in members and int not in exactly:
         exactly[int] = float
+    scalars = [(CUSTOM_TYPES[one].sent_as, one) for one in members if is_library_scalar(one)]
+    builtins = [builtin for builtin, _ in scalars]
+    standing_in = {builtin: one for builtin, one in scalars if builtins.count(builtin) == 1}
+    if float in standing_in and int not in builtins:
+        standing_in[int] = standing_in[float]
+    exactly = standing_in | exactly
     others = [(other, annotation) for kind, annotation in exactly.items() for other in same_classes(kind)]
     classes = [other for other, _ in others]
     return exactly | {other: annotation for other, annotation in others if classes.count(other) == 1}

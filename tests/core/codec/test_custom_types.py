@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import threading
 from collections.abc import AsyncIterator
-from typing import Annotated, Any, Generic, TypeVar
+from typing import Annotated, Any, Generic, TypedDict, TypeVar
 
 import attrs
 import cbor2
@@ -228,3 +228,40 @@ def test_a_frame_that_is_known_to_be_too_large_is_never_encoded(monkeypatch):
     made = private_copies._DeepCopy(id, may_block=True).of(frame)
     frame.inner.clear()
     assert (made.inner, encoded) == ([1], [])
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (np.float64 | None, 1.5, np.float64(1.5)),
+        (np.float32 | str, 3, np.float32(3)),
+        (np.int64 | None, np.int8(3), np.int64(3)),
+        (np.float32 | np.int64, 2**40 + 1, np.int64(2**40 + 1)),
+        (np.float32 | int, 3, 3),
+        (np.float32 | float, 0.1, 0.1),
+    ],
+)
+def test_a_scalar_of_numpy_in_a_union_stands_in_for_its_builtin(annotation, value, expected):
+    codec = codec_of(annotation)
+    assert repr(codec.decode_result(codec.encode_result(value))) == repr(expected)
+
+
+def test_a_union_reads_an_int_as_its_float_of_numpy_but_does_not_choose_between_two():
+    assert repr(codec_of(np.float64 | None).decode_result(codec_of(int).encode_result(3))) == repr(np.float64(3))
+    with pytest.raises(TypeError, match="got float"):
+        codec_of(np.float32 | np.float64).encode_result(0.1)
+
+
+@pytest.mark.parametrize(
+    ("written", "sent", "value"),
+    [(bool | np.bool_, bool, True), (dict[int | np.int64, str], dict[int, str], {1: "a"})],
+)
+def test_a_field_that_cannot_be_sent_with_its_scalars_is_sent_without_them(written, sent, value):
+    def classes(annotation):
+        yield dataclasses.make_dataclass("Row", [("cell", annotation)])
+        yield TypedDict("Row", {"cell": annotation})
+        yield pydantic.create_model("Row", cell=(annotation, ...), __config__={"arbitrary_types_allowed": True})
+
+    for cls, plain in zip(classes(written), classes(sent), strict=True):
+        assert codec_of(cls).encode_result(cls(cell=value)) == codec_of(plain).encode_result(plain(cell=value))
+        assert describe_method(codec_of(cls).definition) == describe_method(codec_of(plain).definition)
