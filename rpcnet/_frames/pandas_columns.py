@@ -3,6 +3,7 @@
 The rules of this file:
 
 * What is packed arrives equal. Everything else is rejected by the sender.
+* The sender's errors quote labels and types, but no cells, because the caller reads why a result is rejected.
 * Classes and dtypes are chosen here, and never looked up by a name from a peer. Nor is pandas' Arrow metadata read.
 * Unpacking takes memory in proportion to the message. Ranges and Arrow's nulls take no space, and are not expanded.
 * A peer can choose numbers whose hashes collide, so only text and short containers are hashed.
@@ -88,7 +89,8 @@ def pack_column(values: Any, depth: int = MAX_CELL_DEPTH) -> Any:
             return ["arrow", _arrow_stream(pa.table({"values": pa.array(array)}))]
     if type(array) in _MASKED.values():
         return ["masked", array.to_numpy(dtype.numpy_dtype, na_value=dtype.type(0)), array.isna()]
-    raise TypeError(f"the dtype {dtype} is not supported; convert it with astype()")
+    shown = "Sparse" if isinstance(dtype, pd.SparseDtype) else dtype  # its name has the value of most cells
+    raise TypeError(f"the dtype {shown} is not supported; convert it with astype()")
 
 
 def _arrow_stream(single: Any) -> Any:
@@ -264,7 +266,7 @@ def _pack_zone(zone: Any) -> list[Any] | None:
     # UTC has many classes, which pandas does not all treat as equal.
     if offset == dt.timedelta(0) or pd.DatetimeTZDtype(tz=_unpack_zone(sent)) == pd.DatetimeTZDtype(tz=zone):
         return sent
-    raise TypeError(f"the time zone {zone!r:.80} is not supported; use tz_convert() with the name of a zone")
+    raise TypeError(f"the time zone {type(zone).__name__} is not supported; use tz_convert() with the name of a zone")
 
 
 def _unpack_zone(sent: Any) -> Any:

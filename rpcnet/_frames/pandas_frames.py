@@ -105,7 +105,7 @@ def _encode_frame(frame: Any) -> PandasFrame:
     dtypes = column_dtypes(frame)
     numbers = block_numbers(frame, dtypes)
     is_one_block = numbers is None or len(dtypes) > MAX_BLOCKS
-    if is_one_block and len(frame) and len(dtypes) > 1 and is_numeric(dtypes[0]) and len(set(dtypes)) == 1:
+    if is_one_block and len(frame) and len(dtypes) > 1 and _has_one_numeric_dtype(dtypes):
         values = frame.to_numpy()  # the codec would copy a slice row by row, which makes its columns slow
         return {"pandas": (*head, labels, values if values.flags.forc else np.asfortranarray(values))}
     _check_shape(*frame.shape)
@@ -115,6 +115,11 @@ def _encode_frame(frame: Any) -> PandasFrame:
     if numbers is not None:
         sent["columns"] = numbers  # 0.5.0 ignores this field here, and a new one would change the contract
     return sent
+
+
+def _has_one_numeric_dtype(dtypes: Any) -> bool:
+    # The hash of a categorical dtype is slow, and fails for some categories.
+    return is_numeric(dtypes[0]) and all(isinstance(one, np.dtype) for one in dtypes) and len(set(dtypes)) == 1
 
 
 def _decode_frame(sent: PandasFrame) -> Any:

@@ -90,7 +90,8 @@ def _table(frame: Any) -> Any:
     dtypes = frame.dtypes
     table = None if any(isinstance(dtype, pl.Object) for dtype in dtypes) else _exported(frame)
     if table is None or _imported(table.slice(0, 0)).dtypes != dtypes:
-        raise TypeError(f"the dtype {dtypes[0]} is not supported; convert it with cast()")
+        shown = dtypes[0].base_type() if "Enum" in str(dtypes[0]) else dtypes[0]  # an enum shows its values
+        raise TypeError(f"the dtype {shown} is not supported; convert it with cast()")
     return table
 
 

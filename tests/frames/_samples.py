@@ -137,6 +137,9 @@ def pandas_values():
     mixed = pd.DataFrame({"a": [1, 1, 2], "b": ["x", None, "y"], "c": pd.Categorical(["x", "y", "x"]), "d": 0.5})
     yield from (mixed.dtypes, mixed.T, mixed[[]], mixed[["a", "a"]], mixed.set_index(["a", "b", "c"]).iloc[1:])
     yield from (pd.DataFrame(), pd.DataFrame(np.eye(2, 60)), pd.concat([mixed] * 15, axis=1))
+    numbers = pd.DataFrame({"a": [1, 2], "b": [0.5, 1.5], "c": [3, 4], "d": np.ones(2, "M8[s]")})
+    yield from (numbers.assign(e=5), numbers.assign(e=0.5, f=numbers.d, g=objects(1, "x"), h=objects(None, [2])))
+    yield numbers.assign(e=pd.Categorical.from_codes([0, 1], objects((1, 2), 3)))
     mixed = mixed.copy()
     mixed.attrs = {"source": ("shop", 1), "day": dt.date(2024, 1, 2)}
     yield from (mixed, mixed["a"])

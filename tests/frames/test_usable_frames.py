@@ -4,6 +4,7 @@ import datetime as dt
 import itertools
 import logging
 import pickle
+import random
 import sys
 from collections.abc import AsyncIterator
 from zoneinfo import ZoneInfo
@@ -66,6 +67,40 @@ def test_a_block_of_two_long_columns_is_not_copied():
     found, message = in_long_message(pd.DataFrame({"a": np.arange(50_000), "b": 1, "c": 0.5}))
     assert blocks(found) == [[0, 1], [2]]
     assert all(np.shares_memory(found[name].to_numpy(), message) for name in found)
+
+
+@pytest.mark.parametrize("case", range(40))
+def test_with_any_blocks_from_a_peer_each_column_keeps_its_values_and_its_own_memory(case):
+    rng = random.Random(case)
+    rows, dtypes = rng.choice([0, 1, 70_001]), rng.sample(["i1", "?", ">i4", "f8", "c16", "M8[s]"], 2)
+    cells = np.random.default_rng(case).integers(0, 100, (rng.randint(2, 7), rows))
+    columns = [column.astype(rng.choice(dtypes)) for column in cells]
+    axes = ["range", None, 0, rows, 1], ["range", None, 0, len(columns), 1]
+    data = {"columns": [rng.choice([0, 0, 49]) for _ in columns], "pandas": [["dict"], *axes, columns]}
+    (found,) = codec_of(pd.DataFrame).decode_arguments(LongBody(encoded(data, object)))
+    arrays = [np.asarray(one) for one in pandas_blocks.column_arrays(found)]
+    for position, array in enumerate(arrays):  # so a write to one would show in a later one
+        np.testing.assert_array_equal(array, columns[position], strict=True)
+        assert array.flags.aligned
+        array.view(np.uint8)[:] = 255
+    assert all((array.view(np.uint8) == 255).all() for array in arrays)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        pd.Series(pd.arrays.SparseArray([14711, 1], fill_value=14711)),
+        pd.Series(pd.date_range("2024", periods=1, tz=tz.tzoffset("14711", 60))),
+        objects("14711\udc80"),
+        objects(pydantic.SecretStr("14711"), np.array([[14711]], object)),
+        pd.Timestamp(np.datetime64("14711-01-01", "s")),
+    ],
+    ids=["sparse", "zone", "surrogate", "objects", "year"],
+)
+def test_the_reason_that_the_caller_reads_quotes_no_value(value):
+    with pytest.raises(TypeError, match="returned an unsupported value") as raised:
+        codec_of(type(value)).encode_result(value)
+    assert "14711" not in str(raised.value)
 
 
 @pytest.mark.parametrize("numbers", [[0], [0, -1], [0, 1 << 61], [0, "a"], [0, [0]]])
