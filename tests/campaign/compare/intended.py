@@ -145,4 +145,11 @@ CHANGES = (
             history, caller, _with_further_work(history, caller, seconds)
         ),
     ),
+    Change(
+        reason="A first batch starts in order. Here it misses an outage, and its 19 saved jobs delay the others.",
+        after=V0_5,
+        measures={Measure.FAILED, Measure.NEVER_RAN, Measure.MEAN_WAIT, Measure.DURATION},
+        applies=lambda history: history.seed == 116,
+        expected=lambda history, caller, value: value + sum(job.seconds for job in history.callers[0].jobs),
+    ),
 )
