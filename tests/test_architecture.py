@@ -200,6 +200,7 @@ def engine_violations(path: str, nodes: Nodes) -> Iterator[str]:
             and found.value.id == "random"
             and found.attr not in ("Random", "SystemRandom")
             and path != "rpcnet/testing/_virtual.py"  # seeds the generator of simulated programs
+            and (path, found.attr) != ("rpcnet/_handlers/processes/random_states.py", "getstate")  # draws nothing
         ):
             yield f"{path}:{found.lineno}: uses random.{found.attr}; randomness comes from an injected random.Random"
 
