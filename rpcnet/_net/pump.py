@@ -50,8 +50,8 @@ _SEALED_FIRST, _SEALED_LAST = 0x20, 0x3F
 _LARGE_BLOCK = 8 << 20
 _MIN_BURST, _MAX_BURST = 4, 64
 _MAX_DROPPED = 512
-_MAX_BEFORE_START = _MAX_KNOWN_CODE = 64
-_MAX_STARTING = 1024
+_MAX_BEFORE_START = _MAX_STARTING = 1024
+_MAX_KNOWN_CODE = 64
 _STARTING = b"\x1e"
 """The answer of a starting server to the first packet of a connection. Anyone can forge it; see docs/protocol.md."""
 _FIRST_PACKET_BYTES = 1200  # RFC 9000, 14.1
