@@ -39,8 +39,8 @@ from ._threads import ClientThread, Opener
 
 _PEER = "local workers"
 _NO_PICKLE = "a client from start_workers() belongs to its program and cannot be pickled"
-_DEFAULTS = RpcConfig(blocked_warning=3600.0)
-"""The node would blame a handler whenever the program itself holds the GIL."""
+_DEFAULTS = RpcConfig(blocked_warning=3600.0, max_message_bytes=HIGHEST_MESSAGE_BYTES)
+"""The node would blame a handler whenever the program itself holds the GIL, and no other program can send to it."""
 
 
 class _OwnWorkers(OwnConnection):
@@ -84,14 +84,6 @@ class _OwnHosts(OwnConnection):
         return super().opened(until)
 
 
-def _local_config(given: RpcConfig | None) -> RpcConfig:
-    """Return the settings of both sides. The usual limit of messages protects a node from other programs."""
-    config = checked_config(given or _DEFAULTS)
-    if config.max_message_bytes == _DEFAULTS.max_message_bytes:
-        config = attrs.evolve(config, max_message_bytes=HIGHEST_MESSAGE_BYTES)
-    return attrs.evolve(config, tracebacks=True)
-
-
 @hides_variables
 def start_workers(
     *services: type,
@@ -124,8 +116,8 @@ def start_workers(
         install: whether pip installs rpcnet and the program's packages on the hosts, into cached environments.
         include: further files, directories and glob patterns to copy to the hosts.
         timeout: seconds that a call may take, unless its stub has another; by default there is no limit.
-        config: limits and timeouts of the client and of the workers. ``tracebacks`` is always on, and
-            ``max_message_bytes`` is 1 GiB instead of its usual default.
+        config: limits and timeouts of the client and of the workers. ``tracebacks`` is always on. Without it,
+            ``max_message_bytes`` is 1 GiB.
         retry: when a failed attempt is retried; default ``RetryPolicy()``.
         middleware: runs in the client, around every call.
 
@@ -142,7 +134,7 @@ def start_workers(
     pool = LocalPool(
         services, workers=count, arguments=arguments, max_calls=max_calls, max_memory_bytes=max_memory_bytes
     )
-    config = _local_config(config)
+    config = attrs.evolve(checked_config(config or _DEFAULTS), tracebacks=True)
     security = import_security({"material": secrets.token_bytes(32), "cluster": "local", "loopback_only": True})
     settings: dict[str, Any] = {"retry": retry, "middleware": check_middleware(middleware)}
     if hosts is None:

@@ -321,15 +321,15 @@ def test_a_process_is_recycled_at_a_limit(limit):
 
 @pytest.mark.slow
 def test_messages_have_the_highest_limit_unless_the_program_sets_one():
-    with start_workers(Pids, workers=1, config=rpcnet.RpcConfig(lanes=2)) as cluster:
+    with start_workers(Pids, workers=1) as cluster:
         assert cluster.call(Pids.size, bytes(129 << 20)) == 129 << 20
         with pytest.raises(rpcnet.ResourceExhausted, match=r"at most 1073741824 .* cannot be higher"):
             cluster.call(Pids.size, bytes((1 << 30) + 1))
     with (
-        start_workers(Pids, workers=1, config=rpcnet.RpcConfig(max_message_bytes=1 << 20)) as cluster,
+        start_workers(Pids, workers=1, config=rpcnet.RpcConfig(max_message_bytes=128 << 20)) as cluster,
         pytest.raises(rpcnet.ResourceExhausted, match="raise max_message_bytes"),
     ):
-        cluster.call(Pids.size, bytes(2 << 20))
+        cluster.call(Pids.size, bytes(129 << 20))
 
 
 PAUSED = """
