@@ -24,6 +24,10 @@ class LocalPool(ProcessPool):
     _passes_warning_filters = True
     _kill_cancelled_after = 1.0
 
+    def __getstate__(self) -> dict[str, object]:
+        """Return what a host gets. With the key of ``multiprocessing``, it could run code in the script's managers."""
+        return vars(self) | {"_inheritance": attrs.evolve(self._inheritance, authkey=None)}
+
     def use_copy(self, copy: str, workers: int) -> None:
         """Prepare a pool that was sent to a host, where the program's files are below a directory."""
         self.workers, self._roots = workers, []  # the host's sys.path leads to all modules

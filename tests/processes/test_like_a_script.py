@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import pickle
 import py_compile
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from pathlib import Path
 import pytest
 
 import rpcnet
+from rpcnet._assembly.local_pool import LocalPool
 from rpcnet._services.application import ApplicationConfigError, import_named
 from rpcnet._services.inheritance import Inheritance
 from rpcnet.ext.sync import start_workers
@@ -164,6 +166,14 @@ def test_the_default_start_method_stays_open_for_a_handler_to_choose(monkeypatch
 
     monkeypatch.setattr(multiprocessing, "get_start_method", lambda **_: multiprocessing.get_all_start_methods()[0])
     assert Inheritance.of_this_program(None, with_warning_filters=False).start_method is None
+
+
+def test_the_key_of_multiprocessing_is_not_sent_to_hosts():
+    import multiprocessing  # noqa: PLC0415
+
+    key, pool = bytes(multiprocessing.current_process().authkey), LocalPool("shop:Shop", workers=1)
+    assert key not in pickle.dumps(pool)
+    assert pool._inheritance.authkey == key
 
 
 @pytest.mark.parametrize("program", ["/venv/bin/rpcnet", "/lib/rpcnet/__main__.py"])
