@@ -50,6 +50,7 @@ _DESCRIBE = ("rpcnet.Reflection", "describe_code")
 _CALLER = "this program"
 _warned_at: BoundedDict[str, float] = BoundedDict(64)
 """By the text of a warning; a server may make a ``scatter`` for each of its requests."""
+_warned_lock = threading.Lock()
 
 
 class CodeCaller(Protocol):
@@ -165,9 +166,8 @@ class CodeCheck:
         """Log the differences that are known, unless that has been done."""
         for service, copies in self._copies().items():
             if (differences := _differences(copies)) and next(self._warnings) == 0:
-                text, now = f"{service}: the results of a scatter come from different code. {differences}", time.time()
-                if not 0 <= now - _warned_at.get(text, -math.inf) < _REPEAT_AFTER:
-                    _warned_at.renew(text, now)
+                text = f"{service}: the results of a scatter come from different code. {differences}"
+                if _claim_warning(text):
                     log.warning("%s. Copy the code to the nodes, and run 'rpcnet reload --wait' or restart them", text)
 
     def _copies(self) -> dict[str, list[tuple[list[str], Mapping[str, str]]]]:
@@ -181,6 +181,16 @@ class CodeCheck:
                         own = {file: mine for file in code.files if (mine := imported_digest(file))}
                         found[service].append(([_CALLER], own))
         return found
+
+
+def _claim_warning(text: str) -> bool:
+    """Return whether to log a warning, because no thread has done so lately."""
+    with _warned_lock:
+        now = time.time()
+        if 0 <= now - _warned_at.get(text, -math.inf) < _REPEAT_AFTER:
+            return False
+        _warned_at.renew(text, now)
+        return True
 
 
 def _may_serve(session: ClientSession, caller: CodeCaller, target: Target) -> bool:
