@@ -357,6 +357,8 @@ async def test_clients_of_a_relay_on_the_machine_of_a_node_are_not_local_adminis
         with contextlib.nullcontext() if admins else pytest.raises(rpcnet.PermissionDenied, match="relay"):
             await relayed.stub(rpcnet.Admin, node="one").change_tags({"by": "relayed"}, [])
         assert one.membership.local.tags["by"] == ("relayed" if admins else "local")
+        with pytest.raises(rpcnet.FailedPrecondition if admins else rpcnet.PermissionDenied):  # it has no pool
+            await relayed.stub(rpcnet.Admin, node="one").reload()
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs abstract Unix sockets")
