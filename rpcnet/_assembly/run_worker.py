@@ -105,9 +105,9 @@ def _run_application(
     try:
         with settings["inheritance"].applied():
             found = import_pool(app, settings["inheritance"].script)
-        middleware = _early_middleware(settings)
-        run_loop = partial(run_serving, serve, found, middleware)
-        if wants_main_thread(found) and not needs_asyncio_loop(found, middleware):
+        run_loop = partial(run_serving, serve, found, _early_middleware(settings))
+        has_middleware = settings["middleware"] or settings["client_middleware"]  # which the event loop runs
+        if wants_main_thread(found) and not (has_middleware or needs_asyncio_loop(found, ())):
             homes.run_loop_aside(run_loop, lambda outcome: exit_without_main_thread(_code_of(outcome, sock)))
         else:
             run_loop()

@@ -61,7 +61,7 @@ async def services_of_pool(
 
     if homes is None:
         return await make_services(app, found, load())
-    return await make_services(app, found, homes.in_main_thread(load), homes.create)
+    return await make_services(app, found, homes.in_main_thread(load), homes.in_main_thread)
 
 
 class ParentNode:

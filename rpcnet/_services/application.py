@@ -45,8 +45,8 @@ _RULE = (
 Arguments = Hidden[Mapping[str, object]]
 """Those of an application, by name. They may contain passwords."""
 _NO_ARGUMENTS: Arguments = Hidden(MappingProxyType({}))
-Create = Callable[[object, Callable[[], Any]], Any]
-"""Takes a class or a function and a call of it, makes that call in the right thread, and returns its result."""
+Create = Callable[[Callable[[], Any]], Any]
+"""Takes the call of a class or a factory, makes it in the right thread, and returns its result."""
 _imports: list[str] = []
 """The modules of the application that are being imported."""
 
@@ -179,12 +179,12 @@ def _import(name: str) -> ModuleType:
         raise
 
 
-def _create_here(_: object, call: Callable[[], Any]) -> Any:
+def _create_here(call: Callable[[], Any]) -> Any:
     return call()
 
 
 def _called(maker: Callable[..., Any], arguments: Arguments, create: Create) -> Any:
-    return create(maker, lambda: maker(**arguments.reveal()))
+    return create(lambda: maker(**arguments.reveal()))
 
 
 async def make_application(

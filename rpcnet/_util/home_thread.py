@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 import trio
 from outcome import Outcome, capture
 
-from .trio_internals import ThreadWait, lend_run
+from .trio_internals import ThreadWait, lend_task
 
 T = TypeVar("T")
 
@@ -81,7 +81,7 @@ class HomeThread:
     def call_blocking(self, function: Callable[[], T]) -> T:
         """Call a function in place of the current task: the run stands still, and gets its context variables."""
         context, outcomes, ended = copy_context(), list[Outcome[T]](), threading.Event()
-        call = partial(lend_run(), partial(context.run, function))
+        call = partial(lend_task(), partial(context.run, function))
         self.submit(lambda: outcomes.append(capture(call)), ended.set)
         ended.wait()
         for variable, value in context.items():

@@ -30,11 +30,16 @@ def here():
 class Database:
     def __init__(self):
         self.seen, self.database = [here()], sqlite3.connect(":memory:")
-        self.was_in_run = trio.lowlevel.in_trio_run()
+        self.daemons = [threading.Thread().daemon]
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+        self.was_in_run = trio.lowlevel.in_trio_task()
         mark.set("set")
 
     def __enter__(self):
         self.seen.append(here())
+        self.daemons.append(threading.Thread().daemon)
+        if here() != self.seen[0]:
+            self.database = sqlite3.connect(":memory:")
 
     def __exit__(self, *error):
         self.database.close()
@@ -45,6 +50,10 @@ class Database:
     @rpcnet.rpc
     def threads(self) -> list[str]:
         return [*self.seen, here()]
+
+    @rpcnet.rpc
+    def starts_daemons(self) -> list[bool]:
+        return [*self.daemons, threading.Thread().daemon]
 
     @rpcnet.rpc
     def pid(self) -> int:
@@ -172,3 +181,30 @@ class Mixed:
     @rpcnet.rpc
     async def thread(self) -> str:
         return here()
+
+
+@rpcnet.service(concurrency=1)
+class Ticking:
+    @rpcnet.periodic(every=1000)
+    async def tick(self) -> None:
+        pass
+
+    @rpcnet.rpc
+    def ping(self) -> None:
+        pass
+
+
+@rpcnet.service(concurrency=1)
+class Loading:
+    @rpcnet.loaded(max_items=1)
+    async def value(self, key: str):
+        yield key
+
+    @rpcnet.rpc
+    def ping(self) -> None:
+        pass
+
+
+async def in_main_thread(call, call_next):
+    assert here() == "MainThread"
+    return await call_next()

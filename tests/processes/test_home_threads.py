@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 import trio
-from _home_app import Database, Mixed, Other, Stuck, Writer
+from _home_app import Database, Loading, Mixed, Other, Stuck, Ticking, Writer
 from _pools import needs_workers, until
 
 import rpcnet
+from rpcnet._handlers.processes.homes import wants_main_thread
 from rpcnet._handlers.processes.supervisor import PoolSupervisor
 from rpcnet.ext.sync import start_workers
 
@@ -29,8 +30,12 @@ def cluster():
 
 def test_the_first_service_lives_in_the_main_thread_and_each_further_one_in_its_own(cluster):
     assert cluster.call(Database.threads) == ["MainThread"] * 3
-    assert cluster.call(Other.threads) == ["rpcnet Other"] * 3
+    assert cluster.call(Other.threads) == ["MainThread", "rpcnet Other", "rpcnet Other"]
     assert cluster.call(Database.alarm) == "rang"
+
+
+def test_only_the_threads_of_a_constructor_delay_the_exit(cluster):
+    assert cluster.call(Database.starts_daemons) == [False, True, True]
 
 
 def test_every_shape_of_method_uses_the_connection_of_the_constructor(cluster):
@@ -79,8 +84,21 @@ def test_the_listing_of_calls_shows_the_stack_of_the_main_thread(cluster, tmp_pa
 def test_the_event_loop_keeps_the_main_thread_beside_async_code(caplog):
     with start_workers(Database, Mixed, workers=1) as cluster:
         assert cluster.call(Mixed.thread) == "MainThread"
-        assert cluster.call(Database.threads) == ["rpcnet Database"] * 3
+        assert cluster.call(Database.threads) == ["MainThread", "rpcnet Database", "rpcnet Database"]
     assert "ProgrammingError" not in caplog.text  # __exit__ has closed the connection
+
+
+@pytest.mark.parametrize("service", [Ticking, Loading])
+def test_async_methods_that_are_not_handlers_keep_the_main_thread_too(service):
+    assert wants_main_thread([Database])
+    assert not wants_main_thread([Database, service])
+
+
+@pytest.mark.trio
+async def test_middleware_keeps_the_main_thread():
+    pool = rpcnet.ProcessPool(Database, workers=1, middleware="_home_app:in_main_thread")
+    async with rpcnet.Node(services=[pool]) as node:
+        assert await node.stub(Database).double(21) == 42
 
 
 @pytest.mark.trio

@@ -9,6 +9,7 @@ import threading
 from collections import deque
 
 import pytest
+import sniffio
 import trio
 from outcome import capture
 from trio.lowlevel import current_task
@@ -194,6 +195,16 @@ async def test_a_thread_can_borrow_the_run() -> None:
     clock = await trio.to_thread.run_sync(internals.lend_run(), trio.lowlevel.current_clock)
     assert clock is trio.lowlevel.current_clock()
     assert not await trio.to_thread.run_sync(trio.lowlevel.in_trio_run)
+
+
+async def test_a_thread_can_borrow_the_task() -> None:
+    def look():
+        return trio.lowlevel.current_task(), sniffio.current_async_library()
+
+    def borrow(lent):
+        return lent(look), trio.lowlevel.in_trio_task(), sniffio.thread_local.name
+
+    assert await trio.to_thread.run_sync(borrow, internals.lend_task()) == (look(), False, None)
 
 
 async def test_the_default_limiter_can_be_chosen() -> None:

@@ -2,26 +2,30 @@
 
 The rules of this file:
 
-* A *plain* service has no async method, and no ``__aenter__``. With ``concurrency=1`` it has a *home*: one thread for
-  its constructor, ``__enter__``, its calls and ``__exit__``.
-* If all services are plain, the first home is the main thread, and the event loop runs in another one. Otherwise the
-  event loop keeps the main thread, because async code may need signals too.
+* The application's start always runs in the main thread, because it may set signal handlers: the import, a factory and
+  all constructors.
+* A *plain* service has no async handler, and no ``__aenter__``. With ``concurrency=1`` it has a *home*: one thread for
+  ``__enter__``, its calls and ``__exit__``.
+* The event loop keeps the main thread if it runs code of the application, which may need signals too, or an object of
+  the start that belongs to its thread. Otherwise the first home is the main thread, and the loop runs in another one.
 * What a factory returns is unknown until the loop runs, so all services that have been declared count.
-* All other code of the application's start runs in the main thread, wherever the loop is.
+* A thread is a daemon if the one that creates it is. Handlers run in daemons everywhere else, so the main thread
+  pretends to be one for them. Otherwise an endless thread of a job would keep the process from exiting.
 """
 
 from __future__ import annotations
 
 import inspect
 import threading
-from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager
 from contextvars import copy_context
 from typing import TypeVar
 
 from outcome import Outcome, capture
 
 from rpcnet._services.definitions import declared_services
+from rpcnet._services.loaded import loaders_of
 from rpcnet._util.home_thread import HomeThread
 from rpcnet.service import Kind, definition_of
 
@@ -54,25 +58,17 @@ class Homes:
             main.stop()
 
         threading.Thread(target=copy_context().run, args=(run,), name="rpcnet event loop", daemon=True).start()
-        main.serve()
+        with _main_thread_as(daemon=True):
+            main.serve()
         return outcomes.pop().unwrap()
 
     def in_main_thread(self, function: Callable[[], T]) -> T:
         """Call a function of the application's start."""
-        return function() if self._main is None else self._main.call_blocking(function)
-
-    def create(self, maker: object, call: Callable[[], T]) -> T:
-        """Call a service class in its future home, or a factory in the main thread."""
-        if not (isinstance(maker, type) and _needs_home(maker)):
-            return self.in_main_thread(call)
-        home = self._free_home(maker)
-        service = home.call_blocking(call)
-        self._homes[id(service)] = home
-        return service
+        return function() if self._main is None else self._main.call_blocking(_main_thread_as(daemon=False)(function))
 
     def home_of(self, service: object) -> HomeThread | None:
         """Return the home of a service object; None if it needs none."""
-        if id(service) not in self._homes and _needs_home(service):  # from a factory, or from the import
+        if id(service) not in self._homes and _needs_home(service):
             self._homes[id(service)] = self._free_home(type(service))
         return self._homes.get(id(service))
 
@@ -85,6 +81,17 @@ class Homes:
         return home
 
 
+@contextmanager
+def _main_thread_as(*, daemon: bool) -> Iterator[None]:
+    """Set the default for the threads that the main thread creates. The public setter refuses a running thread."""
+    variables = vars(threading.main_thread())
+    before, variables["_daemonic"] = threading.main_thread().daemon, daemon
+    try:
+        yield
+    finally:
+        variables["_daemonic"] = before
+
+
 def wants_main_thread(application: object) -> bool:
     """Return whether a service, its class, a sequence of these or a factory should get the main thread."""
     services = (
@@ -92,17 +99,29 @@ def wants_main_thread(application: object) -> bool:
     )
     if callable(application) and not (_is_service(application) or inspect.iscoroutinefunction(application)):
         services = [cls for cls in declared_services if not definition_of(cls).is_builtin]
-    return all(_is_service(each) and _is_plain(each) for each in services) and any(map(_needs_home, services))
+    return all(_is_service(each) and not _needs_loop(each) for each in services) and any(map(_needs_home, services))
 
 
 def _is_service(found: object) -> bool:
     return hasattr(found, "__rpcnet_service__")
 
 
+def _class_of(service: object) -> type:
+    return service if isinstance(service, type) else type(service)
+
+
 def _is_plain(service: object) -> bool:
-    cls = service if isinstance(service, type) else type(service)
     kinds = {method.kind for method in definition_of(service).methods.values()}
-    return kinds <= {Kind.THREAD} and not issubclass(cls, AbstractAsyncContextManager)
+    return kinds <= {Kind.THREAD} and not issubclass(_class_of(service), AbstractAsyncContextManager)
+
+
+def _needs_loop(service: object) -> bool:
+    """Return whether the event loop runs any method of a service."""
+    return (
+        not _is_plain(service)
+        or any(method.kind is not Kind.THREAD for method in definition_of(service).periodic.values())
+        or any(loader.is_async for loader in loaders_of(_class_of(service)))
+    )
 
 
 def _needs_home(service: object) -> bool:
