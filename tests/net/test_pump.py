@@ -76,3 +76,18 @@ async def test_output_of_tasks_that_were_just_woken_goes_out_with_the_rest() -> 
         await wait_all_tasks_blocked()  # nobody has written: the flusher sends it
         assert (quic.flushes, third.written) == (2, 1)
         nursery.cancel_scope.cancel()
+
+
+async def test_the_first_datagrams_of_many_clients_wait_for_a_starting_server() -> None:
+    sent = [(b"\xc0", ("127.0.0.1", port)) for port in range(1, 1025)]
+    waiting, received, port, quic = deque(sent), [], cast(Any, Port()), cast(Any, Quic())
+    port.wait_readable = lambda: (trio.lowlevel.checkpoint if waiting else trio.sleep_forever)()
+    port.receive = lambda: waiting.popleft() if waiting else None
+    quic.receive, quic.settle = lambda data, address, _: received.append((data, address)), lambda _: None
+    pump = PortPump(port, quic, cast(Any, None), lambda *_: None)
+    for phase in (pump.answer_health_checks, pump.run):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(phase)
+            await wait_all_tasks_blocked()
+            nursery.cancel_scope.cancel()
+    assert received == sent
