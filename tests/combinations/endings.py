@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from .caller_process import CALLERS
+from .handlers import service_name
 from .node_process import LIMIT
 from .scene import Scene
 from .stage import paused
@@ -207,6 +208,21 @@ def no_shared_slot(scene):
     no_free_slot(scene, scene.hold_probes(LIMIT - 1))
 
 
+def one_thread(scene):
+    """A service with `concurrency=1` keeps its thread, also for a call that waits behind a cancelled handler."""
+    stubborn = scene.hold(is_stubborn=True, interrupted_by="caller")
+    scene.interrupt(stubborn)
+    scene.expect(stubborn, "GAVE_UP")
+    waiting = scene.start()
+    scene.wait_for("the node counts the next call", lambda: scene.stage.report().waiting == 1, 0.02)
+    scene.release(stubborn)
+    scene.expect(waiting, "OK")
+    nesting = scene.start(raises="nested")
+    scene.expect(nesting, "NOT_FOUND")
+    starts = [start for plan in (stubborn, waiting, nesting) for start in scene.ledger.find("start", plan.group)]
+    assert {start.thread for start in starts} == {f"rpcnet {service_name(scene.case.handler, scene.case.value)}"}
+
+
 def queue_timeout(scene):
     """A call waits too long for a batch, for a thread, or for a handler to end."""
     scene.wait_until_idle()
@@ -300,6 +316,7 @@ ENDINGS = {
         Ending(over_limit, {"workers": 2}),  # a single worker process would keep the limit itself
         Ending(no_free_slot, {"concurrency": 2}),
         Ending(no_shared_slot, {"service_concurrency": LIMIT}),
+        Ending(one_thread, {"service_concurrency": 1}),
         Ending(queue_timeout, {"has_short_queues": True}),
         Ending(drain),
         Ending(periodic_run, {"is_periodic": True}),

@@ -2,6 +2,7 @@
 
 import contextvars
 import math
+import threading
 
 import rpcnet
 
@@ -44,7 +45,7 @@ class Work:
             watch(seen._incoming)  # which has the encoded arguments
             context |= {"metadata": seen.metadata.get(METADATA), "peer": seen.peer.name}
             context |= {"has_deadline": seen.deadline < math.inf}
-        self._note("start", is_batched=self._slot is not None, **context)
+        self._note("start", is_batched=self._slot is not None, thread=threading.current_thread().name, **context)
         _earlier_call.set(self.call)
         return self
 
