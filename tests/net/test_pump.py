@@ -81,7 +81,12 @@ async def test_output_of_tasks_that_were_just_woken_goes_out_with_the_rest() -> 
 async def test_the_first_datagrams_of_many_clients_wait_for_a_starting_server() -> None:
     sent = [(b"\xc0", ("127.0.0.1", port)) for port in range(1, 1025)]
     waiting, received, port, quic = deque(sent), [], cast(Any, Port()), cast(Any, Quic())
-    port.wait_readable = lambda: (trio.lowlevel.checkpoint if waiting else trio.sleep_forever)()
+
+    async def wait_readable() -> None:
+        if not waiting:
+            await trio.sleep_forever()
+
+    port.wait_readable = wait_readable
     port.receive = lambda: waiting.popleft() if waiting else None
     quic.receive, quic.settle = lambda data, address, _: received.append((data, address)), lambda _: None
     pump = PortPump(port, quic, cast(Any, None), lambda *_: None)
