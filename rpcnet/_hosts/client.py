@@ -42,6 +42,7 @@ from rpcnet._net.environment import current_environment
 from rpcnet._net.security.identity import Security, export_security
 from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.channels.subscriptions import SubscriptionHub
+from rpcnet._util.log_text import on_one_line
 from rpcnet._util.randomness import child
 from rpcnet.client import ClusterClient
 from rpcnet.config import RpcConfig, SupervisionConfig
@@ -247,7 +248,7 @@ class _Hosts(ClientPorts):
                         for node in (each for each in report.nodes if each.name == state.name):
                             self._update(state, attrs.evolve(node, address=address), session)
             except RpcNetError as error:
-                problem = f"has lost its node: {error}"
+                problem = f"has lost its node: {on_one_line(str(error))}"
             await trio.sleep(1)  # the keeper usually knows more
             raise HostLost(problem)
 

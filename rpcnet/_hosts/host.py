@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -28,6 +29,11 @@ def _as_words(value: Any) -> Any:
 
 def _is_text(value: object) -> bool:
     return isinstance(value, str) and bool(value) and "\0" not in value
+
+
+def _is_destination(name: str) -> bool:
+    """Return whether ssh can put the parts of a name into a ``ProxyCommand``, as neither an option nor shell code."""
+    return all(each.isalnum() or each in "@._-:/[]%+" for each in name) and not re.search(r"[@/\[]-", name)
 
 
 @attrs.frozen
@@ -61,7 +67,7 @@ class Host:
         name = self.name
         if not (_is_text(name) and name.isprintable() and len(name) <= _MAX_NAME_CHARS):
             raise ConfigError(f"Host({name!r}): the name must be a str of 1 to {_MAX_NAME_CHARS} printable characters")
-        if name.startswith("-") or (self.command is None and not all(c.isalnum() or c in "@._-:/[]%+" for c in name)):
+        if name.startswith("-") or (self.command is None and not _is_destination(name)):
             raise ConfigError(
                 f"Host({name!r}): the name must be a destination of ssh, such as 'ana@m1'; put options into "
                 "~/.ssh/config, or into command=['ssh', ...]"
@@ -78,7 +84,8 @@ class Host:
                 yield field, "a path"
         if not (isinstance(tags, Mapping) and all(isinstance(each, str) for pair in tags.items() for each in pair)):
             yield "tags", "a dict[str, str]"
-        if self.command is not None and not (isinstance(self.command, tuple) and all(map(_is_text, self.command))):
+        command = self.command
+        if command is not None and not (isinstance(command, tuple) and command and all(map(_is_text, command))):
             yield "command", "a list of strings, such as ['srun', '--ntasks=1']"
         if not (is_number(self.start_timeout) and self.start_timeout > 0):
             yield "start_timeout", "a number of seconds above 0"

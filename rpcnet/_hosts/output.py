@@ -10,6 +10,12 @@ from typing import Literal
 
 _MAX_LINE_CHARS = 1 << 16
 _LINE = re.compile(r"[^\r\n]*(?:\r?\n|\r(?=.))", re.DOTALL)
+_CONTROL = re.compile(
+    r"(\x1b\[[0-9;:]*m)"  # a colour, which is kept
+    r"|\x1b\[[0-?]*[ -/]*[@-~]|\x1b\][^\x00-\x1f]*(?:\x07|\x1b\\)"  # other sequences of ECMA-48, with their text
+    r"|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]"
+)
+"""With these, a host could overwrite the lines of others, set the clipboard, or make the terminal type a reply."""
 
 
 class Output:
@@ -36,7 +42,8 @@ class Output:
     def _show(self, lines: list[str]) -> None:
         stream = getattr(sys, self._stream)
         if lines and stream is not None:
-            text, encoding = "".join(self._prefix + line for line in lines), getattr(stream, "encoding", "") or "utf-8"
+            text = _CONTROL.sub(r"\1", "".join(self._prefix + line for line in lines))
+            encoding = getattr(stream, "encoding", "") or "utf-8"
             with contextlib.suppress(OSError, ValueError):  # it is closed, which must not end the jobs
                 stream.write(text.encode(encoding, "replace").decode(encoding))
                 stream.flush()

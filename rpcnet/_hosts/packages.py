@@ -24,6 +24,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from rpcnet._util.log_text import on_one_line
+
 from .keeper.copies import pack
 from .keeper.environments import Installation, canonical, installed_versions
 
@@ -57,7 +59,7 @@ def differences(theirs: Mapping[str, object], imported: Collection[str]) -> list
     others = {name: ours for name, ours in installed_versions().items() if theirs.get(name, ours) != ours}
     distributions = _distributions() if others else {}
     return [
-        f"{name} {theirs[name]!s:.40} instead of {ours}"
+        f"{name} {on_one_line(str(theirs[name])[:40])} instead of {ours}"
         for name, ours in sorted(others.items())
         if name in distributions
         and not _modules_of(distributions[name]).isdisjoint(imported)

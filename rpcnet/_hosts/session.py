@@ -215,7 +215,7 @@ class Session:
     def _take_message(self, kind: Kind, content: bytes) -> None:
         text = content.decode(errors="replace")
         if kind is Kind.FAILED:
-            raise HostLost(_printable(text))
+            raise HostLost(_printable(text.strip()) or "has failed")
         if kind is Kind.NOTICE:
             log.warning("%s: %s", self._name, on_one_line(text))
         elif kind is Kind.DIRECTORY:

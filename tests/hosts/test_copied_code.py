@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import importlib
 import json
 import os
+import shutil
 import sys
 import types
 from pathlib import Path
@@ -13,7 +15,8 @@ import pytest
 
 import rpcnet
 from rpcnet._hosts import code, packages
-from rpcnet._hosts.keeper.copies import end_predecessor, remove_copy, unpack
+from rpcnet._hosts.keeper.copies import StartFailure, end_predecessor, pack, remove_copy, try_lock, unpack
+from rpcnet._hosts.keeper.environments import Environment, Installation
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX")
 
@@ -93,6 +96,61 @@ def test_a_link_in_place_of_an_old_copy_is_not_followed(tmp_path, monkeypatch):
     end_predecessor(link)
     assert remove_copy(link) == ""
     assert sorted(path.name for path in (tmp_path / "precious").rglob("*")) == ["a.py", "code", "lease"]
+
+
+@pytest.fixture
+def used_copy(tmp_path, monkeypatch):
+    """Return the directory of a keeper, in which a job has made ``result.txt`` from a template."""
+    write(tmp_path, "work/template.txt", text="text")
+    monkeypatch.chdir(tmp_path / "work")
+    unpack(pack({"project/template.txt": Path("template.txt")}), copy := tmp_path / "rpcnet-1" / "code")
+    shutil.copy2(copy / "project" / "template.txt", copy / "project" / "result.txt")
+    return copy.parent
+
+
+@pytest.mark.parametrize("is_another_file_system", [False, True])
+def test_a_file_of_a_job_is_kept_even_with_the_time_of_a_copied_one(used_copy, monkeypatch, is_another_file_system):
+    def refuse(*_):
+        raise OSError(errno.EXDEV, "another file system")
+
+    if is_another_file_system:
+        monkeypatch.setattr(Path, "rename", refuse)
+    assert remove_copy(used_copy).endswith("work/rpcnet-1-files")
+    assert {path.name: path.read_text() for path in Path("rpcnet-1-files").iterdir()} == {"result.txt": "text"}
+    assert not used_copy.exists()
+
+
+def test_the_files_of_jobs_stay_if_their_new_name_is_taken(used_copy, tmp_path):
+    (tmp_path / "theirs").mkdir()
+    Path("rpcnet-1-files").symlink_to(tmp_path / "theirs")
+    assert Path(remove_copy(used_copy).partition("; see ")[2], "result.txt").is_relative_to(used_copy)
+    assert (used_copy / "code" / "project" / "result.txt").exists()
+    assert list((tmp_path / "theirs").iterdir()) == []
+
+
+@pytest.fixture
+def environment(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    return Environment(Installation([], "", ""))
+
+
+def test_an_environment_of_another_user_is_refused(tmp_path, environment, monkeypatch):
+    write(environment.directory, "complete")
+    if os.geteuid() == 0:
+        os.chown(tmp_path / "rpcnet", 12345, -1)
+    else:
+        monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+    with pytest.raises(StartFailure, match="belongs to another user; set XDG_CACHE_HOME"):
+        environment.acquire(None, None)
+
+
+def test_an_installation_removes_interrupted_ones_but_none_that_is_running_or_recent(environment):
+    write(cache := environment.directory.parent, "interrupted/pyvenv.cfg", "running/pyvenv.cfg", "recent/complete")
+    with (cache / "running.lock").open("wb") as lock:
+        assert try_lock(lock)
+        with pytest.raises(StartFailure, match="cannot create"):
+            environment.acquire(lambda *_: (1, ""), lambda: pack({}))
+    assert sorted(path.name for path in cache.iterdir() if path.is_dir()) == ["recent", "running"]
 
 
 def test_a_host_installs_what_the_script_uses_and_nothing_under_a_name_that_is_not_from_an_index(

@@ -51,6 +51,8 @@ def little_code(monkeypatch):
         ({"hosts": [7]}, "must be a str"),
         ({"hosts": [""]}, "must be a str"),
         ({"hosts": ["-oProxyCommand=true"]}, "must be a destination of ssh"),
+        ({"hosts": ["ana@-v"]}, "must be a destination of ssh"),
+        ({"hosts": ["ssh://-v"]}, "must be a destination of ssh"),
         ({"hosts": ["m1 -p 22"]}, "must be a destination of ssh"),
         ({"hosts": ["`true`"]}, "must be a destination of ssh"),
         ({"hosts": ["localhost"], "include": "data.csv"}, "must be a list of paths"),
@@ -64,7 +66,15 @@ def test_wrong_arguments_are_refused_before_anything_starts(settings, message):
 
 @pytest.mark.parametrize(
     "settings",
-    [{"workers": 0}, {"python": ""}, {"directory": 3}, {"tags": {"a": 1}}, {"command": "srun"}, {"start_timeout": 0}],
+    [
+        {"workers": 0},
+        {"python": ""},
+        {"directory": 3},
+        {"tags": {"a": 1}},
+        {"command": "srun"},
+        {"command": []},
+        {"start_timeout": 0},
+    ],
 )
 def test_a_host_names_its_wrong_setting(settings):
     with pytest.raises(rpcnet.ConfigError, match=rf"Host\('m1', {next(iter(settings))}=.*must be"):
@@ -102,7 +112,7 @@ def test_if_no_host_starts_the_error_names_each_with_its_cause_and_remedy(tmp_pa
         Host("f", command=["env"], directory=tmp_path / "no"): "f cannot work in .*No such file.*create it",
         Host("g", command=shell("printf Password:; exec sleep 600"), start_timeout=0.3): "g has not answered .*prompt",
         Host("h", command=greeting("3.8")): "h has Python 3.8, but rpcnet needs 3.11",
-        Host("i", command=greeting("3.11", "yes")): "i has sent stray output, b'y.*login scripts",
+        Host("i", command=greeting("3.11", "while echo y; do :; done")): "i has sent stray output, b'y.*login scripts",
         Host("j", command=shell(full_disk)): "j cannot store the code .*set TMPDIR",
     }
     with pytest.raises(rpcnet.NodeCrashed, match="no host has started") as caught:
@@ -119,6 +129,15 @@ def test_frames_survive_any_split_and_text_is_never_a_frame(frames, cuts, has_no
     assert [frame for a, b in itertools.pairwise(edges) for frame in reader.feed(stream[a:b])] == frames
     with pytest.raises(FrameError):
         reader.feed("Grüß dich".encode() if has_noise else encode_frame(Kind.STDOUT, bytes(41))[:5])
+
+
+def test_output_keeps_its_colours_but_cannot_command_the_terminal(capsys):
+    output = Output("m1", "stdout")
+    for (
+        byte
+    ) in "\x1b[1;31mred\x1b[0m\t\x1b[2A\x1b[6na\x1b]52;c;eA==\x07b\x1b]0;title\x1b\\c\b\x9b\x1b\x1b[A[2J\n".encode():
+        output.write(bytes([byte]))
+    assert capsys.readouterr().out == "[m1] \x1b[1;31mred\x1b[0m\tabc[2J\n"
 
 
 def test_output_is_shown_in_whole_lines_of_limited_length(capsys):

@@ -39,6 +39,7 @@ def test_an_installation_is_named_repaired_shared_and_reused(tmp_path):
     start = f"start(hosts=[Host('new', command={command}, python={str(tmp_path / 'bare/bin/python')!r})], install=True)"
 
     with running_script(tmp_path / "one") as one, running_script(tmp_path / "two") as two:
+        (tmp_path / "one" / "venv.py").write_text("raise SystemExit('not the module of Python')")
         with pytest.raises(
             ScriptError, match=r"(?s)new cannot install packages.*No matching distribution found for \w"
         ):

@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import signal
 import socket
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
 
 from _scripted_hosts import PATIENCE, ScriptError, eventually, running_script
 
-pytestmark = [pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX"), pytest.mark.untraced]
+pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="needs /proc"), pytest.mark.untraced]
 
 TWO = "[Host('a', command=['env']), Host('b', command=['env'])]"
 ONE = "[Host('a', command=['env'])]"
-FAMILY = "[os.getpid(), os.getppid(), int(os.popen(f'ps -o ppid= -p {os.getppid()}').read())]"
+FAMILY = (
+    "[os.getpid(), os.getppid(), int(Path(f'/proc/{os.getppid()}/stat').read_text().rpartition(')')[2].split()[1])]"
+)
 """The worker process, the node and the keeper."""
 
 
@@ -40,8 +44,28 @@ def script(project, temporary):
 
 
 def is_running(pid):
-    with os.popen(f"ps -o stat= -p {pid}") as state:
-        return state.read().strip()[:1] not in ("", "Z")
+    with contextlib.suppress(OSError):
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    return False
+
+
+def udp_sockets(pid):
+    """Return the addresses and ports of the UDP sockets of a process."""
+    links = set()
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(OSError):
+            links.add(str(descriptor.readlink()))
+    rows = [line.split() for table in Path("/proc/net").glob("udp*") for line in table.read_text().splitlines()[1:]]
+    found = {tuple(row[1].split(":")) for row in rows if f"socket:[{row[9]}]" in links}
+    return [(socket.inet_ntoa(int(ip[:8], 16).to_bytes(4, sys.byteorder)), int(port, 16)) for ip, port in found]
+
+
+@contextlib.contextmanager
+def suspended(script, seconds):
+    os.killpg(script.process.pid, signal.SIGSTOP)
+    yield
+    time.sleep(seconds)
+    os.killpg(script.process.pid, signal.SIGCONT)
 
 
 def begin_waiting(script, method, path, count=1):
@@ -114,7 +138,6 @@ def test_a_killed_host_fails_only_what_may_not_repeat_and_returns(script, projec
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_a_silent_host_is_replaced_and_its_old_processes_end(script, project, temporary):
     relay = ["sh", "-c", f"sh -c 'echo $$ >relay; exec cat' | {sys.executable} -c \"$DETACH\" | cat"]
     detach = "import os; os.setsid(); os.execvp('sh', ['sh'])"  # as on another machine, which no signal reaches
@@ -160,6 +183,73 @@ def test_a_suspended_script_and_stray_datagrams_lose_nothing(script, project):
     assert script("list(map(len, finish()))") == [3_000_000]
     assert script.on("a", "os.getpid()") == pid
     assert not any("lost" in line for line in script.lines)
+
+
+@pytest.mark.slow
+def test_a_suspension_does_not_count_towards_timeouts(script, project):
+    late = ["sh", "-c", "touch began; until test -e go; do sleep 0.05; done; exec sh"]
+    script.send(f"start(hosts=[Host('a', command={late}, start_timeout=7)], timeout=7)")
+    eventually((project / "began").exists)
+    with suspended(script, 7.5):
+        (project / "go").touch()
+    assert script.answer() == {"a": "alive"}
+
+    begin_waiting(script, "run", project / "go again")
+    with suspended(script, 7.5):
+        (project / "go again").touch()
+    assert script("finish()") == ["a"]
+
+
+@pytest.mark.release
+def test_a_batch_survives_a_suspension_that_outlasts_the_leases_of_its_hosts(script):
+    script(f"start(hosts={TWO})")
+    run = "__import__('functools').partial(cluster.stub(Jobs).run, data=os.urandom(2_000_000))"
+    job = "[len(data), print('working', flush=True), time.sleep(0.1)][0]"
+    script.send(f"list(scatter({run}, [{job!r}] * 60).__enter__())")
+    script.wait_for_line("] working", 6)
+    with suspended(script, 70):
+        pass
+    assert script.answer() == ["2000000"] * 60
+    assert [line for line in script.lines if "lost" in line or line.endswith("working")][60:] == []
+
+
+STRANGERS = """
+import contextlib, os, random, socket, sys, time
+rng, stranger = random.Random(0), socket.socket(type=socket.SOCK_DGRAM)
+while True:
+    for port in sys.argv[1:]:
+        start = rng.choice([b"", b"\\xc0\\0\\0\\0\\1\\x08", b"\\x40", b"\\xfb\\0\\0\\0\\1"])  # of QUIC, or a frame
+        with contextlib.suppress(OSError):
+            stranger.sendto(start + rng.randbytes(rng.choice([0, 1, 1200, 16_000, 60_000])), ("127.0.0.1", int(port)))
+    print(end=".", flush=True)
+    time.sleep(0.005)
+"""
+STUTTER = """
+import os, random, time
+rng = random.Random(0)
+while data := os.read(0, rng.choice([1, 2, 5, 7, 1000, 16_005, 65_536])):
+    os.write(1, data)
+    time.sleep(0.3 if rng.random() < 0.004 else 0)
+"""
+
+
+@pytest.mark.slow
+def test_a_tunnel_that_stutters_is_exact_while_strangers_send_to_all_ports_of_the_host(script):
+    relay = '"$PYTHON" -Sc "$STUTTER"'
+    command = ["env", f"PYTHON={sys.executable}", f"STUTTER={STUTTER}", "sh", "-c", f"{relay} | sh | {relay}"]
+    script(f"start(hosts=[Host('a', command={command})])")
+    family = script.on("a", FAMILY)
+    ports = [port for pid in family for address, port in udp_sockets(pid) if address == "127.0.0.1"]
+    assert len(ports) == sum(len(udp_sockets(pid)) for pid in [*family, script.process.pid]) >= 2
+    with subprocess.Popen([sys.executable, "-Sc", STRANGERS, *map(str, ports)], stdout=subprocess.PIPE) as strangers:
+        try:
+            assert strangers.stdout.read(20) == b"." * 20
+            assert script("list(threads.map(echoes, map(os.urandom, [1, 16_000, 300_000, 900_000])))") == [True] * 4
+            assert strangers.poll() is None
+        finally:
+            strangers.kill()
+    assert script.on("a", FAMILY) == family
+    assert (script.end(), script.lines) == (0, ["[a] left"])
 
 
 @pytest.mark.slow

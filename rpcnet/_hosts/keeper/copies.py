@@ -4,7 +4,7 @@ The rules of this file:
 
 * The copy of ``/a/b.py`` is ``DIRECTORY/code/a/b.py``, so paths relative to ``__file__`` keep their meaning.
 * A job may write beside its module. Such files are never deleted. They are recognized by their modification time,
-  because all copied files get the same one, far in the past.
+  because each copied file gets one far in the past. It depends on the path, since ``mv`` and ``cp -p`` preserve it.
 * A keeper holds a lock on the file ``lease`` in its directory, and ends when that file is gone. That is how its
   successor ends it after a lost connection, which only the script may have noticed.
 """
@@ -50,7 +50,11 @@ def unpack(archive: bytes, directory: Path) -> None:
             raise
         if is_executable:
             path.chmod(0o755)
-        os.utime(path, (_COPIED_AT, _COPIED_AT))
+        os.utime(path, (time.time(), _copied_at(path)))  # cleaners of /tmp go by the time of the last access
+
+
+def _copied_at(path: Path) -> int:
+    return _COPIED_AT + 2 * (zlib.crc32(os.fsencode(path)) >> 6)  # some file systems store only even seconds
 
 
 def try_lock(file: IO[bytes], *, is_shared: bool = False) -> bool:
@@ -87,6 +91,20 @@ def end_predecessor(directory: Path) -> None:
             time.sleep(0.05)
 
 
+def _move(source: Path, target: Path) -> Path:
+    """Move a directory to a new name, or copy it to another file system."""
+    target.mkdir(mode=0o700)  # other users can predict the name, and shutil.move would use their directory or link
+    try:
+        source.rename(target)
+    except OSError:
+        try:
+            shutil.copytree(source, target, symlinks=True, dirs_exist_ok=True)
+        except OSError:
+            shutil.rmtree(target, ignore_errors=True)
+            raise
+    return target
+
+
 def remove_copy(directory: Path) -> str:
     """Remove a keeper's directory. Move what jobs have written to the working directory, and return a notice of it."""
     if not _is_ours(directory):
@@ -95,7 +113,7 @@ def remove_copy(directory: Path) -> str:
     for parent, _, names in os.walk(directory / CODE, topdown=False):
         for path in (Path(parent, name) for name in names):
             with contextlib.suppress(OSError):
-                if path.parent.name == "__pycache__" or path.lstat().st_mtime == _COPIED_AT:
+                if path.parent.name == "__pycache__" or path.lstat().st_mtime == _copied_at(path):
                     path.unlink()
                 else:
                     written.append(str(path))
@@ -106,6 +124,6 @@ def remove_copy(directory: Path) -> str:
         return ""
     kept = Path(os.path.commonpath([Path(path).parent for path in written]))
     with contextlib.suppress(OSError):  # otherwise they stay where they are
-        kept = Path(shutil.move(kept, Path.cwd() / f"{directory.name}-files"))
+        kept = _move(kept, Path.cwd() / f"{directory.name}-files")
         shutil.rmtree(directory, ignore_errors=True)
     return f"jobs have written into the temporary copy of the code, as to {Path(written[0]).name}; see {kept}"

@@ -6,6 +6,7 @@ The rules of this file:
 * It is complete once it has the file ``complete``. Any other is removed and created again.
 * Whoever creates or removes it holds an exclusive lock, which pip inherits, because pip may outlive a keeper that was
   killed. Whoever uses it holds a shared lock.
+* The cache must belong to the user, because ``XDG_CACHE_HOME`` may be a place where anyone can prepare a program.
 * The script sends its own pip, because Debian's Python has neither pip nor ``ensurepip``.
 """
 
@@ -56,6 +57,14 @@ def installed_versions() -> dict[str, str]:
     return versions
 
 
+def _make_private(directory: Path) -> None:
+    if sys.platform == "win32":
+        raise NotImplementedError
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if not {directory.lstat().st_uid, directory.stat().st_uid} <= {os.geteuid(), 0}:
+        raise StartFailure(f"cannot install into {directory}, which belongs to another user; set XDG_CACHE_HOME")
+
+
 class Environment:
     """One environment in the cache of this host."""
 
@@ -70,10 +79,11 @@ class Environment:
         """Create the environment unless it exists, and return the open file that keeps it from being removed.
 
         Raises:
-            StartFailure: a step has failed.
+            StartFailure: a step has failed, or the cache belongs to another user.
             OSError: the cache cannot be written.
         """
-        self.directory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for directory in (self.directory.parents[1], self.directory.parent):
+            _make_private(directory)
         complete = self.directory / "complete"
         while True:
             with contextlib.ExitStack() as stack:
@@ -91,11 +101,16 @@ class Environment:
             time.sleep(0.2)
 
     def _remove_unused(self) -> None:
-        for complete in self.directory.parent.glob("*/complete"):
-            with contextlib.suppress(OSError), complete.parent.with_suffix(".lock").open("ab+") as lock:
-                if complete.stat().st_mtime < time.time() - _UNUSED_SECONDS and try_lock(lock):
-                    complete.unlink()
-                    shutil.rmtree(complete.parent)
+        """Remove the other environments that are old, or whose installation was interrupted."""
+        oldest = time.time() - _UNUSED_SECONDS
+        for directory in filter(Path.is_dir, self.directory.parent.iterdir()):
+            complete = directory / "complete"
+            with contextlib.suppress(OSError), directory.with_suffix(".lock").open("ab+") as lock:
+                if directory == self.directory or not try_lock(lock):
+                    continue
+                if not complete.exists() or complete.stat().st_mtime < oldest:
+                    complete.unlink(missing_ok=True)
+                    shutil.rmtree(directory)
 
     def _create(self, run: Run, lock: IO[bytes], fetch_packages: Callable[[], bytes]) -> None:
         def step(problem: str, *command: str) -> None:
@@ -108,7 +123,7 @@ class Environment:
         try:
             unpack(fetch_packages(), sent)
             pip = next((path for path in (sent / "pip" / "pip", sent / "pip.whl") if path.exists()), None)
-            step(no_venv, sys.executable, "-m", "venv", *["--without-pip"] * bool(pip), str(self.directory))
+            step(no_venv, sys.executable, "-P", "-m", "venv", *["--without-pip"] * bool(pip), str(self.directory))
             program = ["-m", "pip"] if pip is None else [str(pip / "pip" if pip.is_file() else pip)]
             options = ["--quiet", "--no-input", "--disable-pip-version-check", "--no-user"]
             problem = "cannot install packages; make them available to its pip, or install them and omit install=:"

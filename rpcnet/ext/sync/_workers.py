@@ -71,6 +71,8 @@ class _OwnWorkers(OwnConnection):
 class _OwnHosts(OwnConnection):
     """A connection with hosts that end with it."""
 
+    _skips_pauses = True
+
     def __init__(self, opener: Opener) -> None:
         super().__init__(opener, "hosts")
         self._pid = os.getpid()
