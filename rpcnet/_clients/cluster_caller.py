@@ -484,7 +484,6 @@ class ClusterCaller(HedgingCaller):
         target = request.target
         if not self.is_job(target):
             return None
-        self.watch.repeats(request)
         may_give_up = isinstance(error, Internal) and not is_insistent(self._retry)
         pool_slots = partial(self._slots_of_only_worker, target, peer) if may_give_up else None
         with RetryWait(self.watch.places_of(target), self._endpoint, peer, error.message, pool_slots):

@@ -168,12 +168,6 @@ class Watch:
         nodes = self.ejections.usable(ALL_METHODS, nodes, Tie.STRICT_KEY)
         return self.places_of(target).for_retry(nodes, tried, since, self._now(), is_last=is_last)
 
-    def repeats(self, request: Request) -> None:
-        """Record that a job gets another attempt."""
-        if request.failures:
-            self.places_of(request.target).judge.repeats(request.failures[-1], self._now())
-            self._review(self._method(request.target))
-
     def _judge_job(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, error: StatusError) -> None:
         places, now = self.places_of(attempt.target), self._now()
         reason = Reason.ERRORS if isinstance(error, (Internal, Unavailable)) else Reason.REFUSALS
@@ -184,7 +178,10 @@ class Watch:
         if self._endpoint.session(node.address, node.name) is not None:
             places.workers = partial(self._caller.workers_of, attempt.target.changed(on_attempt=None, metadata=b""))
             method.outliers.failed_job(node, now)
-            places.failed(self._caller.request_of(attempt), node, reason, attempt.begun, now)
+            request = self._caller.request_of(attempt)
+            places.failed(request, node, reason, attempt.begun, now)
+            if reason is Reason.ERRORS and not error.hops and self._caller.is_repeatable(attempt.target):
+                places.judge.repeats(request.failures[-1], now)
 
     def _review(self, method: _Method) -> None:
         if method.places is not None and (due := method.places.review(self._now())) < self._due:
