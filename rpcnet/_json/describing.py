@@ -27,7 +27,6 @@ from rpcnet._core.schemas.schema import class_names, describe_type
 from rpcnet._types.aliases import is_alias
 from rpcnet._types.annotations import (
     Annotation,
-    Form,
     describe,
     extra_of,
     is_secret,
@@ -40,6 +39,7 @@ from rpcnet._types.annotations import (
 )
 from rpcnet._types.core_schemas import CoreSchema
 from rpcnet._types.custom_types import CUSTOM_TYPES
+from rpcnet._types.forms import Form
 from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet.service import MethodDefinition, Parameter, ServiceDefinition
 

@@ -10,11 +10,12 @@ from typing import Any
 
 import attrs
 
-from rpcnet._types.annotations import CACHE_CLEARERS, Annotation, Form, fields_of, is_secret, parts
+from rpcnet._types.annotations import CACHE_CLEARERS, Annotation, fields_of, is_secret, parts
 from rpcnet._types.constraints import is_field_info
 from rpcnet._types.core_schemas import CoreSchema
 from rpcnet._types.delegation import is_partly_typed
 from rpcnet._types.fields import Field
+from rpcnet._types.forms import Form
 
 from .libraries import (
     adapter_of,

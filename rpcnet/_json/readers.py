@@ -21,17 +21,9 @@ from typing import Any
 from rpcnet._core.codec.collisions import MAX_COLLISIONS, check_elements, check_keys
 from rpcnet._core.codec.copies import copied, difference
 from rpcnet._core.codec.scalars import Mismatch
-from rpcnet._types.annotations import (
-    Annotation,
-    Form,
-    describe,
-    parts,
-    root_of,
-    runtime_types,
-    sent_literal,
-    union_tags,
-)
+from rpcnet._types.annotations import Annotation, describe, parts, root_of, runtime_types, sent_literal, union_tags
 from rpcnet._types.core_schemas import CoreSchema, containers_in, schema_parts
+from rpcnet._types.forms import Form
 from rpcnet._types.input_keys import copied_data, has_ambiguous_keys, input_keys
 from rpcnet._types.iterables import with_lists
 from rpcnet._types.models import explain, is_typed_dict

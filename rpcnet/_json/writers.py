@@ -28,7 +28,6 @@ from rpcnet._core.codec.durations import duration_text
 from rpcnet._core.codec.scalars import Mismatch
 from rpcnet._types.annotations import (
     Annotation,
-    Form,
     describe,
     extra_of,
     is_secret,
@@ -40,6 +39,7 @@ from rpcnet._types.annotations import (
 from rpcnet._types.arrays import python_number
 from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.fields import is_default
+from rpcnet._types.forms import Form
 from rpcnet._types.models import is_typed_dict
 from rpcnet._types.pydantic_kinds import field_reader, is_root_model
 from rpcnet._types.text_types import text_type

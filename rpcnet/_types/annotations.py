@@ -54,6 +54,7 @@ from .delegation import (
     without_opaque,
 )
 from .fields import Field, Unsupported, read_fields, type_hints
+from .forms import Form
 from .models import is_model, is_typed_dict, model_of, read_model, without_pydantic
 from .pydantic_kinds import has_validator, is_pydantic_dataclass, is_pydantic_model, is_root_model
 from .text_types import text_type
@@ -116,37 +117,6 @@ def forget_annotations() -> None:
     """Empty the caches of what annotations mean."""
     for clear in CACHE_CLEARERS:
         clear()
-
-
-class Form(enum.Enum):
-    """The kinds of annotations."""
-
-    ANY = "any"
-    """Plain data: None, bool, int, float, str, bytes, and lists and dicts of these."""
-    PLAIN = "plain"
-    """One of None, bool, int, float, str, bytes."""
-    LEAF = "leaf"
-    """One of datetime, date, time, timedelta, Decimal, UUID, or a class that is sent as text."""
-    BUFFER = "buffer"
-    """One of bytearray, memoryview; sent as bytes."""
-    ARRAY = "array"
-    """An array of numbers; see ``_types/arrays.py``."""
-    ENUM = "enum"
-    LITERAL = "literal"
-    CLASS = "class"
-    """An attrs class, a dataclass, or one of the classes in ``_types/models.py``."""
-    CUSTOM = "custom"
-    """A class of ``custom_types.py``. Its one argument is the annotation that it is sent as."""
-    LIST = "list"
-    """A list, or any sequence that is sent as one."""
-    SET = "set"
-    TUPLE = "tuple"
-    """A tuple of fixed length."""
-    RUN = "run"
-    """A tuple of any length with elements of one type."""
-    DICT = "dict"
-    """A dict, or any mapping that is sent as one."""
-    UNION = "union"
 
 
 @attrs.frozen(cache_hash=True)

@@ -20,7 +20,6 @@ from typing import Any
 from rpcnet._types.annotations import (
     COLLECTIONS,
     Annotation,
-    Form,
     Forwarded,
     collection_maker,
     describe,
@@ -38,6 +37,7 @@ from rpcnet._types.arrays import python_number
 from rpcnet._types.constraints import constraints_of
 from rpcnet._types.custom_types import CUSTOM_TYPES, is_library_scalar
 from rpcnet._types.fields import UNSET_KEY
+from rpcnet._types.forms import Form
 from rpcnet._types.models import same_classes
 
 from .bulky import Bulky, checkpoint, paced

@@ -15,7 +15,8 @@ from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from typing import Any
 
-from rpcnet._types.annotations import Form, describe, extra_of, fields_of, shared_types
+from rpcnet._types.annotations import describe, extra_of, fields_of, shared_types
+from rpcnet._types.forms import Form
 
 from .scalars import Conversion, Mismatch, Pack
 

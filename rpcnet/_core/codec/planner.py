@@ -28,7 +28,6 @@ from rpcnet._types.annotations import (
     LEAF_TYPES,
     PLAIN_TYPES,
     Annotation,
-    Form,
     describe,
     fields_of,
     parts,
@@ -45,6 +44,7 @@ from rpcnet._types.constraints import Constraint, constraints_of
 from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.fields import Field, Model, caches_hash, is_default, read_fields
 from rpcnet._types.flags import has_own_missing
+from rpcnet._types.forms import Form
 from rpcnet._types.models import is_model, is_typed_dict, model_of, same_classes
 from rpcnet._types.pydantic_classes import has_iterators, validator_of
 from rpcnet._types.pydantic_kinds import is_root_model

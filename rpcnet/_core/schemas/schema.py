@@ -32,7 +32,6 @@ from rpcnet._services.keys import KeyRule
 from rpcnet._types.annotations import (
     LEAF_TYPES,
     Annotation,
-    Form,
     class_fields,
     describe,
     extra_of,
@@ -49,6 +48,7 @@ from rpcnet._types.annotations import (
 from rpcnet._types.arrays import ALL_ELEMENTS, ArrayType
 from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.fields import Field
+from rpcnet._types.forms import Form
 from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition
 

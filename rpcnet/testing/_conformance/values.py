@@ -28,7 +28,6 @@ from rpcnet._core.codec.copies import copied
 from rpcnet._types.annotations import (
     COLLECTIONS,
     Annotation,
-    Form,
     collection_maker,
     describe,
     fields_of,
@@ -39,6 +38,7 @@ from rpcnet._types.annotations import (
 from rpcnet._types.arrays import ELEMENTS, ArrayType, TypedArray, make_array, pack_array
 from rpcnet._types.constraints import Constraint, constraints_of
 from rpcnet._types.custom_types import CUSTOM_TYPES
+from rpcnet._types.forms import Form
 from rpcnet._types.models import read_model
 from rpcnet._types.text_types import TextType, text_type
 from rpcnet.errors import ConfigError
