@@ -447,7 +447,10 @@ class ClusterCaller(HedgingCaller):
                     attempt.preferred = peer  # as a last resort
                 return True
         is_gone = isinstance(error, Unavailable) and self._endpoint.session(peer.address, peer.name) is None
-        return is_gone and error.never_ran and self.waiting.survives_outage(target, attempt.deadline)
+        if not (is_gone and error.never_ran):
+            return False
+        was_last_resort = attempt.has_waited and target.wait_for_worker > 0 and self.waiting.is_draining(peer)
+        return was_last_resort or self.waiting.survives_outage(target, attempt.deadline)
 
     def _is_cut_job(self, target: Target, peer: NodeInfo, error: StatusError) -> bool:
         is_gone = isinstance(error, Unavailable) and self._endpoint.session(peer.address, peer.name) is None

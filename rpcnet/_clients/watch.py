@@ -181,7 +181,7 @@ class Watch:
             request = self._caller.request_of(attempt)
             places.failed(request, node, reason, attempt.begun, now)
             if reason is Reason.ERRORS and not error.hops and self._caller.is_repeatable(attempt.target):
-                places.judge.repeats(request.failures[-1], now)
+                places.judge.repeats(request.failures[-1])
 
     def _review(self, method: _Method) -> None:
         if method.places is not None and (due := method.places.review(self._now())) < self._due:

@@ -71,9 +71,13 @@ async def test_a_broken_process_loses_no_job_and_still_serves_other_methods():
     async with lab(2) as (node, _):
         stub = without_retries(node)
         broken = await stub.lose_device()
+        async with rpcnet.scatter(job, range(-8, 0)) as results:  # these prove that it is broken
+            assert {pid async for pid in results} == set(pids(node)) - {broken}
+        assert failures
+        failures.clear()
         async with trio.open_nursery() as nursery, rpcnet.scatter(job, range(40)) as results:
             assert {pid async for pid in results} == set(pids(node)) - {broken}
-            assert 1 <= len(failures) <= 10
+            assert len(failures) <= 10
             for name in "ab":
                 nursery.start_soon(stub.hold, name)
                 await sign(name)

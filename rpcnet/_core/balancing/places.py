@@ -10,11 +10,12 @@ The rules of this file:
 * A place is *sound* unless its latest job has failed. Jobs count in the order of their start, and one that has run for
   twice as long as failures take counts as a success.
 * A place that fails jobs in a row pauses before each new job, while another one does better. The pause doubles.
-* Blame needs proof. If the failed jobs are repeated, the pauses end after a moment, until one succeeds elsewhere.
+* Blame needs proof. If the failed jobs are repeated, the place only pauses once one of them has succeeded elsewhere.
 * When a place recovers, its failures had another cause. So the others get a trial at once.
 * A retry waits for a sound place that it has not tried. If there is none, it takes the one that has worked last.
-* After the time of a job, it takes more places: an idle one if it has an attempt to spare, and any *trusted* one. That
-  is sound, and the jobs that it has failed have failed elsewhere too. So their failures count against no other place.
+* After the time of a job, it takes more places. With an attempt to spare, it is the trial of an idle or repaired one.
+  It also returns to a *trusted* one, which is sound, and whose failed jobs have failed elsewhere too. The failures of
+  such jobs count against no other place.
 * The processes of a pool share a machine and its code, so at most half of them pause without proof.
 * A retry stops waiting for a place on which its caller has had no job for long: the slots there may be stuck.
 """
@@ -36,12 +37,11 @@ _JITTER = 0.05
 """Seconds that the network and the event loops may add to a failure. Shorter pauses are skipped."""
 _PAUSE_PER_JOB = 0.2
 """The first pause is at least this share of a job, or of a second. That costs little, and saves several trials."""
-_PROOF_IN_JOBS, _LONGEST_WAIT_FOR_PROOF = 3, 1.0
 _FORGET_AFTER, _PROOF_LIFETIME = 3 * MAX_PAUSE, 600.0
 _PATIENCE_IN_JOBS, _MIN_PATIENCE, _UNKNOWN_PATIENCE, _HUNG_PATIENCE = 10, 60.0, 600.0, 2.0
 _POOL_PATIENCE_IN_JOBS, _MIN_POOL_PATIENCE = 3, 3.0
 _SMOOTHING = 0.1
-_FAR_MORE, _BAD_INPUTS_FOR_TRUST = 6, 3
+_FAR_MORE, _BAD_INPUTS_FOR_TRUST, _REPAIR_IN_JOBS = 6, 3, 3
 _MAX_PLACES = 4096
 
 
@@ -66,8 +66,8 @@ class _Run:
     fails_after: float = 0.0
     pause: float = 0.0
     resumes_at: float = -inf
-    unproven_at: float = inf
-    """When its pauses end for lack of proof."""
+    lacks_proof: bool = False
+    """Whether its jobs are repeated, and none has succeeded elsewhere since the latest bad input."""
 
 
 @attrs.define(eq=False)
@@ -106,10 +106,6 @@ class _Place:
     @property
     def is_proven_broken(self) -> bool:
         return self.blamed_at >= self.run.since
-
-    def has_rested(self, now: float) -> bool:
-        """Return whether it may only have had bad inputs, and is due for a trial."""
-        return now >= self.run.resumes_at and not (self.hangs or self.is_proven_broken)
 
     def is_blamed(self, now: float) -> bool:
         return now < self.blamed_at + _PROOF_LIFETIME
@@ -155,7 +151,7 @@ class Places(Generic[K]):
                 other = self._place(failure.place)
                 other.blamed_at = now
                 if failure.begun >= other.run.since:
-                    other.run.unproven_at = inf
+                    other.run.lacks_proof = False
 
     def failed(
         self, key: K, begun: float, now: float, earlier: Collection[Failure[K]] = (), *, hangs: bool = False
@@ -167,7 +163,7 @@ class Places(Generic[K]):
             place.lasting = place.hopeful = -inf
         for failure in [each for each in earlier if each.place != key]:
             self._place(failure.place).bad_inputs += 1
-            self._demand_proof(failure, now)  # again, since an older one may have come from an error that has passed
+            self._demand_proof(failure)  # again, since an older one may have come from an error that has passed
         if not hangs and any(self._place(failure.place).is_trusted(now) for failure in earlier):
             return 0
         if place.is_sound:
@@ -182,18 +178,17 @@ class Places(Generic[K]):
         run.hangs, run.fails_after = hangs, now - begun
         self._fails_after, self.failing[key] = run.fails_after, place
         if earlier:
-            self.repeats(Failure(key, begun), now)
+            self.repeats(Failure(key, begun))
         return run.length
 
-    def repeats(self, failure: Failure[K], now: float) -> None:
-        """Record that a job gets another attempt after a failure, which may prove its place guilty."""
+    def repeats(self, failure: Failure[K]) -> None:
+        """Record that a job gets another attempt after a failure, which may prove its place broken."""
         if not self._place(failure.place).is_proven_broken:
-            self._demand_proof(failure, now)
+            self._demand_proof(failure)
 
-    def _demand_proof(self, failure: Failure[K], now: float) -> None:
-        run, seconds = self._place(failure.place).run, _PROOF_IN_JOBS * (self.job_seconds or inf)
-        if failure.begun >= run.since:
-            run.unproven_at = min(run.unproven_at, now + min(seconds, _LONGEST_WAIT_FOR_PROOF))
+    def _demand_proof(self, failure: Failure[K]) -> None:
+        run = self._place(failure.place).run
+        run.lacks_proof |= failure.begun >= run.since
 
     def reconsider(self, now: float) -> bool:
         """Let each place have its next trial now, because a job cannot wait; return whether one had to wait."""
@@ -219,7 +214,7 @@ class Places(Generic[K]):
                 del self.failing[key]
                 run.pause, run.resumes_at = 0.0, -inf
             else:
-                due = min([due, *[at for at in (run.resumes_at, run.unproven_at, forget_at) if at > now]])
+                due = min([due, *[at for at in (run.resumes_at, forget_at) if at > now]])
         self.paused = {
             key: int(now >= self.failing[key].run.resumes_at and key not in on_trial)
             for key in self._pausing(keys, now)
@@ -262,7 +257,7 @@ class Places(Generic[K]):
             is_worse = not all_hang if place.hangs else best >= run.since or run.length > _FAR_MORE * fewest
             if key in keys and not (is_worse and len(places) > 1):
                 run.pause, run.resumes_at = 0.0, -inf
-            elif run.pause >= _JITTER and not place.is_sound and (now < run.unproven_at or place.hangs):
+            elif run.pause >= _JITTER and not place.is_sound and (place.hangs or not run.lacks_proof):
                 found.append(key)
         if not self._share_one_machine:
             return found
@@ -305,11 +300,21 @@ class Places(Generic[K]):
         chosen = _safest(awaited.values(), [self._place(key) for key in tried])
         if now >= waits_since + max(self.job_seconds or 0.0, self._fails_after):
             chosen += [each for each in places.values() if each.is_trusted(now)]
-            chosen += [each for key, each in awaited.items() if not (is_last or is_busy(key)) and each.has_rested(now)]
+            for key, each in () if is_last else places.items():
+                if self._is_worth_an_attempt(each, now, is_tried=key in tried) and (each.is_sound or not is_busy(key)):
+                    chosen.append(each)
             if 2 * self._fails_after >= (self.job_seconds or inf):  # one place would need long for all such failures
                 latest = max([each.standing for each in awaited.values()])
                 chosen += [each for each in awaited.values() if each.worked > -inf and each.run.since > latest]
         return [key for key, each in places.items() if each in chosen]
+
+    def _is_worth_an_attempt(self, place: _Place, now: float, *, is_tried: bool) -> bool:
+        """Return whether a place may only have had bad inputs, or may have been repaired."""
+        is_due = now >= place.run.resumes_at and not place.hangs
+        if not place.is_proven_broken:
+            return is_due and not is_tried
+        # It may have failed all jobs that are left, so no new one would show its repair.
+        return place.is_sound or (is_due and now >= place.ended_at + _REPAIR_IN_JOBS * (self.job_seconds or inf))
 
     def _patience(self, place: _Place) -> float:
         if place.hangs:

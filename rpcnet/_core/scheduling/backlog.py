@@ -22,6 +22,7 @@ import enum
 import heapq
 import math
 from collections.abc import Callable
+from itertools import islice, takewhile
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import attrs
@@ -194,7 +195,8 @@ class RemoteSlots:
                 self.request_bytes = len(backlog.oldest().body)
                 left -= 1
                 backlog.grant(Grant(node, self, is_early=left < early))
-        if left or self.request_bytes > SMALL_BYTES or (self._told.wanted and not self.backlogs):
+        has_large = self.request_bytes > SMALL_BYTES or any(each.large_bodies() for each in self.backlogs)
+        if left or has_large or (self._told.wanted and not self.backlogs):
             self.tell(declined=left)
 
     def probe(self) -> None:
@@ -215,7 +217,8 @@ class RemoteSlots:
         link, upload = self._link, 0.0
         if size := max([link.bytes_to_send(body) for each in self.backlogs for body in each.large_bodies()], default=0):
             throughput = link.throughput
-            wanted = min(wanted, throughput.offers_for(size, link.round_trip))
+            small = min([each.count_leading_small(self.room) for each in self.backlogs])
+            wanted = min(wanted, small + throughput.offers_for(size, link.round_trip))
             upload = size / throughput.rate if self._goes_early else 0.0
         reported = sum([backlog.reported for backlog in self.backlogs if backlog.reports_to is self])
         demand = Demand(wanted, reported, declined, refused, upload)
@@ -312,6 +315,12 @@ class Backlog:
         """Return the arguments of the oldest and the newest call, which stand for all, unless they are small."""
         calls = (self.oldest(), next(reversed(self._calls))) if self._calls else ()
         return [call.body for call in calls if len(call.body) > SMALL_BYTES]
+
+    def count_leading_small(self, most: int) -> int:
+        """Return how many small calls were queued before the first large one, up to a limit."""
+        if not self._calls or len(self.oldest().body) > SMALL_BYTES:
+            return 0
+        return len(list(takewhile(lambda call: len(call.body) <= SMALL_BYTES, islice(self._calls, most))))
 
     def grant(self, grant: Grant) -> None:
         """Give a worker to the oldest call."""

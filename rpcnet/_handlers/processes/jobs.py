@@ -150,7 +150,7 @@ class PoolJobs:
         checksum, now = _checksum(route, call), trio.current_time()
         if checksum is None or checksum in self._waiting or (failures := history.jobs.get(checksum)) is None:
             return None
-        history.judge.repeats(failures[-1], now)
+        history.judge.repeats(failures[-1])
         return Retry(route, checksum, failures, now)
 
     @contextlib.asynccontextmanager

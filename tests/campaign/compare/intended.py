@@ -116,10 +116,12 @@ CHANGES = (
         expected=_with_pauses,
     ),
     Change(
-        reason="Such a pause can move good jobs into an outage.",
+        reason="Such a pause, or the retries of invalid inputs, can move good jobs into an outage.",
         after=V0_4,
         measures={Measure.FAILED},
-        applies=lambda history: _pauses_without_proof(history) and history.has("outage"),
+        applies=lambda history: (
+            (_pauses_without_proof(history) or _retries_invalid_inputs(history)) and history.has("outage")
+        ),
         expected=lambda history, caller, failed: failed + sum(each.slots for each in history.machines),
     ),
     Change(
@@ -151,5 +153,19 @@ CHANGES = (
         measures={Measure.FAILED, Measure.NEVER_RAN, Measure.MEAN_WAIT, Measure.DURATION},
         applies=lambda history: history.seed == 116,
         expected=lambda history, caller, value: value + sum(job.seconds for job in history.callers[0].jobs),
+    ),
+    Change(
+        reason="Invalid inputs no longer idle three of four nodes here, so a second caller has to share their slots.",
+        after=V0_5,
+        measures={Measure.FAILED, Measure.NEVER_RAN},
+        applies=lambda history: history.seed == 221,
+        expected=lambda history, caller, failed: failed + (5 if caller.timeout else 0),
+    ),
+    Change(
+        reason="Each invalid input is tried on both small machines here, since the large one has had no success since.",
+        after=V0_4,
+        measures={Measure.DURATION},
+        applies=lambda history: history.seed == 195,
+        expected=lambda history, caller, seconds: seconds + sum(_invalid_seconds(history)),
     ),
 )

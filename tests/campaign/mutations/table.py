@@ -404,7 +404,7 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="blame without proof",
         file="rpcnet/_core/balancing/places.py",
-        text="now < run.unproven_at or place.hangs",
+        text="place.hangs or not run.lacks_proof",
         replacement="True",
         why="corrupt inputs idle healthy machines",
         workload="places",

@@ -26,11 +26,11 @@ class Farm:
         earlier = []
         for now, name in enumerate(names, begun):
             if earlier:
-                self.places.repeats(earlier[-1], now)
+                self.places.repeats(earlier[-1])
             self.places.failed(name, now, now + 1, earlier)
             earlier.append(Failure(name, now))
         if then_succeed_on:
-            self.places.repeats(earlier[-1], now + 1)
+            self.places.repeats(earlier[-1])
             self.places.succeeded(then_succeed_on, now + 1, now + 2, earlier)
 
     def succeed(self, name, begun, seconds=1):
@@ -91,12 +91,12 @@ def test_a_place_that_hangs_gets_one_trial_however_long_that_takes(farm):
     assert farm.retry("bcd") == "bcd"
 
 
-def test_a_place_whose_jobs_are_repeated_only_keeps_pausing_with_proof(farm):
+def test_a_place_whose_jobs_are_repeated_only_pauses_with_proof(farm):
     farm.fail("aa", 0, seconds=20)
-    farm.places.repeats(Failure("a", 0), 20)
-    assert [farm.usable(20), farm.due, farm.usable(21)] == ["bcd", 21, "abcd"]
+    farm.places.repeats(Failure("a", 0))
+    assert farm.usable(20) == "abcd"
     farm.fail_one_job("a", 21, then_succeed_on="b")
-    farm.places.repeats(Failure("a", 21), 23)
+    farm.places.repeats(Failure("a", 21))
     assert farm.usable(30) == "bcd"
     farm.fail_one_job("ab", 30)
     assert farm.usable(33) == "abcd"
@@ -106,9 +106,9 @@ def test_an_earlier_run_of_failures_neither_gives_nor_needs_proof(farm):
     farm.fail("a", 0)
     farm.succeed("a", 1)
     farm.fail("aa", 2, seconds=20)
-    farm.places.repeats(Failure("a", 0), 22)
+    farm.places.repeats(Failure("a", 0))
     assert farm.usable(24) == "bcd"
-    farm.places.repeats(Failure("a", 2), 24)
+    farm.places.repeats(Failure("a", 2))
     farm.places.succeeded("b", 24, 25, [Failure("a", 0), Failure("b", 2)])
     assert farm.usable(25) == "abcd"
 
@@ -172,6 +172,13 @@ def test_a_retry_with_an_attempt_to_spare_may_try_an_idle_place(farm):
     assert farm.retry("a", 3) == "cd"
 
 
+def test_a_retry_with_an_attempt_to_spare_finds_out_that_a_broken_place_is_repaired(farm):
+    farm.fail_one_job("a", 0, then_succeed_on="b")
+    assert [farm.retry("a", 3.9), farm.retry("a", 4), farm.retry("a", 4, busy="a")] == ["bcd", "abcd", "bcd"]
+    farm.succeed("a", 4)
+    assert [farm.retry("a", 5, busy="a"), farm.retry("ab", 5)] == ["abcd", "cd"]
+
+
 def test_a_retry_goes_to_an_untried_sound_place_or_else_to_the_latest_success(farm):
     farm.succeed("b", 1)
     farm.succeed("c", 2)
@@ -200,7 +207,7 @@ def test_a_retry_returns_to_a_place_whose_failures_were_bad_inputs(farm):
     assert [farm.retry("a", 7, since=7), farm.retry("a", 8, busy="b", since=7)] == ["cd", "acd"]
     assert farm.places.failed("c", 8, 9, [Failure("a", 5)]) == 0
     farm.places.succeeded("d", 9, 10, [Failure("a", 5)])
-    assert farm.retry("a", 11, busy="b", since=7) == "cd"
+    assert "a" not in farm.retry("ab", 11, since=7)
 
 
 def test_a_retry_stops_waiting_for_a_place_without_progress(farm):
@@ -256,7 +263,7 @@ def run_pool(seed, attempts):
             (judge.failed if fails else judge.succeeded)(index, begun, now, failures[job])
             failures[job].append(Failure(index, begun))
             if fails and len(failures[job]) < attempts:
-                judge.repeats(failures[job][-1], now)
+                judge.repeats(failures[job][-1])
                 queues.setdefault(tuple(sorted(each.place for each in failures[job])), {})[job] = now
             else:
                 lost += fails and job not in corrupt

@@ -189,6 +189,17 @@ def test_a_caller_wants_the_offers_that_its_link_can_soon_use(seconds, wanted):
     assert [grant.is_early for grant in woken] == [False, True]
 
 
+def test_a_large_call_does_not_limit_the_offers_for_the_small_ones_before_it():
+    told, link = [], Link(None, None, 0.001)
+    backlog = backlog_of(slots := remote_slots(SlotRule(SlotKind.CONCURRENCY, 8), told.append, link))
+    for order, size in enumerate([1, 1, 1, 1, 1, MB, MB, MB]):
+        backlog.add(QueuedCall(order, math.inf, 0, lambda _: None, body=bytes(size)))
+    slots.on_offer(Offer(1, 8, 8, 0))
+    assert told[-1] == Demand(4 + 1)
+    slots.on_offer(Offer(4, 8, 8, 0))
+    assert told[-1] == Demand(1)
+
+
 def test_the_parts_that_a_node_has_take_no_time():
     told, link = [], SimpleNamespace(bytes_to_send=lambda _: 100, throughput=Throughput(rate=10), round_trip=0)
     backlog = backlog_of(RemoteSlots(SlotRule(SlotKind.CONCURRENCY, 8), told.append, link, goes_early=False))

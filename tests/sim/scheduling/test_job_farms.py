@@ -192,6 +192,19 @@ async def test_a_drain_finishes_the_calls_that_can_go_nowhere_else(cluster, limi
 
 
 @pytest.mark.slow
+@simulated
+async def test_calls_that_the_last_worker_hands_back_wait_for_its_successor_without_a_retry(cluster):
+    farm = await Farm.make(cluster, 1, limit="max_running_handlers")
+    (worker,) = farm.workers
+    client = rpcnet.ClusterClient(farm.callers[0].node, retry=rpcnet.RetryPolicy(max_attempts=1))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(batch, client.stub(Jobs, wait_for_worker=60).once, [3.0] * 10)
+        await after(7, cluster.stop, worker)
+        await farm.add(1)
+    assert farm.starts == dict.fromkeys(range(10), 1)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", LIMITS)
 @simulated
 async def test_a_drain_hands_back_the_calls_that_another_node_can_take(cluster, limit):
