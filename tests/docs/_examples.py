@@ -10,7 +10,7 @@ The rules of this file, which authors of documents have to know:
 
   * If it calls ``asyncio.run``, or uses the blocking client, the executor, a ``local_cluster``, a ``ProcessPool``, a
     dashboard or httpx, it is a process on loopback.
-  * If it ends with ``run(scenario)``, it has a simulation of its own. It is the only block of its section.
+  * If it ends with ``run(scenario, ...)``, it has a simulation of its own. It is the only block of its section.
   * Otherwise it runs in this process, on the simulated network and in virtual time, which costs far less. That
     includes a last line ``trio.run(main)``. Such a block sees the names of the earlier ones of its section.
 
@@ -100,7 +100,7 @@ class Section:
     @property
     def is_simulation(self) -> bool:
         """Whether its example starts a simulation, and therefore must not run inside one."""
-        return self.examples[-1].text.endswith("\nrun(scenario)\n")
+        return self.examples[-1].text.splitlines()[-1].startswith("run(scenario")
 
 
 def read_sections(document: Path) -> list[Section]:

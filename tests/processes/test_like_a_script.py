@@ -9,6 +9,7 @@ import py_compile
 import subprocess
 import sys
 import textwrap
+import types
 import warnings
 import zipapp
 from pathlib import Path
@@ -240,7 +241,10 @@ def test_every_form_of_a_script_works(form):
     assert "by zero" in errors.partition("rpcnet.Internal: Jobs.square failed")[2]
 
 
-def test_an_unknown_tool_around_the_script_is_named_as_the_cause():
+def test_an_unknown_tool_around_the_script_is_named_as_the_cause(monkeypatch, tmp_path):
+    monkeypatch.setitem(sys.modules, "__main__", tool := types.ModuleType("__main__"))
+    tool.__file__ = str(tmp_path / "tool.py")
+    Path(tool.__file__).touch()
     namespace = {"__name__": "__main__"}
     exec(HEAD + SQUARES, namespace)
     with pytest.raises(rpcnet.ConfigError, match="a tool which runs your script, such as a profiler"):
