@@ -13,7 +13,7 @@ The rules of this file:
 * Blame needs proof. If the failed jobs are repeated, the place only pauses once one of them has succeeded elsewhere.
 * When a place recovers, its failures had another cause. So the others get a trial at once.
 * A retry waits for a sound place that it has not tried. If there is none, it takes the one that has worked last.
-* After the time of a job, it takes more places. With an attempt to spare, it is the trial of an idle or repaired one.
+* After the time of a job, it takes more places. With an attempt to spare, it tries an idle or a repaired one.
   It also returns to a *trusted* one, which is sound, and whose failed jobs have failed elsewhere too. The failures of
   such jobs count against no other place.
 * The processes of a pool share a machine and its code, so at most half of them pause without proof.
@@ -41,7 +41,7 @@ _FORGET_AFTER, _PROOF_LIFETIME = 3 * MAX_PAUSE, 600.0
 _PATIENCE_IN_JOBS, _MIN_PATIENCE, _UNKNOWN_PATIENCE, _HUNG_PATIENCE = 10, 60.0, 600.0, 2.0
 _POOL_PATIENCE_IN_JOBS, _MIN_POOL_PATIENCE = 3, 3.0
 _SMOOTHING = 0.1
-_FAR_MORE, _BAD_INPUTS_FOR_TRUST, _REPAIR_IN_JOBS = 6, 3, 3
+_FAR_MORE, _BAD_INPUTS_FOR_TRUST, _FEW_FAILURES = 6, 3, 4
 _MAX_PLACES = 4096
 
 
@@ -105,7 +105,12 @@ class _Place:
 
     @property
     def is_proven_broken(self) -> bool:
-        return self.blamed_at >= self.run.since
+        return self.blamed_at > self.run.since
+
+    def deserves_trial(self, now: float) -> bool:
+        """Return whether it may only have had bad inputs, and its pause is over."""
+        may_work = self.worked > -inf or self.run.length <= self.bad_inputs + _FEW_FAILURES
+        return may_work and now >= self.run.resumes_at and not (self.hangs or self.is_proven_broken)
 
     def is_blamed(self, now: float) -> bool:
         return now < self.blamed_at + _PROOF_LIFETIME
@@ -300,21 +305,13 @@ class Places(Generic[K]):
         chosen = _safest(awaited.values(), [self._place(key) for key in tried])
         if now >= waits_since + max(self.job_seconds or 0.0, self._fails_after):
             chosen += [each for each in places.values() if each.is_trusted(now)]
-            for key, each in () if is_last else places.items():
-                if self._is_worth_an_attempt(each, now, is_tried=key in tried) and (each.is_sound or not is_busy(key)):
-                    chosen.append(each)
+            if not is_last:
+                chosen += [each for each in places.values() if each.is_proven_broken and each.is_sound]  # repaired
+                chosen += [each for key, each in awaited.items() if each.deserves_trial(now) and not is_busy(key)]
             if 2 * self._fails_after >= (self.job_seconds or inf):  # one place would need long for all such failures
                 latest = max([each.standing for each in awaited.values()])
                 chosen += [each for each in awaited.values() if each.worked > -inf and each.run.since > latest]
         return [key for key, each in places.items() if each in chosen]
-
-    def _is_worth_an_attempt(self, place: _Place, now: float, *, is_tried: bool) -> bool:
-        """Return whether a place may only have had bad inputs, or may have been repaired."""
-        is_due = now >= place.run.resumes_at and not place.hangs
-        if not place.is_proven_broken:
-            return is_due and not is_tried
-        # It may have failed all jobs that are left, so no new one would show its repair.
-        return place.is_sound or (is_due and now >= place.ended_at + _REPAIR_IN_JOBS * (self.job_seconds or inf))
 
     def _patience(self, place: _Place) -> float:
         if place.hangs:

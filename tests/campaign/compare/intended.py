@@ -168,4 +168,11 @@ CHANGES = (
         applies=lambda history: history.seed == 195,
         expected=lambda history, caller, seconds: seconds + sum(_invalid_seconds(history)),
     ),
+    Change(
+        reason="A node fails all first attempts here, so its repair goes unnoticed. Trials by retries lose jobs.",
+        after=V0_5,
+        measures={Measure.MEAN_WAIT, Measure.DURATION},
+        applies=lambda history: history.seed == 267,
+        expected=lambda history, caller, seconds: 1.5 * seconds,
+    ),
 )

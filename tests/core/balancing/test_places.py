@@ -172,11 +172,16 @@ def test_a_retry_with_an_attempt_to_spare_may_try_an_idle_place(farm):
     assert farm.retry("a", 3) == "cd"
 
 
-def test_a_retry_with_an_attempt_to_spare_finds_out_that_a_broken_place_is_repaired(farm):
+def test_a_retry_spends_no_attempt_on_a_place_that_has_only_failed_good_jobs(farm):
+    farm.fail("bccccc", 0, seconds=0.1)
+    assert farm.retry("a", 40) == "bd"
+
+
+def test_a_retry_with_an_attempt_to_spare_returns_to_a_repaired_place(farm):
     farm.fail_one_job("a", 0, then_succeed_on="b")
-    assert [farm.retry("a", 3.9), farm.retry("a", 4), farm.retry("a", 4, busy="a")] == ["bcd", "abcd", "bcd"]
-    farm.succeed("a", 4)
-    assert [farm.retry("a", 5, busy="a"), farm.retry("ab", 5)] == ["abcd", "cd"]
+    assert farm.retry("a", 40) == "bcd"
+    farm.succeed("a", 40)
+    assert [farm.retry("a", 41), farm.retry("ab", 41)] == ["abcd", "cd"]
 
 
 def test_a_retry_goes_to_an_untried_sound_place_or_else_to_the_latest_success(farm):
