@@ -65,8 +65,7 @@ class JobPlaces:
         place = place_of(node)
         self.judge.failed(place, begun, now, request.failures, hangs=reason is Reason.TIMEOUTS)
         request.failures.append(Failure(place, begun))
-        if place in self.judge.failing:
-            self._failing[place] = node, reason
+        self._failing[place] = node, reason
 
     def review(self, now: float) -> float:
         """Pause and resume nodes; return when to do so again."""

@@ -148,14 +148,14 @@ def _is_editable(origin: Mapping[str, Any]) -> bool:
 
 
 def _requirement(name: str, distribution: Distribution) -> str:
-    """Return the line that makes pip install a distribution; an empty one if pip is not to."""
+    """Return the line of a requirements file for a distribution; an empty one if pip is not to."""
     origin = _origin(distribution)
     if not origin:
         return f"{name}=={distribution.version}"
     url = origin.get("url", "")
     if url.startswith("file:"):
         if not _is_editable(origin):
-            advice = "install it with `pip install -e`, so that it is copied"
+            advice = "install it in editable mode (pip's option -e), so that it is copied"
             log.warning("the hosts do not get %s, which was installed from %s; %s", name, url, advice)
         return ""
     if "vcs_info" in origin:

@@ -14,8 +14,7 @@ The rules of this file:
 * When a place recovers, its failures had another cause. So the others get a trial at once.
 * A retry waits for a sound place that it has not tried. If there is none, it takes the one that has worked last.
 * After the time of a job, it takes more places. With an attempt to spare, it tries an idle or a repaired one.
-  It also returns to a *trusted* one, which is sound, and whose failed jobs have failed elsewhere too. The failures of
-  such jobs count against no other place.
+  It also returns to a *trusted* one, which is sound, and whose failed jobs have failed elsewhere too.
 * The processes of a pool share a machine and its code, so at most half of them pause without proof.
 * A retry stops waiting for a place on which its caller has had no job for long: the slots there may be stuck.
 """
@@ -109,7 +108,7 @@ class _Place:
 
     def deserves_trial(self, now: float) -> bool:
         """Return whether it may only have had bad inputs, and its pause is over."""
-        may_work = self.worked > -inf or self.run.length <= self.bad_inputs + _FEW_FAILURES
+        may_work = self.worked > -inf or self.run.length <= _FEW_FAILURES
         return may_work and now >= self.run.resumes_at and not (self.hangs or self.is_proven_broken)
 
     def is_blamed(self, now: float) -> bool:
@@ -161,7 +160,7 @@ class Places(Generic[K]):
     def failed(
         self, key: K, begun: float, now: float, earlier: Collection[Failure[K]] = (), *, hangs: bool = False
     ) -> int:
-        """Count a job that has failed or timed out; return how many in a row count against its place, if it does."""
+        """Count a job that has failed or timed out; return how many have done so in a row in its place."""
         place = self._place(key)
         place.ended_at = now
         if begun in (place.lasting, place.hopeful):
@@ -169,8 +168,6 @@ class Places(Generic[K]):
         for failure in [each for each in earlier if each.place != key]:
             self._place(failure.place).bad_inputs += 1
             self._demand_proof(failure)  # again, since an older one may have come from an error that has passed
-        if not hangs and any(self._place(failure.place).is_trusted(now) for failure in earlier):
-            return 0
         if place.is_sound:
             place.run = _Run(begun)
         run = place.run

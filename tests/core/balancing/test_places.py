@@ -210,7 +210,6 @@ def test_a_retry_returns_to_a_place_whose_failures_were_bad_inputs(farm):
         assert "a" not in farm.retry("a", 100)
     farm.succeed("a", 6)
     assert [farm.retry("a", 7, since=7), farm.retry("a", 8, busy="b", since=7)] == ["cd", "acd"]
-    assert farm.places.failed("c", 8, 9, [Failure("a", 5)]) == 0
     farm.places.succeeded("d", 9, 10, [Failure("a", 5)])
     assert "a" not in farm.retry("ab", 11, since=7)
 
