@@ -487,6 +487,8 @@ class ClusterCaller(HedgingCaller):
         target = request.target
         if not self.is_job(target):
             return None
+        if delay := self.watch.places_of(target).judge.delay_after(request.failures):
+            await trio.sleep(max(min(delay, (request.deadline - trio.current_time()) / 4), 0))
         may_give_up = isinstance(error, Internal) and not is_insistent(self._retry)
         pool_slots = partial(self._slots_of_only_worker, target, peer) if may_give_up else None
         with RetryWait(self.watch.places_of(target), self._endpoint, peer, error.message, pool_slots):

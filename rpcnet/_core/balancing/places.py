@@ -310,6 +310,15 @@ class Places(Generic[K]):
                 chosen += [each for each in awaited.values() if each.worked > -inf and each.run.since > latest]
         return [key for key, each in places.items() if each in chosen]
 
+    def delay_after(self, earlier: Sequence[Failure[K]]) -> float:
+        """Return how long a job rests if it has met a broken place, and then one that may just have broken.
+
+        Others may have broken at the same moment. Other jobs find that out meanwhile.
+        """
+        places = [self._place(each.place) for each in earlier]
+        is_at_risk = any(each.is_proven_broken for each in places[:-1]) and places[-1].worked > -inf
+        return (self.job_seconds or 0.0) if is_at_risk else 0.0
+
     def _patience(self, place: _Place) -> float:
         if place.hangs:
             return _HUNG_PATIENCE
@@ -329,11 +338,12 @@ class Places(Generic[K]):
 
 
 def _safest(places: Collection[_Place], tried: Collection[_Place]) -> list[_Place]:
-    """Return the sound places, or else those that have worked last."""
+    """Return the sound places, or else those that have worked last, or have failed little."""
     sound = [each for each in places if each.is_sound]
     if len(tried) > 1:  # machines often break together
         broke = max([each.run.since for each in tried])
         proven = [each for each in sound if each.worked > -inf]
         sound = [each for each in proven if each.worked >= broke] or proven or sound
-    best = max([(not each.hangs, each.standing) for each in places])
-    return sound or [each for each in places if (not each.hangs, each.standing) == best]
+    ranks = {each: (not each.hangs, each.standing, each.run.length <= _FEW_FAILURES) for each in places}
+    best = max(ranks.values())
+    return sound or [each for each, rank in ranks.items() if rank == best]

@@ -175,6 +175,8 @@ def test_a_retry_with_an_attempt_to_spare_may_try_an_idle_place(farm):
 def test_a_retry_spends_no_attempt_on_a_place_that_has_only_failed_good_jobs(farm):
     farm.fail("bccccc", 0, seconds=0.1)
     assert farm.retry("a", 40) == "bd"
+    farm.fail("d", 0, seconds=0.1)
+    assert farm.retry("a") == "bd"
 
 
 def test_a_retry_with_an_attempt_to_spare_returns_to_a_repaired_place(farm):
@@ -182,6 +184,12 @@ def test_a_retry_with_an_attempt_to_spare_returns_to_a_repaired_place(farm):
     assert farm.retry("a", 40) == "bcd"
     farm.succeed("a", 40)
     assert [farm.retry("a", 41), farm.retry("ab", 41)] == ["abcd", "cd"]
+
+
+def test_a_job_rests_if_it_has_met_a_broken_place_and_then_one_that_used_to_work(farm):
+    farm.fail_one_job("a", 0, then_succeed_on="b")
+    delays = [farm.places.delay_after([Failure(name, 2) for name in names]) for names in ("", "a", "ab", "ac", "cb")]
+    assert delays == [0, 0, 1, 0, 0]
 
 
 def test_a_retry_goes_to_an_untried_sound_place_or_else_to_the_latest_success(farm):
