@@ -34,10 +34,12 @@ DISTURBANCES = ("kill", "stop", "cancel", "hold the request", "hold the confirma
 @rpcnet.service
 class Mail:
     @rpcnet.rpc
-    async def send(self, job: int, seconds: float, data: bytes) -> int: ...
+    async def send(self, job: int, seconds: float, data: bytes) -> int:
+        raise NotImplementedError
 
     @rpcnet.rpc(idempotent=True)
-    async def echo(self, data: bytes) -> bytes: ...
+    async def echo(self, data: bytes) -> bytes:
+        raise NotImplementedError
 
 
 class History:
