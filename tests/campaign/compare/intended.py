@@ -175,4 +175,11 @@ CHANGES = (
         applies=lambda history: history.seed == 267,
         expected=lambda history, caller, seconds: 1.5 * seconds,
     ),
+    Change(
+        reason="One of two nodes restarts here, and is then a third place for the invalid inputs that are left.",
+        after=V0_5,
+        measures={Measure.INVALID_RERUNS},
+        applies=lambda history: history.seed == 283,
+        expected=lambda history, caller, reruns: 1.3 * reruns,
+    ),
 )
