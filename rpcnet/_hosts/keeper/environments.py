@@ -4,8 +4,8 @@ The rules of this file:
 
 * The name of an environment is a digest of all that goes into it, so a complete one never changes.
 * It is complete once it has the file ``complete``. Any other is removed and created again.
-* Whoever creates or removes it holds an exclusive lock, which pip inherits, because pip may outlive a keeper that was
-  killed. Whoever uses it holds a shared lock.
+* A keeper that creates or removes it holds an exclusive lock. pip inherits that, since it may outlive a keeper that was
+  killed. A keeper that uses it holds a shared lock.
 * The cache must belong to the user, because ``XDG_CACHE_HOME`` may be a place where anyone can prepare a program.
 * The script sends its own pip, because Debian's Python has neither pip nor ``ensurepip``.
 """

@@ -103,7 +103,7 @@ def started(name: str | Path, cache: Path = CACHE) -> Iterator[Version]:
     commit, directory = (None, name.resolve()) if isinstance(name, Path) else _unpacked(name, cache)
     source = hashlib.sha256(b"".join((HERE / each).read_bytes() for each in PLAYING_FILES)).hexdigest()[:12]
     environment = {**os.environ, "PYTHONPATH": f"{directory}{os.pathsep}{ROOT / 'tests'}", "PYTHONHASHSEED": "0"}
-    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # or each worker process would compile the package anew
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # or each worker process would compile the package again
     command = [sys.executable, "-P", "-m", "campaign.compare.player"]
     with subprocess.Popen(
         command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
