@@ -1,6 +1,7 @@
 """Jobs that compute and carry data, on two worker processes: rpcnet, joblib, ``ProcessPoolExecutor`` and Dask.
 
-rpcnet takes part three times: with a typed service, with ``ClusterExecutor.map``, and as a backend of joblib.
+rpcnet takes part four times: with a typed service under ``start_workers`` and under ``rpcnet run``, with
+``ClusterExecutor.map``, and as a backend of joblib.
 
 Run it with ``python benchmarks/jobs.py``. It needs the extra ``interop``, Linux, root and iproute2: everything runs in
 a network namespace that has only loopback. The first run installs joblib and Dask in a directory of their own.
@@ -34,7 +35,8 @@ from harness.real_jobs import ALL_BATCHES, BATCHES, SLEEPING, checksum
 from harness.session import PeerFailed
 
 CANDIDATES = {
-    "rpcnet": "rpcnet",
+    "start_workers": "`start_workers`",
+    "rpcnet": "`rpcnet run`",
     "cluster_map": "`ClusterExecutor`",
     "cluster_joblib": "its backend of joblib",
     "joblib": "joblib",

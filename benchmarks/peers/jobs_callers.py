@@ -14,18 +14,30 @@ _WAKE_ALL = [(0, 0.3)] * 2 * PROCESSES
 """Jobs that make every process of a pool start, and import the functions."""
 
 
-def rpcnet(batch: Batch, jobs: int, address: str) -> None:
-    """Use a blocking ``scatter``."""
+def start_workers(batch: Batch, jobs: int) -> None:
+    """Use a blocking ``scatter`` on the script's own worker processes."""
     from peers.jobs_rpcnet import Jobs
-    from rpcnet.ext.sync import connect_cluster, scatter
+    from rpcnet.ext.sync import start_workers
 
-    def run(items: list[Any], shared: dict[str, Any]) -> list[Any]:
-        stub = client.stub(Jobs)
-        with scatter(partial(stub.fit, **shared) if shared else stub.work, items) as results:
-            return list(results)
+    with start_workers(Jobs, workers=batch.processes) as cluster:
+        take_part(batch, jobs, partial(_scatter, cluster))
 
-    with connect_cluster([address]) as client:
-        take_part(batch, jobs, run)
+
+def rpcnet(batch: Batch, jobs: int, address: str) -> None:
+    """Use a blocking ``scatter`` on the worker processes of ``rpcnet run``."""
+    from rpcnet.ext.sync import connect_cluster
+
+    with connect_cluster([address]) as cluster:
+        take_part(batch, jobs, partial(_scatter, cluster))
+
+
+def _scatter(cluster: Any, items: list[Any], shared: dict[str, Any]) -> list[Any]:
+    from peers.jobs_rpcnet import Jobs
+    from rpcnet.ext.sync import scatter
+
+    job = partial(cluster.method(Jobs.fit), **shared) if shared else cluster.method(Jobs.work)
+    with scatter(job, items) as results:
+        return list(results)
 
 
 def cluster_map(batch: Batch, jobs: int) -> None:
@@ -89,7 +101,6 @@ def dask(batch: Batch, jobs: int) -> None:
 
 
 if __name__ == "__main__":
-    caller = {each.__name__: each for each in (rpcnet, cluster_map, cluster_joblib, joblib, executor, dask)}[
-        sys.argv[1]
-    ]
+    callers = start_workers, rpcnet, cluster_map, cluster_joblib, joblib, executor, dask
+    caller = {each.__name__: each for each in callers}[sys.argv[1]]
     caller(ALL_BATCHES[os.environ["BATCH"]], int(sys.argv[2]), *sys.argv[3:])

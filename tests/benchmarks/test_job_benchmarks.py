@@ -1,4 +1,4 @@
-"""``benchmarks/links.py`` compares with the right ideal, and ``jobs.py`` runs. joblib and Dask are not installed."""
+"""``benchmarks/links.py`` compares with the right ideal, and the benchmarks of jobs run, without their peers."""
 
 import subprocess
 import sys
@@ -25,9 +25,10 @@ def test_the_ideal_hides_all_uploads_but_the_first_and_leaves_out_a_useless_work
 @pytest.mark.slow
 @pytest.mark.release
 @pytest.mark.skipif(sys.platform != "linux", reason="benchmarks need Linux")
-def test_real_jobs_are_verified_and_their_bytes_counted():
+@pytest.mark.parametrize("candidate", ["start_workers", "rpcnet"])
+def test_real_jobs_are_verified_and_their_bytes_counted(candidate):
     pytest.importorskip("pandas")
-    options = ["--candidates=rpcnet", "--only=arrays", "--rounds=0", "--jobs=2"]
+    options = [f"--candidates={candidate}", "--only=arrays", "--rounds=0", "--jobs=2"]
     ran = subprocess.run(
         [sys.executable, BENCHMARKS / "jobs.py", *options], capture_output=True, text=True, check=False
     )
@@ -35,3 +36,14 @@ def test_real_jobs_are_verified_and_their_bytes_counted():
         pytest.skip(ran.stderr)
     assert ran.returncode == 0, ran.stderr
     assert int(ran.stdout.partition("(")[2].partition(";")[0]) >= 32
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="benchmarks need Linux")
+def test_sleeping_jobs_are_no_faster_than_their_ideal():
+    options = ["--candidates=start_workers", "--workers=2", "--rounds=1", "--jobs=20"]
+    ran = subprocess.run(
+        [sys.executable, BENCHMARKS / "many_workers.py", *options], capture_output=True, text=True, check=False
+    )
+    assert ran.returncode == 0, ran.stderr
+    assert 0 < int(ran.stdout.partition("| 2 | 200 | ")[2].split()[0]) <= 200
