@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -47,6 +48,8 @@ def test_the_examples_of_a_page_run(section: Section, tmp_path: Path, monkeypatc
         pytest.skip("openssl is not installed")
     if any(re.search(r"(?m)^curl ", example.text) for example in section.examples) and not has_curl():
         pytest.skip("curl 7.82 or newer is not installed")
+    if any("import pandas" in example.text for example in section.examples) and find_spec("pandas") is None:
+        pytest.skip("pandas is not installed")
     in_shell = any(example.language == "sh" and not plain_commands(example.text) for example in section.examples)
     if in_shell and shutil.which("bash") is None:
         pytest.skip("bash is not installed")
