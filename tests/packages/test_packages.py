@@ -21,6 +21,8 @@ import pytest
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 HELLO = ROOT / "examples" / "hello.py"
+README = (ROOT / "README.md").read_text(encoding="utf-8")
+README_EXTRAS = re.search(r"pip install '\.(\[.*?\])'", README)[1]
 ONE_BUILD = {
     "CARGO_TARGET_DIR": str(ROOT / "engine" / "target" / "packages"),
     "CARGO_PROFILE_RELEASE_OPT_LEVEL": "0",
@@ -181,9 +183,9 @@ def test_the_native_engine_installs_and_runs_without_rust(version: str, native_w
 
 
 def check_served_example(place: Place) -> None:
-    """Run the README's farm, and its two nodes and its gateway on free ports, and call them with curl."""
-    readme = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Run jobs")[2]
-    farm, greeter, servers, curl = re.findall(r"```(?:python|sh)\n(.*?)```", readme, re.DOTALL)
+    """Run the README's script, and its two nodes and its gateway on free ports, and call them with curl."""
+    readme = README.partition("## Run a script")[2]
+    script, greeter, servers, curl = re.findall(r"```(?:python|sh)\n(.*?)```", readme, re.DOTALL)
     (place.directory / "greeter.py").write_text(greeter, encoding="utf-8")
     variables = {"RPCNET_SECRET": secrets.token_urlsafe(32), "no_proxy": "127.0.0.1"}
     with contextlib.ExitStack() as stack:
@@ -201,15 +203,15 @@ def check_served_example(place: Place) -> None:
         seed = start(f"{first} --bind 127.0.0.1:0")
         start(second.replace("127.0.0.1:7946", seed))
         http = start(gateway.replace("127.0.0.1:7946", seed).replace(":8080", ":0"))
-        (place.directory / "farm.py").write_text(farm, encoding="utf-8")
-        done = place.run(place.bin / "python", place.directory / "farm.py")
+        (place.directory / "primes.py").write_text(script, encoding="utf-8")
+        done = place.run(place.bin / "python", place.directory / "primes.py")
         assert done.stdout == "[25, 168, 669]\n", done.stderr
         assert place.run(*shlex.split(curl.replace("127.0.0.1:8080", http)), **variables).stdout == '"Hello, curl!"'
 
 
 def test_uv_installs_the_wheel(native_wheel: Path, tmp_path: Path) -> None:
     place = Place(tmp_path)
-    place.install(f"{native_wheel}[cli,gateway]", installer="uv", **WITHOUT_RUST)
+    place.install(f"{native_wheel}{README_EXTRAS}", installer="uv", **WITHOUT_RUST)
     assert check_example(place, "native") == ""
     check_served_example(place)
 
@@ -219,7 +221,7 @@ def test_uv_installs_the_wheel(native_wheel: Path, tmp_path: Path) -> None:
 def test_a_git_url_installs_with_the_native_engine(installer: str, repository: Path, tmp_path: Path) -> None:
     place = Place(tmp_path)
     url = f"git+file://localhost{repository}"  # pip 24.0 refuses a URL without a host
-    place.install(f"rpcnet[cli,gateway] @ {url}", installer=installer, **ONE_BUILD)
+    place.install(f"rpcnet{README_EXTRAS} @ {url}", installer=installer, **ONE_BUILD)
     assert check_example(place, "native") == ""
     check_served_example(place)
 
