@@ -23,7 +23,7 @@ The rules of this file, which authors of documents have to know:
 * Processes and shells run in a directory that the section has for itself, with a secret in ``RPCNET_SECRET``. The port
   7946 of loopback, or 7000 where a section uses that, stands for one that is free. The first node that does not say
   where it listens does so there, and is asked by commands that do not say whom; by ``call`` and ``schema`` also for
-  the others. The TCP port 8080 of loopback also stands for a free one, and ``rpcnet gateway`` keeps running too.
+  the others. The TCP port 8080 of loopback also stands for a free one, and ``gateway`` and ``relay`` keep running too.
 * Other blocks are for reading only.
 """
 
@@ -59,7 +59,7 @@ _PROCESS = re.compile(
     r"\b(asyncio\.run\(|rpcnet\.ext\.(sync|futures)\b|local_cluster\(|ProcessPool\(|dashboard=|httpx\b)"
 )
 _TRIO_RUN = re.compile(r"^trio\.run\((\w+)\)\n\Z", re.MULTILINE)
-_SERVING = ("rpcnet run", "rpcnet agent", "rpcnet dashboard", "rpcnet gateway")
+_SERVING = ("rpcnet run", "rpcnet agent", "rpcnet dashboard", "rpcnet gateway", "rpcnet relay")
 _OF_CLUSTERS = {"call", "schema"}
 """Commands that ask any node of a cluster."""
 _USUAL = "127.0.0.1:7946"
@@ -201,13 +201,13 @@ class Player:
     async def _run(self, example: Example) -> str:
         name = _FILE.match(example.text.partition("\n")[0])
         if name:
-            (self._directory / name[1]).write_text(example.text.replace(self._shown, self._port), encoding="utf-8")
+            (self._directory / name[1]).write_text(self._with_free_ports(example.text), encoding="utf-8")
             return ""
         if example.language == "sh":
             return self._shell(example.text)
         if example.is_process:
             program = self._directory / f"line_{example.line}.py"
-            program.write_text(example.text.replace(self._shown, self._port), encoding="utf-8")
+            program.write_text(self._with_free_ports(example.text), encoding="utf-8")
             return self._finish(self._fork(["python", program.name]))
         return await self._inside(example)
 
@@ -222,8 +222,11 @@ class Player:
                 await result
         return printed.getvalue()
 
+    def _with_free_ports(self, text: str) -> str:
+        return text.replace(self._shown, self._port).replace(_HTTP, self._http)
+
     def _shell(self, text: str) -> str:
-        text = text.replace(self._shown, self._port).replace(_HTTP, self._http)
+        text = self._with_free_ports(text)
         words = {line.split()[1] for line in text.splitlines() if line.startswith("rpcnet ")}
         self._whom = "RPCNET_SEEDS" if words and words <= _OF_CLUSTERS else "RPCNET_NODE"
         if text.startswith(_SERVING):

@@ -12,6 +12,7 @@ from _examples import ROOT, tables_of
 import rpcnet
 from rpcnet.cli._outcomes import exit_code
 from rpcnet.cli.app import app
+from rpcnet.cli.members import members_table
 from rpcnet.errors import error_for_status
 
 PAGES = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
@@ -46,6 +47,12 @@ def test_the_fields_that_json_has_are_listed() -> None:
         name: [*attrs.fields_dict(report), *(["code"] if name == "members" else [])] for name, report in REPORTS.items()
     }
     assert listed["calls"] == ["node", *attrs.fields_dict(rpcnet.CallReport)]
+
+
+def test_the_table_of_members_has_the_columns_that_are_shown() -> None:
+    page = (ROOT / "docs" / "command-line.md").read_text(encoding="utf-8")
+    shown = page.partition("$ rpcnet members\n")[2].splitlines()[0]
+    assert shown.split() == [str(column.header) for column in members_table([], code={"till": ["digest"]}).columns]
 
 
 def test_every_command_is_listed() -> None:
