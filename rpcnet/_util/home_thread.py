@@ -63,7 +63,8 @@ class HomeThread:
 
     async def run(self, function: Callable[..., T], *args: Any) -> T:
         """Call a function, even if the task is cancelled, and return its result."""
-        wait, context, outcomes = ThreadWait(), copy_context(), list[Outcome[T]]()
+        wait, context = ThreadWait(), copy_context()
+        outcomes: list[Outcome[T]] = []
 
         def call() -> None:
             wait.enter_thread()
@@ -80,7 +81,8 @@ class HomeThread:
 
     def call_blocking(self, function: Callable[[], T]) -> T:
         """Call a function in place of the current task: the run stands still, and gets its context variables."""
-        context, outcomes, ended = copy_context(), list[Outcome[T]](), threading.Event()
+        context, ended = copy_context(), threading.Event()
+        outcomes: list[Outcome[T]] = []
         call = partial(lend_task(), partial(context.run, function))
         self.submit(lambda: outcomes.append(capture(call)), ended.set)
         ended.wait()
