@@ -80,6 +80,8 @@ _MODULE_OPTIONS = """\
 _LINK = re.compile(r"(?<=\]\()([^)#\s]+)(?=[)#])")
 _FENCED = re.compile(r"^```.*?^```", re.DOTALL | re.MULTILINE)
 _PICTURE = re.compile(r'<img alt="([^"]*)" src="([^"]*pictures/[^"]+\.svg)"\s*/?>')
+_SHORT_CODE_WITH_HYPHEN = re.compile(r"<code>(?=[^<]*-)(?=[^<]{1,32}</code>)")
+"""A browser breaks a line after any hyphen, even in ``--workers``, and a style sheet cannot select by text."""
 _ASKS_OTHERS = re.compile(
     r'<(?:script|img|iframe|source)[^>]*\ssrc="(?:https?:)?//[^"]+"'
     r'|<link(?![^>]*\srel="(?:canonical|prev|next)")[^>]*\shref="(?:https?:)?//[^"]+"'
@@ -197,14 +199,14 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
 
 
 def on_page_content(html: str, page: Page, **_: object) -> str:
-    """Put drawn pictures into the page."""
+    """Put drawn pictures into the page, and mark the options that must stay on one line."""
 
     def drawn(image: re.Match[str]) -> str:
         path = (DOCS / page.file.src_uri).parent / image[2]
         svg = re.sub(r"<style>.*?</style>", "", path.read_text(encoding="utf-8"), flags=re.DOTALL)
         return f'<figure class="drawn" role="img" aria-label="{image[1]}">{svg}</figure>'
 
-    return _PICTURE.sub(drawn, html)
+    return _SHORT_CODE_WITH_HYPHEN.sub('<code class="unbroken">', _PICTURE.sub(drawn, html))
 
 
 def on_post_page(output: str, page: Page, **_: object) -> str:
