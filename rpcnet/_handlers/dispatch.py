@@ -119,7 +119,7 @@ class Dispatcher:
         max_woken: int = _MAX_IDLE,
     ) -> None:
         self._nursery, self._waiting, self._threads, self._max_woken = nursery, queue.waiting, table.threads, max_woken
-        self._queue = queue
+        self._queue, self._table = queue, table
         self.calls = ActiveCalls(
             nursery,
             pump=pump,
@@ -130,6 +130,7 @@ class Dispatcher:
             rng=rng,
             watch=watch,
             start_task=self._start_task,
+            start_granted=self._start_granted,
             on_room=self.on_calls,
         )
         self.lead = Lead(pump, queue.waiting, self.calls)
@@ -187,6 +188,14 @@ class Dispatcher:
         if self._threads.has_short_calls:
             self._threads.wait_briefly(may_block=False)
         return running
+
+    def _start_granted(self, call: IncomingCall) -> None:
+        """Start a held call. If it only has to be sent, do that now, because its worker process is idle."""
+        if (handler := self._table.get(call.number)) is None or not handler.needs_no_task:
+            self._start_task(call)
+        elif (running := self.calls.start(call, self.new_context, self.calls.watch.clock())) is not None:
+            self.calls.suspend(running, None)
+            self._start_task(running)
 
     def claim_lead(self) -> bool:
         """Become the leader after being woken, unless another task has, or should after a turn of the scheduler."""

@@ -55,7 +55,7 @@ class SlotKeeper:
         table: the methods that are served.
         config: limits.
         room: returns how many more handlers may suspend.
-        start: lets a new task start a call.
+        start: starts a call that has got its slot, possibly before it returns.
         refuse: answers a call with an error.
         drop: ends a call that its caller has cancelled.
     """
@@ -245,8 +245,6 @@ class SlotKeeper:
             self._perform(slots, slots.scheduler.advance(slots.capacity(self._room()), now, has_ended=has_ended), now)
 
     def _perform(self, slots: MethodSlots, actions: Actions[IncomingCall, ServerSession], now: float) -> None:
-        for call in actions.start:
-            self._grant(call)
         for call in actions.ask:
             cast(ServerSession, call.session).ask_to_confirm(call)
         for call in actions.give_back:
@@ -255,6 +253,8 @@ class SlotKeeper:
             session.send_offer(number, offer if self._config.refuse_late_calls else offer._replace(cost=0.0))
         if not slots.scheduler.held:
             slots.policy.on_empty(now, max(slots.policy.servers - slots.running - len(actions.start), 0))
+        for call in actions.start:
+            self._grant(call)
         if not slots.scheduler.is_contended:
             del self.contended[slots]
         elif slots.scheduler.awaits_transfers:

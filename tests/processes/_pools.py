@@ -13,6 +13,7 @@ from pathlib import Path
 import attrs
 import pytest
 import trio
+from _pool_counts import check_counts
 from _worker_apps import Work, folder
 
 import rpcnet
@@ -72,6 +73,7 @@ async def serving(pool, **options):
         async with rpcnet.Node("front", services=[pool], **options) as node:
             await until(lambda: states(node) == ["ready"] * pool.workers)
             yield node, node.stub(Work)
+            check_counts(node)
 
 
 def pool_of(workers, app="Work", **options):

@@ -1,4 +1,4 @@
-"""The folder through which a test and its workers exchange signs."""
+"""The folder through which a test and its workers exchange signs, and the check of every pool's counts."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import secrets
 import sys
 
 import pytest
+from _pool_counts import checked_counts  # noqa: F401 - a fixture for every test
 
 
 @pytest.fixture(autouse=True)

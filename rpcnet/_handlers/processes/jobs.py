@@ -1,8 +1,7 @@
-"""Which worker processes have a slot for a *job*, which is a call of a method with ``concurrency``.
+"""What failures mean for the place of a *job*, which is a call of a method with ``concurrency``.
 
 ``_core/balancing/places.py`` has the rules for failures. The rules of this file:
 
-* A slot belongs to a process. One that is worn out or frozen passes a slot to its successor when the job in it ends.
 * An undeclared error, a crash and the method's timeout count against a process. The failure of a nested call does not.
 * Neither does that of a caller whose jobs have failed in several processes, until one of its jobs works.
 * A process is known by its index, because its successor has the same device. But a single crash does not keep a job
@@ -18,7 +17,6 @@ import logging
 import zlib
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Sequence
-from typing import cast
 
 import attrs
 import trio
@@ -32,6 +30,7 @@ from rpcnet.errors import Status, StatusError
 from rpcnet.service import Shape
 
 from .process import Job, Route, State, WorkerProcess
+from .takers import PoolTakers, Takers
 
 log = logging.getLogger("rpcnet.node")
 _FAILURES = (Status.INTERNAL, Status.UNAVAILABLE, Status.RESOURCE_EXHAUSTED)
@@ -78,50 +77,41 @@ class _History:
 
 
 class PoolJobs:
-    """The jobs of one pool, given its changing list of processes."""
+    """The jobs of one pool, given its changing list of processes, and their counts."""
 
-    def __init__(self, processes: Sequence[WorkerProcess]) -> None:
-        self._processes = processes
+    def __init__(self, processes: Sequence[WorkerProcess], takers: PoolTakers) -> None:
+        self._processes, self._takers = processes, takers
         self._histories = defaultdict[int, _History](_History)
         self._queues: dict[tuple[int, tuple[int, ...]], _Queue] = {}
         self._waiting: set[int] = set()
         """The checksums of the retries in them."""
 
-    def choose(self, route: Route, takers: Sequence[WorkerProcess], retry: Retry | None) -> list[WorkerProcess]:
-        """Return those of some processes that suit a job best: with a slot, the fewest jobs, and no failure."""
-        failing = self._histories[route.number].judge.failing
-        ranks = {each: (len(each.jobs), each.index in failing) for each in self._free(route, takers, retry)}
-        best = min(ranks.values(), default=None)
-        return [process for process, rank in ranks.items() if rank == best]
+    def least_busy(self, route: Route, retry: Retry | None, *, is_exclusive: bool) -> WorkerProcess | None:
+        """Return the taker with room that has the fewest jobs, no failure, the fewest calls and the longest rest."""
+        takers, failing = self._takers.of(route), self._histories[route.number].judge.failing
+        if failing or retry:
+            ranks = {
+                each: takers.ranks[each] for each in self._free(takers, retry) if not (is_exclusive and each.calls)
+            }
+            return min(ranks, key=lambda each: (len(each.jobs), each.index in failing, ranks[each]), default=None)
+        first = takers.processes[takers.order[0][-1]] if takers.order else None
+        return None if first is None or (is_exclusive and first.calls) else first
 
-    def places(self, route: Route, takers: Sequence[WorkerProcess], *, of_service: bool) -> int:
+    def places(self, takers: Takers, *, of_service: bool) -> int:
         """Return how many jobs of a method or of its service the pool has, and could start."""
-        key = route.service if of_service else route.number
-        free = (
-            self._left(key, route.method.service_concurrency, takers) if of_service else self._free(route, takers, None)
-        )
-        waiting = 0
+        route = takers.route
+        key, places = (route.service, takers.places_of_service) if of_service else (route.number, takers.places)
+        if not of_service and self._histories[route.number].judge.failing:
+            places += sum(self._free(takers, None).values()) - sum(takers.free.values())
         for queue in self._queues.values():
             if key in ((first := next(iter(queue.retries))).route.service, first.route.number):
-                waiting += len(queue.retries) - bool(self._free(first.route, takers, first))
-        return sum([each.jobs_of[key] for each in self._processes]) + waiting + sum(free.values())
+                places += len(queue.retries) - bool(self._free(self._takers.of(first.route), first))
+        return places
 
-    def _left(self, key: int | str, slots: int | None, takers: Sequence[WorkerProcess]) -> dict[WorkerProcess, int]:
-        """Return the processes that are below a limit for a method or a service, and by how much."""
-        kept = {
-            each.index: each.jobs_of[key]
-            for each in self._processes
-            if each.needs_successor and each.state is State.STOPPING
-        }
-        most = cast("int", slots)
-        return {each: left for each in takers if (left := most - each.jobs_of[key] - kept.get(each.index, 0)) > 0}
-
-    def _free(self, route: Route, takers: Sequence[WorkerProcess], retry: Retry | None) -> dict[WorkerProcess, int]:
-        free, judge = self._left(route.number, route.method.concurrency, takers), self._histories[route.number].judge
-        if free and route.method.service_concurrency is not None:
-            shared = self._left(route.service, route.method.service_concurrency, list(free))
-            free = {each: min(free[each], left) for each, left in shared.items()}
-        if not (free and (judge.failing or retry) and (starts := self._starts(route))):
+    def _free(self, takers: Takers, retry: Retry | None) -> dict[WorkerProcess, int]:
+        """Return the free slots that recent failures allow a job to use. This looks at all processes."""
+        free, judge = takers.free, self._histories[takers.route.number].judge
+        if not (free and (starts := self._starts(takers.route))):
             return free
         now = trio.current_time()
         judge.review(starts, [(index, start) for index in starts for start in starts[index]], now)
@@ -176,7 +166,8 @@ class PoolJobs:
         if not call.is_cancelled and (error is None or error.wire_fields is not None):
             earlier = history.jobs.pop(_checksum(route, call), ()) if history.jobs else ()
             history.judge.succeeded(process.index, sent_at, now, earlier)
-            history.callers.pop(call.session.peer_address, None)
+            if history.callers:
+                history.callers.pop(call.session.peer_address, None)
         elif is_late or (error is not None and not call.is_cancelled and _is_failure(error)):
             self._on_failure(process, job, None if is_late else _checksum(route, call), now)
 

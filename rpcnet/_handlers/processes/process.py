@@ -27,7 +27,7 @@ import math
 import os
 import signal
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
@@ -104,12 +104,15 @@ class WorkerProcess:
         window: bytes of results that a stream may buffer here.
         on_message: takes the messages about the process.
         on_job_end: takes a job that it has answered or died with, and the error.
+        on_change: is called when its load has changed, after a stall has begun, and before one ends.
     """
 
     jobs: dict[int, Job]
     """Those that it has not answered, by id."""
-    jobs_of: Counter[int | str]
+    jobs_of: defaultdict[int | str, int]
     """How many they are, by the number of their method and by the name of their service."""
+    last_call = 0
+    """How many calls the pool had had when it got its last one."""
     least_time_left: float | None = None
     """The fewest seconds that any of its jobs has had until its deadline; None if it has had no job."""
     lost: Sequence[Route] = ()
@@ -127,11 +130,13 @@ class WorkerProcess:
         app: str,
         index: int,
         window: int,
+        *,
         on_message: Callable[[WorkerProcess, Message, Any], None],
         on_job_end: Callable[[WorkerProcess, Job, StatusError | None], None],
+        on_change: Callable[[WorkerProcess], None],
     ) -> None:
-        self.app, self.index = app, index
-        self._window, self._on_message, self._on_job_end = window, on_message, on_job_end
+        self.app, self.index, self._window = app, index, window
+        self._on_message, self._on_job_end, self._on_change = on_message, on_job_end, on_change
         self._process: trio.Process | None = None
         self._socket: ProcessSocket
         self._claims: ClaimIssuer
@@ -142,7 +147,7 @@ class WorkerProcess:
         self._origins: dict[int, tuple[Route, IncomingCall]] = {}
         """The method and the incoming call, by id."""
         self._waiting_inside: Mapping[str, int] = {}
-        self.inspector, self.jobs, self.jobs_of = Inspector(), {}, Counter()
+        self.inspector, self.jobs, self.jobs_of = Inspector(), {}, defaultdict(int)
         self.state = State.STARTING
         self.calls: dict[int, CallStream] = {}
         """The calls that it has not answered, by id."""
@@ -396,11 +401,13 @@ class WorkerProcess:
         if route.method.concurrency is not None:
             self._add_job(call_id, Job(route, call, trio.current_time()))
         self._plain_calls += route.uses_threads
+        self._on_change(self)
         return stream
 
     def _add_job(self, call_id: int, job: Job) -> None:
         self.jobs[call_id] = job
-        self.jobs_of.update((job.route.number, job.route.service))
+        self.jobs_of[job.route.number] += 1
+        self.jobs_of[job.route.service] += 1
         self.least_time_left = min(self.least_time_left or math.inf, job.call.deadline - job.sent_at)
 
     def busy_threads(self, route: Route) -> int:
@@ -454,9 +461,10 @@ class WorkerProcess:
         unclaimed = self._claims.unclaimed
         before, self._progress = self._progress, (self._claims.issued - unclaimed - self._n_taken_back, unclaimed > 0)
         if self._progress[0] != before[0]:
-            self.stalled_since = None
+            self._end_stall()
         elif unclaimed and before[1] and self.stalled_since is None:
             self.stalled_since = now
+            self._on_change(self)
         seconds = 0.0 if self.stalled_since is None else now - self.stalled_since
         self.is_frozen = seconds >= frozen_after
         self.has_given_back &= self.is_frozen
@@ -464,6 +472,11 @@ class WorkerProcess:
             self._warned_at = now
             log.warning("%s starts no calls: a handler holds the GIL or blocks its event loop", self)
         return seconds
+
+    def _end_stall(self) -> None:
+        if self.stalled_since is not None:
+            self._on_change(self)
+            self.stalled_since = None
 
     def give_back(self) -> None:
         """Return the waiting calls of a frozen process to their callers."""
@@ -487,7 +500,9 @@ class WorkerProcess:
         if (origin := self._origins.pop(call_id, None)) is not None:
             self._plain_calls -= origin[0].uses_threads
         if (job := self.jobs.pop(call_id, None)) is not None:
-            self.jobs_of.subtract((job.route.number, job.route.service))
+            self.jobs_of[job.route.number] -= 1
+            self.jobs_of[job.route.service] -= 1
+        self._on_change(self)
         return self.calls.pop(call_id, None)
 
     def _end_call(self, call_id: int, error: StatusError | None) -> None:
@@ -501,7 +516,7 @@ class WorkerProcess:
             if kind == FrameKind.STATE:
                 self._take_message(*message_of(frame))
                 continue
-            self.stalled_since = None
+            self._end_stall()
             if (stream := self.calls.get(call_id)) is None:
                 continue  # it was taken back
             if kind == ITEM:
@@ -561,8 +576,9 @@ class WorkerProcess:
             if self.cancelled.pop(call_id, None) is not None:
                 self.cancelled[call_id] = trio.current_time()
         self._waiting_inside, self.batches, self._batch_owners = waiting, read_batches(batches), owners
+        self._on_change(self)
         if self.stalled_since is not None and not self._claims.unclaimed:
-            self.stalled_since = None
+            self._end_stall()
 
 
 def _cause_of_exit(code: int) -> str:

@@ -12,8 +12,8 @@ The rules of this file:
 * A process whose cancelled handler does not end is replaced at once. Its other calls have ``drain_timeout`` to finish.
 * A call goes to the process with the fewest calls. One that starts none of its waiting calls is stalled: it gets no
   more, and those that wait go to others.
-* A job waits here for a process with a slot; see ``jobs.py``. With no more ``max_running_handlers`` than processes, a
-  call waits for one without any other.
+* A job waits here for a process with a slot; see ``takers.py``. With no more ``max_running_handlers`` than processes,
+  a call waits for one without any other.
 * A call with a key goes to the first process in the key's order that is not crowded. It bears with a short stall,
   because what it needs is in that process. ``placement.py`` changes the order for keys that evict each other.
 * After a second a stalled process is frozen, and does not count as ready. If none is left, the waiting calls go back to
@@ -71,6 +71,7 @@ from .placement import Placement
 from .process import Job, Route, State, WorkerProcess
 from .process_socket import Message
 from .random_states import RandomStates
+from .takers import PoolTakers
 
 log = logging.getLogger("rpcnet.node")
 _CHECK_INTERVAL = 0.05
@@ -102,17 +103,11 @@ class _Slot:
     pause: float = 0.0
     start_seconds: float = 0.0
     """How long the last start has taken."""
-    overdue_at: float = math.inf
-    """When the start in progress has taken so long that it may hang."""
     is_stale: bool = False
 
     @property
     def longest_start(self) -> float:
         return PATIENT_AFTER + 2 * self.start_seconds
-
-    @property
-    def is_failing(self) -> bool:
-        return self.failed_starts > 0 or trio.current_time() >= self.overdue_at
 
     @property
     def is_serving(self) -> bool:
@@ -158,19 +153,21 @@ class PoolSupervisor:
         self._on_described, self._set_ready = on_described, set_ready
         self._is_ready_elsewhere = is_ready_elsewhere
         self._slots = [_Slot(index) for index in range(settings.workers)]
+        self._failing: set[_Slot] = set()
+        """Those whose last start has failed, or whose start in progress has taken so long that it may hang."""
         self._is_exclusive = config.rpc.max_running_handlers <= settings.workers
         self._placement = Placement(settings.workers)
         self._random_states = RandomStates(settings.app)
         self._room_since: dict[WorkerProcess, dict[str, float]] = {}
         self._processes: list[WorkerProcess] = []
-        self._json, self._jobs = JsonDescriptions(self._processes), PoolJobs(self._processes)
+        self._takers = PoolTakers(self._processes, self._is_spent)
+        self._json, self._jobs = JsonDescriptions(self._processes), PoolJobs(self._processes, self._takers)
         self._services: Sequence[Described] | None = None
         self._ready: dict[str, bool] = {}
         self._node: Mapping[str, object] | None = None
-        self._changes, self._idle = ParkingLot(), ParkingLot()
+        self._changes, self._room, self._idle = ParkingLot(), ParkingLot(), ParkingLot()
+        """For the tasks that manage processes, for the calls that wait for one, and for :meth:`_watch`."""
         self._calls = 0
-        self._last_call: dict[WorkerProcess, int] = {}
-        """The count of calls when each process got its last one."""
         self._waiting = Counter[str]()
         self._ended_batches: Batches = {}
         self._ended_loaded: Loaded = {}
@@ -305,6 +302,7 @@ class PoolSupervisor:
 
     def _stop(self, process: WorkerProcess) -> None:
         if process.request_stop():
+            self._takers.reset()
             self._limit(process)
 
     def _limit(self, process: WorkerProcess) -> None:
@@ -318,12 +316,14 @@ class PoolSupervisor:
             self._idle.unpark()
             self._note_change()
 
-    async def _until(self, condition: Callable[[], bool]) -> None:
+    async def _until(self, condition: Callable[[], bool], lot: ParkingLot | None = None) -> None:
         while not condition():
-            await self._changes.park()
+            await (self._changes if lot is None else lot).park()
 
     def _note_change(self) -> None:
+        self._takers.reset()
         self._changes.unpark_all()
+        self._room.unpark_all()
         if self._node is None or self._is_closing:
             return
         serving = [process for process in self._processes if process.state is State.READY and not process.is_frozen]
@@ -346,7 +346,12 @@ class PoolSupervisor:
             slot.starts += 1
             slot.restarts += slot.starts > 1 and not (slot.is_serving or slot.was_recycled)
             process = WorkerProcess(
-                self.settings.app, slot.index, self.config.rpc.stream_window_bytes, self._take, self._on_job_end
+                self.settings.app,
+                slot.index,
+                self.config.rpc.stream_window_bytes,
+                on_message=self._take,
+                on_job_end=self._on_job_end,
+                on_change=self._takers.on_change,
             )
             self._processes.append(process)
             nursery.start_soon(self._run, process, reap)
@@ -368,11 +373,14 @@ class PoolSupervisor:
     async def _fill(self, slot: _Slot, process: WorkerProcess) -> None:
         """Wait for the start of a process, and let it replace the current one of its slot."""
         begun = trio.current_time()
-        slot.overdue_at = begun + slot.longest_start
-        await self._until(lambda: process.state is not State.STARTING)
-        slot.start_seconds, slot.overdue_at = trio.current_time() - begun, math.inf
+        with trio.move_on_after(slot.longest_start) as overdue:
+            await self._until(lambda: process.state is not State.STARTING)
+        if overdue.cancelled_caught:
+            self._failing.add(slot)
+            self._note_change()
+            await self._until(lambda: process.state is not State.STARTING)
+        slot.start_seconds = trio.current_time() - begun
         slot.finished_starts += 1
-        self._changes.unpark_all()
         if process.ready_since is not None:
             if slot.previous is not None:
                 self._limit(slot.previous)
@@ -386,6 +394,8 @@ class PoolSupervisor:
                 self._log_failed_start(process)
             if all(each.failed_starts >= _MAX_FAILED_STARTS and not each.is_serving for each in self._slots):
                 raise self._error_of_start()
+        (self._failing.add if slot.failed_starts else self._failing.discard)(slot)
+        self._note_change()
 
     def _log_failed_start(self, process: WorkerProcess) -> None:
         is_repeated = process.failure == self._logged_failure and "\n" in process.failure
@@ -414,7 +424,6 @@ class PoolSupervisor:
             await process.run(launch, settings, reap)
         finally:
             self._processes.remove(process)
-            self._last_call.pop(process, None)
             self._room_since.pop(process, None)
             self._ended_batches = total([self._ended_batches, without_waiting(process.batches)])
             self._ended_loaded = total_loaded([], [self._ended_loaded, process.loaded])
@@ -447,6 +456,7 @@ class PoolSupervisor:
         elif message is Message.ROOM:
             now = trio.current_time()
             self._room_since[process] = {name: now - idle for name, idle in argument.items() if idle is not None}
+            return  # this is sent regularly, and nothing waits for it
         elif message is Message.THRASHING:
             self._move_key(process, *argument)
         elif process.state is State.STARTING:
@@ -484,7 +494,7 @@ class PoolSupervisor:
     def _ask_for_successor(self, process: WorkerProcess, reason: str, is_warning: bool) -> None:  # noqa: FBT001
         if process.request_successor():
             log.log(logging.WARNING if is_warning else logging.INFO, "%s is replaced, because %s", process, reason)
-            self._changes.unpark_all()
+            self._note_change()
 
     def _slot_to_renew(self) -> _Slot | None:
         """Return the slot of the oldest process that needs a successor and can have one."""
@@ -498,7 +508,7 @@ class PoolSupervisor:
         if not process.needs_successor or process.least_time_left is None or self._draining.is_set():
             return False
         slot = self._slots[process.index]
-        if any(each.is_failing for each in self._slots) or (slot.previous is not None and slot.previous.calls):
+        if self._failing or (slot.previous is not None and slot.previous.calls):
             return False  # its successor may never come
         patience = min(process.least_time_left, self.config.rpc.queue_timeout or math.inf)
         return patience > slot.longest_start
@@ -563,19 +573,13 @@ class PoolSupervisor:
 
     def usage(self, route: Route, *, of_service: bool = False) -> Usage:
         """Return the state of the processes, for the slots of a method or of its service."""
-        takers, threads, aside, vacant = self._takers(route.service), 0, 0, 0
-        for process in takers:
-            threads, vacant = threads + process.busy_threads(route), vacant + (not process.calls)
+        takers, aside = self._takers.of(route), 0
+        count = len(takers.processes)
         if slots := route.method.service_concurrency if of_service else route.method.concurrency:
-            fresh = [each for each in takers if not self._is_spent(each)]
-            aside = self._jobs.places(route, fresh, of_service=of_service) - slots * len(takers)
-        return Usage(len(takers), threads, aside, vacant - self._waiting.total() if self._is_exclusive else None)
-
-    def _takers(self, service: str) -> list[WorkerProcess]:
-        """Return the processes that get calls. Those that are stalled or not ready only do if no other could."""
-        ready = [each for each in self._processes if each.state is State.READY]
-        running = [each for each in ready if each.stalled_since is None] or ready
-        return [each for each in running if service not in each.not_ready] or running
+            aside = self._jobs.places(takers, of_service=of_service) - slots * count
+        return Usage(
+            count, takers.threads, aside, takers.vacant - self._waiting.total() if self._is_exclusive else None
+        )
 
     async def choose(self, route: Route, call: IncomingCall) -> WorkerProcess:
         """Return the process for a call. A checkpoint only if it has to wait for one.
@@ -632,28 +636,29 @@ class PoolSupervisor:
 
     def _count_call(self, process: WorkerProcess) -> WorkerProcess:
         self._calls += 1
-        self._last_call[process] = self._calls
+        process.last_call = self._calls
+        self._takers.on_change(process)
         if self._idle:
             self._idle.unpark()
         return process
 
     def _on_job_end(self, process: WorkerProcess, job: Job, error: StatusError | None) -> None:
         self._jobs.on_end(process, job, error)
-        if self._waiting.total():
-            self._changes.unpark_all()
+        if self._room:
+            self._room.unpark_all()
 
     async def _wait_for_untried(self, route: Route, call: IncomingCall, retry: Retry) -> WorkerProcess | None:
         """Wait for a process in which a job has not failed, for at most half of its time."""
         seconds = min(call.deadline - trio.current_time(), self.config.rpc.queue_timeout or math.inf)
 
         def is_over() -> bool:
-            return bool(self._least_busy(route, retry)) or self._draining.is_set() or not self._takers(route.service)
+            return bool(self._least_busy(route, retry)) or self._draining.is_set() or not self.usage(route).processes
 
         self._waiting[route.service] += 1
         try:
             with trio.move_on_after(max(seconds / 2, 0)):
                 async with self._jobs.turn_of(retry):
-                    await self._until(is_over)
+                    await self._until(is_over, self._room)
         finally:
             self._waiting[route.service] -= 1
         return self._least_busy(route, retry)
@@ -664,7 +669,7 @@ class PoolSupervisor:
         try:
             while True:
                 with trio.move_on_after(DEFAULT_QUEUE_TIMEOUT if timeout is None else timeout):
-                    await self._until(lambda: self._least_busy(route) is not None or self._draining.is_set())
+                    await self._until(lambda: bool(self._least_busy(route)) or self._draining.is_set(), self._room)
                 if (process := self._least_busy(route)) is not None:
                     return process
                 state = "free" if self.usage(route).processes else "running"
@@ -674,12 +679,7 @@ class PoolSupervisor:
             self._waiting[route.service] -= 1
 
     def _least_busy(self, route: Route, retry: Retry | None = None) -> WorkerProcess | None:
-        ready = self._takers(route.service)
-        if self._is_exclusive:
-            ready = [process for process in ready if not process.calls]
-        if route.method.concurrency is not None:
-            ready = self._jobs.choose(route, [each for each in ready if not self._is_spent(each)], retry)
-        return min(ready, key=lambda each: (len(each.calls), self._last_call.get(each, 0)), default=None)
+        return self._jobs.least_busy(route, retry, is_exclusive=self._is_exclusive)
 
     @enable_ki_protection
     async def _watch(self) -> None:
@@ -692,14 +692,14 @@ class PoolSupervisor:
                 if process.calls or process.stalled_since is not None or process.is_frozen:
                     self._check_stall(process, now)
                     self._check_cancelled(process, now)
-                if self._can_stop_early(process):
+                if process.needs_successor and self._can_stop_early(process):
                     self._retire(process)
                 if process.state is State.STOPPING and not process.calls:
                     self._stop(process)
                 if now >= process.kill_at:
                     process.kill(f"was killed, because it did not stop within {self.config.drain_timeout:g} s")
             if self._waiting.total():
-                self._changes.unpark_all()
+                self._room.unpark_all()
             elif calls == self._calls and not any(map(_needs_watching, self._processes)):
                 await self._idle.park()
 
