@@ -50,7 +50,7 @@ def test_the_guide_moves_a_script_to_two_machines_and_deploys_an_edit(tmp_path):
     with hosts(3) as (*machines, laptop), ExitStack() as stack:
         copy(text, *machines, laptop)
         export = run(laptop, secret)
-        for host, line in zip(machines, nodes.splitlines(), strict=True):
+        for host, line in zip(machines, nodes.replace("\\\n", "").splitlines(), strict=True):
             node = stack.enter_context(start(host, f"{export}exec {line}"))
             stack.callback(node.terminate)
             assert any(line.startswith("ready") for line in node.stdout)
