@@ -8,6 +8,8 @@ The rules of this file:
   count. Neither does the block below ``if __name__ == "__main__":``, which a caller edits and workers do not run.
 * A file is read once for each import, because a later edit does not change what the process runs.
 * Digests are for noticing mistakes. They are short, and prove nothing.
+* Every client may read them, and a file may contain a password. So each string, comment and long number is reduced to
+  one byte first. No number of digests, even of many versions of a file, can then confirm a guess.
 """
 
 from __future__ import annotations
@@ -32,6 +34,18 @@ _FOREIGN = frozenset({"rpcnet", "sitecustomize", "usercustomize"})
 _INSTALLED = re.compile(r"[/\\](site|dist)-packages([/\\]|$)")
 _STANDARD_LIBRARY = f"{Path(re.__file__).parents[1]}{os.sep}"
 _MAIN_BLOCK = re.compile(rb"""^if __name__ == ["']__main__["']:.*\n(?:[ \t#].*\n|\n)*""", re.MULTILINE)
+_MAY_BE_SECRET = re.compile(
+    rb"""
+    \#[^\n]*
+    | (["'])\1\1 (?:\\.|[^\\])*? \1\1\1
+    | \b(?i:r?[ft]|[ft]r) (["'])(?!\2\2) (?>\{\{|\{[^{}\n]*\}|\\.|[^\n])*? \2  # a field may have the same quotes
+    | (["']) (?:\\.|[^\\\n])*? \3
+    | \b\d\w{3,}
+    """,
+    re.VERBOSE | re.DOTALL,
+)
+_SECRET_VALUES = 251
+"""A prime, so that the remainder changes with any one character of ASCII, and if two neighbours are swapped."""
 
 Stamps = Mapping[bytes, Sequence[int]]
 """What ``stat`` has said about some paths."""
@@ -166,8 +180,19 @@ def _source_of(module: str) -> _Source | None:
         text = Path(path).read_bytes().replace(b"\r\n", b"\n")
     except OSError:  # it is in an archive, or was deleted
         return None
-    source = _sources[module] = _Source(spec, path, _digest(_MAIN_BLOCK.sub(b"", text + b"\n").rstrip()), _stamp(path))
+    source = _sources[module] = _Source(spec, path, _digest_of_source(text), _stamp(path))
     return source
+
+
+def _digest_of_source(text: bytes) -> str:
+    blurred = _MAY_BE_SECRET.sub(_blur_unless_main, text + b"\n")
+    return _digest(_MAIN_BLOCK.sub(b"", blurred).rstrip())
+
+
+def _blur_unless_main(found: re.Match[bytes]) -> bytes:
+    if found[0][1:-1] == b"__main__":
+        return found[0]
+    return b"#%d#" % (int.from_bytes(found[0]) % _SECRET_VALUES)
 
 
 def _digest(data: bytes) -> str:

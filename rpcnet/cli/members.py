@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 
@@ -35,6 +36,7 @@ def members(
     ] = "",
     watch: Annotated[bool, typer.Option("--watch", help="Refresh the table when it changes, until Ctrl-C.")] = False,
     show_all: Annotated[bool, typer.Option("--all", help="Show every remembered member, as --json does.")] = False,
+    show_code: Annotated[bool, typer.Option("--code", help="Show the column 'code' in a pipe or a file too.")] = False,
 ) -> None:
     """Show the members of the cluster, including the last 20 that have failed or left.
 
@@ -59,7 +61,9 @@ def members(
             return code
 
         async def look() -> RenderableType:
-            shown = members_table(await read_members(admin, where), show_all=show_all, code=await read_code())
+            # A program that reads the table takes the rest of a line for the services, which are separated by spaces.
+            digests = await read_code() if show_code or os.isatty(1) else None
+            shown = members_table(await read_members(admin, where), show_all=show_all, code=digests)
             with contextlib.suppress(rpcnet.StatusError):  # the caller may only be allowed to list the members
                 node = await admin.info()
                 if reason := node.cluster.halt_reason:

@@ -9,6 +9,7 @@ import re
 import signal
 import subprocess
 import sys
+from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
@@ -202,6 +203,43 @@ def test_a_file_that_is_saved_while_a_worker_starts_is_a_version_of_its_own(load
     code._sources.clear()
 
 
+@pytest.mark.parametrize(
+    "line",
+    [
+        'PASSWORD = "@"',
+        "URL = b'postgres://ana:\\'#@/shop'",
+        'SETTINGS = """\n"user" = ana\npassword = @\n"""',
+        "SETTINGS = f'''{RATE}\n@'''",
+        """URL = f"{{" + f"{quote("@")}" + '}'""",
+        "PASSWORD = 'a\\\n@'",
+        "# it's @",
+        "PIN = @",
+    ],
+)
+def test_no_number_of_versions_lets_a_client_confirm_the_guess_of_a_password(line):
+    def seen(password):
+        versions = (f"RATE = {rate}\n{line}\nNAME = 'v{rate}'\n" for rate in range(3))
+        return tuple(code._digest_of_source(text.replace("@", str(password)).encode()) for text in versions)
+
+    fitting = Counter(map(seen, range(100_000, 103_000)))
+    assert len(fitting) <= 251
+    assert fitting[seen(101_234)] >= 5
+
+
+def test_any_one_changed_character_changes_the_digest():
+    text = b"""def price(row):  # in cents\n    return row["net"] * 1000 + len(f'{row["tax"]}%') - 7"""
+    edits = {text[:at] + bytes([new]) + text[at + 1 :] for at in range(len(text)) for new in b"a0#'\"+"} - {text}
+    assert code._digest_of_source(text) not in set(map(code._digest_of_source, edits))
+
+
+def on_a_terminal(*arguments):
+    ours, theirs = os.openpty()
+    with os.fdopen(ours, "rb", buffering=0) as screen, os.fdopen(theirs, "wb") as terminal:
+        words, environment = [sys.executable, "-m", "rpcnet", *arguments], os.environ | {"COLUMNS": "200"}
+        subprocess.run(words, stdout=terminal, env=environment, check=True)
+        return screen.read(65536).decode()
+
+
 async def run_command(*arguments, address):
     words = [sys.executable, "-m", "rpcnet", *arguments, "--node", address]
     done = await trio.run_process(words, capture_stdout=True, stderr=subprocess.STDOUT, check=False)
@@ -235,7 +273,10 @@ async def test_reload_waits_for_the_new_code_or_says_why_not(load, tmp_path, cap
         assert (status, await prices(method), len(warnings_in(caplog))) == (0, {2}, 1)
         after = re.match(r"reloaded, with the code (\w{8})", text)[1]
         assert after != before
-        assert after in (await ask("members"))[1]
+        assert (await ask("members", "--code"))[1].split()[-2:] == ["Prices", after]
+        header, row = (await ask("members"))[1].splitlines()  # as in 0.5.0, a program finds the services at the end
+        assert row[header.index("services") :] == "Prices"
+        assert after in await trio.to_thread.run_sync(on_a_terminal, "members", "--node", ask.keywords["address"])
         await until(lambda: f"were reloaded, with the code {after}" in output())
         assert "the reload of shop_prices:Prices begins" in output()
 
