@@ -6,7 +6,8 @@ The rules of this file:
   the program may import them later. So are editable installs, and modules that were imported from anywhere else.
 * The search enters a directory if its name can be imported. It gives up at the second level without a module, so that a
   tree of data costs little.
-* Hidden files and environments are left out. So is rpcnet, which a host has or installs.
+* Hidden files and environments are left out, even if they were imported. So is rpcnet, which a host has or installs.
+* A hidden directory above the script or the working directory hides nothing, since the whole project is in it.
 """
 
 from __future__ import annotations
@@ -56,14 +57,15 @@ def collect_code(include: Iterable[str | os.PathLike[str]]) -> Code:
     """
     files = _Files()
     first, later = _roots()
-    for root in first + later:
+    for root in filter(_is_visible, first + later):
         files.add_modules(root, str(root))
     for name, location in _modules_elsewhere(first + later):
         has_its_name = location.name.partition(".")[0] == name
         root = location.parent if has_its_name else Path(_LOOSE)
-        files.add_modules(location, str(location if has_its_name else root / f"{name}{location.suffix}"))
+        if _is_visible(location):
+            files.add_modules(location, str(location if has_its_name else root / f"{name}{location.suffix}"))
         later.append(root)
-    for path in own_module_files():  # whatever the search has missed
+    for path in filter(_is_visible, own_module_files()):  # whatever the search has missed
         files.add(path, str(path))
     for path in _included(include):
         files.add(path, str(path))
@@ -120,6 +122,17 @@ class _Files:
 def _absolute(path: str) -> Path:
     """Return a path without ``..``, but with its symbolic links, as ``__file__`` has them."""
     return Path(os.path.abspath(path))  # noqa: PTH100 - see above
+
+
+def _is_visible(path: Path) -> bool:
+    """Return whether no part of a path is hidden, other than those that lead to the program."""
+    hidden = [each for each in (path, *path.parents) if each.name.startswith(".")]
+    if not hidden:
+        return True
+    script = running_script()
+    homes = [Path.cwd(), *([_absolute(os.fsdecode(script.path))] if script else [])]
+    homes += [home.resolve() for home in homes]
+    return all(any(home.is_relative_to(each) for home in homes) for each in hidden)
 
 
 def _entries(directory: Path) -> list[os.DirEntry[str]]:

@@ -60,7 +60,9 @@ class Host:
     command: Sequence[str] | None = attrs.field(default=None, kw_only=True, converter=_as_words)
     """A command in place of ssh, such as ``["kubectl", "exec", "-i", "my-pod", "--"]``. ``sh`` is appended to it."""
     start_timeout: float = attrs.field(default=30.0, kw_only=True)
-    """Seconds for the command to start Python on the host. Installing packages and importing code do not count."""
+    """Seconds for the command to start Python on the host."""
+    setup_timeout: float | None = attrs.field(default=None, kw_only=True)
+    """Seconds from then until its workers are ready; by default 300, or 1,800 with ``install=True``."""
 
     def __attrs_post_init__(self) -> None:
         """Check the fields."""
@@ -89,6 +91,8 @@ class Host:
             yield "command", "a list of strings, such as ['srun', '--ntasks=1']"
         if not (is_number(self.start_timeout) and self.start_timeout > 0):
             yield "start_timeout", "a number of seconds above 0"
+        if self.setup_timeout is not None and not (is_number(self.setup_timeout) and self.setup_timeout > 0):
+            yield "setup_timeout", "a number of seconds above 0"
 
 
 def is_local(host: Host) -> bool:

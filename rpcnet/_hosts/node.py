@@ -1,7 +1,8 @@
 """The program of a host's node: ``python -m rpcnet._hosts.node DIRECTORY REPORT``.
 
-It reads its settings from its input, and ends when that does. It writes one line of JSON to the descriptor ``REPORT``:
-its port, or why it cannot start. ``DIRECTORY`` is that of the keeper, with the copy of the code.
+It reads its settings from its input, and ends when that does. To the Unix socket ``REPORT``, it sends the descriptor
+of its UDP socket, or a line of JSON that says why it cannot start. ``DIRECTORY`` is that of the keeper, with the copy
+of the code.
 """
 
 from __future__ import annotations
@@ -11,15 +12,16 @@ import json
 import logging
 import os
 import pickle
+import socket
 import sys
 from pathlib import Path
+from typing import TYPE_CHECKING, cast
 
 if __name__ == "__main__":
     gc.disable()  # it would slow down these imports, and find nothing to free
 
 import trio
 
-from rpcnet._net.addresses import parse_address
 from rpcnet._net.security.identity import import_security
 from rpcnet._util.default_log import set_default_log, standard_error_handler, start_default_log
 from rpcnet._util.processors import usable_processors
@@ -30,13 +32,16 @@ from rpcnet.processes import MAX_WORKERS
 from .keeper.copies import CODE, remove_copy
 from .plan import NodeSettings
 
+if TYPE_CHECKING:
+    from rpcnet._net.udp.udp import UdpPort
+
 _MISSING_MODULE = "install the package on the host, or pass install=True; add a module of your own with include="
 
 
-def main(directory: Path, report: int) -> None:
+def main(directory: Path, report: socket.socket) -> None:
     """Serve until the input ends."""
     keeper = os.getppid()
-    os.set_inheritable(report, False)  # noqa: FBT003 - positional only
+    report.set_inheritable(False)
     try:
         settings: NodeSettings = pickle.load(sys.stdin.buffer)  # noqa: S301 - from the script
         _use_copy(settings, f"{directory / CODE}")
@@ -47,7 +52,8 @@ def main(directory: Path, report: int) -> None:
         trio.run(_serve, settings, report)
     except RpcNetError as error:
         is_missing = "ModuleNotFoundError" in str(error) or "there is no module" in str(error)
-        _report(report, error=f"cannot start its workers: {error}" + f"\n{_MISSING_MODULE}" * is_missing)
+        problem = f"cannot start its workers: {error}" + f"\n{_MISSING_MODULE}" * is_missing
+        report.sendall(f"{json.dumps(problem)}\n".encode())
     finally:
         if os.getppid() != keeper:  # it was killed
             remove_copy(directory)
@@ -62,7 +68,9 @@ def _use_copy(settings: NodeSettings, copy: str) -> None:
     settings.pool.use_copy(copy, settings.workers or min(usable_processors(), MAX_WORKERS))
 
 
-async def _serve(settings: NodeSettings, report: int) -> None:
+async def _serve(settings: NodeSettings, report: socket.socket) -> None:
+    if sys.platform == "win32":
+        raise NotImplementedError
     security = import_security(settings.security.reveal())
     config = NodeConfig(rpc=settings.config)
 
@@ -73,19 +81,16 @@ async def _serve(settings: NodeSettings, report: int) -> None:
     trio.lowlevel.spawn_system_task(stop_with_input)  # a nursery would put errors into a group
     with trio.CancelScope() as scope:
         async with settings.pool.served(security, config, settings.name, settings.tags) as node:
-            _report(report, port=parse_address(node.address)[1])
+            endpoint = node._running.endpoint  # noqa: SLF001 - private only for users
+            socket.send_fds(report, [b"."], [cast("UdpPort", endpoint.pump._port).fileno()])  # noqa: SLF001 - as above
             try:
                 await trio.sleep_forever()
             finally:  # a script that was killed has not cancelled its jobs, and the node would wait for them
-                node._running.endpoint.close_connections()  # noqa: SLF001 - private only for users
-
-
-def _report(descriptor: int, **content: object) -> None:
-    with open(descriptor, "w", encoding="ascii", closefd=False) as report:
-        report.write(f"{json.dumps(content)}\n")
+                endpoint.close_connections()
 
 
 if __name__ == "__main__":
     gc.freeze()
     gc.enable()
-    main(Path(sys.argv[1]), int(sys.argv[2]))
+    with socket.socket(fileno=int(sys.argv[2])) as to_keeper:
+        main(Path(sys.argv[1]), to_keeper)

@@ -4,6 +4,8 @@ The rules of this file:
 
 * A host is lost when its command ends, when its keeper says so, or after ``silence_timeout`` without a sign of life.
   Once the node runs, heartbeats of the keeper no longer count, so that a frozen node is noticed too.
+* Each wait of the start has a limit: ``start_timeout`` until Python greets, and ``setup_timeout`` until the node is
+  ready. The script keeps both, because a keeper may hang in any system call.
 * Silence is counted in ticks, so that a script that was suspended accuses no host.
 * To stop a host, the script closes the command's input, and shows its last output. It kills the command only if the
   keeper has fallen silent or takes too long.
@@ -32,7 +34,7 @@ from rpcnet._version import __version__
 
 from . import launcher, packages
 from .host import is_local
-from .keeper.frames import HEARTBEAT_INTERVAL, FrameError, FrameReader, Kind, encode_frame, enlarge_pipe
+from .keeper.frames import HEARTBEAT_INTERVAL, FrameError, FrameReader, Kind, Step, encode_frame, enlarge_pipe
 from .keeper.main import STOP_TIMEOUT, Settings
 from .output import Output
 from .plan import Plan
@@ -43,6 +45,7 @@ _MAX_FRAME_BYTES = 1 << 20
 _KEPT_BYTES, _SHOWN_LINES = 8192, 20
 _OLDEST_PYTHON = (3, 11)
 _EXIT_TIMEOUT = 1.0
+_SETUP_TIMEOUT, _INSTALLING_SETUP_TIMEOUT, _NOTICE_AFTER = 300.0, 1800.0, 60.0
 
 
 class HostLost(Exception):
@@ -73,6 +76,8 @@ class Session:
         """The end of what the command itself has written: messages of ssh, and of a login script."""
         self._has_said_all = trio.Event()
         self._silent_ticks = 0
+        self._step = Step.RECEIVE
+        self._installation = None if is_local(self._host) else plan.installation
         self._expects_farewell = False
         self.directory = directory
         self.is_ready = trio.Event()
@@ -118,6 +123,7 @@ class Session:
             self._send_settings()
             self._expects_farewell = True
             nursery.start_soon(self._count_silence)
+            nursery.start_soon(self._limit_setup)
             self._take(rest)
             while data := await self._frames.read():
                 self._take(data)
@@ -188,10 +194,23 @@ class Session:
             node=plan.node_settings(self._name).reveal(),
             directory=self._host.directory,
             script_directory=plan.directory,
-            installation=None if plan.installation is None or is_local(self._host) else tuple(plan.installation),
+            installation=None if self._installation is None else tuple(self._installation),
             predecessor=self.directory,
         )
         self._input.write(launcher.keeper_source() + encode_frame(Kind.START, pickle.dumps(tuple(settings))))
+
+    async def _limit_setup(self) -> None:
+        usual = _SETUP_TIMEOUT if self._installation is None else _INSTALLING_SETUP_TIMEOUT
+        timeout = self._host.setup_timeout or usual
+        with trio.move_on_after(timeout):
+            with trio.move_on_after(_NOTICE_AFTER):
+                await self.is_ready.wait()
+            if not self.is_ready.is_set():
+                log.warning("%s is still %s; its setup_timeout is %g s", self._name, self._step.value[0], timeout)
+            await self.is_ready.wait()
+            return
+        activity, remedy = self._step.value
+        raise HostLost(f"is still {activity} after {timeout:g} s; {remedy}, or raise Host(setup_timeout=...)")
 
     # --- running
 
@@ -218,9 +237,11 @@ class Session:
             raise HostLost(_printable(text.strip()) or "has failed")
         if kind is Kind.NOTICE:
             log.warning("%s: %s", self._name, on_one_line(text))
+        elif kind is Kind.STEP:
+            self._step = Step.__members__.get(text, self._step)
         elif kind is Kind.DIRECTORY:
             self.directory = os.fsdecode(content)
-        elif kind is Kind.PACKAGES and self._plan.installation is not None and not self._input.is_full:
+        elif kind is Kind.PACKAGES and self._installation is not None and not self._input.is_full:
             self._input.write(encode_frame(Kind.PACKAGES, packages.rpcnet_and_pip()))
         elif kind is Kind.READY:
             with contextlib.suppress(ValueError, TypeError, RecursionError):

@@ -26,6 +26,7 @@ from .keeper.frames import READ_BYTES, encode_datagrams
 
 _MAX_QUEUED_BYTES = 8 << 20
 _MAX_ARRIVED = 4096
+_WRITTEN_AT_ONCE = 128
 _DATAGRAM_BYTES = 16_000  # the keeper can pass on four in one system call
 _MAX_ARRIVING_BYTES = 16_383  # the engine's maximum
 _FIRST_ADDRESS = ipaddress.IPv4Address("240.0.0.1")
@@ -40,7 +41,8 @@ class Pipe:
         self._descriptor, self.theirs = reversed(ends) if is_input else ends
         if sys.platform != "win32":  # pragma: no branch: for mypy
             os.set_blocking(self._descriptor, False)
-        self._queued = bytearray()
+        self._queued: deque[bytes | memoryview] = deque()
+        self._queued_bytes = 0
         self._has_queued = trio.Event()
 
     def fileno(self) -> int:
@@ -62,13 +64,16 @@ class Pipe:
 
     @property
     def is_full(self) -> bool:
-        return len(self._queued) > _MAX_QUEUED_BYTES
+        return self._queued_bytes > _MAX_QUEUED_BYTES
 
-    def write(self, data: bytes) -> None:
+    def write(self, *parts: bytes) -> None:
         """Write what the pipe takes now, and queue the rest for :meth:`keep_writing`."""
-        written = 0 if self._queued else self._write_some(data)
-        if written < len(data):
-            self._queued += memoryview(data)[written:]
+        was_empty = not self._queued
+        self._queued += parts
+        self._queued_bytes += sum(map(len, parts))
+        if was_empty:
+            self._write_some()
+        if self._queued:
             self._has_queued.set()
 
     async def keep_writing(self) -> None:
@@ -77,16 +82,24 @@ class Pipe:
             await self._has_queued.wait()
             while self._queued:
                 await trio.lowlevel.wait_writable(self._descriptor)
-                del self._queued[: self._write_some(self._queued)]
+                self._write_some()
             self._has_queued = trio.Event()
 
-    def _write_some(self, data: bytes | bytearray) -> int:
+    def _write_some(self) -> None:
+        if sys.platform == "win32":
+            raise NotImplementedError
+        queued = self._queued
         try:
-            return os.write(self._descriptor, data)
+            written = os.writev(self._descriptor, list(itertools.islice(queued, _WRITTEN_AT_ONCE)))
         except BlockingIOError:
-            return 0
+            return
         except OSError:  # the command has ended, which the reader of its output reports
-            return len(data)
+            written = self._queued_bytes
+        self._queued_bytes -= written
+        while queued and written >= len(queued[0]):
+            written -= len(queued.popleft())
+        if written:
+            queued[0] = memoryview(queued[0])[written:]
 
 
 class TunnelPort:
@@ -142,7 +155,7 @@ class TunnelPort:
         for address, run in itertools.groupby(datagrams, lambda datagram: datagram[1]):
             if (pipe := self._pipes.get(address)) is not None and not pipe.is_full:
                 payloads = [data for data, _ in run]
-                pipe.write(encode_datagrams(payloads))
+                pipe.write(*encode_datagrams(payloads))
                 taken += len(payloads)
                 self._sent_bytes += sum(map(len, payloads))
         self._sent += taken

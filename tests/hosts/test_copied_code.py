@@ -8,6 +8,7 @@ import json
 import os
 import shutil
 import sys
+import tempfile
 import types
 from pathlib import Path
 
@@ -15,7 +16,16 @@ import pytest
 
 import rpcnet
 from rpcnet._hosts import code, packages
-from rpcnet._hosts.keeper.copies import StartFailure, end_predecessor, pack, remove_copy, try_lock, unpack
+from rpcnet._hosts.keeper.copies import (
+    StartFailure,
+    end_predecessor,
+    hold,
+    pack,
+    remove_abandoned,
+    remove_copy,
+    try_lock,
+    unpack,
+)
 from rpcnet._hosts.keeper.environments import Environment, Installation
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX")
@@ -62,6 +72,28 @@ def test_all_modules_are_copied_but_no_data_hidden_file_or_environment(tmp_path,
     (tmp_path / "project" / "broken.py").symlink_to("nowhere")
     os.mkfifo(tmp_path / "project" / "pipe.py")
     assert copied() == set(modules)
+
+
+def test_an_imported_module_in_a_hidden_directory_is_only_copied_if_it_is_named(tmp_path, copied, monkeypatch):
+    hidden = ["project/.private/on_path.py", ".config/elsewhere.py"]
+    write(tmp_path, "project/a.py", *hidden)
+    code.sys.path.insert(0, str(tmp_path / "project" / ".private"))
+    for path in (tmp_path / name for name in hidden):
+        module = importlib.util.module_from_spec(importlib.util.spec_from_file_location(path.stem, path))
+        code.sys.modules[path.stem] = module
+        monkeypatch.setitem(sys.modules, path.stem, module)
+    assert copied() == {"project/a.py"}
+    assert copied(".private", "../.config/elsewhere.py") == {"project/a.py", *hidden}
+    places = code.collect_code([])
+    assert {str((tmp_path / name).parent) for name in hidden} <= {*places.first_roots, *places.later_roots}
+
+
+def test_a_project_may_itself_be_in_a_hidden_directory(tmp_path, copied, monkeypatch):
+    visible = [".trees/shop/.run.py", ".trees/shop/a.py", ".trees/library/b.py"]
+    write(tmp_path, *visible, ".trees/shop/.private/c.py")
+    monkeypatch.setattr(code, "running_script", lambda: types.SimpleNamespace(path=tmp_path / visible[0]))
+    code.sys.path[:0] = [str(tmp_path / ".trees" / name) for name in ("shop", "library", "shop/.private")]
+    assert copied() == set(visible)
 
 
 def test_an_editable_install_is_copied_before_it_is_imported(tmp_path, copied, monkeypatch):
@@ -126,6 +158,20 @@ def test_the_files_of_jobs_stay_if_their_new_name_is_taken(used_copy, tmp_path):
     assert Path(remove_copy(used_copy).partition("; see ")[2], "result.txt").is_relative_to(used_copy)
     assert (used_copy / "code" / "project" / "result.txt").exists()
     assert list((tmp_path / "theirs").iterdir()) == []
+
+
+def test_only_copies_whose_keeper_has_died_on_this_machine_are_abandoned(used_copy, tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    kept = ["rpcnet-running", "rpcnet-starting", "rpcnet-elsewhere"]
+    write(tmp_path, *(f"{name}/lease" for name in kept), "rpcnet-other/file")
+    (tmp_path / "rpcnet-elsewhere" / "lease").write_text("another machine\n")
+    with (used_copy / "lease").open("wb") as lease:
+        hold(lease)
+    with (tmp_path / "rpcnet-running" / "lease").open("wb", buffering=0) as lease:
+        hold(lease)
+        [notice] = remove_abandoned()
+    assert Path(notice.partition("; see ")[2], "result.txt").read_text() == "text"
+    assert {path.name for path in tmp_path.glob("rpcnet-*")} == {*kept, "rpcnet-other"}
 
 
 @pytest.fixture

@@ -74,6 +74,7 @@ def test_wrong_arguments_are_refused_before_anything_starts(settings, message):
         {"command": "srun"},
         {"command": []},
         {"start_timeout": 0},
+        {"setup_timeout": 0},
     ],
 )
 def test_a_host_names_its_wrong_setting(settings):

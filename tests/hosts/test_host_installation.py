@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.metadata
 import os
+import socket
 import subprocess
 import sys
 import zipfile
@@ -12,6 +13,7 @@ import pytest
 
 from _scripted_hosts import ScriptError, eventually, running_script
 from rpcnet._hosts import packages
+from rpcnet._hosts.keeper.copies import try_lock
 
 pytestmark = [
     pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX"),
@@ -28,6 +30,17 @@ def make_wheel(name, directory):
     with zipfile.ZipFile(directory / f"{stem}-py3-none-any.whl", "w", strict_timestamps=False) as wheel:
         for file in files:
             wheel.write(file.locate(), str(file))
+
+
+def test_an_index_that_never_answers_ends_the_start_and_pip(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as index, running_script(tmp_path / "project") as script:
+        pip = [f"PIP_INDEX_URL=http://127.0.0.1:{index.getsockname()[1]}", "PIP_CONFIG_FILE=/dev/null"]
+        command = ["env", "-i", f"PATH={os.defpath}", f"XDG_CACHE_HOME={tmp_path / 'cache'}", "PIP_TIMEOUT=3600", *pip]
+        with pytest.raises(ScriptError, match="new is still installing packages after 8 s; check that its pip reaches"):
+            script(f"start(hosts=[Host('new', command={command}, setup_timeout=8)], install=True)")
+        [lock] = (tmp_path / "cache").rglob("*.lock")
+        with lock.open("rb") as file:  # pip has inherited it
+            eventually(lambda: try_lock(file))
 
 
 def test_an_installation_is_named_repaired_shared_and_reused(tmp_path):

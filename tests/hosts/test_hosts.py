@@ -138,6 +138,61 @@ def test_a_killed_host_fails_only_what_may_not_repeat_and_returns(script, projec
 
 
 @pytest.mark.slow
+def test_the_next_script_removes_the_copy_of_a_host_whose_processes_were_all_killed(script, project, temporary):
+    with running_script(project / "earlier", TMPDIR=str(temporary)) as earlier:
+        earlier(f"start(hosts={ONE})")
+        family = earlier.on("a", FAMILY)
+        for number in (signal.SIGSTOP, signal.SIGKILL):
+            for pid in (earlier.process.pid, *family):
+                os.kill(pid, number)
+    eventually(lambda: not any(map(is_running, family)))
+    assert len(list(temporary.iterdir())) == 1
+    script(f"start(hosts={ONE})")
+    assert (script.end(), list(temporary.iterdir())) == (0, [])
+
+
+HANGING = """
+import os, sys, time
+
+def hang(event, arguments):
+    if event == os.environ["EVENT"] and os.environ["ARGUMENT"] in str(arguments[0]):
+        with open(os.environ["PIDS"], "a") as pids:
+            print(os.getpid(), file=pids, flush=True)
+        time.sleep(3600)
+
+sys.addaudithook(hang)
+"""
+
+
+@pytest.mark.slow
+def test_hosts_that_hang_at_any_step_are_named_and_left_out(script, project, temporary, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(HANGING)
+    (project / "model.py").write_text("import sys\nsys.audit('load', 'model')\nclass Model: pass")
+    steps = {
+        "a": ("os.chdir", "", "entering its working directory after 15 s; .*directory="),
+        "b": ("tempfile.mkdtemp", "", "storing the code after 15 s; .*TMPDIR"),
+        "c": ("load", "model", "starting its workers after 15 s; look for an import"),
+    }
+    common = ["env", f"PYTHONPATH={tmp_path}", f"PIDS={tmp_path / 'pids'}"]
+    hosts = [
+        f"Host({name!r}, command={[*common, f'EVENT={event}', f'ARGUMENT={argument}']}, setup_timeout=15)"
+        for name, (event, argument, _) in steps.items()
+    ]
+    settings = f"hosts=['localhost', {', '.join(hosts)}], arguments={{'factor': __import__('model').Model()}}"
+    script("setattr(__import__('rpcnet._hosts.session')._hosts.session, '_NOTICE_AFTER', 14)")
+    assert script(f"start({settings})") == {"localhost": "alive"}
+    for name, (_, _, message) in steps.items():
+        assert re.search(
+            f"{message}.*, or raise Host.setup_timeout", script.wait_for_line(f"left out: {name} is still")
+        )
+    script.wait_for_line("a is still entering its working directory; its setup_timeout is 15 s")
+    assert script.on("localhost", "here()") == "localhost"
+    assert script.end() == 0
+    eventually(lambda: not any(map(is_running, (tmp_path / "pids").read_text().split())))
+    assert list(temporary.iterdir()) == []
+
+
+@pytest.mark.slow
 def test_a_silent_host_is_replaced_and_its_old_processes_end(script, project, temporary):
     relay = ["sh", "-c", f"sh -c 'echo $$ >relay; exec cat' | {sys.executable} -c \"$DETACH\" | cat"]
     detach = "import os; os.setsid(); os.execvp('sh', ['sh'])"  # as on another machine, which no signal reaches

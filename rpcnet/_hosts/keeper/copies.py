@@ -7,6 +7,8 @@ The rules of this file:
   because each copied file gets one far in the past. It depends on the path, since ``mv`` and ``cp -p`` preserve it.
 * A keeper holds a lock on the file ``lease`` in its directory, and ends when that file is gone. That is how its
   successor ends it after a lost connection, which only the script may have noticed.
+* Once it has the lock, it writes the name of its machine into that file. Only a keeper of that machine may conclude
+  from a free lock that the directory is abandoned, because a shared file system may not share locks.
 """
 
 from __future__ import annotations
@@ -15,8 +17,10 @@ import contextlib
 import os
 import pickle
 import shutil
+import socket
 import stat
 import sys
+import tempfile
 import time
 import zlib
 from collections.abc import Mapping
@@ -68,6 +72,28 @@ def try_lock(file: IO[bytes], *, is_shared: bool = False) -> bool:
     except BlockingIOError:
         return False
     return True
+
+
+def hold(lease: IO[bytes]) -> None:
+    """Mark a keeper's directory as in use, until its lease is closed."""
+    with contextlib.suppress(OSError):  # without locks, a successor does not wait, and the copy is never abandoned
+        if try_lock(lease):
+            lease.write(_machine())
+
+
+def _machine() -> bytes:
+    return os.fsencode(f"{socket.gethostname()}\n")
+
+
+def remove_abandoned() -> list[str]:
+    """Remove the directories of keepers that were killed, as by a power cut. Return as :func:`remove_copy` does."""
+    notices = []
+    with contextlib.suppress(OSError):
+        for directory in filter(_is_ours, list(Path(tempfile.gettempdir()).resolve().glob(f"{PREFIX}*"))):
+            with contextlib.suppress(OSError), (directory / LEASE).open("rb+") as lease:
+                if lease.read(1024) == _machine() and try_lock(lease):
+                    notices.append(remove_copy(directory))
+    return notices
 
 
 def _is_ours(directory: Path) -> bool:

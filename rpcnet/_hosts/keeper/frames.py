@@ -39,6 +39,19 @@ class Kind(enum.IntEnum):
     """From the keeper: a warning."""
     STDOUT = 0xFD
     STDERR = 0xFE
+    STEP = 0xFF
+    """From the keeper: the name of the :class:`Step` that it begins."""
+
+
+class Step(enum.Enum):
+    """What a keeper does before its node is ready, in order, and what to do if that hangs."""
+
+    RECEIVE = "receiving the code", "check the network, or send less with include="
+    ENTER = "entering its working directory", "check that file system, or choose another with Host(directory=...)"
+    CLEAN = "removing old copies of the code", "check the file system of its TMPDIR"
+    INSTALL = "installing packages", "check that its pip reaches an index, and that no other installation hangs"
+    STORE = "storing the code", "check the file systems of its Python and its TMPDIR"
+    START = "starting its workers", "look for an import, a constructor or an initializer that waits there"
 
 
 _KINDS = {kind.value: kind for kind in Kind}
@@ -53,9 +66,9 @@ def encode_frame(kind: Kind, data: bytes = b"") -> bytes:
     return _HEADER.pack(kind, len(data)) + data
 
 
-def encode_datagrams(datagrams: Iterable[bytes]) -> bytes:
-    """Return the frames of some datagrams, with only one copy of each."""
-    return b"".join([part for data in datagrams for part in (_HEADER.pack(Kind.DATAGRAM, len(data)), data)])
+def encode_datagrams(datagrams: Iterable[bytes]) -> list[bytes]:
+    """Return the parts of the frames of some datagrams, which are not copied."""
+    return [part for data in datagrams for part in (_HEADER.pack(Kind.DATAGRAM, len(data)), data)]
 
 
 def enlarge_pipe(descriptor: int) -> None:

@@ -16,6 +16,7 @@ import os
 import pickle
 import queue
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -26,9 +27,18 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO, Any, NamedTuple, NoReturn
 
-from .copies import CODE, LEASE, PREFIX, StartFailure, end_predecessor, remove_copy, try_lock, unpack
+from .copies import CODE, LEASE, PREFIX, StartFailure, end_predecessor, hold, remove_abandoned, remove_copy, unpack
 from .environments import Environment, Installation, installed_versions
-from .frames import HEARTBEAT_INTERVAL, READ_BYTES, FrameReader, Kind, encode_datagrams, encode_frame, enlarge_pipe
+from .frames import (
+    HEARTBEAT_INTERVAL,
+    READ_BYTES,
+    FrameReader,
+    Kind,
+    Step,
+    encode_datagrams,
+    encode_frame,
+    enlarge_pipe,
+)
 from .node_socket import NodeSocket
 
 ABANDONED_AFTER = 3600.0
@@ -139,7 +149,7 @@ class Keeper:
 
     def _send_datagrams(self) -> None:
         while True:
-            self._write(encode_datagrams(self._socket.receive()))
+            self._write(b"".join(encode_datagrams(self._socket.receive())))
 
     def _send_output(self, kind: Kind, pipe: IO[bytes]) -> None:
         while data := os.read(pipe.fileno(), 65536):
@@ -157,39 +167,41 @@ class Keeper:
 
     def _serve(self) -> None:
         settings = Settings(*pickle.loads(self._messages.get()))  # noqa: S301 - from the script
+        self._send(Kind.STEP, Step.ENTER.name)
         _enter_directory(settings)
-        if settings.predecessor is not None:
-            end_predecessor(Path(settings.predecessor))
-            if notice := remove_copy(Path(settings.predecessor)):
-                self._send(Kind.NOTICE, notice)
+        self._send(Kind.STEP, Step.CLEAN.name)
+        self._clean(settings.predecessor)
+        python = sys.executable if settings.installation is None else self._install(settings.installation)
+        self._send(Kind.STEP, Step.STORE.name)
         if settings.installation is None:
             _check_rpcnet(settings.version)
-        python = sys.executable if settings.installation is None else self._install(settings.installation)
         self._send(Kind.DIRECTORY, os.fsencode(directory := self._store(settings.code)))
+        self._send(Kind.STEP, Step.START.name)
         node, report = self._start_node(python, directory, settings.node)
         del settings
         versions = installed_versions()
-        if not (line := report.readline()):
-            raise StartFailure(
-                f"could not start its node ({_status(node.wait())}); if a package is missing, {_INSTALL}"
-            )
-        if "error" in (answer := json.loads(line)):
-            raise StartFailure(answer["error"])
-        self._socket.connect(answer["port"])
+        self._socket.connect(_socket_of(node, report))
         self._start(self._send_datagrams)
         self._send(Kind.READY, json.dumps(versions))
         self._end(f"has lost its node ({_status(node.wait())})")
+
+    def _clean(self, predecessor: str | None) -> None:
+        notices = []
+        if predecessor is not None:
+            end_predecessor(Path(predecessor))
+            notices.append(remove_copy(Path(predecessor)))
+        for notice in filter(None, [*notices, *remove_abandoned()]):
+            self._send(Kind.NOTICE, notice)
 
     def _store(self, code: bytes) -> Path:
         try:
             with self._changing:
                 directory = Path(tempfile.mkdtemp(prefix=PREFIX)).resolve()
                 try:
-                    self._locks.append(lease := (directory / LEASE).open("wb"))
+                    self._locks.append(lease := (directory / LEASE).open("wb", buffering=0))
                 finally:
                     self._directory = directory
-                with contextlib.suppress(OSError):  # the file system has no locks, so a successor does not wait
-                    try_lock(lease)
+                hold(lease)
                 unpack(code, directory / CODE)
         except OSError as error:
             place = tempfile.tempdir or "a temporary directory"
@@ -199,6 +211,7 @@ class Keeper:
         return directory
 
     def _install(self, installation: tuple[Any, ...]) -> str:
+        self._send(Kind.STEP, Step.INSTALL.name)
         environment = Environment(Installation(*installation))
 
         def fetch_packages() -> bytes:
@@ -220,8 +233,11 @@ class Keeper:
         os.environ.pop("PYTHONPATH", None)  # it would hide the packages of the environment
         return environment.python
 
-    def _start_node(self, python: str, directory: Path, settings: bytes) -> tuple[subprocess.Popen[bytes], IO[bytes]]:
-        ours, theirs = os.pipe()
+    def _start_node(
+        self, python: str, directory: Path, settings: bytes
+    ) -> tuple[subprocess.Popen[bytes], socket.socket]:
+        ours, other = socket.socketpair()
+        theirs = other.detach()
         command = [python, "-P", "-m", "rpcnet._hosts.node", str(directory), str(theirs)]
         node = self._spawn(command, theirs, stdin=subprocess.PIPE, stderr=subprocess.PIPE)
         os.close(theirs)
@@ -231,7 +247,7 @@ class Keeper:
             rest = memoryview(settings)
             while rest and node.stdin is not None:
                 rest = rest[node.stdin.write(rest) :]
-        return node, os.fdopen(ours, "rb")
+        return node, ours
 
     def _spawn(self, command: Sequence[str], inherited: int, **streams: Any) -> subprocess.Popen[bytes]:
         with self._changing:
@@ -239,6 +255,18 @@ class Keeper:
                 command, bufsize=0, stdout=subprocess.PIPE, pass_fds=[inherited], start_new_session=True, **streams
             )
             return self._child
+
+
+def _socket_of(node: subprocess.Popen[bytes], report: socket.socket) -> socket.socket:
+    """Wait until a node is ready, and return its UDP socket."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+    first, descriptors, _, _ = socket.recv_fds(report, 1, 1)
+    if descriptors:
+        return socket.socket(fileno=descriptors[0])
+    if first:
+        raise StartFailure(json.loads(first + report.makefile("rb").readline()))
+    raise StartFailure(f"could not start its node ({_status(node.wait())}); if a package is missing, {_INSTALL}")
 
 
 def _stop(child: subprocess.Popen[bytes]) -> None:

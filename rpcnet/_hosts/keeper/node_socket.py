@@ -1,4 +1,11 @@
-"""The keeper's UDP socket on loopback. It is connected to the node's, so no other program can send it anything."""
+"""The keeper's UDP socket on loopback. It is connected to the node's, so no other program can send it anything.
+
+The rules of this file:
+
+* ssh delivers in bursts, which overflow the node's receive buffer if that is as small as most systems make it. QUIC
+  would take this for congestion. So the keeper has a descriptor of the node's socket, and on Linux waits for room.
+* It does not wait for a node that has stopped reading, because it must notice the end of its own input.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +14,16 @@ import itertools
 import socket
 import struct
 import sys
+import time
 from collections.abc import Sequence
 
 _BUFFER_BYTES = 4 << 20
 _READ_AT_ONCE = 16
 _UDP_SEGMENT = 103  # Linux, udp(7); not in the socket module
 _MAX_RUN_BYTES, _MAX_SEGMENTS = 65_000, 64
+_SO_MEMINFO = 55  # Linux, not in the socket module
+_MEMORY_INFO = struct.Struct("=2I")  # the used and the allowed bytes of the receive buffer
+_POLL_INTERVAL, _STALLED_AFTER = 0.0002, 0.25
 
 
 class NodeSocket:
@@ -21,12 +32,16 @@ class NodeSocket:
     def __init__(self) -> None:
         self._socket = socket.socket(type=socket.SOCK_DGRAM)
         self._can_segment = sys.platform == "linux"
+        self._theirs: socket.socket | None = None
+        self._full_since: float | None = None
         for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
             with contextlib.suppress(OSError):
                 self._socket.setsockopt(socket.SOL_SOCKET, option, _BUFFER_BYTES)
 
-    def connect(self, port: int) -> None:
-        self._socket.connect(("127.0.0.1", port))
+    def connect(self, theirs: socket.socket) -> None:
+        """Connect to the socket of the node."""
+        self._socket.connect(theirs.getsockname())
+        self._theirs = theirs
 
     def receive(self) -> list[bytes]:
         """Wait for a datagram, and return it with those that follow immediately."""
@@ -43,10 +58,28 @@ class NodeSocket:
         for size, equal in itertools.groupby(datagrams, len):
             most = min(_MAX_RUN_BYTES // max(size, 1), _MAX_SEGMENTS) or 1
             while run := list(itertools.islice(equal, most)):
+                self._wait_for_room()
                 if not (len(run) > 1 and self._send_together(run, size)):
                     for datagram in run:
                         with contextlib.suppress(OSError):
                             self._socket.send(datagram)
+
+    def _wait_for_room(self) -> None:
+        while self._is_half_full():
+            self._full_since = self._full_since or time.monotonic()
+            if time.monotonic() > self._full_since + _STALLED_AFTER:
+                return
+            time.sleep(_POLL_INTERVAL)
+        self._full_since = None
+
+    def _is_half_full(self) -> bool:
+        if sys.platform == "linux" and self._theirs is not None:
+            with contextlib.suppress(OSError, struct.error):  # before Linux 4.12
+                used, allowed = _MEMORY_INFO.unpack(
+                    self._theirs.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMORY_INFO.size)
+                )
+                return bool(2 * used > allowed)
+        return False
 
     def _send_together(self, run: list[bytes], size: int) -> bool:
         if sys.platform != "win32" and self._can_segment:
