@@ -1,7 +1,7 @@
 """A script that uses other machines through ssh: its first result, its throughput, and its batches on a slow link.
 
 The machines are network namespaces with OpenSSH's server, which needs Linux, root and iproute2. ``first`` needs
-``pip install 'dask[distributed]' asyncssh``, and ``slow`` a C compiler.
+the extra ``bench``, and ``slow`` a C compiler.
 """
 
 from __future__ import annotations
@@ -53,7 +53,8 @@ if __name__ == "__main__":
     with start_workers(Jobs, hosts=[Host(name, workers=n) for name, n in json.loads(input())]) as cluster:
         for line in sys.stdin:
             lengths, sent, returned = json.loads(line)
-            jobs = [(seconds, os.urandom(sent), returned) for seconds in lengths]
+            noise = os.urandom(sent + len(lengths))  # no two arguments are equal
+            jobs = [(seconds, noise[at : at + sent], returned) for at, seconds in enumerate(lengths)]
             began = time.perf_counter()
             with scatter(cluster.method(Jobs.work), jobs) as results:
                 assert [(size, len(data)) for size, data in results] == [(sent, returned)] * len(jobs)
@@ -63,7 +64,7 @@ PLAIN_SSH = """
 import os, subprocess, sys, time
 
 with subprocess.Popen(["ssh", "m1", "echo; wc -c"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as ssh:
-    blocks = [os.urandom({size}) for _ in range({count})]
+    blocks = [os.urandom({size})] * {count}
     ssh.stdout.readline()
     began = time.perf_counter()
     ssh.stdin.writelines(blocks)
@@ -93,20 +94,23 @@ def first_result(rounds: int) -> None:
         print(f"first result on three hosts, {name}: {statistics.median(seconds[1:]):.2f} s")
 
 
-def throughput(rounds: int) -> None:
+def throughput(rounds: int, buffer_bytes: int) -> None:
     """Print the medians of alternating rounds with large arguments, and with the same bytes through plain ssh."""
     times: dict[str, list[float]] = {"rpcnet": [], "plain ssh": []}
-    with _lab.hosts(2) as hosts, _ssh_lab.machines(hosts) as (laptop, _), Launcher() as launcher:
+    with _lab.hosts(2) as hosts, _ssh_lab.machines(hosts) as (laptop, m1), Launcher() as launcher:
+        m1.limit_buffers(buffer_bytes)
         (batch := start(launcher, laptop, "batch", BATCH)).send([("m1", 2)])
         for _ in range(rounds + 1):
             batch.send(([0] * ARGUMENTS, ARGUMENT_BYTES, 0))
             times["rpcnet"].append(batch.receive())
             plain = PLAIN_SSH.format(size=ARGUMENT_BYTES, count=ARGUMENTS)
             times["plain ssh"].append(start(launcher, laptop, "plain", plain).receive())
-    for name, seconds in times.items():
-        print(
-            f"arguments of 8 MB, {name}: {ARGUMENTS * ARGUMENT_BYTES / statistics.median(seconds[1:]) / 1e6:.0f} MB/s"
-        )
+        dropped = _lab.run(*m1.host.prefix, "awk", "NR > 1 { n += $NF } END { print n }", "/proc/net/udp").strip()
+    rates = {name: ARGUMENTS * ARGUMENT_BYTES / statistics.median(each[1:]) / 1e6 for name, each in times.items()}
+    for name, rate in rates.items():
+        print(f"arguments of 8 MB, {name}: {rate:.0f} MB/s")
+    share = rates["rpcnet"] / rates["plain ssh"]
+    print(f"rpcnet has {share:.2f} of the throughput of ssh; the host has dropped {dropped} datagrams")
 
 
 def slow_link(names: list[str]) -> None:
@@ -126,6 +130,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("what", choices=["first", "throughput", "slow"])
     parser.add_argument("--rounds", type=int, default=5, help="for first and throughput")
+    parser.add_argument(
+        "--buffer-bytes", type=int, default=_ssh_lab.USUAL_BUFFER_BYTES, help="the host's rmem_max, for throughput"
+    )
     parser.add_argument("--cases", nargs="+", choices=CASES, default=["one", "four", "arguments", "results"])
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -133,8 +140,10 @@ def main() -> None:
         sys.exit(f"this benchmark {reason}")
     if options.what == "slow":
         slow_link(options.cases)
+    elif options.what == "first":
+        first_result(options.rounds)
     else:
-        {"first": first_result, "throughput": throughput}[options.what](options.rounds)
+        throughput(options.rounds, options.buffer_bytes)
 
 
 if __name__ == "__main__":

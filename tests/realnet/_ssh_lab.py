@@ -23,6 +23,20 @@ from pathlib import Path
 import _lab
 
 SSHD = shutil.which("sshd", path=f"{os.defpath}:/usr/sbin:/sbin")
+USUAL_BUFFER_BYTES = 212_992
+"""The default of ``net.core.rmem_max`` on most Linux machines."""
+_LIMITED_BUFFERS = """
+import socket
+
+def setsockopt(self, level, option, *values, original=socket.socket.setsockopt):
+    if level == socket.SOL_SOCKET and option in (32, 33):  # SO_SNDBUFFORCE and SO_RCVBUFFORCE
+        raise PermissionError
+    if level == socket.SOL_SOCKET and option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
+        values = [min(values[0], {size})]
+    original(self, level, option, *values)
+
+socket.socket.setsockopt = setsockopt
+"""
 
 
 def why_not() -> str | None:
@@ -70,6 +84,13 @@ class Machine:
         self._init = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         if self._init.stdout.readline() != "up\n":
             raise _lab.LabError(f"sshd has not started on {self.name}")
+
+    def limit_buffers(self, size: int) -> None:
+        """Imitate ``net.core.rmem_max`` and ``wmem_max`` for the Python of a login; a namespace cannot change them."""
+        (self.files / "limits").mkdir()
+        (self.files / "limits" / "sitecustomize.py").write_text(_LIMITED_BUFFERS.format(size=size))
+        with (self.files / ".bashrc").open("a") as login:
+            login.write('\nexport PYTHONPATH="$HOME/limits"\n')
 
     def kill(self) -> None:
         """Kill all processes of the machine at once, by ending the first."""
