@@ -54,6 +54,17 @@ def covering_all_pairs(dimensions, given=()):
     return cases
 
 
+def covering_all_values(dimensions):
+    """Return random cases that have each value of each dimension between them, unless it cannot occur."""
+    cases = []
+    for name in sorted(dimensions, key=lambda name: -len(dimensions[name])):
+        for value in dimensions[name]:
+            narrowed = dimensions | {name: [value]}
+            if all(getattr(case, name) != value for case in cases) and _can_be_completed({name: value}, narrowed):
+                cases += sample(narrowed, len(cases), 1)
+    return cases
+
+
 def _can_be_completed(values, dimensions):
     return exists(values) and all(
         any(exists({name: value} | values) for value in dimensions[name]) for name in dimensions

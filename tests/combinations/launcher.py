@@ -21,7 +21,7 @@ from pathlib import Path
 import rpcnet
 import rpcnet.__main__
 
-from . import caller_process, ledger, node_process, relay_process
+from . import caller_process, ledger, node_process, relay_process, script_process
 from .handlers import HANDLERS, service_class, service_name
 from .values import VALUES
 
@@ -41,6 +41,7 @@ def _command(words):
 
 
 PROGRAMS = {"node": node_process.main, "caller": caller_process.main, "relay": relay_process.main, "command": _command}
+PROGRAMS["script"] = script_process.main
 
 
 class Launcher:
@@ -74,11 +75,6 @@ class Launcher:
         return int(self._process.stdout.readline())
 
 
-class _LogToLedger(logging.Handler):
-    def emit(self, record):
-        ledger.shared().note("log", logger=record.name, level=record.levelname, text=self.format(record))
-
-
 def _note_crash(error):
     ledger.shared().note("violation", text="a process or thread failed:\n" + "".join(traceback.format_exception(error)))
 
@@ -88,7 +84,7 @@ def _run(program, variables, arguments):
         os.environ.update(variables)
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         os.dup2(2, 1)
-        logging.basicConfig(handlers=[_LogToLedger()], format="%(message)s")
+        logging.basicConfig(handlers=[ledger.LogToLedger()], format="%(message)s")
         logging.captureWarnings(capture=True)
         warnings.simplefilter("default")
         threading.excepthook = lambda failure: _note_crash(failure.exc_value)

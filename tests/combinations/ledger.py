@@ -7,6 +7,7 @@ A line is appended with one system call before the work goes on. So the file has
 import functools
 import itertools
 import json
+import logging
 import os
 import threading
 import time
@@ -76,3 +77,8 @@ class Ledger:
 def shared():
     """Return the ledger of a process that the test has started."""
     return Ledger(os.environ[VARIABLE])
+
+
+class LogToLedger(logging.Handler):
+    def emit(self, record):
+        shared().note("log", logger=record.name, level=record.levelname, text=self.format(record))
