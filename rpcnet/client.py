@@ -164,6 +164,7 @@ class ClusterClient:
             warm=self._prewarmer.kept(),
             waiting_calls=caller.waiting.by_service(),
             reported_calls=caller.waiting.by_service(reported=True),
+            waiting_reasons=caller.waiting.by_reason(),
         )
 
     def stub(

@@ -29,6 +29,7 @@ import signal
 import sys
 import tempfile
 from collections.abc import Callable, Generator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -43,6 +44,7 @@ from _left_behind import (  # noqa: F401 - hooks
 )
 from _machine import clean_environment
 from _progress import Progress
+from campaign.job_counts import counted_jobs
 from rpcnet._net.quic.engines import engine_name
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -172,6 +174,13 @@ def simulated_engine(request: pytest.FixtureRequest) -> Generator[None]:
     with pytest.MonkeyPatch.context() as patch:
         if request.config.getoption("--native-simulations") and request.path.is_relative_to(SIMULATIONS):
             patch.setenv("RPCNET_ENGINE", engine_name())
+        yield
+
+
+@pytest.fixture(autouse=True)
+def job_counts(request: pytest.FixtureRequest) -> Generator[None]:
+    """Check the states and the counts of the jobs of every simulation."""
+    with counted_jobs() if request.path.is_relative_to(SIMULATIONS) else nullcontext():
         yield
 
 

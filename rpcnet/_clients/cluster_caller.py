@@ -38,7 +38,8 @@ from rpcnet._core.calls.bodies import MethodEntry, SlotKind
 from rpcnet._core.calls.calls import Returned
 from rpcnet._core.registry.readiness import ready_first
 from rpcnet._core.registry.snapshots import RegistrySnapshot, best_of
-from rpcnet._core.scheduling.backlog import Placement, Reach, RemoteSlots
+from rpcnet._core.scheduling.backlog import Reach, RemoteSlots
+from rpcnet._core.scheduling.job import JobState
 from rpcnet._core.scheduling.load_limit import LoadLimit
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.client_session import ClientSession
@@ -63,7 +64,7 @@ logger = logging.getLogger("rpcnet.client")
 _MAX_COUNTED_NODES = 4096
 _SAMPLE = 32
 """Among so many workers, a call looks for room before it asks for offers."""
-_AT_NODE, _TAKEN, _SHARED = Placement.AT_NODE, Placement.TAKEN, SlotKind.SHARED  # looking up members is slow
+_NEW, _BOUND, _SHARED = JobState.NEW, JobState.BOUND, SlotKind.SHARED  # looking up the member of an enum is slow
 
 
 @attrs.define(eq=False)
@@ -148,17 +149,7 @@ class ClusterCaller(HedgingCaller):
         """The latest one, which most calls can use again."""
         self._counts: dict[str, _Counts] = {}
         self.waiting = WaitingCalls(
-            host.endpoint,
-            host.listeners,
-            host.rng,
-            limit=self._limit,
-            active=self._active,
-            candidates=self._askable,
-            find=lambda node_id: host.registry.snapshot().get(node_id),
-            unsent=self.unsent,
-            demand=host.demand,
-            on_overload=self.watch.on_overload,
-            on_wait=self.watch.on_wait,
+            self, host.endpoint, host.listeners, host.rng, limit=self._limit, active=self._active, demand=host.demand
         )
         self._with_slots, self._lane_limit = self.waiting.methods, host.endpoint.config.lane_limit_bytes
 
@@ -342,6 +333,9 @@ class ClusterCaller(HedgingCaller):
             return ()
         return self.compatible(target, count_arguments(body), (own,))
 
+    def latest(self, node_id: str) -> NodeInfo | None:
+        return self._registry.snapshot().get(node_id)
+
     # --- slots
 
     def is_job(self, target: Target) -> bool:
@@ -356,28 +350,37 @@ class ClusterCaller(HedgingCaller):
         target, waiting = attempt.target, self.waiting
         rule = waiting.methods[target.name].rule
         if not waiting.is_loose(target, rule, attempt.deadline - attempt.begun):
-            attempt.placement = _AT_NODE if rule.kind is _SHARED else None
+            if rule.kind is _SHARED:
+                attempt.move(_BOUND)
             return peer
         slots = waiting.reach(target, peer)
         if isinstance(slots, RemoteSlots) and slots.rule.kind is not rule.kind:
             return peer  # this worker's own rule decides, when the call is sent
-        if waiting.groups and waiting.has_backlog(target):
-            return None
-        if isinstance(slots, RemoteSlots) and self._take(attempt, peer, slots):
-            return peer
-        if attempt.placement is Placement.NEEDS_OFFER:
-            return None
-        attempt.placement = None  # it is decided when the call is sent
-        return peer if self._has_room(peer, slots) else self._other_with_room(attempt, peer)
+        if not (waiting.groups and waiting.has_backlog(target)):
+            if isinstance(slots, RemoteSlots):
+                if self._take(attempt, peer, slots):
+                    return peer
+            elif self._has_room(peer, slots):
+                return peer  # its slot is decided when the call is sent
+            if attempt.preferred is None and (other := self._other_with_room(attempt, peer)) is not None:
+                return other
+        waiting.add(attempt, attempt.preferred)
+        return None
 
     def _take(self, attempt: Attempt[NodeInfo], peer: NodeInfo | None, slots: RemoteSlots) -> bool:
         """Let a loose attempt take a slot without an offer, and return whether it has got one."""
-        attempt.placement = slots.take(is_large=len(attempt.body) > self._lane_limit)
-        if attempt.placement is _TAKEN:
-            attempt.slots = slots
-        elif attempt.placement is Placement.NEEDS_OFFER:
-            attempt.preferred = peer
-        return attempt.slots is not None
+        if slots.take(attempt, is_large=len(attempt.body) > self._lane_limit):
+            return True
+        attempt.preferred = peer if slots.has_room else None
+        return False
+
+    def start_granted(self, attempt: Attempt[NodeInfo], node: NodeInfo) -> None:
+        attempt.begun, attempt.preferred = self.pump.clock.current_time(), None
+        self._launch(attempt, node, is_first=False)
+        if attempt.session is None:
+            attempt.hand_back()
+        elif attempt.request is not None:  # the task of a further attempt only waits for its start
+            attempt.wake()
 
     def _has_room(self, node: NodeInfo, slots: RemoteSlots | Reach) -> bool:
         return (
@@ -388,7 +391,7 @@ class ClusterCaller(HedgingCaller):
 
     def _other_with_room(self, attempt: Attempt[NodeInfo], full: NodeInfo) -> NodeInfo | None:
         target = attempt.target
-        nodes = self._askable(target, attempt.body, ())
+        nodes = self.askable(target, attempt.body, ())
         if len(nodes) > _SAMPLE:
             nodes = tuple(self._rng.sample(nodes, _SAMPLE))
         nodes = tuple(
@@ -397,7 +400,7 @@ class ClusterCaller(HedgingCaller):
         nodes = nodes if self._limit is None else self.waiting.below_limit(nodes, self._limit)
         return self.choose_among(nodes) if nodes else None
 
-    def _askable(
+    def askable(
         self, target: Target, body: bytes, avoided: tuple[str, ...], *, degraded: bool = False, since: float = 0.0
     ) -> tuple[NodeInfo, ...]:
         if avoided and self.is_job(target):
@@ -413,8 +416,7 @@ class ClusterCaller(HedgingCaller):
 
     def _take_slot(self, attempt: Attempt[NodeInfo], session: ClientSession, method: MethodEntry) -> None:
         if attempt.slots is not None:  # the connection has been replaced
-            attempt.slots.release(declines=attempt.placement is Placement.OFFERED)
-            attempt.slots = attempt.placement = None
+            attempt.move(_NEW)
         if session.is_draining or (slots := session.slots_of(method)) is None:
             return
         self.waiting.learn(attempt.target, slots.rule)
@@ -423,22 +425,21 @@ class ClusterCaller(HedgingCaller):
         left = attempt.deadline - self.pump.clock.current_time()
         if not self.waiting.is_loose(attempt.target, slots.rule, left):
             return
-        if self._would_overtake(attempt, slots):
-            attempt.placement = Placement.FULL
-            raise Returned
-        if not self._take(attempt, attempt.peer, slots):
+        if self._would_overtake(attempt, slots) or not self._take(attempt, attempt.peer, slots):
+            attempt.move(JobState.DONE)
             raise Returned
 
     def _would_overtake(self, attempt: Attempt[NodeInfo], slots: RemoteSlots) -> bool:
         """Return whether a new job competes with others that have waited for a dial, since those wake in any order."""
-        if slots.rule.kind is not SlotKind.CONCURRENCY or attempt.request is not None or attempt.peer is None:
+        is_new = attempt.request is None and attempt.waits_since is None
+        if slots.rule.kind is not SlotKind.CONCURRENCY or not is_new or attempt.peer is None:
             return False
         is_crowded = self._dialling[attempt.peer.id, attempt.target.name] and self._active[attempt.peer.id] > slots.room
         return bool(is_crowded) or self.waiting.has_backlog(attempt.target)
 
     def _goes_back(self, attempt: Attempt[NodeInfo], peer: NodeInfo, error: StatusError) -> bool:
         target = attempt.target
-        if attempt.placement not in (None, _AT_NODE):
+        if attempt.state not in (_NEW, _BOUND):
             self.waiting.note_work(target)
             if isinstance(error, Returned):
                 if attempt.preferred is None and not self.waiting.has_backlog(target):
@@ -449,7 +450,8 @@ class ClusterCaller(HedgingCaller):
         is_gone = isinstance(error, Unavailable) and self._endpoint.session(peer.address, peer.name) is None
         if not (is_gone and error.never_ran):
             return False
-        was_last_resort = attempt.has_waited and target.wait_for_worker > 0 and self.waiting.is_draining(peer)
+        has_waited = attempt.waits_since is not None
+        was_last_resort = has_waited and target.wait_for_worker > 0 and self.waiting.is_draining(peer)
         return was_last_resort or self.waiting.survives_outage(target, attempt.deadline)
 
     def _is_cut_job(self, target: Target, peer: NodeInfo, error: StatusError) -> bool:
@@ -483,6 +485,9 @@ class ClusterCaller(HedgingCaller):
     def waiting_retries(self, target: Target) -> int:
         return self.waiting.count_retries(target) + self.watch.places_of(target).count_retries()
 
+    def has_backlog(self, target: Target) -> bool:
+        return self.waiting.has_backlog(target)
+
     async def _retry_in_turn(self, request: Request, error: StatusError, peer: NodeInfo) -> Attempt[NodeInfo] | None:
         target = request.target
         if not self.is_job(target):
@@ -500,17 +505,17 @@ class ClusterCaller(HedgingCaller):
 
     async def _start_in_turn(self, request: Request, preferred: NodeInfo | None) -> Attempt[NodeInfo] | None:
         target, waiting = request.target, self.waiting
-        method = waiting.methods.get(target.name)
-        if method is None or not waiting.is_loose(target, method.rule, request.deadline - trio.current_time()):
+        method, now = waiting.methods.get(target.name), trio.current_time()
+        if (
+            method is None
+            or not waiting.is_loose(target, method.rule, request.deadline - now)
+            or request.deadline <= now
+        ):
             return None
-        if request.deadline <= trio.current_time():
-            return None
-        grant = await waiting.wait_for_slot(request, preferred)
-        if grant is None:
-            return None
-        attempt = self._start_on(grant.node, request, grant)
-        attempt.has_waited = True
-        return attempt
+        attempt: Attempt[NodeInfo] = Attempt(target, request.body, request.deadline, now)
+        attempt.request, attempt.order = request, request.order
+        waiting.add(attempt, preferred)
+        return attempt if await attempt.wait_for_start() else None
 
     # --- waiting for workers
 

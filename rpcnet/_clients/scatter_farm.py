@@ -26,6 +26,7 @@ from rpcnet._net.rpc.client_session import ClientSession
 
 from .scatter_code import CodeCaller, CodeCheck
 from .targets import Target
+from .wait_reasons import STALL, Explanation, WaitReason, report_stall
 
 _FIRST_INTERVAL, _LONGEST_INTERVAL = 0.01, 0.25
 _MAX_STAGES, _MAX_PROBES, _SHORT_BYTES = 16, 32, 32 << 10
@@ -59,12 +60,13 @@ class Supply(NamedTuple):
 
 
 class _Caller(CodeCaller, Protocol):
-    unsent: dict[Callable[[], int], Target]
+    stages: dict[Stage, None]
     pump: PortPump
 
     def connections(self, target: Target) -> list[ClientSession | None] | None: ...
     def call_later(self, seconds: float, function: Callable[[], None]) -> None: ...
     def waiting_retries(self, target: Target) -> int: ...
+    def has_backlog(self, target: Target) -> bool: ...
 
 
 @attrs.define(eq=False)
@@ -81,8 +83,15 @@ class Farm:
     """The number of items, if it is known."""
     taken: int = 0
     """The number of items that have been taken."""
-    stages: dict[object, _Stage] = attrs.field(factory=dict)
+    held_by: WaitReason | None = None
+    """Why no further item may be taken now; None if one may."""
+    stages: dict[object, Stage] = attrs.field(factory=dict)
     code: CodeCheck = attrs.field(factory=CodeCheck)
+
+    @property
+    def unread(self) -> int:
+        """The number of items that have not been taken; 1 if that is not known."""
+        return max(self.total - self.taken, 0) if self.total else int(self.on_change is not None)
 
     def note(self, caller: _Caller, target: Target, calls: float = 1) -> None:
         """Count calls for the items; infinitely many if every item makes one."""
@@ -90,8 +99,8 @@ class Farm:
         if (stage := self.stages.get(key)) is not None:
             stage.calls += calls
         elif len(self.stages) < _MAX_STAGES and self.on_change is not None:
-            stage = self.stages[key] = _Stage(self, caller, target, calls)
-            caller.unsent[stage.unsent] = target
+            stage = self.stages[key] = Stage(self, caller, target, calls)
+            caller.stages[stage] = None
             self.code.watch(caller, target)
             stage.poll()
 
@@ -112,7 +121,9 @@ class Farm:
 
 
 @attrs.define(eq=False)
-class _Stage:
+class Stage:
+    """The calls of one method that the items of a ``scatter`` make."""
+
     farm: Farm
     caller: _Caller
     target: Target
@@ -120,6 +131,8 @@ class _Stage:
     supply: Supply = attrs.field(factory=Supply)
     interval: float = _FIRST_INTERVAL
     age: float = 0.0
+    stands_at: tuple[int, float] = (0, STALL)
+    """The items that were taken, and the age at which to log why if there are no more by then."""
 
     @property
     def share(self) -> float:
@@ -188,16 +201,24 @@ class _Stage:
     def poll(self) -> None:
         farm, caller = self.farm, self.caller
         if (on_change := farm.on_change) is None:
-            del caller.unsent[self.unsent]
+            del caller.stages[self]
             return
         if (supply := self._measure()) is not None or self.age >= _TIME_TO_CONNECT:
             before, self.supply = self.supply, supply or self.supply
             if self.supply.slots or before.slots or farm.supply is None:
                 farm.supply = Supply(*map(sum, zip(*[each.supply for each in list(farm.stages.values())], strict=True)))
                 on_change()
+        self._report_stall()
         self.age += self.interval
         caller.call_later(self.interval, self.poll)
         self.interval = min(1.25 * self.interval, _LONGEST_INTERVAL)
+
+    def _report_stall(self) -> None:
+        farm, (taken, report_at) = self.farm, self.stands_at
+        if farm.taken != taken or self.supply.in_flight >= self.supply.slots or self.caller.has_backlog(self.target):
+            self.stands_at = farm.taken, max(report_at, self.age + STALL)
+        elif self.age >= report_at and (reason := farm.held_by) is not None and farm.unread:
+            self.stands_at = taken, self.age + report_stall(farm.unread, self.target.full_name, Explanation(reason))
 
 
 current_farm: ContextVar[Farm | None] = ContextVar("rpcnet farm", default=None)

@@ -31,6 +31,7 @@ from .captured import CallInTask
 from .nursery import check_concurrency
 from .scatter_farm import Farm, Supply
 from .targets import Peer, Target
+from .wait_reasons import WaitReason
 
 _T = TypeVar("_T")
 MIN_WINDOW, MAX_WINDOW = 64, 65_536
@@ -39,6 +40,7 @@ MAX_AHEAD_BYTES = 64 << 20
 """The memory for finished items that wait for an earlier one."""
 MAX_BYTES = 64 << 20
 """The memory for the other items, unless the slots need more."""
+_WINDOW = WaitReason.WINDOW  # looking up the member of an enum is slow
 _SLOT_BYTES, _LARGE_BYTES = 1024, 64 << 10
 
 
@@ -124,9 +126,10 @@ class ScatterWindow:
 
     @property
     def room(self) -> int:
-        """How many more items may be added."""
-        supply = self.farm.supply
-        if not self._follows_farm or (supply is not None and not supply.slots):
+        """How many more items may be added. The farm learns why there is none."""
+        farm = self.farm
+        if not self._follows_farm or ((supply := farm.supply) is not None and not supply.slots):
+            farm.held_by = None if self._held < self._limit else _WINDOW
             return self._limit - self._held
         supply = supply or Supply(slots=1, sure_slots=1)
         runs_ahead = supply.room and self._ahead_bytes < MAX_AHEAD_BYTES and not self.is_ready
@@ -136,12 +139,14 @@ class ScatterWindow:
         used = max(self._bytes - (self._ahead_bytes if runs_ahead else 0), self._running * supply.request_bytes)
         retries = min(supply.retries, self._running)  # the others belong to other calls
         room = min(max(self._limit, 2 * supply.room) + retries, self.max_limit) - held
-        room = min(room, max(2 * supply.slots - held, (MAX_BYTES - used) // size))
-        if self._timeout is None:
-            return room
-        return min(
-            room, self.farm.slots_in_time(supply, size, self._timeout) + self._may_wait + retries - self._running
-        )
+        reason = WaitReason.MEMORY if self._ahead_bytes >= MAX_AHEAD_BYTES and not self.is_ready else _WINDOW
+        if (fitting := max(2 * supply.slots - held, (MAX_BYTES - used) // size)) < room:
+            room, reason = fitting, WaitReason.MEMORY
+        if self._timeout is not None:
+            in_time = farm.slots_in_time(supply, size, self._timeout) + self._may_wait + retries - self._running
+            room, reason = min((room, reason), (in_time, WaitReason.TIMEOUT))
+        farm.held_by = None if room > 0 else reason
+        return room
 
     def expect_method(self, timeout: float | None, now: Callable[[], float]) -> None:
         """Note that each item is one call, with a timeout on this clock. Its slots are not known yet."""

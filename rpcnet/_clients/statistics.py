@@ -53,6 +53,8 @@ class ClientStatistics:
     """Those of them that a node counts among its own ``waiting_calls``."""
     avoided: tuple[tuple[str, str, str], ...] = ()
     """The name of each ejected node, its method or ``"*"`` for all, and the reason."""
+    waiting_reasons: Mapping[str, int] = attrs.field(factory=dict, hash=False, kw_only=True)
+    """Why calls wait, and items of ``scatter`` are not read yet: their number by reason. See "Troubleshooting"."""
 
 
 NodeCalls.__module__ = ClientStatistics.__module__ = "rpcnet.statistics"  # which also imports the parts of a node

@@ -2,6 +2,7 @@
 
 ``_core/scheduling/backlog.py`` has the rules of the queue. The rules of this file:
 
+* A call that waits for a slot needs no task. The queue starts it, in the context in which it was made.
 * A call with a key or a fixed node has no choice, and waits at its node.
 * Every other *job*, which is a call of a method with ``concurrency``, waits here. A call that only needs a thread or a
   handler does so unless it has little time, is a part of another call, or has a ``LoadLimit`` that decides instead.
@@ -19,6 +20,7 @@ import enum
 import logging
 from collections import Counter
 from collections.abc import Callable, Hashable, Mapping
+from contextvars import Context, copy_context
 from functools import partial
 from math import inf
 from random import Random
@@ -30,7 +32,8 @@ import trio
 from rpcnet._core.balancing.versions import count_arguments
 from rpcnet._core.calls.bodies import SlotKind, SlotRule
 from rpcnet._core.calls.queue_policy import QueuePolicy
-from rpcnet._core.scheduling.backlog import REVIEW_INTERVAL, Backlog, Grant, QueuedCall, Reach, RemoteSlots
+from rpcnet._core.scheduling.backlog import REVIEW_INTERVAL, Backlog, Reach, RemoteSlots
+from rpcnet._core.scheduling.job import Job, JobState
 from rpcnet._core.scheduling.load_limit import LoadLimit
 from rpcnet._core.scheduling.messages import PATIENT_AFTER
 from rpcnet._core.scheduling.transfers import UploadTurns
@@ -42,8 +45,12 @@ from rpcnet._util.context import call_depth, call_maker, served_call
 from rpcnet.errors import ResourceExhausted
 from rpcnet.events import NodeInfo
 
+from .attempt import Attempt
 from .demand import UnseenDemand
-from .targets import Request, Target, next_order
+from .scatter_farm import Stage
+from .targets import Target
+from .wait_reasons import STALL, Explanation, WaitReason, explain, report_stall
+from .watch import Watch
 
 log = logging.getLogger("rpcnet.client")
 MAX_WAITING = 1_000_000
@@ -54,7 +61,7 @@ _TIME_TO_ASK = 0.5
 _CONCURRENCY, _SHARED = SlotKind.CONCURRENCY, SlotKind.SHARED  # looking up the member of an enum is slow
 
 
-class Need(enum.Enum):
+class Need(enum.IntEnum):
     """What a call waits for."""
 
     WORKER = enum.auto()
@@ -62,15 +69,20 @@ class Need(enum.Enum):
     SLOT = enum.auto()
 
 
-class Candidates(Protocol):
-    """Returns the workers for a call, and only the avoided ones, given by id, if there is no other.
+class Client(Protocol):
+    """What the queue needs from its caller."""
 
-    ``since`` is when the call began to wait.
-    """
+    watch: Watch
+    stages: dict[Stage, None]
 
-    def __call__(
+    def workers_of(self, target: Target) -> tuple[NodeInfo, ...]: ...
+    def latest(self, node_id: str) -> NodeInfo | None: ...
+    def start_granted(self, attempt: Attempt[NodeInfo], node: NodeInfo) -> None: ...
+
+    def askable(
         self, target: Target, body: bytes, avoided: tuple[str, ...], *, degraded: bool, since: float = 0.0
-    ) -> tuple[NodeInfo, ...]: ...
+    ) -> tuple[NodeInfo, ...]:
+        """Return the workers for a call that waits since a time, and only the avoided ones if there is no other."""
 
 
 @attrs.define(eq=False)
@@ -83,15 +95,18 @@ class _Method:
     is_local: bool = False
     """Whether the client's own node has been among its workers."""
     has_warned: bool = False
+    report_at: float = -inf
+    """When to log why its calls wait, unless one starts before."""
 
 
 class _Group:
     """The calls that wait for the same thing on the same workers; see ``Workers``."""
 
     def __init__(
-        self, queue: WaitingCalls, target: Target, need: Need, usable: Callable[[], tuple[NodeInfo, ...]]
+        self, queue: WaitingCalls, key: Hashable, target: Target, need: Need, usable: Callable[[], tuple[NodeInfo, ...]]
     ) -> None:
-        self._queue, self.target, self.need, self._usable = queue, target, need, usable
+        self._queue, self.key, self.target, self.need, self.usable = queue, key, target, need, usable
+        self.in_flight, self.admits, self.wake = queue.in_flight, queue.admits, queue.wake
         self.method = queue.methods.get(target.name) if need is Need.SLOT else None
         self.backlog = Backlog(self, queue.rng, None if self.method is None else self.method.policy)
         self.timer: Expiry | None = None
@@ -99,12 +114,9 @@ class _Group:
         self.asked: BoundedDict[str, NodeInfo] = BoundedDict(_MAX_ASKED)
         """Workers for whose slots it has waited, by id."""
 
-    def close(self) -> None:
-        """Free the arguments of the first call without the garbage collector."""
-        self._usable = tuple
-
-    def usable(self) -> tuple[NodeInfo, ...]:
-        return self._usable()
+    def postpone_report(self, now: float) -> None:
+        if self.method is not None and self.method.report_at < now + STALL:
+            self.method.report_at = now + STALL
 
     def reach(self, node: NodeInfo) -> RemoteSlots | Reach:
         if self.method is None:
@@ -118,62 +130,64 @@ class _Group:
         is_refusing = isinstance(reach, RemoteSlots) and reach.rule.kind is SlotKind.LIMIT and self._queue.limit is None
         return Reach.UNANNOUNCED if is_refusing else reach
 
-    def in_flight(self, node: NodeInfo) -> int:
-        return self._queue.in_flight(node)
-
     def is_at_limit(self, node: NodeInfo) -> bool:
         limit = self._queue.limit
         return limit is not None and self.need is not Need.WORKER and self.in_flight(node) >= limit.max_in_flight
+
+
+@attrs.define(eq=False)
+class _Wait:
+    """What the queue keeps for a call."""
+
+    group: _Group
+    context: Context
+    timer: Expiry | None = None
+    node: NodeInfo | None = None
+    """The worker that it has got, and on which it has not started yet."""
 
 
 class WaitingCalls:
     """The calls of one client that have not been sent.
 
     Args:
+        client: chooses their workers, and starts them.
         endpoint: owns the connections.
         listeners: are called when workers join, leave or change.
         rng: chooses the workers to ask.
         limit: the client's own limit.
         active: its attempts in flight, by node id.
-        candidates: returns the workers for a call.
-        find: returns the latest record of a node, given its id.
-        unsent: functions that return how many calls a batch has yet to make.
         demand: counts the calls that no worker does.
-        on_overload: is told when a call gets no slot in time, and returns whether that has made more workers usable.
-        on_wait: is told for how long the oldest call with a deadline has waited, and the time that it has left.
     """
 
     def __init__(
         self,
+        client: Client,
         endpoint: Endpoint,
         listeners: Listeners,
         rng: Random,
         *,
         limit: LoadLimit | None,
         active: Mapping[str, int],
-        candidates: Candidates,
-        find: Callable[[str], NodeInfo | None],
-        unsent: Mapping[Callable[[], int], Target],
         demand: UnseenDemand,
-        on_overload: Callable[[Target], bool],
-        on_wait: Callable[[Target, float, float], None],
     ) -> None:
-        self._endpoint, self._listeners, self.rng, self.limit = endpoint, listeners, rng, limit
-        self._active, self._candidates, self._find, self._unsent = active, candidates, find, unsent
+        self._client, self._endpoint, self._listeners, self.rng, self.limit = client, endpoint, listeners, rng, limit
+        self._active, self._demand = active, demand
         self.own_name = endpoint.name
         self._now = endpoint.pump.clock.current_time
         self.methods: BoundedDict[tuple[str, str], _Method] = BoundedDict(_MAX_METHODS)
         """The methods for which a worker has announced slots."""
         self.groups: dict[Hashable, _Group] = {}
-        self._woken = Counter[str]()
-        """The calls that have a worker, and whose tasks have not run yet, by node id."""
+        self._waits: dict[Job, _Wait] = {}
+        self._woken: dict[str, int] = {}
+        """The calls that have a worker, and have not started yet, by node id."""
+        self._checked: tuple[tuple[NodeInfo, ...], set[str]] = (), set()
+        """The latest workers of a woken call, with their ids."""
         self._dials: dict[str, None] = {}
         self._turns = UploadTurns()
         self.shed = 0
         """How many calls were refused."""
         self.is_exported = False
         """Whether the metrics of a node have the statistics of this client."""
-        self._demand, self._on_overload, self._on_wait = demand, on_overload, on_wait
         demand.sources.add(self)
 
     def by_service(self, *, reported: bool = False) -> dict[str, int]:
@@ -191,10 +205,27 @@ class WaitingCalls:
             name, is_reported = group.target.name, group.backlog.reports_to is not None
             found[name[0]] += 0 if is_reported or self.is_exported else len(group.backlog)
             seen[name] = is_reported or seen.get(name, False)
-        for count, target in self._unsent.items():
-            if not seen.get(target.name, True):
-                found[target.name[0]] += count()
+        for stage in self._client.stages:
+            if not seen.get(stage.target.name, True):
+                found[stage.target.name[0]] += stage.unsent()
         return found
+
+    def by_reason(self) -> dict[str, int]:
+        """Return why calls wait, and why batches do not take further items."""
+        found = Counter[str]()
+        for group in self.groups.values():
+            found[self._explain(group).reason.value] += len(group.backlog)
+        for farm in {stage.farm: None for stage in self._client.stages}:
+            if farm.held_by is not None:
+                found[farm.held_by.value] += farm.unread
+        return dict(+found)
+
+    def _explain(self, group: _Group) -> Explanation:
+        if group.need is not Need.SLOT:
+            return Explanation(WaitReason.NO_WORKER if group.need is Need.WORKER else WaitReason.LOAD_LIMIT)
+        workers = [(node, self.reach(group.target, node)) for node in self._client.workers_of(group.target)]
+        pause_of = partial(self._client.watch.pause_of, group.target)
+        return explain(group.backlog, workers, pause_of, has_failed=group.has_retries)
 
     @property
     def for_room(self) -> int:
@@ -228,7 +259,7 @@ class WaitingCalls:
         """Return whether a node is still connected, but takes no new calls."""
         if self._endpoint.session(node.address, node.name) is None:
             return self._endpoint.is_peer_draining(node.address, node.name)
-        latest = self._find(node.id)
+        latest = self._client.latest(node.id)
         return latest is not None and latest.boot_id == node.boot_id and latest.is_usable and not latest.services
 
     def dial(self, node: NodeInfo) -> bool:
@@ -243,16 +274,18 @@ class WaitingCalls:
         self.on_worker(node)  # first, so that only the next review repeats a dial that has failed
         del self._dials[node.id]
 
+    def _by_age(self) -> list[_Group]:
+        groups = [group for group in self.groups.values() if group.backlog]
+        return groups if len(groups) < 2 else sorted(groups, key=lambda group: group.backlog.first_order())
+
     def on_worker(self, node: NodeInfo) -> None:
         """Let the oldest calls use a worker on which a call has ended."""
-        for backlog in sorted([group.backlog for group in self.groups.values() if group.backlog], key=Backlog.oldest):
-            backlog.on_worker(node)
+        for group in self._by_age():
+            group.backlog.on_worker(node)
 
     def refresh(self) -> None:
         """Follow a change of the workers, or the end of the client."""
-        for group in sorted(
-            [each for each in self.groups.values() if each.backlog], key=lambda one: one.backlog.oldest()
-        ):
+        for group in self._by_age():
             if not self._endpoint.is_closed:
                 group.backlog.refresh()
             self._release_if_stranded(group)
@@ -337,169 +370,196 @@ class WaitingCalls:
         await self._wait(target, body, Need.WORKER)
 
     async def wait_for_limit(self, target: Target, body: bytes, limit: LoadLimit) -> NodeInfo | None:
-        """Wait until a worker is below the limit; see :meth:`wait_for_slot`."""
+        """Wait until a worker is below the limit, and return it; the call must start before its task sleeps again."""
         why = f"every worker for {target.full_name} has {limit.max_in_flight} calls of this client in flight"
         if self.for_room >= limit.max_waiting:
             await trio.lowlevel.checkpoint()
             raise self._refusal(f"{why}, and {limit.max_waiting} wait already; see LoadLimit")
         with trio.move_on_after(limit.max_wait):
-            grant = await self._wait(target, body, Need.LIMIT)
-            return grant.node if isinstance(grant, Grant) else None
+            return await self._wait(target, body, Need.LIMIT)
         raise self._refusal(f"{why}, and none has ended within {limit.max_wait:g} s; see LoadLimit")
 
-    async def wait_for_slot(self, request: Request, preferred: NodeInfo | None) -> Grant | None:
-        """Wait for a slot. The call must start before its task sleeps again. A checkpoint.
-
-        Returns:
-            None if no worker can be reached, or the deadline has passed.
-
-        Raises:
-            ResourceExhausted: too many calls wait, or this one has waited too long or would be late; nothing was sent.
-        """
-        target, limit = request.target, self.limit
-        why = f"no worker for {target.full_name} has a free slot"
-        timeout, setting = self.methods[target.name].rule.queue_timeout, "queue_timeout"
-        if limit is not None and self.for_room >= max(limit.max_waiting, 1):
-            if self.for_room >= limit.max_waiting + self._unused_room(request, limit):
+    async def _wait(self, target: Target, body: bytes, need: Need) -> NodeInfo | None:
+        job: Attempt[NodeInfo] = Attempt(target, body, inf, self._now())
+        self._queue(job, need)
+        try:
+            if not job.is_in_flight:
                 await trio.lowlevel.checkpoint()
-                raise self._refusal(f"{why}, and {self.for_room} calls wait already; see LoadLimit")
+            await job.wait_for_start()
+        except BaseException:
+            job.cancel()
+            raise
+        return self._forget(job)
+
+    def add(self, job: Attempt[NodeInfo], preferred: NodeInfo | None) -> None:
+        """Let a call wait for a slot, and start it then.
+
+        It is handed back without a peer if no worker can be reached, or its deadline has passed. It has an ``error``
+        then if too many calls wait, or if it has waited too long or would be late.
+        """
+        limit, timeout, setting = self.limit, self.methods[job.target.name].rule.queue_timeout, "queue_timeout"
+        if limit is not None and self.for_room >= max(limit.max_waiting, 1):
+            if self.for_room >= limit.max_waiting + self._unused_room(job, limit):
+                job.error = self._no_slot(job, f", and {self.for_room} calls wait already; see LoadLimit")
+                return
             timeout, setting = _TIME_TO_ASK, "LoadLimit"
         if limit is not None and limit.max_wait < timeout:
             timeout, setting = limit.max_wait, "LoadLimit"
-        with trio.move_on_at(min(trio.current_time() + max(timeout, _TIME_TO_ASK), request.deadline)):
-            while (grant := await self._wait_unless_late(request, preferred)) is not None:
-                if self._still_holds(grant, request):
-                    break
-                self._pass_on(grant)
-            return grant
-        if trio.current_time() >= request.deadline:
-            return None
-        self._on_overload(target)
-        raise self._refusal(f"{why} after {timeout:g} s ({setting})")
+        self._queue(job, Need.SLOT, preferred)
+        if (until := min(job.begun + max(timeout, _TIME_TO_ASK), job.deadline)) != inf and job in self._waits:
+            self._waits[job].timer = self._endpoint.expiries.add(until, partial(self._time_out, job, timeout, setting))
 
-    async def _wait_unless_late(self, request: Request, preferred: NodeInfo | None) -> Grant | None:
-        target, wait = request.target, partial(self._wait, request.target, request.body, Need.SLOT, request, preferred)
-        outcome = await wait()
-        if isinstance(outcome, float) and self._on_overload(target):  # it may have been late because of a pause
-            outcome = await wait()
-        if isinstance(outcome, Grant | None):
-            return outcome
-        raise self._too_late(target, outcome, request.deadline)
-
-    def _still_holds(self, grant: Grant, request: Request) -> bool:
-        """Return whether a woken call may use its node, which may have failed a job or got its one trial since."""
-        avoided = request.state.avoided
-        return self.is_draining(grant.node) or any(
-            node.id == grant.node.id
-            for since in (self._now(), -inf)  # a retry may have waited for long
-            for node in self._candidates(request.target, request.body, avoided, degraded=True, since=since)
-        )
-
-    def _unused_room(self, request: Request, limit: LoadLimit) -> int:
+    def _unused_room(self, job: Attempt[NodeInfo], limit: LoadLimit) -> int:
         """Return how many calls may only be waiting for an offer to arrive, as those with large arguments do."""
         return sum(
             max(min(slots.room, limit.max_in_flight) - slots.in_flight, 0)
-            for node in self._candidates(request.target, request.body, (), degraded=True)
-            if isinstance(slots := self.reach(request.target, node), RemoteSlots)
+            for node in self._client.askable(job.target, job.body, (), degraded=True)
+            if isinstance(slots := self.reach(job.target, node), RemoteSlots)
         )
 
     def _refusal(self, message: str) -> ResourceExhausted:
         self.shed += 1
         return ResourceExhausted(message, never_ran=True)
 
-    async def _wait(
-        self, target: Target, body: bytes, need: Need, request: Request | None = None, preferred: NodeInfo | None = None
-    ) -> Grant | float | None:
-        """Queue a call, and return what ``QueuedCall.wake`` gets."""
-        order, deadline = (next_order(), inf) if request is None else (request.order, request.deadline)
-        avoided = () if request is None else tuple(sorted(request.state.avoided))
-        is_patient = request is not None and self._is_patient(deadline)
-        is_nested = request is not None and served_call.get() is not None
-        key = (
-            target.contracted,
-            count_arguments(body),
-            target.where,
-            target.node,
-            need,
-            avoided,
-            is_patient,
-            is_nested,
-        )
-        if key not in self.groups:
+    def _no_slot(self, job: Attempt[NodeInfo], detail: str) -> ResourceExhausted:
+        return self._refusal(f"no worker for {job.target.full_name} has a free slot{detail}")
+
+    def _queue(self, job: Attempt[NodeInfo], need: Need, preferred: NodeInfo | None = None) -> None:
+        target, now, for_slot = job.target, self._now(), need is Need.SLOT
+        avoided = () if job.request is None else tuple(sorted(job.request.state.avoided))
+        flags = for_slot and job.deadline - now > PATIENT_AFTER, for_slot and served_call.get() is not None
+        key = target.contracted, count_arguments(job.body), target.where, target.node, need, avoided, flags
+        if (group := self.groups.get(key)) is None:
             # A busy machine often stalls. If it offers a slot all the same, that is better than waiting.
-            usable = partial(self._candidates, target, body, avoided, degraded=need is Need.SLOT, since=self._now())
-            self._open(key, _Group(self, target.changed(on_attempt=None), need, usable))
-        group, woken, outcomes = self.groups[key], trio.Event(), list[Grant | float | None]()
+            usable = partial(self._client.askable, target, job.body, avoided, degraded=for_slot, since=now)
+            self._open(group := _Group(self, key, target.changed(on_attempt=None), need, usable))
+            (group.is_patient, group.is_nested), group.has_retries = flags, bool(avoided)
         if len(group.backlog) >= MAX_WAITING:
-            raise self._refusal(f"{MAX_WAITING} calls of {target.full_name} wait already; use scatter for more")
-
-        def wake(outcome: Grant | float | None) -> None:
-            if isinstance(outcome, Grant):
-                self._woken[outcome.node.id] += 1
-            outcomes.append(outcome)
-            woken.set()
-
-        admit = None if deadline == inf else partial(self._admit, body, deadline)
-        call = QueuedCall(order, deadline, self._now(), wake, body=body, admit=admit)
-        group.is_patient, group.is_nested, group.has_retries = is_patient, is_nested, bool(avoided)
+            error = self._refusal(f"{MAX_WAITING} calls of {target.full_name} wait already; use scatter for more")
+            self._hand_back(job, error)
+            return
+        self._waits.setdefault(job, _Wait(group, copy_context())).group = group
+        job.is_in_flight, job.leave_queue = True, self._leave
         if preferred is not None:
             group.asked[preferred.id] = preferred
-        try:
-            group.backlog.add(call, preferred)
-            group.backlog.refuse_late(self._now())
-            if len(group.backlog) == 1:
-                self._release_if_stranded(group)
-            await woken.wait()
-            if isinstance(first := outcomes[0], Grant) and first.slots and not 0 < first.slots.cost < REVIEW_INTERVAL:
-                await trio.lowlevel.checkpoint()  # the task of the job that had the slot may yet report a failure
-        except BaseException:
-            group.backlog.remove(call)
-            if outcomes and isinstance(outcomes[0], Grant):
-                self._claim(outcomes[0])
-                self._pass_on(outcomes[0])
-            raise
-        finally:
-            if not group.backlog and self.groups.get(key) is group:
-                self._close(key)
-        if isinstance(outcome := outcomes[0], Grant):
-            self._claim(outcome)
-        return outcome
+        group.backlog.add(job, now, preferred)
+        group.backlog.refuse_late(now)
+        if len(group.backlog) == 1:
+            self._release_if_stranded(group)
 
-    def _admit(self, body: bytes, deadline: float, node: NodeInfo) -> bool:
+    def admits(self, job: Job, node: NodeInfo) -> bool:
         session, now = self._endpoint.session(node.address, node.name), self._now()
-        return session is None or self._turns.admit(session, session.bytes_to_send(body), deadline - now, now)
+        return session is None or self._turns.admit(session, session.bytes_to_send(job.body), job.deadline - now, now)
 
-    def _too_late(self, target: Target, wait: float, deadline: float) -> ResourceExhausted:
+    # --- the end of a wait
+
+    def wake(self, job: Job, outcome: NodeInfo | float | None) -> None:
+        """Act on what a backlog has decided, but only when that has finished its step."""
+        wait, attempt = self._waits[job], cast("Attempt[NodeInfo]", job)
+        if isinstance(outcome, NodeInfo):
+            wait.node, self._woken[outcome.id] = outcome, self._woken.get(outcome.id, 0) + 1
+        if wait.group.need is not Need.SLOT:
+            attempt.hand_back()
+            return
+        settle, after = partial(self._settle_in_context, attempt, outcome), self._endpoint.pump.after_reading
+        if after is not None and job.slots is not None and 0 < job.slots.cost < REVIEW_INTERVAL:
+            after.append(settle)
+        else:  # the task of the job that had the slot may yet report a failure
+            self._endpoint.expiries.soon(settle)
+
+    def _settle_in_context(self, job: Attempt[NodeInfo], outcome: NodeInfo | float | None) -> None:
+        if job.is_in_flight and (wait := self._waits.get(job)) is not None:  # or else it is being cancelled
+            wait.context.copy().run(self._settle, job, wait, outcome)
+
+    def _settle(self, job: Attempt[NodeInfo], wait: _Wait, outcome: NodeInfo | float | None) -> None:
+        if outcome is None or self._endpoint.is_closed:
+            self._hand_back(job)
+        elif isinstance(outcome, NodeInfo) and self._still_holds(job, outcome):
+            wait.group.postpone_report(self._now())
+            self._forget(job)
+            self._client.start_granted(job, outcome)
+        elif isinstance(outcome, NodeInfo) or self._client.watch.on_overload(job.target):  # a pause may have ended
+            node, group = self._unclaim(wait), wait.group
+            job.move(JobState.NEW)
+            if node is not None:
+                self.on_worker(node)
+            self._close_if_empty(group)
+            self._queue(job, Need.SLOT)
+        else:
+            self._hand_back(job, self._too_late(job, outcome))
+
+    def _still_holds(self, job: Attempt[NodeInfo], node: NodeInfo) -> bool:
+        """Return whether a woken call may use its node, which may have failed a job or got its one trial since."""
+        avoided = () if job.request is None else job.request.state.avoided
+        for since in (self._now(), -inf):  # a retry may have waited for long
+            nodes = self._client.askable(job.target, job.body, avoided, degraded=True, since=since)
+            if nodes is not self._checked[0]:
+                self._checked = nodes, {each.id for each in nodes}
+            if node.id in self._checked[1]:
+                return True
+        return self.is_draining(node)
+
+    def _time_out(self, job: Attempt[NodeInfo], timeout: float, setting: str) -> None:
+        if self._now() >= job.deadline or not job.is_in_flight:
+            self._hand_back(job)
+        else:
+            self._client.watch.on_overload(job.target)
+            self._hand_back(job, self._no_slot(job, f" after {timeout:g} s ({setting})"))
+
+    def _too_late(self, job: Attempt[NodeInfo], wait: float) -> ResourceExhausted:
         return self._refusal(
-            f"the workers of {target.full_name} are overloaded: after about {wait:.2f} s of waiting for a slot, "
-            f"the call may not end in the {deadline - self._now():.2f} s that it has left. A caller's timeout "
+            f"the workers of {job.target.full_name} are overloaded: after about {wait:.2f} s of waiting for a slot, "
+            f"the call may not end in the {job.deadline - self._now():.2f} s that it has left. A caller's timeout "
             "includes that wait; @rpc(timeout=) limits only the handler"
         )
 
-    def _claim(self, grant: Grant) -> None:
-        self._woken[grant.node.id] -= 1
-        if not self._woken[grant.node.id]:
-            del self._woken[grant.node.id]
+    def _hand_back(self, job: Attempt[NodeInfo], error: ResourceExhausted | None = None) -> None:
+        job.error = error
+        job.end(error)
+        job.hand_back()
 
-    def _pass_on(self, grant: Grant) -> None:
-        if grant.slots is not None:
-            grant.slots.release(declines=True)
-        self.on_worker(grant.node)
+    def _leave(self, job: Attempt[NodeInfo]) -> None:
+        """Take out a call that will not start, and pass on what it has got."""
+        if job.state is JobState.WAITING:
+            self._waits[job].group.backlog.remove(job)
+        node = self._forget(job)
+        job.move(JobState.DONE)
+        if node is not None:
+            self.on_worker(node)
 
-    def _open(self, key: Hashable, group: _Group) -> None:
-        self.groups[key] = group
+    def _forget(self, job: Attempt[NodeInfo]) -> NodeInfo | None:
+        """Drop what the queue has kept for a call, and return the worker that this has got."""
+        wait, job.leave_queue = self._waits.pop(job), None
+        if wait.timer is not None:
+            withdraw(wait.timer)
+        self._close_if_empty(wait.group)
+        return self._unclaim(wait)
+
+    def _unclaim(self, wait: _Wait) -> NodeInfo | None:
+        node, wait.node = wait.node, None
+        if node is not None and (count := self._woken.pop(node.id)) > 1:
+            self._woken[node.id] = count - 1
+        return node
+
+    # --- groups
+
+    def _open(self, group: _Group) -> None:
+        self.groups[group.key] = group
         self._demand.on_wait()
         self._listeners[self.refresh] = self._endpoint.on_close[self.refresh] = None
         if group.method is not None:
+            group.postpone_report(self._now())
             group.timer = self._endpoint.expiries.add(self._now() + REVIEW_INTERVAL, partial(self._review, group))
 
-    def _close(self, key: Hashable) -> None:
-        group = self.groups.pop(key)
+    def _close_if_empty(self, group: _Group) -> None:
+        if group.backlog or self.groups.get(group.key) is not group:
+            return
+        del self.groups[group.key]
         if group.timer is not None:
             withdraw(group.timer)
         if group.method is not None:
             group.method.policy.on_empty(self._now())
-        group.close()
+        group.usable = tuple  # frees the arguments of the first call without the garbage collector
         if not self.groups:
             self._listeners.pop(self.refresh, None)
             del self._endpoint.on_close[self.refresh]
@@ -507,12 +567,16 @@ class WaitingCalls:
     def _review(self, group: _Group) -> None:
         name, now = group.target.name, self._now()
         first = next(each for each in self.groups.values() if each.target.name == name and each.need is Need.SLOT)
-        unsent = sum([count() for count, target in self._unsent.items() if target.name == name and group is first])
+        unsent = sum([each.unsent() for each in self._client.stages if each.target.name == name and group is first])
         if group.backlog and (oldest := group.backlog.oldest()).deadline != inf:
-            self._on_wait(group.target, now - (oldest.waits_since or now), oldest.deadline - now)
+            self._client.watch.on_wait(group.target, now - (oldest.waits_since or now), oldest.deadline - now)
         pause = group.backlog.review(now, unsent)
+        if group.backlog and group.method is not None and now >= group.method.report_at:
+            count, why = len(group.backlog) + unsent, self._explain(group)
+            group.method.report_at = now + report_stall(count, group.target.full_name, why)
         self._release_if_stranded(group)
-        group.timer = self._endpoint.expiries.add(now + pause, partial(self._review, group))
+        if self.groups.get(group.key) is group:
+            group.timer = self._endpoint.expiries.add(now + pause, partial(self._review, group))
 
     def _release_if_stranded(self, group: _Group) -> None:
         backlog = group.backlog
@@ -529,5 +593,5 @@ class WaitingCalls:
             if any(self._endpoint.session(node.address, node.name) for node in draining):
                 return  # gossip has overtaken its GOAWAY
             while draining and backlog:
-                backlog.grant(Grant(min(draining, key=self.in_flight)))
+                backlog.grant(min(draining, key=self.in_flight))
             backlog.release_all()

@@ -36,7 +36,7 @@ from rpcnet.events import NodeInfo
 from rpcnet.service import Shape
 
 from .attempt import Attempt
-from .job_places import JobPlaces
+from .job_places import JobPlaces, place_of
 from .silence import TICK, Silence
 from .targets import Request, Target
 
@@ -167,6 +167,16 @@ class Watch:
         """Return the nodes for whose slots a failed job waits. Of all ejections, only a breaker's apply."""
         nodes = self.ejections.usable(ALL_METHODS, nodes, Tie.STRICT_KEY)
         return self.places_of(target).for_retry(nodes, tried, since, self._now(), is_last=is_last)
+
+    def pause_of(self, target: Target, node: NodeInfo) -> float | None:
+        """Return the seconds until an ejected node gets a trial; None if it is not ejected."""
+        method = self._method(target)
+        ejection = self.ejections.get(node, method.name) or self.ejections.get(node, ALL_METHODS)
+        if ejection is None:
+            return None
+        place = None if method.places is None else method.places.judge.failing.get(place_of(node))
+        due = ejection.due if ejection.is_timed or place is None else place.run.resumes_at
+        return max(due - self._now(), 0.0)
 
     def _judge_job(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, error: StatusError) -> None:
         places, now = self.places_of(attempt.target), self._now()

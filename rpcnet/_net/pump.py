@@ -165,6 +165,8 @@ class PortPump(Corkable):
         """Tells the time as ``trio.current_time`` does, three times as fast."""
         self.now: float = self.clock.current_time()
         """When the current turn of reading began, or the last one, in Trio time."""
+        self.after_reading: list[Callable[[], None]] | None = None
+        """While a burst is read: functions to call at its end, so that their output shares its flush."""
         self.on_calls: Callable[[], None] | None = None
         """Called by the pump's own reader after a burst: the RPC server wakes a task, which may take the role."""
         self.answer_health: Callable[[bytes], bytes | None] = lambda _: None
@@ -270,12 +272,17 @@ class PortPump(Corkable):
     def read_burst(self) -> None:
         """Read and deliver waiting datagrams, up to a limit that adapts."""
         self.now = now = self.clock.current_time()
+        after: list[Callable[[], None]] = []
+        self.after_reading = after
         if self._quic.read_open(now) or self._is_crowded:
             self._read_others(now)
         if self._on_refused is not None:
             for address in self._port.refused():
                 self._on_refused(address, now)
         self._quic.settle(now)
+        self.after_reading = None
+        for function in after:
+            function()
 
     def _read_others(self, now: float) -> None:
         receive, quic_receive, held = self._quic.reader(now), self._quic.receive, self._quic.held

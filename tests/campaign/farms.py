@@ -4,6 +4,7 @@ Up to half of the nodes raise or hang, from the start or later, and some are rep
 
 * the batch ends, each result is right, and no job succeeds twice;
 * no job runs more often than ``max_attempts``, or twice if it is not idempotent;
+* callers, nodes and handlers agree on the number of running jobs;
 * nodes that raise cost at most 1 % of the good idempotent jobs;
 * a node that hangs gets only single trial jobs from a caller whose jobs have timed out there.
 
@@ -21,6 +22,7 @@ from typing import Any
 import trio
 
 import rpcnet
+from campaign import job_counts
 from campaign.seeds import chosen_seeds
 from rpcnet.testing import SimulatedCluster, run
 
@@ -48,6 +50,7 @@ class Farm:
         self.corrupt = set(rng.choice([*mixed, *mixed, range(JOBS)]))
         self.runs, self.successes = Counter[int](), Counter[int]()
         self.hanging, self.timed_out = Counter[tuple[str, int]](), Counter[tuple[str, int]]()
+        self.running = Counter[str]()
         self.outcomes: dict[int, object] = {}
         self.violations: list[str] = []
         self.rng, self.began, self.took = rng, 0.0, 0.0
@@ -77,7 +80,11 @@ class Farm:
         class Worker:
             @rpcnet.rpc(idempotent=farm.is_idempotent, concurrency=farm.slots[name], timeout=2 * farm.work)
             async def square(self, job: int) -> int:
-                return await farm.run_job(name, job)
+                farm.running[name] += 1
+                try:
+                    return await farm.run_job(name, job)
+                finally:
+                    farm.running[name] -= 1
 
         return Worker()
 
@@ -92,6 +99,7 @@ class Farm:
             raise OSError("a package is missing" if is_broken else "a corrupt input")
         await trio.sleep(self.seconds[job])
         self.successes[job] += 1
+        job_counts.current[-1].check("Worker", self.running[node], all_are_awaited=not self.hangs)
         return job * job
 
     async def hang(self, pair: tuple[str, int]) -> None:
@@ -145,7 +153,8 @@ class Farm:
 def play(seed: int) -> Farm:
     """Run the farm of a seed, and return it with its violations. A batch that hangs fails the simulation."""
     farm = Farm(seed)
-    run(farm.scenario, seed=seed, limit=10_000, max_trace_entries=100, allow_errors=(OSError,))
+    with job_counts.counted_jobs():
+        run(farm.scenario, seed=seed, limit=10_000, max_trace_entries=100, allow_errors=(OSError,))
     attempts = rpcnet.RetryPolicy().max_attempts if farm.is_idempotent else 1
     for job in range(JOBS):
         if farm.successes[job] != (farm.outcomes[job] == job * job) or not 1 <= farm.runs[job] <= attempts:

@@ -25,12 +25,11 @@ from collections.abc import Callable
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-import attrs
-
 from rpcnet._core.calls.bodies import SlotKind, SlotRule
 from rpcnet._core.calls.queue_policy import GRACE, QueuePolicy
 from rpcnet.events import NodeInfo
 
+from .job import Job, JobState
 from .messages import MAX_OFFERS, REFRESH_INTERVAL, Demand, Offer
 from .transfers import SMALL_BYTES, Link
 
@@ -53,21 +52,6 @@ class Reach(enum.Enum):
     """It does not say when it is full."""
 
 
-class Placement(enum.Enum):
-    """How an attempt gets its slot."""
-
-    AT_NODE = enum.auto()
-    """It waits there for a thread or a handler, so only other kinds of slots need a decision."""
-    FULL = enum.auto()
-    """Its node has no room, so it is not sent."""
-    NEEDS_OFFER = enum.auto()
-    """It is too large to be sent before its node has promised a slot."""
-    OFFERED = enum.auto()
-    """Its node keeps a slot for it, and may not have got the call."""
-    TAKEN = enum.auto()
-    """It counts against the room of its node, which may still return it."""
-
-
 class Workers(Protocol):
     """The workers that the calls of one backlog can use."""
 
@@ -83,37 +67,11 @@ class Workers(Protocol):
     def is_at_limit(self, node: NodeInfo) -> bool:
         """Return whether the client's own limit forbids another call."""
 
+    def admits(self, job: Job, node: NodeInfo) -> bool:
+        """Return whether the upload of a call with a deadline may begin, which it then does."""
 
-@attrs.frozen
-class Grant:
-    """The worker for a call."""
-
-    node: NodeInfo
-    slots: RemoteSlots | None = None
-    """Those that have made an offer, which the call must use or decline."""
-    is_early: bool = False
-    """Whether that offer is for a slot that is still busy."""
-
-
-@attrs.define(eq=False)
-class QueuedCall:
-    """A call in a backlog."""
-
-    order: int
-    """Grows with each new call, so that a call that is returned or retried keeps its place."""
-    deadline: float
-    waits_since: float | None
-    wake: Callable[[Grant | float | None], None]
-    """Gets its worker, the expected wait if it is refused, or None if it has to look for workers again."""
-    number: int = 0
-    body: bytes = b""
-    """Its encoded arguments."""
-    admit: Callable[[NodeInfo], bool] | None = None
-    """Returns whether its upload to a node may begin, which it then does."""
-
-    def __lt__(self, other: QueuedCall) -> bool:
-        """Return whether it is older."""
-        return self.order < other.order
+    def wake(self, job: Job, outcome: NodeInfo | float | None) -> None:
+        """Take a call that has left: with its worker, its expected wait if it is late, or None to look again."""
 
 
 class _Pace(NamedTuple):
@@ -155,6 +113,7 @@ class RemoteSlots:
         self.cost: float = 0.0
         """These three are as in the latest offer."""
         self.in_flight: int = 0
+        """The calls that count against the room; see ``Job.move``."""
         self.request_bytes: int = 0
         """The size of the latest call that has got an offer."""
         self.backlogs: dict[Backlog, NodeInfo] = {}
@@ -166,14 +125,12 @@ class RemoteSlots:
         """Whether a call may be sent without an offer."""
         return self.in_flight < self.room and not self.backlogs
 
-    def take(self, *, is_large: bool) -> Placement:
-        """Decide about a call that has no offer. If it has ``TAKEN`` a slot, it must :meth:`release` it."""
-        if self.in_flight >= self.room or self.backlogs:
-            return Placement.FULL
-        if is_large and self.rule.kind is not SlotKind.SHARED:
-            return Placement.NEEDS_OFFER
-        self.in_flight += 1
-        return Placement.TAKEN
+    def take(self, job: Job, *, is_large: bool) -> bool:
+        """Give room to a call without an offer, and return whether there was some. A large job needs an offer."""
+        if self.in_flight >= self.room or self.backlogs or (is_large and self.rule.kind is not SlotKind.SHARED):
+            return False
+        job.move(JobState.RUNNING, self)
+        return True
 
     def on_offer(self, offer: Offer) -> None:
         """Wake the oldest calls, and decline the rest."""
@@ -184,17 +141,18 @@ class RemoteSlots:
         for backlog in list(self.backlogs):
             backlog.check_workers()
         while left and self.backlogs:
-            backlog = min(self.backlogs, key=Backlog.oldest)
-            node = self.backlogs[backlog]
+            backlog = min(self.backlogs, key=Backlog.first_order)
+            node, job = self.backlogs[backlog], backlog.oldest()
             if backlog.workers.is_at_limit(node):
                 backlog.on_worker(node)
-            elif (admit := backlog.oldest().admit) is not None and not admit(node):
+            elif job.deadline != math.inf and not backlog.workers.admits(job, node):
                 backlog.drop(node.id)
             else:
-                self.in_flight += 1
-                self.request_bytes = len(backlog.oldest().body)
+                self.request_bytes = len(job.body)
                 left -= 1
-                backlog.grant(Grant(node, self, is_early=left < early))
+                backlog.remove(job)
+                job.move(JobState.EARLY if left < early else JobState.OFFERED, self)
+                backlog.workers.wake(job, node)
         has_large = self.request_bytes > SMALL_BYTES or any(each.large_bodies() for each in self.backlogs)
         if left or has_large or (self._told.wanted and not self.backlogs):
             self.tell(declined=left)
@@ -204,12 +162,6 @@ class RemoteSlots:
         if not self._told.wanted:
             self._told = Demand(1)
             self._send(self._told)
-
-    def release(self, *, declines: bool = False) -> None:
-        """End a call; ``declines`` says that it had an offer, and was not sent."""
-        self.in_flight -= 1
-        if declines:
-            self.tell(declined=1)
 
     def tell(self, *, declined: int = 0, refused: int = 0, repeats: bool = False) -> None:
         """Send the demand if it has changed."""
@@ -239,9 +191,10 @@ class Backlog:
     def __init__(self, workers: Workers, rng: Random, policy: QueuePolicy | None) -> None:
         self.workers: Workers = workers
         self._rng, self._policy = rng, policy
-        self._calls: dict[QueuedCall, None] = {}
-        self._heap: list[QueuedCall] = []
-        """Also has calls that have left."""
+        self._calls: dict[int, Job] = {}
+        """By their order."""
+        self._heap: list[int] = []
+        """Also has the orders of calls that have left."""
         self._nodes: tuple[NodeInfo, ...] = ()
         self._considered: dict[str, tuple[NodeInfo, RemoteSlots | Reach]] = {}
         self._asked: dict[RemoteSlots, None] = {}
@@ -271,18 +224,19 @@ class Backlog:
 
     # --- calls
 
-    def add(self, call: QueuedCall, preferred: NodeInfo | None = None) -> None:
+    def add(self, call: Job, now: float, preferred: NodeInfo | None = None) -> None:
         """Queue a call, with the worker to ask first."""
-        self._calls[call] = None
-        heapq.heappush(self._heap, call)
+        self._calls[call.order], call.waits_since = call, now
+        call.move(JobState.WAITING)
+        heapq.heappush(self._heap, call.order)
         if call.deadline != math.inf:
             self._with_deadline += 1
-            self._best_pace.period = GRACE * (call.deadline - (call.waits_since or 0.0))
+            self._best_pace.period = GRACE * (call.deadline - now)
         if not self.wanted:
             self._nodes = self.workers.usable()
         if preferred is not None and not any(node is preferred for node in self._nodes):
             preferred = None
-        if self.wanted < min(len(self), MAX_OFFERS):
+        if self.wanted < min(len(self._calls), MAX_OFFERS):
             self.wanted = 2 * self.wanted or 1
             for slots in self._asked:
                 slots.tell()
@@ -291,54 +245,60 @@ class Backlog:
         self._quick_width = len(self._considered) + _QUICK_WIDTH
         self._widen(len(self._nodes) if self._policy is None else len(self._considered) + (0 if preferred else 2))
 
-    def remove(self, call: QueuedCall) -> None:
-        """Take a call out of the queue, if it is still there."""
-        if call not in self._calls:
-            return
-        del self._calls[call]
-        call.admit, call.body = None, b""  # the heap may keep the call
+    def remove(self, call: Job) -> None:
+        """Take a call out of the queue."""
+        del self._calls[call.order]
+        call.move(JobState.NEW)
         self._with_deadline -= call.deadline != math.inf
-        if len(self._heap) > 2 * len(self):
+        if len(self._heap) > 2 * len(self._calls):
             self._heap = sorted(self._calls)
         if not self._calls:
             self.wanted = self.reported = 0
             for node_id in reversed(list(self._considered)):
                 self.drop(node_id)
 
-    def oldest(self) -> QueuedCall:
-        """Return the next call; there must be one."""
+    def first_order(self) -> int:
+        """Return the order of the next call; there must be one."""
         while self._heap[0] not in self._calls:
             heapq.heappop(self._heap)
         return self._heap[0]
 
+    def oldest(self) -> Job:
+        """Return that call."""
+        return self._calls[self.first_order()]
+
+    def _in_order(self) -> list[Job]:
+        return [self._calls[order] for order in sorted(self._calls)]
+
     def large_bodies(self) -> list[bytes]:
         """Return the arguments of the oldest and the newest call, which stand for all, unless they are small."""
-        calls = (self.oldest(), next(reversed(self._calls))) if self._calls else ()
+        calls = (self.oldest(), next(reversed(self._calls.values()))) if self._calls else ()
         return [call.body for call in calls if len(call.body) > SMALL_BYTES]
 
     def count_leading_small(self, most: int) -> int:
         """Return how many small calls were queued before the first large one, up to a limit."""
         if not self._calls or len(self.oldest().body) > SMALL_BYTES:
             return 0
-        return len(list(takewhile(lambda call: len(call.body) <= SMALL_BYTES, islice(self._calls, most))))
+        return len(list(takewhile(lambda call: len(call.body) <= SMALL_BYTES, islice(self._calls.values(), most))))
 
-    def grant(self, grant: Grant) -> None:
-        """Give a worker to the oldest call."""
-        call = self.oldest()
-        self.remove(call)
-        call.wake(grant)
+    def grant(self, node: NodeInfo) -> None:
+        """Give the oldest call a worker that has made no offer."""
+        self._wake(self.oldest(), node)
 
     def release_all(self) -> None:
         """Let all calls look for workers again."""
-        for call in sorted(self._calls):
-            self.remove(call)
-            call.wake(None)
+        for call in self._in_order():
+            self._wake(call, None)
+
+    def _wake(self, call: Job, outcome: NodeInfo | float | None) -> None:
+        self.remove(call)
+        self.workers.wake(call, outcome)
 
     # --- workers
 
     def check_workers(self) -> None:
         """Notice that a worker must no longer be used, before its offer is."""
-        if self.workers.usable() != self._nodes:
+        if (nodes := self.workers.usable()) is not self._nodes and nodes != self._nodes:
             self.refresh()
 
     def refresh(self) -> None:
@@ -408,7 +368,7 @@ class Backlog:
             for node, reach in self._direct.values()
             if (reach is Reach.UNLIMITED or in_flight(node) < share) and not self.workers.is_at_limit(node)
         ]:
-            self.grant(Grant(min(free, key=in_flight)))
+            self.grant(min(free, key=in_flight))
 
     # --- time
 
@@ -446,8 +406,7 @@ class Backlog:
         servers = max(servers + sum([self.workers.in_flight(node) for node, _ in self._direct.values()]), 1)
         _, servers, cost = self._best_pace.including(_Pace(servers / cost, servers, cost), now)
         policy.assume(servers, cost, now)
-        late = policy.review(sorted(self._calls), [(0, now - cost * (n + 1) / servers) for n in range(servers)], now)
+        late = policy.review(self._in_order(), [(0, now - cost * (n + 1) / servers) for n in range(servers)], now)
         for call, wait in late.items():
-            self.remove(call)
-            call.wake(wait)
+            self._wake(call, wait)
         measured[0].tell(refused=len(late))

@@ -18,7 +18,7 @@ Loaded = Mapping[str, LoadedStatistics]
 """By method."""
 ClientCounts = Mapping[str, Any]
 """The fields of ``ClientStatistics`` as plain data; empty for a process without a client."""
-_BY_SERVICE = ("waiting_calls", "reported_calls")
+_BY_KEY = ("waiting_calls", "reported_calls", "waiting_reasons")
 _CLIENT_TOTALS = ("calls", "retries", "failures", "hedges", "hedges_won", "ejections", "shed", "cold")
 
 
@@ -79,5 +79,5 @@ def total_client(running: Iterable[ClientCounts], ended: Iterable[ClientCounts])
         "per_node": per_node,
         "ejected": tuple(dict.fromkeys(node_id for part in running for node_id in part["ejected"])),
         "avoided": tuple(dict.fromkeys(tuple(each) for part in running for each in part.get("avoided", ()))),
-        **{name: dict(sum((Counter(part.get(name, {})) for part in running), Counter[str]())) for name in _BY_SERVICE},
+        **{name: dict(sum((Counter(part.get(name, {})) for part in running), Counter[str]())) for name in _BY_KEY},
     }

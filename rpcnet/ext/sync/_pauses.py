@@ -28,7 +28,10 @@ class PausingClock(trio.abc.Clock):
 
     def current_time(self) -> float:
         """Return the time. Only for the thread of the run."""
-        now, paused = self._reading = self._read()
+        (before, paused), now = self._reading, perf_counter()
+        if now - before >= _SHORTEST_PAUSE:
+            paused += now - before - _TICK
+        self._reading = now, paused
         return now - paused
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
@@ -37,8 +40,5 @@ class PausingClock(trio.abc.Clock):
 
     def paused(self) -> float:
         """Return the seconds that were left out so far. For any thread, even if it wakes before the run."""
-        return self._read()[1]
-
-    def _read(self) -> tuple[float, float]:
         (before, paused), now = self._reading, perf_counter()
-        return now, paused if now - before < _SHORTEST_PAUSE else paused + now - before - _TICK
+        return paused if now - before < _SHORTEST_PAUSE else paused + now - before - _TICK

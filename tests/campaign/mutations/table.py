@@ -275,9 +275,9 @@ MUTATIONS: tuple[Mutation, ...] = (
     ),
     Mutation(
         name="unused offer not declined",
-        file="rpcnet/_clients/attempt.py",
-        text="slots.release(declines=error is not None and self.placement is Placement.OFFERED)",
-        replacement="slots.release()",
+        file="rpcnet/_core/scheduling/job.py",
+        text="before.tell(declined=1)",
+        replacement="pass",
         why="a slot stays idle after the call that it was offered to is cancelled",
         workload="slots",
     ),

@@ -11,7 +11,9 @@ import attrs
 
 from rpcnet._core.calls.bodies import SlotKind, SlotRule
 from rpcnet._core.calls.queue_policy import QueuePolicy
-from rpcnet._core.scheduling.backlog import REVIEW_INTERVAL, Backlog, Grant, QueuedCall, Reach, RemoteSlots
+from rpcnet._core.scheduling.backlog import REVIEW_INTERVAL, Backlog, Reach, RemoteSlots
+from rpcnet._core.scheduling.job import Job as Record
+from rpcnet._core.scheduling.job import JobState
 from rpcnet._core.scheduling.slots import Capacity, SlotScheduler, Verdict
 from rpcnet._core.scheduling.transfers import Path, Throughput
 from rpcnet.events import NodeInfo, NodeState
@@ -21,6 +23,12 @@ def info(name):
     return NodeInfo(id=name, name=name, address="127.0.0.1:1", boot_id=1, incarnation=0, state=NodeState.ALIVE)
 
 
+def record(order, body=b"", deadline=math.inf):
+    made = Record()
+    made.order, made.body, made.deadline = order, body, deadline
+    return made
+
+
 @attrs.define(eq=False)
 class Job:
     made_at: float
@@ -28,7 +36,7 @@ class Job:
     order: int
     deadline: float = math.inf
     link: object = None
-    queued: object = None
+    record: object = None
     starts: int = 0
     ended_at: float = math.inf
     outcome: str = ""
@@ -171,6 +179,9 @@ class Caller(Process):
     def is_at_limit(self, node):
         return self.active[node.id] >= self.limit
 
+    def admits(self, record, node):
+        return True
+
     def link(self, node):
         if node.id not in self.links:
             worker = self.farm.workers[node.id]
@@ -183,40 +194,40 @@ class Caller(Process):
         return None if self.backlog or not self.usable() else self.farm.rng.choice(self.usable())
 
     def call(self, job):
-        node = self.choose()
+        node, job.record = self.choose(), record(job.order, deadline=job.deadline)
         if node is not None and self.link(node).slots.has_room and not self.is_at_limit(node):
-            self.link(node).slots.take(is_large=False)
-            self.wake(job, Grant(node))
+            self.link(node).slots.take(job.record, is_large=False)
+            self.wake(job.record, node)
         else:
             self.wait(job)
 
     def wait(self, job):
         if not self.backlog:
             self.policy.on_empty(self.farm.now)
-        job.queued = QueuedCall(job.order, job.deadline, self.farm.now, partial(self.wake, job))
-        self.backlog.add(job.queued, self.choose())
+        self.backlog.add(job.record, self.farm.now, self.choose())
         self.backlog.refuse_late(self.farm.now)
         if not self.has_timer:
             self.has_timer = True
             self.farm.after(REVIEW_INTERVAL, self, self.on_timer)
 
     def cancel(self, job):
-        if job.queued is not None:
-            self.backlog.remove(job.queued)
+        if job.record is not None and job.record.state is JobState.WAITING:
+            self.backlog.remove(job.record)
             job.outcome = "cancelled"
 
-    def wake(self, job, grant):
-        job.queued = None
-        if not isinstance(grant, Grant):
+    def wake(self, record, node):
+        job = self.farm.jobs[record.order]
+        if not isinstance(node, NodeInfo):
             job.outcome, job.ended_at = "refused", self.farm.now
             return
-        job.link = self.link(grant.node)
-        self.active[grant.node.id] += 1
-        assert self.active[grant.node.id] <= self.limit
+        job.link = self.link(node)
+        record.move(JobState.RUNNING, record.slots)
+        self.active[node.id] += 1
+        assert self.active[node.id] <= self.limit
         self.farm.send(job.link.worker, job.link.worker.on_call, job)
 
     def release(self, job):
-        job.link.slots.release()
+        job.record.move(JobState.DONE)
         self.active[job.link.worker.info.id] -= 1
         self.backlog.on_worker(job.link.worker.info)
 

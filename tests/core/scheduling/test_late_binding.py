@@ -132,7 +132,7 @@ def test_faults_lose_no_slot_and_no_waiting_job(seed):
 
     assert max(job.starts for job in farm.jobs) == 1
     for job in (job for caller in callers if caller.is_alive for job in caller.jobs):
-        assert job.outcome or (job.queued is None and not job.link.worker.is_alive)
+        assert job.outcome or (job.record.slots is not None and not job.link.worker.is_alive)
     workers = [farm.workers[node.id] for node in farm.usable]
     assert not any(worker.scheduler.is_contended for worker in workers)
     for _ in range(sum(worker.slots for worker in workers)):

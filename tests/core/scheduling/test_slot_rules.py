@@ -7,7 +7,7 @@ from random import Random
 import attrs
 import cbor2
 import pytest
-from _farm_model import Link, info, remote_slots
+from _farm_model import Link, info, record, remote_slots
 
 from rpcnet import ConfigError, LoadLimit, ProtocolError
 from rpcnet._core.balancing.resilience import RetryBudget, RetryPolicy, RetryState
@@ -15,7 +15,8 @@ from rpcnet._core.calls.bodies import Hello, MethodEntry, ServiceEntry, SlotKind
 from rpcnet._core.calls.calls import RETURNED, Returned, status_error_of
 from rpcnet._core.calls.framing import Frame, FrameKind, FrameReader
 from rpcnet._core.calls.queue_policy import QueuePolicy
-from rpcnet._core.scheduling.backlog import Backlog, QueuedCall, Reach
+from rpcnet._core.scheduling.backlog import Backlog, Reach
+from rpcnet._core.scheduling.job import JobState
 from rpcnet._core.scheduling.messages import Demand, Offer, decode_demand, decode_offer, encode_demand, encode_offer
 from rpcnet._core.scheduling.slots import UPLOAD_TIMEOUT, Capacity, SlotScheduler, Verdict
 
@@ -97,6 +98,7 @@ class Workers:
     limit: float = math.inf
     active: Counter = attrs.Factory(Counter)
     woken: list = attrs.Factory(list)
+    latest: object = None
 
     def usable(self):
         return tuple(map(info, self.reaches))
@@ -110,15 +112,15 @@ class Workers:
     def is_at_limit(self, node):
         return self.active[node.id] >= self.limit
 
+    def wake(self, job, node):
+        self.woken.append((job.order, node and node.id))
+        self.active[node and node.id] += 1
+        self.latest = job
+
     def queue(self, orders, policy=None):
         backlog = Backlog(self, Random(0), policy)
         for order in orders:
-
-            def wake(grant, order=order):
-                self.woken.append((order, grant and grant.node.id))
-                self.active[grant and grant.node.id] += 1
-
-            backlog.add(QueuedCall(order, math.inf, 0, wake), info("gone"))
+            backlog.add(record(order), 0, info("gone"))
         return backlog
 
 
@@ -133,9 +135,7 @@ def test_under_a_load_limit_the_oldest_call_gets_a_freed_or_new_worker():
     workers.reaches = {"b": Reach.UNREACHABLE}
     backlog.refresh()
     assert backlog.is_stranded
-    last = backlog.oldest()
     backlog.release_all()
-    backlog.remove(last)
     assert workers.woken == [(0, "a"), (1, "a"), (2, "b"), (3, None)]
 
 
@@ -162,7 +162,7 @@ def test_clients_on_one_connection_share_offers_by_age_and_decline_the_rest():
     workers.queue([0, 2], QueuePolicy(1))
     slots.on_offer(Offer(5, 5, 5, 0))
     assert [order for order, _ in workers.woken] == [0, 1, 2]
-    slots.release(declines=True)
+    workers.latest.move(JobState.DONE)
     assert told[-2:] == [Demand(0, declined=2), Demand(0, declined=1)]
 
 

@@ -6,12 +6,13 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
-from _farm_model import Caller, Farm, Link, info, remote_slots
+from _farm_model import Caller, Farm, Link, info, record, remote_slots
 
 from rpcnet._core.calls.bodies import SlotKind, SlotRule
 from rpcnet._core.calls.framing import FrameReader
 from rpcnet._core.calls.queue_policy import QueuePolicy
-from rpcnet._core.scheduling.backlog import Backlog, QueuedCall, RemoteSlots
+from rpcnet._core.scheduling.backlog import Backlog, RemoteSlots
+from rpcnet._core.scheduling.job import JobState
 from rpcnet._core.scheduling.messages import Demand, Offer, decode_demand, encode_demand
 from rpcnet._core.scheduling.slots import Capacity, SlotScheduler, Verdict
 from rpcnet._core.scheduling.transfers import Throughput, UploadTurns
@@ -168,32 +169,34 @@ def test_results_on_a_link_that_has_not_been_measured_hold_nothing_back():
     assert offers(scheduler, MANY, 0) == 8
 
 
-def backlog_of(slots):
+def backlog_of(slots, wake=lambda *_: None, admits=None):
     nodes = (info("a"),)
     workers = SimpleNamespace(usable=lambda: nodes, reach=lambda _: slots, is_at_limit=lambda _: False, in_flight=id)
+    workers.wake, workers.admits = wake, admits
     return Backlog(workers, Random(0), QueuePolicy(1))
 
 
 @pytest.mark.parametrize(("seconds", "wanted"), [(1, 1), (0.1, 3), (0.001, 8)])
 def test_a_caller_wants_the_offers_that_its_link_can_soon_use(seconds, wanted):
     told, woken, link = [], [], Link(None, None, 0.001)
-    backlog = backlog_of(slots := remote_slots(SlotRule(SlotKind.CONCURRENCY, 8), told.append, link))
+    slots = remote_slots(SlotRule(SlotKind.CONCURRENCY, 8), told.append, link)
+    backlog = backlog_of(slots, lambda job, _: woken.append(job.state))
     for order in range(8):
-        backlog.add(QueuedCall(order, math.inf, 0, woken.append, body=bytes(MB)))
+        backlog.add(record(order, bytes(MB)), 0)
     assert told == [Demand(1)]
     link.throughput.update(0, 0, 0)
     link.throughput.add(MB, 0)
     link.throughput.update(MB, 0, seconds)
     slots.on_offer(Offer(2, 8, 8, 0, early=1))
     assert told[-1] == Demand(wanted, upload=pytest.approx(seconds))
-    assert [grant.is_early for grant in woken] == [False, True]
+    assert woken == [JobState.OFFERED, JobState.EARLY]
 
 
 def test_a_large_call_does_not_limit_the_offers_for_the_small_ones_before_it():
     told, link = [], Link(None, None, 0.001)
     backlog = backlog_of(slots := remote_slots(SlotRule(SlotKind.CONCURRENCY, 8), told.append, link))
     for order, size in enumerate([1, 1, 1, 1, 1, MB, MB, MB]):
-        backlog.add(QueuedCall(order, math.inf, 0, lambda _: None, body=bytes(size)))
+        backlog.add(record(order, bytes(size)), 0)
     slots.on_offer(Offer(1, 8, 8, 0))
     assert told[-1] == Demand(4 + 1)
     slots.on_offer(Offer(4, 8, 8, 0))
@@ -204,7 +207,7 @@ def test_the_parts_that_a_node_has_take_no_time():
     told, link = [], SimpleNamespace(bytes_to_send=lambda _: 100, throughput=Throughput(rate=10), round_trip=0)
     backlog = backlog_of(RemoteSlots(SlotRule(SlotKind.CONCURRENCY, 8), told.append, link, goes_early=False))
     for order in range(8):
-        backlog.add(QueuedCall(order, math.inf, 0, print, body=bytes(MB)))
+        backlog.add(record(order, bytes(MB)), 0)
     assert told[-1] == Demand(8)
 
 
@@ -295,14 +298,14 @@ def test_the_offer_for_a_waiting_upload_or_a_probe_is_declined():
         slots.probe()
     slots.on_offer(Offer(0, 1, 1, 0))
     assert told == [Demand(1), Demand(0)]
-    backlog = backlog_of(slots)
-    backlog.add(QueuedCall(0, 6, 0, woken.append, body=bytes(MB), admit=lambda _: next(answers)))
+    backlog = backlog_of(slots, lambda _, node: woken.append(node.id), lambda *_: next(answers))
+    backlog.add(record(0, bytes(MB), deadline=6), 0)
     slots.on_offer(Offer(1, 1, 1, 0))
     assert (woken, told[-1]) == ([], Demand(0, declined=1))
     backlog.review(0.1)
     assert told[-1].wanted == 1
     slots.on_offer(Offer(1, 1, 1, 0))
-    assert [grant.node.id for grant in woken] == ["a"]
+    assert woken == ["a"]
 
 
 @pytest.mark.slow

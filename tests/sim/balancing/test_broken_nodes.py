@@ -449,10 +449,17 @@ def test_a_broken_node_does_not_swallow_the_backlog_of_a_farm(attempts):
             with suppress(rpcnet.Internal):
                 await client.stub(Disk, timeout=600).job(seconds)
 
-        async with trio.open_nursery() as nursery:
-            for seconds in [0.05, 0.2, 2] * 20:
-                nursery.start_soon(job, seconds)
-        assert site.disks["n1"].runs <= 10
+        async def runs_of_a_batch():
+            before, begun = site.disks["n1"].runs, trio.current_time()
+            async with trio.open_nursery() as nursery:
+                for seconds in [0.05, 0.2, 2] * 20:
+                    nursery.start_soon(job, seconds)
+            assert trio.current_time() - begun < 1.1 * 45.6 / 2
+            return site.disks["n1"].runs - before
+
+        if attempts > 1:  # until a retry has succeeded, the inputs may be bad. Meanwhile no job fails there twice
+            assert await runs_of_a_batch() <= 60
+        assert await runs_of_a_batch() <= 10
         assert client.statistics().failures == (site.disks["n1"].runs if attempts == 1 else 0)
         assert client.statistics().hedges == 0
 

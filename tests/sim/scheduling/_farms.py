@@ -6,6 +6,9 @@ from collections.abc import AsyncIterator
 import trio
 
 import rpcnet
+from campaign import job_counts
+
+CHECKED_JOBS, METHODS = 200, ("work", "once", "chat")
 
 
 @rpcnet.service
@@ -38,6 +41,8 @@ class Farm:
             try:
                 assert self.running[name, method] <= slots
                 await trio.sleep(seconds * slowness)
+                if self.starts.total() < CHECKED_JOBS:
+                    job_counts.current[-1].check("Jobs", sum([self.running[name, each] for each in METHODS]))
             finally:
                 self.running[name, method] -= 1
             return name

@@ -1,0 +1,104 @@
+"""Why jobs wait at their caller, for ``statistics()`` and the log. docs/troubleshooting.md has the remedies.
+
+The rules of this file:
+
+* A reason is worked out when somebody asks, so it costs a job nothing, and it decides nothing.
+* If a worker seems to have a free slot, the reason is why the jobs do not get that one.
+* A batch that stands beside such a slot is logged. That is a warning, unless the program or other callers cause it.
+"""
+
+from __future__ import annotations
+
+import enum
+import logging
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from rpcnet._core.scheduling.backlog import Backlog, Reach, RemoteSlots
+from rpcnet.events import NodeInfo
+
+log = logging.getLogger("rpcnet.client")
+STALL = 10.0
+"""A batch stands if none of its jobs has started for so many seconds."""
+_LOG_INTERVAL = 60.0
+
+
+class WaitReason(enum.StrEnum):
+    """What keeps a job from starting. If several apply, the first one says most."""
+
+    NO_WORKER = "no_worker"
+    PAUSED = "paused"
+    NO_CONNECTION = "no_connection"
+    NO_PROCESS = "no_process"
+    LOAD_LIMIT = "load_limit"
+    LINK = "link"
+    RETRY = "retry"
+    NO_OFFER = "no_offer"
+    BUSY = "busy"
+    MEMORY = "memory"
+    TIMEOUT = "timeout"
+    WINDOW = "window"
+
+
+_TEXTS = {
+    WaitReason.NO_WORKER: (logging.WARNING, "for a worker, because none is ready"),
+    WaitReason.PAUSED: (logging.WARNING, "for {node}, which pauses for {seconds:.0f} s"),
+    WaitReason.NO_CONNECTION: (logging.WARNING, "for a connection to {node}"),
+    WaitReason.NO_PROCESS: (logging.WARNING, "for {node}, which has no worker process that is ready"),
+    WaitReason.LOAD_LIMIT: (logging.INFO, "for {node}, because of the client's LoadLimit"),
+    WaitReason.LINK: (logging.INFO, "for the link to {node}, or for other callers there"),
+    WaitReason.RETRY: (logging.INFO, "for another node than {node}, because they have failed before"),
+    WaitReason.NO_OFFER: (logging.INFO, "for {node}, whose slots other calls have"),
+    WaitReason.MEMORY: (logging.WARNING, "in scatter, because its items and results have reached its limit in bytes"),
+    WaitReason.TIMEOUT: (logging.INFO, "in scatter, because more calls might not end within their timeout"),
+    WaitReason.WINDOW: (logging.INFO, "in scatter, because of its concurrency or of results that are not read"),
+}
+
+
+class Explanation(NamedTuple):
+    """A reason, with the node that it concerns, and the seconds for which that pauses."""
+
+    reason: WaitReason
+    node: str = ""
+    seconds: float = 0.0
+
+
+def explain(
+    backlog: Backlog,
+    workers: Iterable[tuple[NodeInfo, RemoteSlots | Reach]],
+    pause_of: Callable[[NodeInfo], float | None],
+    *,
+    has_failed: bool,
+) -> Explanation:
+    """Return why the calls of a backlog wait, given all workers of their method, and whether they are retries."""
+    usable = {node.id for node in backlog.workers.usable()}
+
+    def on(node: NodeInfo, slots: RemoteSlots | Reach) -> Explanation:
+        if isinstance(slots, RemoteSlots) and slots.in_flight >= slots.slots:
+            return Explanation(WaitReason.BUSY if slots.slots else WaitReason.NO_PROCESS, node.name)
+        if node.id not in usable and (seconds := pause_of(node)) is not None:
+            return Explanation(WaitReason.PAUSED, node.name, seconds)
+        if slots is Reach.DIALLING:  # in a large cluster, most workers have not been asked
+            return Explanation(WaitReason.NO_CONNECTION, node.name)
+        if node.id not in usable:  # otherwise its version is incompatible
+            return Explanation(WaitReason.RETRY if has_failed else WaitReason.BUSY, node.name)
+        if backlog.workers.is_at_limit(node):
+            return Explanation(WaitReason.LOAD_LIMIT, node.name)
+        if isinstance(slots, Reach):  # a worker of an earlier version has its share
+            return Explanation(WaitReason.BUSY, node.name)
+        return Explanation(WaitReason.LINK if backlog.large_bodies() else WaitReason.NO_OFFER, node.name)
+
+    ranks = list(WaitReason)
+    found = [on(node, slots) for node, slots in workers]
+    return min(found, key=lambda each: ranks.index(each.reason), default=Explanation(WaitReason.NO_WORKER))
+
+
+def report_stall(count: int, method: str, why: Explanation) -> float:
+    """Log why a batch stands, unless it has all slots; return the seconds after which to look again."""
+    if why.reason is WaitReason.BUSY:
+        return STALL
+    level, text = _TEXTS[why.reason]
+    jobs = f"1 job of {method} waits" if count == 1 else f"{count} jobs of {method} wait"
+    fields = {"method": method, "reason": why.reason.value} | ({"peer": why.node} if why.node else {})
+    log.log(level, "%s %s (%s)", jobs, text.format(node=why.node, seconds=why.seconds), why.reason.value, extra=fields)
+    return _LOG_INTERVAL
