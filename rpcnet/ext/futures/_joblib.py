@@ -8,6 +8,8 @@ The rules of this file:
   executor, so the callbacks of each ``Parallel`` have a thread of their own.
 * joblib enlarges its batches until they take 0.2 s from dispatch to result. If the script is the bottleneck, even tiny
   ones wait that long, and it would stay so. So joblib is told how long a batch has run, unless it carries much data.
+* joblib cuts its last jobs into as many as 20 batches for each worker. Those are merged again, to at most one worker's
+  share of the rest, as in a ``map``.
 * As with joblib's own processes, an error or a timeout kills the batches that still run.
 """
 
@@ -80,6 +82,15 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         while isinstance(stale, Queue) and not stale.empty():
             stale.get_nowait()
 
+    def compute_batch_size(self) -> int:
+        size: int = super().compute_batch_size()
+        if isinstance(ready := getattr(self.parallel, "_ready_batches", None), Queue):  # joblib takes its first next
+            with ready.mutex:  # another thread that finds it empty would conclude that there are no further jobs
+                batches = ready.queue
+                if batches and (count := min(len(batches) // self._n_jobs, size // len(batches[0]))) > 1:
+                    batches.appendleft(_MergedBatch([batches.popleft() for _ in range(count)]))
+        return size
+
     def submit(self, func: object, callback: Callback | None = None) -> Future[Any]:
         future = Future[Any]()
         future.add_done_callback(partial(self._hand_over, callback))
@@ -146,3 +157,16 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             batch = self._waiting.popleft()
             self._running[batch[0]] = None
             return batch
+
+
+class _MergedBatch:
+    """Several batches of joblib as one."""
+
+    def __init__(self, batches: list[Any]) -> None:
+        self._batches = batches
+
+    def __len__(self) -> int:
+        return sum(map(len, self._batches))
+
+    def __call__(self) -> list[object]:
+        return [result for batch in self._batches for result in batch()]

@@ -69,6 +69,23 @@ def test_batches_grow_although_they_wait_long_for_the_script(pool):
     assert max(sizes) > 1
 
 
+def test_the_small_last_batches_of_joblib_are_merged(pool):
+    class OfFixedSize(type(pool.joblib_backend())):
+        def batch_completed(self, batch_size, duration):
+            self._effective_batch_size = 20
+
+        def submit(self, func, callback=None):
+            sizes.append(len(func))
+            return super().submit(func, callback)
+
+    sizes = []
+    backend, count = OfFixedSize(submit=pool._submit, dispatcher=pool._dispatcher), 6 + 59  # 6 are sent first
+    assert Parallel(backend=backend)(map(delayed(abs), range(count))) == list(range(count))
+    assert len(sizes) < count / 2
+    assert max(sizes) <= 20
+    assert sizes[-3:] == [1, 1, 1]
+
+
 def test_n_jobs_limits_the_jobs_that_run_concurrently(backend):
     def interval():
         return time.monotonic(), time.sleep(0.05) or time.monotonic()
@@ -97,6 +114,7 @@ def test_a_call_starts_if_joblib_has_changed_its_private_queue(pool, parallel):
     backend, before = pool.joblib_backend(), repr(parallel)
     backend.parallel = parallel
     backend.start_call()
+    assert backend.compute_batch_size() == 1
     assert repr(parallel) == before
 
 
@@ -107,7 +125,7 @@ def test_options_that_only_joblibs_own_processes_have_are_not_ignored(backend, t
     assert "cannot write to its file" in caplog.text
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_grid_search_has_its_serial_result(pool, monkeypatch):
     monkeypatch.setenv("KMP_DUPLICATE_LIB_OK", "True")  # importing scikit-learn sets these two
     monkeypatch.setenv("KMP_INIT_AT_FORK", "FALSE")
@@ -136,7 +154,7 @@ def test_dask_computes_its_serial_result(pool):
     assert worker != os.getpid()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_scipy_finds_its_serial_result(pool):
     optimize = pytest.importorskip("scipy.optimize")
 
