@@ -76,9 +76,11 @@ class Dispatcher:
         cluster: from ``start_workers``.
         workers: how many there are at least.
         idempotent: whether a task may run twice.
+        uses_files: whether long buffers can go to the workers as files, because all are on this machine.
     """
 
-    def __init__(self, cluster: ClusterClient, workers: int, *, idempotent: bool) -> None:
+    def __init__(self, cluster: ClusterClient, workers: int, *, idempotent: bool, uses_files: bool) -> None:
+        self.uses_files = uses_files
         self.workers = workers
         """The most slots that the farm has had."""
         self.broken: Callable[[], BaseException] | None = None
@@ -265,6 +267,7 @@ class Dispatcher:
         if not group.start():
             return
         try:
+            chunk = chunk._replace(tasks=[task.for_sending(in_files=self.uses_files) for task in tasks])
             if refused_by := group.refused_by | tasks[0].refused_by:
                 chunk = chunk._replace(node=self._node_outside(refused_by))
             job = self._call(chunk)
@@ -284,7 +287,7 @@ class Dispatcher:
         group, tasks, node = chunk
         bridge, remote, _ = self._method(node, is_idempotent=self._idempotent and len(tasks) == 1).bind()
         parts = pack([task.arguments for task in tasks], group.limits(self.workers))
-        request = prepare_call(remote, (group.function_parts(), parts), {})
+        request = prepare_call(remote, (group.function_parts(in_files=self.uses_files), parts), {})
         if callable(request):
             return BridgedTask(bridge, remote.name, NEVER, partial(request, None), self._mailbox)
         if group.waiting and type(request) is not bytes:
@@ -343,7 +346,11 @@ class Dispatcher:
         return dict.fromkeys([task.position for task in chunk.tasks], _lost(error, len(chunk.tasks))), []
 
     def _after_failure(self, group: Group, task: Task, node: str, stage: Stage, failure: Failure) -> Task | None:
-        """Return the task to send again, if it has not run and another node may be able to load it."""
+        """Return the task to send again, if it has not run and may be loaded on another node, or without files."""
+        if stage is Stage.OPENING_FILES:  # a task has changed the worker's user, for example
+            log.debug("arrays travel in the calls from now on, because of a worker's %s", failure.summary)
+            self.uses_files = False
+            return task
         if stage not in _LOADING or self._node_outside(group.refused_by | task.refused_by | {node}) is None:
             return None
         if (node, failure.summary) not in self._warned and len(self._warned) < _MAX_WARNINGS:

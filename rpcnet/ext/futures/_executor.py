@@ -83,7 +83,7 @@ class ClusterExecutor(Executor):
             arguments={"grant": grant},
         )
         try:
-            self._dispatcher = Dispatcher(cluster, max_workers or 1, idempotent=idempotent)
+            self._dispatcher = Dispatcher(cluster, max_workers or 1, idempotent=idempotent, uses_files=hosts is None)
             self._dispatcher.start()
         except BaseException:
             cluster.close()
@@ -129,7 +129,7 @@ class ClusterExecutor(Executor):
         pickler = TaskPickler()
         group = Submission(pickler, future)
         try:
-            task = Task(0, pickler.pickled((fn, args, kwargs)).captured())
+            task = Task(0, pickler.pickled((fn, args, kwargs)).captured(in_files=self._dispatcher.uses_files))
         except Exception as error:  # noqa: BLE001 - pickling runs code of the application
             error.add_note("the function or the arguments of the task cannot be pickled")
             future.set_exception(error)

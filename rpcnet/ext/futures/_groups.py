@@ -17,6 +17,8 @@ from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from typing import Any, NamedTuple, TypeAlias
 
+from rpcnet._core.codec.shared_parts import SHARED_BYTES
+
 from ._pickles import Pickle, TaskPickler, pack
 from ._service import Limits, call
 
@@ -43,6 +45,12 @@ class Task(NamedTuple):
     """The nodes that cannot load it."""
     is_alone: bool = False
     """Whether its chunk was lost, so that it may be the one that crashes."""
+
+    def for_sending(self, *, in_files: bool) -> Task:
+        """Return the task that a call must keep until it ends, because it holds the files."""
+        if self.arguments.size < SHARED_BYTES:
+            return self
+        return self._replace(arguments=self.arguments.for_sending(in_files=in_files))
 
 
 def value_of(outcome: Outcome) -> Any:
@@ -72,9 +80,9 @@ class Group:
         self._task_seconds = math.inf
         self._result_bytes = 1.0
 
-    def function_parts(self) -> list[memoryview]:
+    def function_parts(self, *, in_files: bool) -> list[memoryview]:
         """Return the function and the table of classes, as an argument of a call."""
-        table = self.pickler.table
+        self.function, table = self.function.for_sending(in_files=in_files), self.pickler.table
         return pack([self.function, *table.values()], list(table))
 
     def limits(self, workers: int) -> Limits:

@@ -43,7 +43,8 @@ class Map(Group):
         buffersize: float,
     ) -> None:
         self._function_pickler = TaskPickler()  # it keeps the function's classes alive
-        super().__init__(self._function_pickler.pickled(function).captured(), TaskPickler(has_table=True), chunksize)
+        pickled = self._function_pickler.pickled(function).captured(in_files=dispatcher.uses_files)
+        super().__init__(pickled, TaskPickler(has_table=True), chunksize)
         self._dispatcher = dispatcher
         self._items: Iterator[tuple[Any, ...]] | None = items
         self._buffersize = buffersize
@@ -125,7 +126,7 @@ class Map(Group):
             error.add_note("the arguments of the task cannot be pickled")
             self._outcomes[self._taken] = _returning(error)
         else:
-            tasks.append(Task(self._taken, pickled.captured()))
+            tasks.append(Task(self._taken, pickled.captured(in_files=self._dispatcher.uses_files)))
 
     def _add(self, tasks: list[Task]) -> None:
         try:

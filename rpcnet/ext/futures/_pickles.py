@@ -3,7 +3,8 @@
 The rules of this file:
 
 * A pickle holds its value as it was then. Long buffers stay out of band and become parts of their own, so the farm
-  sends a repeated one once. Pickles with equal buffers share one copy.
+  sends a repeated one once. Pickles with equal buffers share one copy. For workers on this machine, that copy is
+  a file, which a message only names.
 * cloudpickle sends the classes of the script *by value*, and loading one overwrites the attributes of the class that
   the process already has. So a worker returns such a class by its key, and the script's class stays as it is.
 * Pickling such a class takes longer than a short job. So the items of a ``map`` refer to a table of classes.
@@ -26,6 +27,8 @@ from rpcnet._core.codec.buffer_copies import unchanging
 from rpcnet._core.codec.shared_parts import SHARED_BYTES
 from rpcnet._core.codec.typed_arrays import ALIGNMENT
 
+from ._files import BufferFile, FileAddress, file_of
+
 MAX_BYTES = 10**9
 """The limit for a function with its arguments, and for a result. It leaves room for a chunk in a message of 1 GiB."""
 _MAX_TABLE = 64
@@ -44,11 +47,11 @@ initialized_globals: dict[str, object] = {}
 
 
 class Pickle(NamedTuple):
-    """A pickled value."""
+    """A pickled value. Its parts are memory; in the script, those of a task may also be a ``BufferFile``."""
 
-    pieces: Sequence[Buffer]
+    pieces: Sequence[Any]
     """The stream, cut around long strings."""
-    buffers: Sequence[Buffer]
+    buffers: Sequence[Any]
     """What is out of band."""
     size: int
 
@@ -58,11 +61,31 @@ class Pickle(NamedTuple):
         buffers: Iterable[Any] = map(bytearray if copies else _aligned, self.buffers)
         return pickle.loads(stream, buffers=buffers)  # noqa: S301 - only a program and its own workers exchange these
 
-    def captured(self) -> Pickle:
+    def captured(self, *, in_files: bool = False) -> Pickle:
         """Return a pickle that stays the same if the value changes."""
         if not self.buffers:
             return self
-        return self._replace(buffers=[unchanging(memoryview(each), SHARED_BYTES - 1) for each in self.buffers])
+        return self._replace(buffers=[_captured(memoryview(each), in_file=in_files) for each in self.buffers])
+
+    def for_sending(self, *, in_files: bool) -> Pickle:
+        """Return a captured pickle with as many of its long parts in files as possible, or with none."""
+        moved = _in_file if in_files else _in_memory
+        return Pickle([*map(moved, self.pieces)], [*map(moved, self.buffers)], self.size)
+
+
+def _captured(memory: memoryview, *, in_file: bool) -> Buffer | BufferFile:
+    is_copied = in_file and not memory.readonly  # a mapped file may be larger than the memory, so it has to wait
+    return (file_of(memory) if is_copied else None) or unchanging(memory, SHARED_BYTES - 1)
+
+
+def _in_file(buffer: Buffer | BufferFile) -> Buffer | BufferFile:
+    if isinstance(buffer, BufferFile) or len(buffer) < SHARED_BYTES:
+        return buffer
+    return file_of(memoryview(buffer)) or buffer
+
+
+def _in_memory(buffer: Buffer | BufferFile) -> Buffer:
+    return buffer.content() if isinstance(buffer, BufferFile) else buffer
 
 
 def _aligned(buffer: Buffer) -> Buffer | bytearray:
@@ -209,7 +232,9 @@ def pack(pickles: Iterable[Pickle], header: object = None) -> list[memoryview]:
     """Return the parts of a message: one with the header and all that is short, and one for each long buffer."""
     parts: list[Buffer] = [b""]
 
-    def placed(buffer: Buffer) -> Buffer | int:
+    def placed(buffer: Buffer | BufferFile) -> Buffer | FileAddress | int:
+        if isinstance(buffer, BufferFile):
+            return buffer.address
         if type(buffer) is bytes and len(buffer) < SHARED_BYTES:
             return buffer
         parts.append(buffer)
@@ -226,13 +251,21 @@ def pack(pickles: Iterable[Pickle], header: object = None) -> list[memoryview]:
 
 
 def unpack(parts: Sequence[memoryview]) -> tuple[list[Pickle], Any]:
-    """Return the pickles and the header of a message, without loading any value."""
+    """Return the pickles and the header of a message, without loading any value.
 
-    def found(places: list[bytes | int]) -> list[Buffer]:
-        return [parts[place] if isinstance(place, int) else place for place in places]
+    Raises:
+        OSError: a file that it names cannot be opened.
+    """
+
+    def found(place: bytes | FileAddress | int) -> Buffer:
+        if isinstance(place, FileAddress):
+            return place.mapped()
+        return parts[place] if isinstance(place, int) else place
 
     entries, header = pickle.loads(parts[0])  # noqa: S301 - as above
     return [
-        Pickle((entry,), (), len(entry)) if type(entry) is bytes else Pickle(found(entry[0]), found(entry[1]), entry[2])
+        Pickle((entry,), (), len(entry))
+        if type(entry) is bytes
+        else Pickle([*map(found, entry[0])], [*map(found, entry[1])], entry[2])
         for entry in entries
     ], header

@@ -52,6 +52,7 @@ class Limits(NamedTuple):
 class Stage(enum.Enum):
     """Where a task has failed."""
 
+    OPENING_FILES = "the worker cannot open the files with the buffers of the task"
     LOADING_INITIALIZER = "the initializer cannot be loaded in the worker"
     INITIALIZING = "the initializer has failed"
     LOADING_FUNCTION = "the function cannot be loaded in the worker"
@@ -93,9 +94,13 @@ class Tasks:
         return self._run(function, chunk)
 
     def _run(self, function: list[memoryview], chunk: list[memoryview]) -> list[memoryview]:
-        (pickled_function, *classes), keys = unpack(function)
+        try:
+            (pickled_function, *classes), keys = unpack(function)
+            tasks, limits = unpack(chunk)
+        except OSError as error:
+            failure, pickled = failure_of(error, self._pickler)
+            return pack([pickled], Reply(0, (Stage.OPENING_FILES, failure)))
         _pickles.class_table.update(zip(keys, classes, strict=True))
-        tasks, limits = unpack(chunk)
         results: list[Pickle] = []
         failed, begun = None, math.inf
         try:

@@ -50,6 +50,16 @@ def pool():
         yield executor
 
 
+@pytest.fixture(params=["in files", "in calls"])
+def buffers_travel(request, pool, monkeypatch):
+    """As to the workers of this machine, or as to other hosts."""
+    if request.param == "in calls":
+        monkeypatch.setattr(pool._dispatcher, "uses_files", False)
+    elif sys.platform != "linux":
+        pytest.skip("only Linux has sealed files")
+    return request.param
+
+
 @pytest.fixture
 def chunks(monkeypatch):
     """The positions of the tasks in each call."""
@@ -123,7 +133,7 @@ def test_waiting_futures_need_no_threads_and_can_be_cancelled(pool, tmp_path):
 
 
 @pytest.mark.parametrize("length", [10, 10_000, 20_000, 300_000])
-def test_a_task_gets_its_arguments_as_they_were(pool, length):
+def test_a_task_gets_its_arguments_as_they_were(pool, length, buffers_travel):
     def refilled():
         array = np.zeros(length)
         view = array.view()
@@ -136,7 +146,7 @@ def test_a_task_gets_its_arguments_as_they_were(pool, length):
 
 
 @pytest.mark.parametrize("length", [10, 10_000, 20_000, 300_000])
-def test_the_tasks_of_a_chunk_share_nothing(pool, length):
+def test_the_tasks_of_a_chunk_share_nothing(pool, length, buffers_travel):
     seen = []
 
     def change(fixed, item):
@@ -153,7 +163,7 @@ def test_the_tasks_of_a_chunk_share_nothing(pool, length):
 
 
 @pytest.mark.parametrize("size", [0, (64 << 10) - 8, 64 << 10, (128 << 10) - 8, 128 << 10, (1 << 20) + 8])
-def test_buffers_around_the_limits_of_pickle_and_of_the_farm_return_unchanged(pool, size):
+def test_buffers_around_the_limits_of_pickle_and_of_the_farm_return_unchanged(pool, size, buffers_travel):
     array = np.arange(size / 8)
     arrays = [array, array[::2], np.asfortranarray([array, -array])]
     others = [array.tobytes(), bytearray(array), "x" * size]
@@ -202,7 +212,7 @@ def test_a_result_does_not_overwrite_a_class_of_the_script(pool):
 
 
 @pytest.mark.parametrize("form", ["keyword", "item", "bytes"])
-def test_a_repeated_buffer_is_sent_once(pool, form):
+def test_a_repeated_buffer_is_sent_once(pool, form, buffers_travel):
     def sent_bytes():
         _, remote, _ = pool._dispatcher._method(None, is_idempotent=False).bind()
         return sum(session.link.acknowledged_bytes for session in remote.caller.connections(remote.target))
@@ -215,7 +225,8 @@ def test_a_repeated_buffer_is_sent_once(pool, form):
         value = data if form == "item" else data.tobytes()
         results = pool.map(lambda item: len(np.frombuffer(item["data"])), [{"n": n, "data": value} for n in range(20)])
     assert list(results) == [len(data)] * 20
-    assert data.nbytes / 2 < sent_bytes() - before < 3.5 * data.nbytes
+    least, most = (0, 0.1) if buffers_travel == "in files" else (0.5, 3.5)
+    assert least < (sent_bytes() - before) / data.nbytes < most
 
 
 # --- chunks

@@ -1,0 +1,152 @@
+"""Long buffers reach the workers on this machine as sealed files, and travel in the calls if that is impossible."""
+
+import gc
+import os
+import sys
+import time
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from rpcnet._net.rpc import sealed_parts
+from rpcnet.ext.futures import ClusterExecutor, _files
+from rpcnet.ext.futures._files import file_of
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has sealed files")
+LENGTH = 20_000
+
+
+@pytest.fixture(scope="module")
+def pool():
+    with ClusterExecutor(1) as executor:
+        yield executor
+
+
+def files_of(pid="self"):
+    found = set()
+    for link in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            if "memfd:rpcnet" in str(link.readlink()):
+                found.add(link.stat().st_ino)
+    return found
+
+
+def until(condition):
+    end = time.monotonic() + 120
+    while not condition():
+        assert time.monotonic() < end
+        time.sleep(0.01)
+
+
+@pytest.fixture
+def new_files():
+    gc.collect()
+    before = files_of()
+    return lambda: files_of() - before
+
+
+@pytest.fixture
+def release(pool, tmp_path):
+    """Occupy the worker until this function is called."""
+
+    def hold(path):
+        while not path.exists():
+            time.sleep(0.01)
+
+    pool.submit(hold, tmp_path / "go")
+    yield (tmp_path / "go").touch
+    (tmp_path / "go").touch()
+
+
+@pytest.mark.parametrize("is_read_only", [False, True])
+@pytest.mark.parametrize("changed", [1, 300_001, -1])
+def test_buffers_share_a_file_only_if_all_their_bytes_are_equal(is_read_only, changed):
+    data = bytearray(600_000)
+    memory = memoryview(data).toreadonly() if is_read_only else memoryview(data)
+    first = file_of(memory)
+    assert file_of(memory) is first
+    data[changed] = 1
+    assert (first.content(), file_of(memory).content()) == (bytes(len(data)), data)
+
+
+def test_nothing_changes_a_file():
+    file = file_of(memoryview(bytearray(200_000)))
+    file.address.mapped()[0] = 1
+    with pytest.raises(PermissionError):
+        os.pwrite(file.address.descriptor, b"1", 0)
+    assert file.address.mapped() == bytes(200_000)
+
+
+def test_an_address_does_not_open_what_has_got_its_descriptor(tmp_path):
+    address = file_of(memoryview(bytearray(200_000))).address
+    other = file_of(memoryview(b"1" * 200_000))
+    os.mkfifo(tmp_path / "pipe")
+    pipe = os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK)  # without a writer, opening it again would block
+    for descriptor in other.address.descriptor, pipe:
+        with pytest.raises(FileNotFoundError):
+            address._replace(descriptor=descriptor).mapped()
+    os.close(pipe)
+
+
+def test_waiting_tasks_share_one_file_which_ends_with_them(pool, release, new_files):
+    array = np.ones(LENGTH)
+    futures = [pool.submit(np.sum, array.copy()) for _ in range(6)]
+    assert len(new_files()) == 1
+    assert futures.pop().cancel()
+    release()
+    assert [future.result() for future in futures] == [LENGTH] * 5
+    until(lambda: not new_files())
+
+
+def test_the_number_of_files_is_limited(pool, release, new_files, monkeypatch):
+    monkeypatch.setattr(_files, "MAX_DESCRIPTORS", len(_files._holders) + 3)
+    results = pool.map(np.sum, (np.full(LENGTH, number) for number in range(12)))
+    assert len(new_files()) == 3
+    release()
+    assert list(results) == [LENGTH * number for number in range(12)]
+
+
+def test_a_mapped_file_is_not_copied_while_its_task_waits(pool, release, new_files, tmp_path):
+    np.save(tmp_path / "rows.npy", np.arange(12 * LENGTH).reshape(12, -1))
+    rows = np.asarray(np.load(tmp_path / "rows.npy", mmap_mode="r"))
+    results = pool.map(np.min, rows)
+    assert len(new_files()) <= 1
+    release()
+    assert list(results) == [LENGTH * number for number in range(12)]
+
+
+def test_a_task_may_keep_its_arrays(pool):
+    def keep(array):
+        kept = vars(sys).setdefault("kept_by_a_test", [])
+        kept.append(array)
+        return [each[-1] for each in kept]
+
+    count = sealed_parts.MAX_SEALED + 5
+    *_, last = pool.map(keep, (np.full(LENGTH, number) for number in range(count)))
+    assert sorted(last) == list(range(count))
+    assert len(files_of(pool.submit(os.getpid).result())) <= sealed_parts.MAX_SEALED
+    pool.submit(delattr, sys, "kept_by_a_test").result()
+
+
+def test_buffers_travel_in_the_calls_if_the_system_refuses_a_file(pool, monkeypatch):
+    monkeypatch.setattr(sealed_parts, "_create_file", partial(os.dup, -1))
+    assert pool.submit(np.sum, np.ones(LENGTH)).result() == LENGTH
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="only root can become another user")
+def test_a_worker_that_has_become_another_user_gets_the_buffers_in_its_calls():
+    def add(fixed, item):
+        runs = vars(sys).setdefault("runs", [])
+        runs.append(item[0])
+        return fixed[-1] + item[-1], len(runs)
+
+    with ClusterExecutor(1) as pool:
+        pool.submit(lambda array: os.setuid(65534), np.ones(LENGTH)).result()  # it may not be allowed to import later
+        assert pool._dispatcher.uses_files
+        sums, runs = zip(*pool.map(partial(add, np.ones(LENGTH)), [np.full(LENGTH, n) for n in range(5)]), strict=True)
+        assert (sums, sorted(runs)) == ((1, 2, 3, 4, 5), [1, 2, 3, 4, 5])
+        assert not pool._dispatcher.uses_files
