@@ -5,15 +5,21 @@ The rules of this file:
 * The signal does not reach the workers, and a library must not install a handler. So each wait catches the exception.
 * ``wait`` and ``as_completed`` call no method of a future. They add a waiter to its private list, and wait for that
   waiter's event. If Python changes this, they still work, and only Ctrl-C in them is no longer seen.
+* A signal does not wake the main thread if another thread receives it, or if it comes just before the wait. So the main
+  thread waits in short steps.
 """
 
 from __future__ import annotations
 
+import math
 import threading
+import time
+from collections.abc import Iterator
 from concurrent.futures import Future
+from contextlib import suppress
 from typing import Any, TypeVar
 
-from ._dispatcher import Dispatcher
+from ._dispatcher import POLL_INTERVAL, Dispatcher
 
 _R = TypeVar("_R")
 
@@ -36,10 +42,26 @@ class InterruptibleFuture(Future[_R]):
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         try:
-            return super().exception(timeout)
+            for step in _steps(timeout):
+                with suppress(TimeoutError):  # that of a task is returned
+                    return super().exception(step)
+                if self._dispatcher.is_inherited:  # nothing in a forked child would ever set it
+                    self._dispatcher.check_open()
         except KeyboardInterrupt:
             self._dispatcher.cancel(kills=True)
             raise
+        raise TimeoutError
+
+
+def _steps(timeout: float | None) -> Iterator[float | None]:
+    """Yield the timeouts of the waits that make up a longer one."""
+    if threading.current_thread() is not threading.main_thread():
+        yield timeout
+        return
+    until = time.monotonic() + (math.inf if timeout is None else timeout)
+    while (left := until - time.monotonic()) > POLL_INTERVAL:
+        yield POLL_INTERVAL
+    yield left
 
 
 class _Waiters(list[Any]):
@@ -65,7 +87,7 @@ class _InterruptibleEvent(threading.Event):
 
     def wait(self, timeout: float | None = None) -> bool:
         try:
-            return super().wait(timeout)
+            return any(map(super().wait, _steps(timeout)))
         except KeyboardInterrupt:
             for dispatcher in self.dispatchers:
                 dispatcher.cancel(kills=True)

@@ -40,7 +40,7 @@ def is_alive(pid):
 
 
 WITHOUT_GUARD = """
-import enum, os, threading, warnings
+import enum, os, threading, time, warnings
 from rpcnet.ext.futures import ClusterExecutor
 
 print("the script runs")
@@ -62,13 +62,16 @@ first = pool.submit(describe, Colour.RED)
 FACTOR = 3
 print(first.result(), *pool.map(describe, Colour), first.result()[-1] is Colour.RED)
 print(repr(pool.submit(warnings.warn, "old", DeprecationWarning).exception()))
+pending = pool.submit(lambda: list(iter(lambda: time.sleep(0.01) or os.path.exists("go"), True)))
 if not (child := os.fork()):
-    try:
-        pool.submit(int)
-    except RuntimeError as error:
-        print(error)
+    for use in lambda: pool.submit(int), pending.result:
+        try:
+            use()
+        except RuntimeError as error:
+            print(error)
     os._exit(0)
 os.waitpid(child, 0)
+open("go", "w").close()
 pool.submit(print, "the last task runs")
 """
 
@@ -79,7 +82,7 @@ def test_a_script_needs_no_guard_and_its_tasks_see_the_globals_of_the_initialize
         "the script runs",
         "('mm', ['lock'], 2, <Colour.RED: 1>) ('mm', ['lock'], 3, <Colour.RED: 1>) True",
         "DeprecationWarning('old')",
-        "this executor belongs to the parent process: create another one after a fork",
+        *["this executor belongs to the parent process: create another one after a fork"] * 2,
         "the last task runs",
     ]
     assert not errors
