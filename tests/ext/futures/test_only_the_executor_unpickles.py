@@ -2,12 +2,16 @@
 
 import ast
 import base64
+import json
 import os
+import re
 import secrets
 import socket
 import subprocess
 import sys
 import tempfile
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -93,7 +97,6 @@ async def test_an_ordinary_node_has_no_such_service(tmp_path):
 
 @pytest.mark.slow
 def test_other_clients_cannot_call_the_workers_and_do_not_disturb_them(tmp_path, monkeypatch):
-    """Gateways and relays are such clients too, with the secret of the user or of the environment."""
     with monkeypatch.context() as patch:
         patch.setenv("RPCNET_SECRET", secret := secrets.token_urlsafe(32))
         patch.setenv("RPCNET_BIND", "0.0.0.0:0")
@@ -121,6 +124,54 @@ def test_other_clients_cannot_call_the_workers_and_do_not_disturb_them(tmp_path,
             assert list(results) == list(range(500))
         assert not (tmp_path / "ran").exists()
         cluster.stub(Tasks).run(*request)
+        assert (tmp_path / "ran").exists()
+
+
+@contextmanager
+def command_with_seed(seed, *arguments):
+    """Run a command of rpcnet until its handshake with the seed has failed, and yield the port on which it listens."""
+    line = [sys.executable, "-m", "rpcnet", *arguments, f"--seed={seed}", "--cluster=local", "--bind=127.0.0.1:0"]
+    with subprocess.Popen(line, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        try:
+            output = ""
+            while not (
+                (url := re.search(r"://127.0.0.1:(\d+)", output)) and "not issued for cluster 'local'" in output
+            ):
+                output += (more := process.stdout.readline())
+                assert more, output
+            yield int(url[1])
+        finally:
+            process.kill()
+
+
+def status_of(port, path, body=None):
+    with closing(HTTPConnection("127.0.0.1", port, timeout=200)) as connection:
+        connection.request("GET" if body is None else "POST", path, body, {"Content-Type": "application/json"})
+        return connection.getresponse().status
+
+
+@pytest.mark.slow
+def test_a_gateway_and_a_relay_of_the_same_user_cannot_call_the_workers(tmp_path, monkeypatch):
+    """They have all that the script has in its environment, and know the address and the names of the executor."""
+    monkeypatch.setenv("RPCNET_SECRET", secret := secrets.token_urlsafe(32))
+    request = request_that_creates(tmp_path / "ran")
+    function, chunk = ([base64.b64encode(part).decode() for part in parts] for parts in request)
+    with ClusterExecutor(1) as pool:
+        (node,) = pool._dispatcher._cluster.nodes()
+        with command_with_seed(node.address, "gateway", "--expose=ExecutorTasks") as port:
+            body = json.dumps({"function": function, "chunk": chunk})
+            assert (status_of(port, "/livez"), status_of(port, "/readyz")) == (200, 503)
+            assert status_of(port, "/ExecutorTasks/run", body) == 503
+        with command_with_seed(node.address, "relay") as port:
+            assert (status_of(port, "/livez"), status_of(port, "/readyz")) == (200, 503)
+            security = rpcnet.Security.shared_secret(secret, cluster="local")
+            with (
+                pytest.raises(rpcnet.Unavailable, match="has not reached its cluster"),
+                connect_cluster([f"ws://127.0.0.1:{port}"], security=security, timeout=2) as client,
+            ):
+                client.stub(Tasks).run(*request)
+        assert not (tmp_path / "ran").exists()
+        pool._dispatcher._cluster.stub(Tasks).run(*request)
         assert (tmp_path / "ran").exists()
 
 
