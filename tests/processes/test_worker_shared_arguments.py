@@ -121,7 +121,7 @@ async def test_descriptors_are_limited_and_running_out_of_them_gives_no_wrong_da
             await sweep(partial(stub.keep, DATA), 1)
         await stub.limit_descriptors(1024)
         assert await sweep(partial(stub.fit, DATA + 1)) == totals(DATA + 1)
-        for number, refused in enumerate([(socket, "send_fds"), (sealed_parts, "_create_file")], 2):
+        for number, refused in enumerate([(socket, "send_fds"), (sealed_parts, "create_file")], 2):
             monkeypatch.setattr(*refused, refuse)
             assert await sweep(partial(stub.fit, DATA + number)) == totals(DATA + number)
 

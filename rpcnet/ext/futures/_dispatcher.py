@@ -13,7 +13,8 @@ The rules of this file:
   other tasks stay here, where they can be cancelled, and where their chunks are not fixed yet.
 * A task is in one place: waiting in its group, in a call, or finished. It is sent again only if it has not started, or
   if the executor is idempotent.
-* The tasks of a lost chunk are then sent one by one, and the farm retries those. So only a task that crashes fails.
+* The journal of a lost chunk tells which task was running; without one, any may have. If the executor is idempotent,
+  those tasks are sent one by one, and the farm retries them. So only a task that crashes fails.
 * Other threads only add tasks and cancel them. Code of the application never runs under the lock.
 """
 
@@ -47,6 +48,7 @@ from rpcnet.ext.sync._jobs import NEVER, BridgedTask, Job, Mailbox
 
 from ._errors import Failure, WorkerLost
 from ._groups import Group, Outcome, Task
+from ._journal import Journal
 from ._pickles import Pickle, pack, unpack
 from ._service import Stage, Tasks
 
@@ -67,6 +69,7 @@ class _Chunk(NamedTuple):
     tasks: list[Task]
     node: str | None
     """Where it must run, if some nodes cannot load it."""
+    journal: Journal | None = None
 
 
 class Dispatcher:
@@ -76,7 +79,7 @@ class Dispatcher:
         cluster: from ``start_workers``.
         workers: how many there are at least.
         idempotent: whether a task may run twice.
-        uses_files: whether long buffers can go to the workers as files, because all are on this machine.
+        uses_files: whether the workers can open files of the script, because all are on this machine.
     """
 
     def __init__(self, cluster: ClusterClient, workers: int, *, idempotent: bool, uses_files: bool) -> None:
@@ -263,11 +266,14 @@ class Dispatcher:
         return len(self._calls) < self.workers * (2 if looks_ahead else 1)
 
     def _send(self, chunk: _Chunk) -> None:
-        group, tasks, _ = chunk
+        group, tasks, *_ = chunk
         if not group.start():
             return
         try:
             chunk = chunk._replace(tasks=[task.for_sending(in_files=self.uses_files) for task in tasks])
+            if self.uses_files and len(tasks) > 1:
+                with suppress(OSError):
+                    chunk = chunk._replace(journal=Journal())
             if refused_by := group.refused_by | tasks[0].refused_by:
                 chunk = chunk._replace(node=self._node_outside(refused_by))
             job = self._call(chunk)
@@ -284,9 +290,10 @@ class Dispatcher:
         job.bridge.submit(job)
 
     def _call(self, chunk: _Chunk) -> Job:
-        group, tasks, node = chunk
+        group, tasks, node, journal = chunk
         bridge, remote, _ = self._method(node, is_idempotent=self._idempotent and len(tasks) == 1).bind()
-        parts = pack([task.arguments for task in tasks], group.limits(self.workers))
+        limits = group.limits(self.workers)._replace(journal=None if journal is None else journal.address)
+        parts = pack([task.arguments for task in tasks], limits)
         request = prepare_call(remote, (group.function_parts(in_files=self.uses_files), parts), {})
         if callable(request):
             return BridgedTask(bridge, remote.name, NEVER, partial(request, None), self._mailbox)
@@ -309,7 +316,7 @@ class Dispatcher:
         return [node.name for node in self._cluster.nodes() if node.is_usable]
 
     def _receive(self, job: Job) -> None:
-        group, tasks, _ = chunk = self._calls[job]
+        group, tasks, *_ = chunk = self._calls[job]
         job.on_end = None  # it refers to the job, which holds the response
         try:
             results, (seconds, failed) = unpack(job.result())
@@ -341,14 +348,20 @@ class Dispatcher:
         # A call that names its node gets no other from the farm.
         if chunk.node is not None and (never_ran or (self._idempotent and chunk.node not in self._nodes())):
             return {}, [task._replace(refused_by=task.refused_by | {chunk.node}) for task in chunk.tasks]
+        outcomes: dict[int, Outcome] = {}
+        lost, not_started = chunk.tasks, []
+        if chunk.journal is not None and not never_ran:
+            results = chunk.journal.sealed_results()
+            outcomes = {task.position: result for task, result in zip(chunk.tasks, results, strict=False)}
+            lost, not_started = [chunk.tasks[len(results)]], chunk.tasks[len(results) + 1 :]
         if self._idempotent and len(chunk.tasks) > 1:
-            return {}, [task._replace(is_alone=True) for task in chunk.tasks]
-        return dict.fromkeys([task.position for task in chunk.tasks], _lost(error, len(chunk.tasks))), []
+            return outcomes, [task._replace(is_alone=True) for task in lost] + not_started
+        return outcomes | dict.fromkeys([task.position for task in lost], _lost(error, len(lost))), not_started
 
     def _after_failure(self, group: Group, task: Task, node: str, stage: Stage, failure: Failure) -> Task | None:
         """Return the task to send again, if it has not run and may be loaded on another node, or without files."""
         if stage is Stage.OPENING_FILES:  # a task has changed the worker's user, for example
-            log.debug("arrays travel in the calls from now on, because of a worker's %s", failure.summary)
+            log.debug("the executor uses no files from now on, because a worker cannot open one: %s", failure.summary)
             self.uses_files = False
             return task
         if stage not in _LOADING or self._node_outside(group.refused_by | task.refused_by | {node}) is None:

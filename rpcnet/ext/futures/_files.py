@@ -38,8 +38,17 @@ class FileAddress(NamedTuple):
     identity: tuple[int, int]
     """The device and the inode. After a call is cancelled, its descriptor may belong to any other file."""
 
+    @classmethod
+    def of(cls, descriptor: int) -> FileAddress:
+        """Return the address of a file of this process."""
+        return cls(os.getpid(), descriptor, _identity(descriptor))
+
     def mapped(self) -> memoryview:
-        """Return the content, in memory that the caller may change.
+        """Return the content, in memory that the caller may change; or raise ``OSError``."""
+        return SealedPart(self.open(os.O_RDONLY)).private()
+
+    def open(self, flags: int) -> int:
+        """Return a descriptor of this process.
 
         Raises:
             OSError: the file is gone, or this process may not open it.
@@ -50,7 +59,7 @@ class FileAddress(NamedTuple):
         try:
             if _identity(found) != self.identity:
                 raise FileNotFoundError("the script has closed the file")
-            return SealedPart(os.open(f"/proc/self/fd/{found}", os.O_RDONLY)).private()
+            return os.open(f"/proc/self/fd/{found}", flags)
         finally:
             os.close(found)
 
@@ -61,7 +70,7 @@ class BufferFile:
     def __init__(self, memory: memoryview) -> None:
         descriptor = create_sealed_file([memory])
         weakref.finalize(self, os.close, descriptor).atexit = False
-        self.address = FileAddress(os.getpid(), descriptor, _identity(descriptor))
+        self.address = FileAddress.of(descriptor)
         self._size = len(memory)
         self._mapping: mmap.mmap | None = None
 

@@ -90,7 +90,7 @@ def _in_memory(buffer: Buffer | BufferFile) -> Buffer:
 
 def _aligned(buffer: Buffer) -> Buffer | bytearray:
     """Return memory for an array. In a message, a buffer may begin anywhere, which compiled code does not expect."""
-    if isinstance(buffer, bytes) or buffer.readonly or ctypes.addressof(ctypes.c_char.from_buffer(buffer)) % ALIGNMENT:
+    if memoryview(buffer).readonly or ctypes.addressof(ctypes.c_char.from_buffer(buffer)) % ALIGNMENT:
         return bytearray(buffer)
     return buffer
 

@@ -14,7 +14,9 @@ The rules of this file:
 from __future__ import annotations
 
 import enum
+import io
 import math
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -30,6 +32,8 @@ from rpcnet._util.hidden import Hidden
 
 from . import _pickles
 from ._errors import Failure, failure_of
+from ._files import FileAddress
+from ._journal import append
 from ._nested import keep_joblib_in_threads
 from ._pickles import Pickle, ResultPickler, pack, unpack
 
@@ -47,12 +51,14 @@ class Limits(NamedTuple):
 
     seconds: float
     result_bytes: int
+    journal: FileAddress | None = None
+    """It starts none if it cannot append to this file."""
 
 
 class Stage(enum.Enum):
     """Where a task has failed."""
 
-    OPENING_FILES = "the worker cannot open the files with the buffers of the task"
+    OPENING_FILES = "the worker cannot open a file of the script"
     LOADING_INITIALIZER = "the initializer cannot be loaded in the worker"
     INITIALIZING = "the initializer has failed"
     LOADING_FUNCTION = "the function cannot be loaded in the worker"
@@ -97,6 +103,7 @@ class Tasks:
         try:
             (pickled_function, *classes), keys = unpack(function)
             tasks, limits = unpack(chunk)
+            journal = None if limits.journal is None else io.FileIO(limits.journal.open(os.O_WRONLY), "w")
         except OSError as error:
             failure, pickled = failure_of(error, self._pickler)
             return pack([pickled], Reply(0, (Stage.OPENING_FILES, failure)))
@@ -109,7 +116,7 @@ class Tasks:
             for variable, value in self._initialized_variables.items():
                 variable.set(value)
             begun = time.perf_counter()
-            self._run_tasks(pickled_function, tasks, limits, results)
+            self._run_tasks(pickled_function, tasks, limits, journal, results)
         except BaseException as error:  # noqa: BLE001 - the script gets it
             if self._stage.value:
                 with suppress(Exception):
@@ -118,16 +125,26 @@ class Tasks:
             failed = self._stage, failure
             results.append(pickled)
         finally:
+            if journal is not None:
+                journal.close()
             _pickles.class_table.clear()
             _pickles.received_classes.clear()
         return pack(results, Reply(max(time.perf_counter() - begun, 0), failed))
 
-    def _run_tasks(self, pickled_function: Pickle, tasks: list[Pickle], limits: Limits, results: list[Pickle]) -> None:
+    def _run_tasks(
+        self,
+        pickled_function: Pickle,
+        tasks: list[Pickle],
+        limits: Limits,
+        journal: io.FileIO | None,
+        results: list[Pickle],
+    ) -> None:
         until, room, is_shared = time.perf_counter() + limits.seconds, limits.result_bytes, len(tasks) > 1
         for task in tasks:
             result = copy_context().run(self._run_task, pickled_function, task, is_shared=is_shared)
             room -= result.size
-            if task is tasks[-1] or room <= 0 or time.perf_counter() >= until:
+            is_last = task is tasks[-1] or room <= 0 or time.perf_counter() >= until
+            if is_last or (journal is not None and not append(journal, result)):
                 results.append(result)
                 return
             results.append(result.captured())  # the next task may change an array that this one has returned

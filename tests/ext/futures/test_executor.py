@@ -120,6 +120,17 @@ def test_asyncio_runs_functions_in_it(pool):
         assert runner.run(main()) == [1, 2, 4, 8]
 
 
+def test_the_timeout_of_a_wait_is_not_that_of_a_task(pool, tmp_path):
+    held, begun = pool.submit(hold, tmp_path), time.monotonic()
+    for timeout in -1, 0, 0.15:
+        with pytest.raises(TimeoutError):
+            held.result(timeout)
+        assert wait([held], timeout).not_done
+    assert time.monotonic() - begun >= 0.3
+    (tmp_path / "go").touch()
+    assert str(pool.submit(throw, partial(TimeoutError, "its own")).exception()) == "its own"
+
+
 def test_waiting_futures_need_no_threads_and_can_be_cancelled(pool, tmp_path):
     running = [pool.submit(hold, tmp_path) for _ in range(2)]
     until(lambda: len(list(tmp_path.iterdir())) == 2)
@@ -431,16 +442,19 @@ def eventful(directory, item):
 @pytest.mark.slow
 @pytest.mark.parametrize("idempotent", [False, True])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in (1, 2, 3))])
-def test_each_item_of_a_random_batch_has_its_own_outcome(seed, idempotent, tmp_path, chunks):
+@pytest.mark.parametrize("has_journals", [True, pytest.param(False, marks=pytest.mark.release)])
+def test_each_item_of_a_random_batch_has_its_own_outcome(seed, idempotent, has_journals, tmp_path, chunks):
     kinds = ["quick"] * 600 + ["error", "slow", "lock"] * 6 + ["crash once", "crash"]
     random.Random(seed).shuffle(kinds)
     with ClusterExecutor(2, idempotent=idempotent) as pool:
+        pool._dispatcher.uses_files = has_journals = has_journals and sys.platform == "linux"
         outcomes = outcomes_of(pool, partial(eventful, tmp_path), list(enumerate(kinds)))
     runs = Counter(map(int, (tmp_path / "runs").read_text().split()))
     crashing = {number for number, kind in enumerate(kinds) if kind.startswith("crash")}
     last_chunk = {number: chunk for chunk in chunks for number in chunk}
+    lost = crashing if has_journals else {number for each in crashing for number in last_chunk[each]}
     for number, (kind, outcome) in enumerate(zip(kinds, outcomes, strict=True)):
-        if kind == "crash" or (not idempotent and any(last_chunk[number] is last_chunk[each] for each in crashing)):
+        if kind == "crash" or (not idempotent and number in lost):
             assert type(outcome) is WorkerLost
         elif kind == "error":
             assert (type(outcome), outcome.args) == (KeyError, (number,))
@@ -448,6 +462,7 @@ def test_each_item_of_a_random_batch_has_its_own_outcome(seed, idempotent, tmp_p
             assert type(outcome) is TypeError if kind == "lock" else outcome == number
         assert runs[number] >= 1 or type(outcome) is WorkerLost
     assert max(runs.values()) <= (4 if idempotent else 1)
+    assert not has_journals or {number for number, count in runs.items() if count > 1} <= crashing
 
 
 @pytest.mark.slow
@@ -470,7 +485,7 @@ def test_ctrl_c_stops_all_tasks_and_the_executor_goes_on(pool, tmp_path, wait_fo
     futures = [pool.submit(hold, tmp_path) for _ in range(6)]
     until(lambda: len(list(tmp_path.iterdir())) == 2)
     pids = [int(path.suffix[1:]) for path in tmp_path.iterdir()]
-    threading.Timer(0.2, signal.pthread_kill, (threading.get_ident(), signal.SIGINT)).start()
+    threading.Timer(0.2, signal.raise_signal, (signal.SIGINT,)).start()  # the timer's thread receives it
     with pytest.raises(KeyboardInterrupt):
         wait_for(futures)
     for future in futures:

@@ -1,9 +1,11 @@
-"""Long buffers reach the workers on this machine as sealed files, and travel in the calls if that is impossible."""
+"""The files that a script shares with the workers on its machine: long buffers, and the journals of chunks."""
 
 import gc
+import io
 import os
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -12,8 +14,11 @@ import numpy as np
 import pytest
 
 from rpcnet._net.rpc import sealed_parts
-from rpcnet.ext.futures import ClusterExecutor, _files
+from rpcnet.ext.futures import ClusterExecutor, WorkerLost, _files
 from rpcnet.ext.futures._files import file_of
+from rpcnet.ext.futures._journal import Journal, append
+from rpcnet.ext.futures._pickles import TaskPickler, pack, unpack
+from rpcnet.ext.futures._service import Limits, Tasks
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has sealed files")
 LENGTH = 20_000
@@ -132,7 +137,7 @@ def test_a_task_may_keep_its_arrays(pool):
 
 
 def test_buffers_travel_in_the_calls_if_the_system_refuses_a_file(pool, monkeypatch):
-    monkeypatch.setattr(sealed_parts, "_create_file", partial(os.dup, -1))
+    monkeypatch.setattr(sealed_parts, "create_file", partial(os.dup, -1))
     assert pool.submit(np.sum, np.ones(LENGTH)).result() == LENGTH
 
 
@@ -150,3 +155,45 @@ def test_a_worker_that_has_become_another_user_gets_the_buffers_in_its_calls():
         sums, runs = zip(*pool.map(partial(add, np.ones(LENGTH)), [np.full(LENGTH, n) for n in range(5)]), strict=True)
         assert (sums, sorted(runs)) == ((1, 2, 3, 4, 5), [1, 2, 3, 4, 5])
         assert not pool._dispatcher.uses_files
+
+
+# --- journals
+
+
+def test_a_result_that_was_cut_off_is_not_in_the_journal():
+    record = io.BytesIO()
+    assert append(record, TaskPickler().pickled(np.ones(LENGTH)))
+    whole = record.getvalue()
+    for end in *range(300), len(whole) // 2, *range(len(whole) - 30, len(whole)):
+        journal = Journal()
+        with io.FileIO(journal.address.open(os.O_WRONLY), "w") as file:
+            file.write(whole + whole[:end])
+        assert [each.load().sum() for each in journal.sealed_results()] == [LENGTH]
+
+
+def test_a_worker_that_lives_starts_no_task_after_its_journal_was_read(pool, tmp_path):
+    def work(number):
+        (tmp_path / str(number)).touch()
+        while number == 1 and not (tmp_path / "go").exists():
+            time.sleep(0.01)
+        return number
+
+    journal, pickler = Journal(), TaskPickler()
+    chunk = pack([pickler.pickled((number,)) for number in range(4)], Limits(999, 999, journal.address))
+    with ThreadPoolExecutor(1) as thread:
+        reply = thread.submit(pool._dispatcher._cluster.stub(Tasks).run, pack([pickler.pickled(work)], []), chunk)
+        until((tmp_path / "1").exists)
+        results = journal.sealed_results()
+        (tmp_path / "go").touch()
+    assert [each.load() for each in results] == [0]
+    assert len(unpack(reply.result())[0]) == 2
+    assert not (tmp_path / "2").exists()
+
+
+def test_a_map_yields_all_results_before_the_task_that_crashes(pool, new_files):
+    results = pool.map(lambda n: os._exit(1) if n == 7 else np.full(LENGTH * (n % 2) + 1, n), range(10), chunksize=10)
+    assert [next(results)[-1] for _ in range(7)] == list(range(7))
+    with pytest.raises(WorkerLost) as caught:
+        next(results)
+    assert "chunk" not in str(caught.value)
+    until(lambda: not new_files())
