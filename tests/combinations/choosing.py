@@ -19,7 +19,7 @@ _SLOW = {
 _COSTS = {(name, value): 0.5 for name, values in _SLOW.items() for value in values}
 
 
-def covering_all_pairs(dimensions, given=()):
+def covering_all_pairs(dimensions, given=(), *, make=Case, exists=exists):
     """Return the given cases, and as many more as it takes. Each starts from a missing pair, and is filled greedily."""
     rng, cases = Random(0), list(given)
     by_size = sorted(dimensions, key=lambda name: -len(dimensions[name]))
@@ -47,10 +47,10 @@ def covering_all_pairs(dimensions, given=()):
         for pair in itertools.product(*(dimensions[name] for name in names)):
             start = dict(zip(names, pair, strict=True))
             first, second = start.items()
-            if second not in partners[first] and _can_be_completed(start, dimensions):
+            if second not in partners[first] and _can_be_completed(start, dimensions, exists):
                 values = completed(start)
                 cover(values)
-                cases.append(Case(**values))
+                cases.append(make(**values))
     return cases
 
 
@@ -65,17 +65,17 @@ def covering_all_values(dimensions):
     return cases
 
 
-def _can_be_completed(values, dimensions):
+def _can_be_completed(values, dimensions, exists=exists):
     return exists(values) and all(
         any(exists({name: value} | values) for value in dimensions[name]) for name in dimensions
     )
 
 
-def sample(dimensions, seed, size):
+def sample(dimensions, seed, size, *, make=Case, exists=exists):
     """Return random cases."""
     rng, cases = Random(seed), {}
     while len(cases) < size:
         values = {name: rng.choice(choices) for name, choices in dimensions.items()}
         if exists(values):
-            cases[Case(**values)] = None
+            cases[make(**values)] = None
     return list(cases)
