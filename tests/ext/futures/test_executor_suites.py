@@ -6,6 +6,7 @@
 import importlib.util
 import os
 import re
+import shlex
 import subprocess
 import sys
 import sysconfig
@@ -50,12 +51,18 @@ def test_cpythons_tests_of_executors_pass(classes, least, tmp_path):
     assert int(re.search(r"Ran (\d+) tests", output)[1]) >= least
 
 
-@pytest.mark.release
-@pytest.mark.parametrize(("options", "least"), [("", 50), ("--timed", 40)])
+@pytest.mark.parametrize(
+    ("options", "least"),
+    [
+        ("-k 'not test_nested_loop'", 55),
+        pytest.param("-k test_nested_loop", 5, marks=pytest.mark.release),  # it starts many processes of joblib
+        pytest.param("--timed", 40, marks=pytest.mark.release),
+    ],
+)
 def test_joblibs_tests_of_process_backends_pass(options, least, tmp_path):
     if not Path(importlib.util.find_spec("joblib").origin).with_name("test").exists():  # importing it sets a variable
         pytest.skip("this installation of joblib has no tests")
     arguments = f"-m pytest -q -p _joblib_suite -p no:cacheprovider {options} --pyargs joblib.test.test_parallel"
     (tmp_path / "pytest.ini").touch()
-    output = run(tmp_path, *arguments.split(), "-c", "pytest.ini", path=HERE)
+    output = run(tmp_path, *shlex.split(arguments), "-c", "pytest.ini", path=HERE)
     assert int(re.search(r"(\d+) passed", output)[1]) >= least
