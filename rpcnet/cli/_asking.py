@@ -65,7 +65,7 @@ class Question:
             "--node",
             envvar="RPCNET_NODE",
             metavar="NODE",
-            show_default=f"one of the seeds, else {LOCAL}",
+            show_default=f"one of the seeds, else {LOCAL}; always the latter for a command that changes its node",
             help="Which node to ask: HOST:PORT, or a name. Or a relay, ws://HOST:PORT, for any node behind it.",
         ),
     ] = None

@@ -755,8 +755,10 @@ def _why_not_started(process: WorkerProcess | None) -> str:
     """Describe a failed start for a caller. The traceback and the text of an exception are only for the log."""
     if process is None:
         return "a new worker process was not started"
-    if process.is_misconfigured or "\n" not in process.failure:
+    if process.is_misconfigured:
         return f"the new {process} cannot start: {process.failure}"
+    if "\n" not in process.failure:
+        return f"the new {process} {process.failure}"
     raised = [*_RAISED.findall(process.failure)[-1:], "an exception"][0]
     return f"the new {process} has failed with {raised}, whose traceback is in the node's log"
 
