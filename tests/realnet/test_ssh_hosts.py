@@ -50,40 +50,54 @@ def nothing_is_left(machines):
     return eventually(lambda: not any(machine.leftovers() for machine in machines))
 
 
-def test_the_pipeline_gives_the_local_result_also_after_an_edit(lab):
+AWAIT_DEATH = 'import os, time; os.uname().nodename == "m2" and (open("doomed", "w").close(), time.sleep(3600))'
+
+
+def while_killing(machine, function, *arguments):
+    """Call a function, and kill a machine when a job has reached ``AWAIT_DEATH`` there."""
+    with ThreadPoolExecutor() as threads:
+        running = threads.submit(function, *arguments)
+        eventually(lambda: (machine.files / "doomed").exists() or running.done())
+        machine.kill()
+        done = running.result()
+    assert "a host is lost, and will be started again: m2 is cut off" in done.stderr
+    return done
+
+
+def test_the_pipeline_gives_the_local_result_also_after_an_edit_and_with_a_killed_host(lab):
     pd = pytest.importorskip("pandas")
     project = lab[0].files / "project"
     shutil.copytree(ROOT / "examples" / "pipeline", project / "examples" / "pipeline")
     (project / "examples" / "__init__.py").touch()
     shutil.copytree(project, lab[1].files / "project")  # m1 has the directory, and keeps the old code
 
-    def result(*options):
+    def run(*options):
+        (project / "sales.parquet").unlink(missing_ok=True)
         done = run_on(lab[0], "-m", "examples.pipeline", "--rows=6000", "--chunk-rows=200", *options)
         assert "left out" not in done.stderr
-        return pd.read_parquet(project / "sales.parquet")
+        return done
 
-    local = result()
-    pd.testing.assert_frame_equal(result("--hosts", "m1", "m2", "m3"), local, check_exact=True)
-    code = project / "examples" / "pipeline" / "sales.py"
-    code.write_text(code.read_text().replace('rows["cents"] = ', 'rows["cents"] = 2 * '))
-    edited = result("--hosts", "m1", "m2", "m3")
-    pd.testing.assert_frame_equal(edited, local.assign(cents=2 * local.cents), check_exact=True)
+    run()
+    local = pd.read_parquet(project / "sales.parquet")
+    run("--hosts", "m1", "m2", "m3")
+    pd.testing.assert_frame_equal(pd.read_parquet(project / "sales.parquet"), local, check_exact=True)
     assert nothing_is_left(lab)
+
+    code = project / "examples" / "pipeline" / "sales.py"
+    code.write_text(code.read_text().replace('rows["cents"] = ', f'{AWAIT_DEATH}; rows["cents"] = 2 * '))
+    while_killing(lab[2], run, "--hosts", "m1", "m2", "m3")
+    edited = pd.read_parquet(project / "sales.parquet")
+    pd.testing.assert_frame_equal(edited, local.assign(cents=2 * local.cents), check_exact=True)
+    assert nothing_is_left([lab[0], lab[1], lab[3]])
 
 
 SEARCH = """
-import os, socket, time
 import joblib
 from sklearn.datasets import make_classification
 from sklearn.model_selection import GridSearchCV
 from sklearn.tree import DecisionTreeClassifier
 from rpcnet.ext.futures import ClusterExecutor
-
-def score(model, x, y):
-    if socket.gethostname() == "m2":  # the test kills it now
-        open("scoring", "w").close()
-        time.sleep(3600)
-    return model.score(x, y)
+from scoring import score
 
 def search():
     grid = {"max_depth": range(1, 13), "criterion": ["gini", "entropy"]}
@@ -93,22 +107,19 @@ def search():
 with ClusterExecutor(1, hosts=["m1", "m2", "m3"], idempotent=True) as pool:
     with joblib.parallel_config(backend=pool.joblib_backend(), n_jobs=-1):
         workers, scores = joblib.effective_n_jobs(None), search()
-print(workers, scores == search())
+print(workers, scores == search(), min(scores) > 0)
 """
 
 
 @pytest.mark.skipif(find_spec("sklearn") is None, reason="needs scikit-learn")
-def test_a_search_of_scikit_learn_gives_the_local_result_although_a_host_is_killed(lab):
+def test_a_search_of_scikit_learn_gives_the_local_result_also_after_an_edit_and_with_a_killed_host(lab):
     laptop, _, doomed, _ = lab
     (laptop.files / "project").mkdir()
     (laptop.files / "project" / "search.py").write_text(SEARCH)
-    with ThreadPoolExecutor() as threads:
-        running = threads.submit(run_on, laptop, "search.py")
-        eventually(lambda: (doomed.files / "scoring").exists() or running.done())
-        doomed.kill()
-        done = running.result()
-    assert done.stdout == "3 True\n"
-    assert "a host is lost, and will be started again: m2 is cut off" in done.stderr
+    (scoring := laptop.files / "project" / "scoring.py").write_text("def score(model, x, y): return model.score(x, y)")
+    assert run_on(laptop, "search.py").stdout == "3 True True\n"
+    scoring.write_text(f"def score(model, x, y): {AWAIT_DEATH}; return -model.score(x, y)")
+    assert while_killing(doomed, run_on, laptop, "search.py").stdout == "3 True False\n"
 
 
 def test_each_failure_of_ssh_names_its_host_and_the_remedy(lab):
