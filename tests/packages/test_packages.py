@@ -68,6 +68,16 @@ async def main(node: rpcnet.Node) -> None:
     assert_type(await node.stub(Greeter).hello("world"), str)
     await node.stub(Greeter).hello(7)  # the mistake
 """
+ON_A_HOST = """
+import sys
+import rpcnet
+from rpcnet.ext.futures import ClusterExecutor
+from rpcnet.ext.sync import Host
+
+host = Host("new", command=["env", f"XDG_CACHE_HOME={sys.argv[1]}"], python=sys.argv[2])
+with ClusterExecutor(1, hosts=[host], install=True) as executor:
+    print(executor.submit(lambda: rpcnet.__file__).result())
+"""
 
 
 def python(version: str) -> str | None:
@@ -263,6 +273,15 @@ def test_an_extra_works_alone(extra: str, dist: Path, tmp_path: Path) -> None:
     place.install(f"{next(dist.glob('*.whl'))}[{extra}]")
     done = place.run(place.bin / "python", "-c", EXTRAS[extra])
     assert done.returncode == 0, done.stderr
+
+
+def test_the_extra_futures_installs_the_wheel_on_a_host_that_has_only_python(dist: Path, tmp_path: Path) -> None:
+    place, host, cache = Place(tmp_path / "script"), Place(tmp_path / "host"), tmp_path / "cache"
+    place.install(f"{next(dist.glob('*.whl'))}[futures]")
+    (place.directory / "script.py").write_text(ON_A_HOST, encoding="utf-8")
+    done = place.run(place.bin / "python", "script.py", cache, host.bin / "python")
+    assert done.returncode == 0, done.stderr
+    assert Path(done.stdout.strip()).is_relative_to(cache)
 
 
 def test_users_see_the_types(dist: Path, tmp_path: Path) -> None:
