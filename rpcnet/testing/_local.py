@@ -12,8 +12,14 @@ from __future__ import annotations
 import threading
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeAlias, TypeVar, overload
 
 import trio
 
@@ -25,7 +31,10 @@ from rpcnet._util.threads import in_asyncio_task
 
 if TYPE_CHECKING:
     from rpcnet.ext import sync
+    from rpcnet.ext.sync._clients import _Awaited, _Streamed
 
+P = ParamSpec("P")
+R = TypeVar("R")
 S = TypeVar("S")
 Services: TypeAlias = Callable[[str], Iterable[object]]
 _START_TIMEOUT = 60.0
@@ -136,10 +145,28 @@ class BlockingLocalCluster:
         """The addresses of the nodes, as seeds for the code under test."""
         self.client: sync.ClusterClient = client
         """A blocking client that is not a member."""
-        self.method = client.method
-        """That of the client, which returns one method of a stub with its type."""
-        self.call = client.call
-        """That of the client, which calls a method."""
+
+    @overload
+    def method(self, method: _Awaited[P, R], /, **options: Any) -> Callable[P, R]: ...
+    @overload
+    def method(
+        self, method: _Streamed[P, R], /, **options: Any
+    ) -> Callable[P, AbstractContextManager[Iterator[R], None]]: ...
+    def method(self, method: Any, /, **options: Any) -> Any:
+        """Return one method of a stub with its type, as :meth:`rpcnet.ext.sync.ClusterClient.method` does."""
+        return self.client.method(method, **options)
+
+    @overload
+    def call(self, method: str, /, *args: object) -> Any: ...
+    @overload
+    def call(self, method: _Awaited[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    @overload
+    def call(
+        self, method: _Streamed[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> AbstractContextManager[Iterator[R], None]: ...
+    def call(self, method: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Call a method through the client: ``cluster.call(Embedder.embed, "tea")``."""
+        return self.client.call(method, *args, **kwargs)
 
     def stub(self, service: Callable[..., object], **options: Any) -> Any:
         """Return a blocking stub of the client, with the options of :meth:`rpcnet.ext.sync.ClusterClient.stub`."""

@@ -61,6 +61,17 @@ def test_a_plain_test_calls_real_nodes_and_stops_one(service: type[Named]) -> No
         assert stub.who() == "n1"
 
 
+def test_a_plain_test_calls_methods_with_their_types() -> None:
+    @rpcnet.service
+    class Doubler:
+        @rpcnet.rpc
+        async def double(self, number: int) -> int:
+            return 2 * number
+
+    with local_cluster(1, services=lambda _: [Doubler()]) as cluster:
+        assert cluster.method(Doubler.double, timeout=60)(2) == cluster.call(Doubler.double, number=2) == 4
+
+
 def test_errors_of_the_nodes_are_raised_in_the_thread_of_the_test() -> None:
     with pytest.raises(OSError, match="cannot start"), local_cluster(1, services=lambda _: [NamedInAsyncio("broken")]):
         pass
