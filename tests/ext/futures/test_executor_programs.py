@@ -63,6 +63,7 @@ FACTOR = 3
 print(first.result(), *pool.map(describe, Colour), first.result()[-1] is Colour.RED)
 print(repr(pool.submit(warnings.warn, "old", DeprecationWarning).exception()))
 pending = pool.submit(lambda: list(iter(lambda: time.sleep(0.01) or os.path.exists("go"), True)))
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # since Python 3.12
 if not (child := os.fork()):
     for use in lambda: pool.submit(int), pending.result:
         try:
