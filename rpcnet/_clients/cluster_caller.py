@@ -29,7 +29,7 @@ import trio
 from rpcnet._core.balancing.affinity import Owners, threshold_in
 from rpcnet._core.balancing.balancing import LeastConnections, LoadBalancingStrategy, WorkerView
 from rpcnet._core.balancing.breaker import CircuitBreaker
-from rpcnet._core.balancing.ejections import KEYS_STAY, Tie
+from rpcnet._core.balancing.ejections import KEYS_STAY, Nodes, Tie
 from rpcnet._core.balancing.hedging import HedgePolicy
 from rpcnet._core.balancing.resilience import Prospect, RetryPolicy, RetryState, is_insistent
 from rpcnet._core.balancing.strategies import PreferZone
@@ -161,8 +161,7 @@ class ClusterCaller(HedgingCaller):
     # --- counting
 
     def _begin(self, peer: NodeInfo) -> None:
-        active, node_id = self._active, peer.id
-        active[node_id] = active.get(node_id, 0) + 1
+        self._active[peer.id] = self._active.get(peer.id, 0) + 1
 
     def _end(self, peer: NodeInfo, error: StatusError | None) -> None:
         active, node_id = self._active, peer.id
@@ -171,8 +170,7 @@ class ClusterCaller(HedgingCaller):
             counts.done += 1
         elif not isinstance(error, (Incompatible, Returned)):
             counts.failed += 1
-        left = active[node_id] - 1
-        if left:
+        if left := active[node_id] - 1:
             active[node_id] = left
         else:
             del active[node_id]
@@ -211,11 +209,11 @@ class ClusterCaller(HedgingCaller):
             )
         return text
 
-    def choose_among(self, nodes: tuple[NodeInfo, ...]) -> NodeInfo:
+    def choose_among(self, nodes: Nodes) -> NodeInfo:
         """Return the node that the balancing strategy prefers."""
         return nodes[0] if len(nodes) == 1 else self._balancing.select(self.view_of(nodes))
 
-    def view_of(self, nodes: tuple[NodeInfo, ...], key: str | None = None) -> WorkerView:
+    def view_of(self, nodes: Nodes, key: str | None = None) -> WorkerView:
         """Return what a balancing strategy may know about these nodes."""
         host = self._host
         loads = host.endpoint.load_estimator.loads(self._registry.crowded, self.pump.clock.current_time())
@@ -227,10 +225,10 @@ class ClusterCaller(HedgingCaller):
             self._view = view
         return view
 
-    def workers_of(self, target: Target) -> tuple[NodeInfo, ...]:
+    def workers_of(self, target: Target) -> Nodes:
         return self._registry.snapshot().ready_workers(target.name[0], target.where, degraded=True)
 
-    def _candidates(self, target: Target, body: bytes) -> tuple[NodeInfo, ...]:
+    def _candidates(self, target: Target, body: bytes) -> Nodes:
         """Return the nodes that a call may use now, whatever their load; the same tuple as long as nothing changes."""
         if target.node is not None or (target.keys.are_used and target.keys.of(body) is not None):
             return self._with_degraded(target, body)
@@ -242,19 +240,18 @@ class ClusterCaller(HedgingCaller):
             return self._with_degraded(target, body)
         return nodes
 
-    def _with_degraded(self, target: Target, body: bytes) -> tuple[NodeInfo, ...]:
+    def _with_degraded(self, target: Target, body: bytes) -> Nodes:
         """Return the candidates of a call for which degraded nodes count like the others."""
         if target.node is not None:
             return self._matching(target, body)
         return self.watch.usable(target, self._serving(target, body), self.tie_of(target, body))
 
-    def _serving(self, target: Target, body: bytes) -> tuple[NodeInfo, ...]:
+    def _serving(self, target: Target, body: bytes) -> Nodes:
         if target.keys.of(body) is None:
             nodes = self.workers_of(target)
         else:
-            nodes = self._registry.snapshot().key_owners(
-                target.name[0], target.where, self.pump.clock.current_time() - KEYS_STAY
-            )
+            since = self.pump.clock.current_time() - KEYS_STAY
+            nodes = self._registry.snapshot().key_owners(target.name[0], target.where, since)
         if self._compatibility.known:
             nodes = self.compatible(target, count_arguments(body), nodes)
         return nodes or self._matching(target, body)
@@ -262,7 +259,7 @@ class ClusterCaller(HedgingCaller):
     def _workers_changed(self) -> None:
         self.waiting.refresh()
 
-    def _reachable(self, nodes: tuple[NodeInfo, ...]) -> tuple[NodeInfo, ...]:
+    def _reachable(self, nodes: Nodes) -> Nodes:
         """Return the nodes whose last dial has not failed, or else all; the others are dialled in the background."""
         reachable, unreachable = self._endpoint.redialling.divide(nodes)
         for node in unreachable:
@@ -295,38 +292,31 @@ class ClusterCaller(HedgingCaller):
             return owner  # its calls pile up during a pause, which is no reason to spill over
         return self._owners.choose(self.view_of(nodes), key, target.keys.spill_over)
 
-    def compatible(self, target: Target, n_arguments: int, nodes: tuple[NodeInfo, ...]) -> tuple[NodeInfo, ...]:
+    def compatible(self, target: Target, n_arguments: int, nodes: Nodes) -> Nodes:
         """Return those of the nodes whose version is compatible, as far as is known."""
         return self._compatibility.compatible_nodes(target.contracted, n_arguments, nodes)
 
-    def usable(self, target: Target, n_arguments: int) -> tuple[NodeInfo, ...]:
+    def usable(self, target: Target, n_arguments: int) -> Nodes:
         """Return the matching workers whose version is compatible, as far as is known."""
         snapshot, (service, _) = self._registry.snapshot(), target.name
-        nodes = self._compatibility.compatible_nodes(
-            target.contracted, n_arguments, snapshot.workers(service, target.where)
-        )
+        nodes = self.compatible(target, n_arguments, snapshot.workers(service, target.where))
         if nodes or target.contracted not in self._compatibility.known:
             return nodes
         # The other workers are alive, but this call can only go to one that is slow or suspected.
-        return best_of(
-            self._compatibility.compatible_nodes(
-                target.contracted, n_arguments, snapshot.all_workers(service, target.where)
-            )
-        )
+        return best_of(self.compatible(target, n_arguments, snapshot.all_workers(service, target.where)))
 
-    def _matching(self, target: Target, body: bytes) -> tuple[NodeInfo, ...]:
+    def _matching(self, target: Target, body: bytes) -> Nodes:
         """Return the nodes that may receive a call, whatever their load."""
         if target.node is None:
             service, count = target.name[0], count_arguments(body)
-            ready = self._registry.snapshot().ready_workers(service, target.where)
-            compatible = self._compatibility.compatible_nodes(target.contracted, count, ready)
-            return compatible or ready_first(self.usable(target, count), service) or self._draining_self(target, body)
-        pinned = self._registry.snapshot().get(target.node)
+            ready = self.compatible(target, count, self._registry.snapshot().ready_workers(service, target.where))
+            return ready or ready_first(self.usable(target, count), service) or self._draining_self(target, body)
+        pinned = self.latest(target.node)
         return (pinned,) if pinned is not None and pinned.is_usable else ()
 
-    def _draining_self(self, target: Target, body: bytes) -> tuple[NodeInfo, ...]:
+    def _draining_self(self, target: Target, body: bytes) -> Nodes:
         """Return the node of the current handler, if it serves a method and no longer advertises that."""
-        own, service = self._registry.snapshot().get(self._host.own_id), target.name[0]
+        own, service = self.latest(self._host.own_id), target.name[0]
         if own is None or served_call.get() is None or not own.is_usable or service in own.services:
             return ()
         if service not in self._host.own_services() or not target.where.matches(own.tags):
@@ -383,31 +373,24 @@ class ClusterCaller(HedgingCaller):
             attempt.wake()
 
     def _has_room(self, node: NodeInfo, slots: RemoteSlots | Reach) -> bool:
-        return (
-            slots.has_room
-            if isinstance(slots, RemoteSlots)
-            else slots is Reach.UNLIMITED or node.id not in self._active
-        )
+        if isinstance(slots, RemoteSlots):
+            return slots.has_room
+        return slots is Reach.UNLIMITED or node.id not in self._active
 
     def _other_with_room(self, attempt: Attempt[NodeInfo], full: NodeInfo) -> NodeInfo | None:
-        target = attempt.target
-        nodes = self.askable(target, attempt.body, ())
+        reach, nodes = partial(self.waiting.reach, attempt.target), self.askable(attempt.target, attempt.body, ())
         if len(nodes) > _SAMPLE:
             nodes = tuple(self._rng.sample(nodes, _SAMPLE))
-        nodes = tuple(
-            [one for one in nodes if one.id != full.id and self._has_room(one, self.waiting.reach(target, one))]
-        )
+        nodes = tuple([one for one in nodes if one.id != full.id and self._has_room(one, reach(one))])
         nodes = nodes if self._limit is None else self.waiting.below_limit(nodes, self._limit)
         return self.choose_among(nodes) if nodes else None
 
     def askable(
         self, target: Target, body: bytes, avoided: tuple[str, ...], *, degraded: bool = False, since: float = 0.0
-    ) -> tuple[NodeInfo, ...]:
+    ) -> Nodes:
         if avoided and self.is_job(target):
-            nodes, is_last = (
-                self._reachable(self._serving(target, body)),
-                not self._has_attempt(target, len(avoided) + 1),
-            )
+            nodes = self._reachable(self._serving(target, body))
+            is_last = not self._has_attempt(target, len(avoided) + 1)
             return self.watch.for_retry(target, nodes, avoided, since, is_last=is_last)
         nodes = self._with_degraded(target, body) if degraded else self._candidates(target, body)
         if self._endpoint.redialling.unreachable and target.node is None:
@@ -505,14 +488,10 @@ class ClusterCaller(HedgingCaller):
 
     async def _start_in_turn(self, request: Request, preferred: NodeInfo | None) -> Attempt[NodeInfo] | None:
         target, waiting = request.target, self.waiting
-        method, now = waiting.methods.get(target.name), trio.current_time()
-        if (
-            method is None
-            or not waiting.is_loose(target, method.rule, request.deadline - now)
-            or request.deadline <= now
-        ):
+        method, deadline, now = waiting.methods.get(target.name), request.deadline, trio.current_time()
+        if method is None or not waiting.is_loose(target, method.rule, deadline - now) or deadline <= now:
             return None
-        attempt: Attempt[NodeInfo] = Attempt(target, request.body, request.deadline, now)
+        attempt: Attempt[NodeInfo] = Attempt(target, request.body, deadline, now)
         attempt.request, attempt.order = request, request.order
         waiting.add(attempt, preferred)
         return attempt if await attempt.wait_for_start() else None
@@ -527,7 +506,7 @@ class ClusterCaller(HedgingCaller):
                 node = await self.waiting.wait_for_limit(target, body, self._limit)
             else:
                 with trio.move_on_at(until) as scope:
-                    await self.waiting.wait_for_worker(target, body)
+                    await self.waiting.wait(target, body)
                 if scope.cancelled_caught:
                     raise self._no_workers(target, count_arguments(body))
             if self._endpoint.is_closed:
@@ -553,7 +532,7 @@ class ClusterCaller(HedgingCaller):
     def _no_workers(self, target: Target, n_arguments: int) -> NoWorkers:
         """Return why a call has no worker: none matches, or none has a compatible version."""
         if target.node is not None:
-            known = self._registry.snapshot().get(target.node)
+            known = self.latest(target.node)
             why = "it is unknown" if known is None else f"its state is {known.state.value}"
             return NoWorkers(f"cannot call {target.full_name} on node {target.node!r}: {why}")
         where = f" where {str(target.where)!r}" if str(target.where) else ""

@@ -133,6 +133,8 @@ class Stage:
     age: float = 0.0
     stands_at: tuple[int, float] = (0, STALL)
     """The items that were taken, and the age at which to log why if there are no more by then."""
+    is_busy: bool = False
+    """Whether its calls have all slots, or wait for one."""
 
     @property
     def share(self) -> float:
@@ -215,7 +217,8 @@ class Stage:
 
     def _report_stall(self) -> None:
         farm, (taken, report_at) = self.farm, self.stands_at
-        if farm.taken != taken or self.supply.in_flight >= self.supply.slots or self.caller.has_backlog(self.target):
+        self.is_busy = 0 < self.supply.slots <= self.supply.in_flight or self.caller.has_backlog(self.target)
+        if farm.taken != taken or not self.supply.slots or any(each.is_busy for each in list(farm.stages.values())):
             self.stands_at = farm.taken, max(report_at, self.age + STALL)
         elif self.age >= report_at and (reason := farm.held_by) is not None and farm.unread:
             self.stands_at = taken, self.age + report_stall(farm.unread, self.target.full_name, Explanation(reason))

@@ -139,9 +139,9 @@ class ScatterWindow:
         used = max(self._bytes - (self._ahead_bytes if runs_ahead else 0), self._running * supply.request_bytes)
         retries = min(supply.retries, self._running)  # the others belong to other calls
         room = min(max(self._limit, 2 * supply.room) + retries, self.max_limit) - held
-        reason = WaitReason.MEMORY if self._ahead_bytes >= MAX_AHEAD_BYTES and not self.is_ready else _WINDOW
-        if (fitting := max(2 * supply.slots - held, (MAX_BYTES - used) // size)) < room:
-            room, reason = fitting, WaitReason.MEMORY
+        fitting = max(2 * supply.slots - held, (MAX_BYTES - used) // size)
+        lacks_memory = (fitting < room or self._ahead_bytes >= MAX_AHEAD_BYTES) and not self.is_ready
+        room, reason = min(room, fitting), WaitReason.MEMORY if lacks_memory else _WINDOW
         if self._timeout is not None:
             in_time = farm.slots_in_time(supply, size, self._timeout) + self._may_wait + retries - self._running
             room, reason = min((room, reason), (in_time, WaitReason.TIMEOUT))

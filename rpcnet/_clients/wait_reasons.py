@@ -5,12 +5,14 @@ The rules of this file:
 * A reason is worked out when somebody asks, so it costs a job nothing, and it decides nothing.
 * If a worker seems to have a free slot, the reason is why the jobs do not get that one.
 * A batch that stands beside such a slot is logged. That is a warning, unless the program or other callers cause it.
+* A reason has to last before it is logged, because a worker that has just joined has no connection either.
 """
 
 from __future__ import annotations
 
 import enum
 import logging
+import math
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
@@ -20,6 +22,7 @@ from rpcnet.events import NodeInfo
 log = logging.getLogger("rpcnet.client")
 STALL = 10.0
 """A batch stands if none of its jobs has started for so many seconds."""
+LASTING = 5.0
 _LOG_INTERVAL = 60.0
 
 
@@ -42,7 +45,7 @@ class WaitReason(enum.StrEnum):
 
 _TEXTS = {
     WaitReason.NO_WORKER: (logging.WARNING, "for a worker, because none is ready"),
-    WaitReason.PAUSED: (logging.WARNING, "for {node}, which pauses for {seconds:.0f} s"),
+    WaitReason.PAUSED: (logging.WARNING, "for {node}, which pauses{pause}"),
     WaitReason.NO_CONNECTION: (logging.WARNING, "for a connection to {node}"),
     WaitReason.NO_PROCESS: (logging.WARNING, "for {node}, which has no worker process that is ready"),
     WaitReason.LOAD_LIMIT: (logging.INFO, "for {node}, because of the client's LoadLimit"),
@@ -76,11 +79,12 @@ def explain(
     def on(node: NodeInfo, slots: RemoteSlots | Reach) -> Explanation:
         if isinstance(slots, RemoteSlots) and slots.in_flight >= slots.slots:
             return Explanation(WaitReason.BUSY if slots.slots else WaitReason.NO_PROCESS, node.name)
-        if node.id not in usable and (seconds := pause_of(node)) is not None:
-            return Explanation(WaitReason.PAUSED, node.name, seconds)
-        if slots is Reach.DIALLING:  # in a large cluster, most workers have not been asked
+        seconds = None if node.id in usable else pause_of(node)
+        if slots is Reach.UNREACHABLE or (slots is Reach.DIALLING and (node.id in usable or seconds == math.inf)):
             return Explanation(WaitReason.NO_CONNECTION, node.name)
-        if node.id not in usable:  # otherwise its version is incompatible
+        if seconds is not None:
+            return Explanation(WaitReason.PAUSED, node.name, seconds)
+        if node.id not in usable:
             return Explanation(WaitReason.RETRY if has_failed else WaitReason.BUSY, node.name)
         if backlog.workers.is_at_limit(node):
             return Explanation(WaitReason.LOAD_LIMIT, node.name)
@@ -94,11 +98,10 @@ def explain(
 
 
 def report_stall(count: int, method: str, why: Explanation) -> float:
-    """Log why a batch stands, unless it has all slots; return the seconds after which to look again."""
-    if why.reason is WaitReason.BUSY:
-        return STALL
+    """Log why a batch stands beside a free slot; return the seconds after which to do so again."""
     level, text = _TEXTS[why.reason]
     jobs = f"1 job of {method} waits" if count == 1 else f"{count} jobs of {method} wait"
     fields = {"method": method, "reason": why.reason.value} | ({"peer": why.node} if why.node else {})
-    log.log(level, "%s %s (%s)", jobs, text.format(node=why.node, seconds=why.seconds), why.reason.value, extra=fields)
+    pause = "" if why.seconds == math.inf else f" for {why.seconds:.0f} s"
+    log.log(level, "%s %s (%s)", jobs, text.format(node=why.node, pause=pause), why.reason.value, extra=fields)
     return _LOG_INTERVAL

@@ -24,11 +24,12 @@ from contextvars import Context, copy_context
 from functools import partial
 from math import inf
 from random import Random
-from typing import Any, Protocol, cast
+from typing import Any, Protocol, TypeAlias, cast
 
 import attrs
 import trio
 
+from rpcnet._core.balancing.ejections import Nodes
 from rpcnet._core.balancing.versions import count_arguments
 from rpcnet._core.calls.bodies import SlotKind, SlotRule
 from rpcnet._core.calls.queue_policy import QueuePolicy
@@ -49,7 +50,7 @@ from .attempt import Attempt
 from .demand import UnseenDemand
 from .scatter_farm import Stage
 from .targets import Target
-from .wait_reasons import STALL, Explanation, WaitReason, explain, report_stall
+from .wait_reasons import LASTING, STALL, Explanation, WaitReason, explain, report_stall
 from .watch import Watch
 
 log = logging.getLogger("rpcnet.client")
@@ -69,19 +70,22 @@ class Need(enum.IntEnum):
     SLOT = enum.auto()
 
 
+_Key: TypeAlias = tuple[Hashable, Need, int, tuple[str, ...], bool, bool]
+"""What the calls of a ``_Group`` have in common."""
+
+
 class Client(Protocol):
     """What the queue needs from its caller."""
 
     watch: Watch
     stages: dict[Stage, None]
 
-    def workers_of(self, target: Target) -> tuple[NodeInfo, ...]: ...
+    def workers_of(self, target: Target) -> Nodes: ...
+    def compatible(self, target: Target, n_arguments: int, nodes: Nodes) -> Nodes: ...
     def latest(self, node_id: str) -> NodeInfo | None: ...
     def start_granted(self, attempt: Attempt[NodeInfo], node: NodeInfo) -> None: ...
 
-    def askable(
-        self, target: Target, body: bytes, avoided: tuple[str, ...], *, degraded: bool, since: float = 0.0
-    ) -> tuple[NodeInfo, ...]:
+    def askable(self, target: Target, body: bytes, avoided: tuple[str, ...], *, degraded: bool, since: float) -> Nodes:
         """Return the workers for a call that waits since a time, and only the avoided ones if there is no other."""
 
 
@@ -102,17 +106,17 @@ class _Method:
 class _Group:
     """The calls that wait for the same thing on the same workers; see ``Workers``."""
 
-    def __init__(
-        self, queue: WaitingCalls, key: Hashable, target: Target, need: Need, usable: Callable[[], tuple[NodeInfo, ...]]
-    ) -> None:
-        self._queue, self.key, self.target, self.need, self.usable = queue, key, target, need, usable
+    def __init__(self, queue: WaitingCalls, key: _Key, target: Target, usable: Callable[[], Nodes]) -> None:
+        self._queue, self.key, self.target, self.usable = queue, key, target, usable
+        _, self.need, self.n_arguments, self.avoided, self.is_patient, self.is_nested = key
         self.in_flight, self.admits, self.wake = queue.in_flight, queue.admits, queue.wake
-        self.method = queue.methods.get(target.name) if need is Need.SLOT else None
+        self.method = queue.methods.get(target.name) if self.need is Need.SLOT else None
         self.backlog = Backlog(self, queue.rng, None if self.method is None else self.method.policy)
         self.timer: Expiry | None = None
-        self.is_patient = self.is_nested = self.has_retries = False
         self.asked: BoundedDict[str, NodeInfo] = BoundedDict(_MAX_ASKED)
         """Workers for whose slots it has waited, by id."""
+        self.stands_for = Explanation(WaitReason.BUSY), inf
+        """Why its calls have waited at the latest reviews, and since when."""
 
     def postpone_report(self, now: float) -> None:
         if self.method is not None and self.method.report_at < now + STALL:
@@ -125,9 +129,10 @@ class _Group:
         reach = self._queue.reach(self.target, node)
         if reach is Reach.DIALLING and not self._queue.dial(node):
             return Reach.UNREACHABLE
-        if isinstance(reach, RemoteSlots):
-            self.asked[node.id] = node
-        is_refusing = isinstance(reach, RemoteSlots) and reach.rule.kind is SlotKind.LIMIT and self._queue.limit is None
+        if isinstance(reach, Reach):
+            return reach
+        self.asked[node.id] = node
+        is_refusing = reach.rule.kind is SlotKind.LIMIT and self._queue.limit is None
         return Reach.UNANNOUNCED if is_refusing else reach
 
     def is_at_limit(self, node: NodeInfo) -> bool:
@@ -180,7 +185,7 @@ class WaitingCalls:
         self._waits: dict[Job, _Wait] = {}
         self._woken: dict[str, int] = {}
         """The calls that have a worker, and have not started yet, by node id."""
-        self._checked: tuple[tuple[NodeInfo, ...], set[str]] = (), set()
+        self._checked: tuple[Nodes, set[str]] = (), set()
         """The latest workers of a woken call, with their ids."""
         self._dials: dict[str, None] = {}
         self._turns = UploadTurns()
@@ -216,16 +221,27 @@ class WaitingCalls:
         for group in self.groups.values():
             found[self._explain(group).reason.value] += len(group.backlog)
         for farm in {stage.farm: None for stage in self._client.stages}:
-            if farm.held_by is not None:
-                found[farm.held_by.value] += farm.unread
+            if (reason := farm.held_by) is not None:  # the thread of a blocking scatter may change it
+                found[reason.value] += farm.unread
         return dict(+found)
 
     def _explain(self, group: _Group) -> Explanation:
         if group.need is not Need.SLOT:
             return Explanation(WaitReason.NO_WORKER if group.need is Need.WORKER else WaitReason.LOAD_LIMIT)
-        workers = [(node, self.reach(group.target, node)) for node in self._client.workers_of(group.target)]
+        nodes = self._client.compatible(group.target, group.n_arguments, self._client.workers_of(group.target))
+        reachable, unreachable = self._endpoint.redialling.divide(nodes)
+        workers = [(node, self.reach(group.target, node)) for node in reachable]
+        workers += [(node, Reach.UNREACHABLE) for node in unreachable]
         pause_of = partial(self._client.watch.pause_of, group.target)
-        return explain(group.backlog, workers, pause_of, has_failed=group.has_retries)
+        return explain(group.backlog, workers, pause_of, has_failed=bool(group.avoided))
+
+    def _report_stall(self, group: _Group, method: _Method, count: int, now: float) -> None:
+        why = self._explain(group) if now >= method.report_at - LASTING else Explanation(WaitReason.BUSY)
+        before, since = group.stands_for
+        if (why.reason, why.node) != (before.reason, before.node):
+            group.stands_for = why, now
+        elif why.reason is not WaitReason.BUSY and now >= max(method.report_at, since + LASTING):
+            method.report_at = now + report_stall(count, group.target.full_name, why)
 
     @property
     def for_room(self) -> int:
@@ -238,7 +254,7 @@ class WaitingCalls:
         """Return the calls on a node, including those that are about to be sent."""
         return self._active.get(node.id, 0) + self._woken.get(node.id, 0)
 
-    def below_limit(self, nodes: tuple[NodeInfo, ...], limit: LoadLimit) -> tuple[NodeInfo, ...]:
+    def below_limit(self, nodes: Nodes, limit: LoadLimit) -> Nodes:
         """Return the nodes that may get another call."""
         if not self._woken and max(self._active.values(), default=0) < limit.max_in_flight:
             return nodes
@@ -313,9 +329,6 @@ class WaitingCalls:
                 self._warn_of_recursion(target)
         return waits and target.node is None and not target.keys.are_used
 
-    def _is_patient(self, deadline: float) -> bool:
-        return deadline - self._now() > PATIENT_AFTER
-
     def _warn_of_recursion(self, target: Target) -> None:
         served, make, method = served_call.get(), call_maker.get(), self.methods.get(target.name)
         if served is None or make is None or method is None or method.has_warned:
@@ -340,7 +353,8 @@ class WaitingCalls:
 
     def survives_outage(self, target: Target, deadline: float) -> bool:
         """Return whether a call would wait now, even if no worker can be reached."""
-        return self._is_patient(deadline) and self._expects_workers(target, is_nested=served_call.get() is not None)
+        is_patient = deadline - self._now() > PATIENT_AFTER
+        return is_patient and self._expects_workers(target, is_nested=served_call.get() is not None)
 
     def _expects_workers(self, target: Target, *, is_nested: bool) -> bool:
         if self._endpoint.is_closed or not self.is_job(target):
@@ -348,26 +362,18 @@ class WaitingCalls:
         method = self.methods[target.name]
         return self._now() < method.reached_at + OUTAGE_TIMEOUT and not (is_nested and method.is_local)
 
+    def _for_slots_of(self, target: Target) -> list[_Group]:
+        return [each for each in self.groups.values() if each.need is Need.SLOT and each.target.name == target.name]
+
     def has_backlog(self, target: Target) -> bool:
         """Return whether older calls wait for the same slots."""
-        return any(
-            each.need is Need.SLOT
-            and each.target.name == target.name
-            and each.target.where == target.where
-            and each.backlog
-            for each in self.groups.values()
-        )
+        return any(each.target.where == target.where and each.backlog for each in self._for_slots_of(target))
 
     def count_retries(self, target: Target) -> int:
         """Return how many calls of a method wait after a failed attempt."""
-        groups = [each for each in self.groups.values() if each.has_retries and each.target.name == target.name]
-        return sum([len(each.backlog) for each in groups])
+        return sum([len(each.backlog) for each in self._for_slots_of(target) if each.avoided])
 
     # --- waiting
-
-    async def wait_for_worker(self, target: Target, body: bytes) -> None:
-        """Wait until a worker serves a call, however busy it is, or the client has stopped. A checkpoint."""
-        await self._wait(target, body, Need.WORKER)
 
     async def wait_for_limit(self, target: Target, body: bytes, limit: LoadLimit) -> NodeInfo | None:
         """Wait until a worker is below the limit, and return it; the call must start before its task sleeps again."""
@@ -376,10 +382,11 @@ class WaitingCalls:
             await trio.lowlevel.checkpoint()
             raise self._refusal(f"{why}, and {limit.max_waiting} wait already; see LoadLimit")
         with trio.move_on_after(limit.max_wait):
-            return await self._wait(target, body, Need.LIMIT)
+            return await self.wait(target, body, Need.LIMIT)
         raise self._refusal(f"{why}, and none has ended within {limit.max_wait:g} s; see LoadLimit")
 
-    async def _wait(self, target: Target, body: bytes, need: Need) -> NodeInfo | None:
+    async def wait(self, target: Target, body: bytes, need: Need = Need.WORKER) -> NodeInfo | None:
+        """Wait for a worker, by default however busy it is; None if the call has to look again. A checkpoint."""
         job: Attempt[NodeInfo] = Attempt(target, body, inf, self._now())
         self._queue(job, need)
         try:
@@ -413,7 +420,7 @@ class WaitingCalls:
         """Return how many calls may only be waiting for an offer to arrive, as those with large arguments do."""
         return sum(
             max(min(slots.room, limit.max_in_flight) - slots.in_flight, 0)
-            for node in self._client.askable(job.target, job.body, (), degraded=True)
+            for node in self._client.askable(job.target, job.body, (), degraded=True, since=0.0)
             if isinstance(slots := self.reach(job.target, node), RemoteSlots)
         )
 
@@ -428,15 +435,14 @@ class WaitingCalls:
         target, now, for_slot = job.target, self._now(), need is Need.SLOT
         avoided = () if job.request is None else tuple(sorted(job.request.state.avoided))
         flags = for_slot and job.deadline - now > PATIENT_AFTER, for_slot and served_call.get() is not None
-        key = target.contracted, count_arguments(job.body), target.where, target.node, need, avoided, flags
+        key = (target.contracted, target.where, target.node), need, count_arguments(job.body), avoided, *flags
         if (group := self.groups.get(key)) is None:
             # A busy machine often stalls. If it offers a slot all the same, that is better than waiting.
             usable = partial(self._client.askable, target, job.body, avoided, degraded=for_slot, since=now)
-            self._open(group := _Group(self, key, target.changed(on_attempt=None), need, usable))
-            (group.is_patient, group.is_nested), group.has_retries = flags, bool(avoided)
+            self._open(group := _Group(self, key, target.changed(on_attempt=None), usable))
         if len(group.backlog) >= MAX_WAITING:
-            error = self._refusal(f"{MAX_WAITING} calls of {target.full_name} wait already; use scatter for more")
-            self._hand_back(job, error)
+            why = f"{MAX_WAITING} calls of {target.full_name} wait already; use scatter for more"
+            self._hand_back(job, self._refusal(why))
             return
         self._waits.setdefault(job, _Wait(group, copy_context())).group = group
         job.is_in_flight, job.leave_queue = True, self._leave
@@ -486,7 +492,12 @@ class WaitingCalls:
             self._close_if_empty(group)
             self._queue(job, Need.SLOT)
         else:
-            self._hand_back(job, self._too_late(job, outcome))
+            why = (
+                f"the workers of {job.target.full_name} are overloaded: after about {outcome:.2f} s of waiting for a "
+                f"slot, the call may not end in the {job.deadline - self._now():.2f} s that it has left. A caller's "
+                "timeout includes that wait; @rpc(timeout=) limits only the handler"
+            )
+            self._hand_back(job, self._refusal(why))
 
     def _still_holds(self, job: Attempt[NodeInfo], node: NodeInfo) -> bool:
         """Return whether a woken call may use its node, which may have failed a job or got its one trial since."""
@@ -505,13 +516,6 @@ class WaitingCalls:
         else:
             self._client.watch.on_overload(job.target)
             self._hand_back(job, self._no_slot(job, f" after {timeout:g} s ({setting})"))
-
-    def _too_late(self, job: Attempt[NodeInfo], wait: float) -> ResourceExhausted:
-        return self._refusal(
-            f"the workers of {job.target.full_name} are overloaded: after about {wait:.2f} s of waiting for a slot, "
-            f"the call may not end in the {job.deadline - self._now():.2f} s that it has left. A caller's timeout "
-            "includes that wait; @rpc(timeout=) limits only the handler"
-        )
 
     def _hand_back(self, job: Attempt[NodeInfo], error: ResourceExhausted | None = None) -> None:
         job.error = error
@@ -565,15 +569,13 @@ class WaitingCalls:
             del self._endpoint.on_close[self.refresh]
 
     def _review(self, group: _Group) -> None:
-        name, now = group.target.name, self._now()
-        first = next(each for each in self.groups.values() if each.target.name == name and each.need is Need.SLOT)
+        name, now, first = group.target.name, self._now(), self._for_slots_of(group.target)[0]
         unsent = sum([each.unsent() for each in self._client.stages if each.target.name == name and group is first])
         if group.backlog and (oldest := group.backlog.oldest()).deadline != inf:
             self._client.watch.on_wait(group.target, now - (oldest.waits_since or now), oldest.deadline - now)
         pause = group.backlog.review(now, unsent)
-        if group.backlog and group.method is not None and now >= group.method.report_at:
-            count, why = len(group.backlog) + unsent, self._explain(group)
-            group.method.report_at = now + report_stall(count, group.target.full_name, why)
+        if group.backlog and group.method is not None:
+            self._report_stall(group, group.method, len(group.backlog) + unsent, now)
         self._release_if_stranded(group)
         if self.groups.get(group.key) is group:
             group.timer = self._endpoint.expiries.add(now + pause, partial(self._review, group))

@@ -58,6 +58,18 @@ async def test_a_crash_harms_no_job_of_another_method_and_delays_no_restart(monk
         await until(lambda: set(pids(node)) - {None, *first})
 
 
+async def test_the_caller_says_that_its_jobs_wait_for_a_process(monkeypatch):
+    for name in ("_FIRST_PAUSE", "_LONGEST_PAUSE", "_STABLE_AFTER"):
+        monkeypatch.setattr(supervisor, name, 1000)
+    async with lab(1) as (node, _), trio.open_nursery() as nursery:
+        await node.stub(Lab).check(0)
+        os.kill(*pids(node), signal.SIGKILL)
+        await until(lambda: not any(pids(node)))
+        nursery.start_soon(node.stub(Lab).check, 0)
+        await until(lambda: node.client.statistics().waiting_reasons == {"no_process": 1})
+        nursery.cancel_scope.cancel()
+
+
 async def test_a_broken_process_loses_no_job_and_still_serves_other_methods():
     failures = Counter()
 

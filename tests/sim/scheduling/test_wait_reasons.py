@@ -11,7 +11,7 @@ import trio
 from _farms import Farm, Jobs, batch
 
 import rpcnet
-from rpcnet._clients import scatter_window
+from rpcnet._clients import scatter_farm, scatter_window
 from rpcnet._clients.wait_reasons import WaitReason
 
 pytestmark = pytest.mark.traced
@@ -108,6 +108,48 @@ async def test_jobs_wait_through_an_outage(simulated_cluster, stalls):
 
 
 @pytest.mark.slow
+async def test_jobs_wait_for_a_connection_to_a_worker_that_only_others_reach(simulated_cluster, stalls):
+    farm = await Farm.make(simulated_cluster, 1, 1, callers=2)
+    simulated_cluster.partition(farm.callers[0], list(farm.workers)[1])
+    stub = farm.client.stub(Jobs)
+    async with meanwhile(batch, stub.work, [100] * 4):
+        await trio.sleep(40)
+        assert reasons(farm.client) == {"no_connection": 3}
+    assert stalls() == [("WARNING", "3 jobs of Jobs.work wait for a connection to n3 (no_connection)")]
+
+
+@pytest.mark.slow
+async def test_workers_that_join_during_long_jobs_cause_no_warning(simulated_cluster, stalls):
+    farm = await Farm.make(simulated_cluster, 1)
+    async with meanwhile(batch, farm.client.stub(Jobs).work, [100] * 4):
+        await trio.sleep(9)
+        simulated_cluster.set_latency(farm.callers, None, 0.4, both_ways=True)
+        await farm.add(1)
+        await trio.sleep(5)
+        assert reasons(farm.client) == {"busy": 2}
+    assert stalls() == []
+
+
+@pytest.mark.slow
+async def test_an_incompatible_worker_needs_no_connection(simulated_cluster, stalls):
+    @rpcnet.service(name="Jobs")
+    class Other:
+        @rpcnet.rpc
+        async def ping(self) -> None: ...
+
+    farm = await Farm.make(simulated_cluster, 1)
+    await simulated_cluster.start(1, services=lambda _: [Other()])
+    await simulated_cluster.converged()
+    async with (
+        rpcnet.connect_cluster([farm.callers[0].address], security=simulated_cluster.security) as client,
+        meanwhile(batch, client.stub(Jobs).work, [1000] * 4),
+    ):
+        await trio.sleep(120)
+        assert reasons(client) == {"busy": 3}
+    assert stalls() == []
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("attempts", "reason"), [(1, "paused"), (3, "retry")])
 def test_jobs_stand_beside_a_broken_node(stalls, attempts, reason):
     @rpcnet.service
@@ -169,12 +211,48 @@ async def test_results_behind_a_slow_item_use_up_the_memory_of_a_scatter(simulat
 
 
 @pytest.mark.slow
+async def test_large_items_that_wait_for_their_reader_cause_no_warning(simulated_cluster, stalls, monkeypatch):
+    monkeypatch.setattr(scatter_window, "MAX_BYTES", 10_000)
+    farm = await Farm.make(simulated_cluster, 2)
+    job = farm.client.stub(Jobs).work
+    async with meanwhile(scattered, lambda number: job(number, 0.01), range(200), 100):
+        await trio.sleep(15)
+        assert list(reasons(farm.client)) == ["window"]
+    assert [level for level, _ in stalls()] == ["INFO"]
+
+
+@pytest.mark.slow
+async def test_a_stage_that_waits_for_a_busy_one_is_not_logged(simulated_cluster, stalls, monkeypatch):
+    async def both(number):
+        await stub.once(number, 0.01)
+        await stub.work(number, 100)
+
+    monkeypatch.setattr(scatter_window, "MAX_BYTES", 10_000)
+    farm = await Farm.make(simulated_cluster, 2)
+    stub = farm.client.stub(Jobs)
+    async with meanwhile(scattered, both, range(200)):
+        await trio.sleep(15)
+        assert set(reasons(farm.client)) == {"busy", "memory"}
+    assert stalls() == []
+
+
+@pytest.mark.slow
 async def test_a_timeout_keeps_items_in_their_scatter(simulated_cluster):
     farm = await Farm.make(simulated_cluster, 2)
     job = farm.client.stub(Jobs, timeout=15).work
     async with meanwhile(scattered, partial(job, seconds=10), range(20)):
         await trio.sleep(5)
         assert reasons(farm.client) == {"timeout": 18}
+
+
+async def test_the_thread_of_a_scatter_may_go_on_while_its_reason_is_read(simulated_cluster, monkeypatch):
+    farm = await Farm.make(simulated_cluster, 1)
+    async with meanwhile(scattered, partial(farm.client.stub(Jobs).work, seconds=10), range(100)):
+        await trio.sleep(1)
+        with monkeypatch.context() as patch:
+            values = iter([WaitReason.WINDOW])
+            patch.setattr(scatter_farm.Farm, "held_by", property(lambda _: next(values, None)))
+            assert reasons(farm.client) == {"busy": 63, "window": 36}
 
 
 def test_the_manual_explains_every_reason():
