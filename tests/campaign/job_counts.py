@@ -10,8 +10,7 @@ from unittest.mock import patch
 
 import rpcnet
 from rpcnet._clients.attempt import Attempt
-from rpcnet._core.scheduling.backlog import RemoteSlots
-from rpcnet._core.scheduling.job import OFFERS, Job, JobState
+from rpcnet._core.scheduling.job import OFFERS, Job, JobState, Slots
 
 NEXT = {
     JobState.NEW: {JobState.BOUND, JobState.WAITING, *OFFERS, JobState.RUNNING, JobState.DONE, JobState.NEW},
@@ -30,9 +29,9 @@ class JobCounts:
     def __init__(self) -> None:
         self.violations: list[str] = []
         self.waiting: dict[Job, None] = {}
-        self.holders: dict[RemoteSlots, dict[Job, None]] = {}
+        self.holders: dict[Slots, dict[Job, None]] = {}
 
-    def note(self, job: Job, state: JobState, slots: RemoteSlots | None) -> None:
+    def note(self, job: Job, state: JobState, slots: Slots | None) -> None:
         if state not in NEXT[job.state] or (slots is not None) != (state in (*OFFERS, JobState.RUNNING)):
             self.violations.append(f"a job moves from {job.state.name} to {state.name} with the slots {slots}")
         self.waiting.pop(job, None)
@@ -80,7 +79,7 @@ def counted_jobs() -> Iterator[JobCounts]:
     """Follow the jobs of the simulations in a block; fail at its end if a count was wrong, or a job is left."""
     counts, move = JobCounts(), Job.move
 
-    def checked(job: Job, state: JobState, slots: RemoteSlots | None = None) -> None:
+    def checked(job: Job, state: JobState, slots: Slots | None = None) -> None:
         counts.note(job, state, slots)
         move(job, state, slots)
 

@@ -10,10 +10,17 @@ The rules of this file:
 from __future__ import annotations
 
 import enum
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-if TYPE_CHECKING:
-    from .backlog import RemoteSlots
+
+class Slots(Protocol):
+    """What a job needs from ``RemoteSlots``."""
+
+    in_flight: int
+    cost: float
+
+    def tell(self, *, declined: int) -> None:
+        """Give offers back."""
 
 
 class JobState(enum.IntEnum):
@@ -50,12 +57,12 @@ class Job:
     number: int = 0
     """Its method, for a ``QueuePolicy``. A backlog has only one."""
     state: JobState = JobState.NEW
-    slots: RemoteSlots | None = None
+    slots: Slots | None = None
     """Those against which it counts."""
     waits_since: float | None = None
     """When it has entered a backlog; None if it never has."""
 
-    def move(self, state: JobState, slots: RemoteSlots | None = None) -> None:
+    def move(self, state: JobState, slots: Slots | None = None) -> None:
         """Change the state; from now on, the job counts against these slots."""
         before, had_offer = self.slots, self.state in OFFERS
         self.state, self.slots = state, slots
