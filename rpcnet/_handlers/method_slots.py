@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Sequence
-from typing import NamedTuple
 
 import attrs
 
@@ -34,17 +33,15 @@ class RunLimit:
         return f"{self.what} is full: {self.running} calls run, and RpcConfig.{self.setting} allows {self.most}"
 
 
-class Usage(NamedTuple):
-    """The state of the processes that run a method: the node's own, or those of a pool."""
+Usage = tuple[int, int, int, int, int | None]
+"""The state of the processes that run a method, the node's own or those of a pool, in a plain tuple for speed:
 
-    processes: int
-    """How many take calls."""
-    threads: int
-    """The calls that have a thread in those, or wait for one."""
-    aside: int = 0
-    """The calls that use none of their slots, such as those queued for a key, less the slots that must stay empty."""
-    vacant: int | None = None
-    """The processes without a call, if each call has one of its own."""
+* how many take calls;
+* the calls that have a thread in those, or wait for one;
+* the calls that use none of the method's slots, such as those queued for a key, less the slots that must stay empty;
+* the same for the slots of its service;
+* the processes without a call, if each call has one of its own.
+"""
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -55,8 +52,7 @@ class MethodSlots:
     concurrency: int | None
     uses_threads: bool
     limits: Sequence[RunLimit]
-    usage: Callable[[], tuple[int, int, int, int | None]]
-    """Returns the fields of :class:`Usage`."""
+    usage: Callable[[], Usage]
     running: int = 0
     service: ServiceSlots | None = None
     """Those that it shares with the other methods of its service. They all have one scheduler then."""
@@ -84,10 +80,11 @@ class MethodSlots:
 
     def free(self, room: int) -> int:
         """Return how many calls could start now, given how many ``max_running_handlers`` allows."""
-        return self._free(room if self.service is None else min(room, self.service.allowed()), self.usage())
+        usage = self.usage()
+        return self._free(room if self.service is None else min(room, self.service.allowed(usage)), usage)
 
-    def _free(self, room: int, usage: tuple[int, int, int, int | None]) -> int:
-        processes, threads, aside, vacant = usage
+    def _free(self, room: int, usage: Usage) -> int:
+        processes, threads, aside, _, vacant = usage
         if self.uses_threads and (left := self.config.max_threads * processes - threads) < room:
             room = left
         if self.concurrency is not None:
@@ -96,15 +93,26 @@ class MethodSlots:
             room = min(room, limit.most - limit.running)
         return room if vacant is None else min(room, vacant)
 
-    def own_capacity(self, room: int) -> Capacity:
+    def own_capacity(self, room: int, usage: Usage | None = None) -> Capacity:
         """Return what is left for this method, given what ``max_running_handlers`` and its service allow."""
-        processes, _, aside, _ = usage = self.usage()
+        processes, _, aside, _, _ = usage = usage or self.usage()
         allowed = math.inf if self.concurrency is None else self.concurrency * processes + aside - self.running
         return Capacity(self._size(processes), self._free(room, usage), allowed)
 
     def capacity(self, room: int) -> Capacity:
         """Return the input of the scheduler."""
-        return self.own_capacity(room) if self.service is None else self.service.capacity(room)
+        if (service := self.service) is None:
+            return self.own_capacity(room)
+        allowed = service.allowed(usage := self.usage())
+        free, known = min(room, allowed), dict[int, Capacity]()
+
+        def of_method(number: int) -> Capacity:  # functools.cache is slow to set up
+            if number not in known:
+                slots = service.methods[number]
+                known[number] = slots.own_capacity(free, usage if slots is self else None)
+            return known[number]
+
+        return Capacity(service.concurrency * usage[0], free, allowed, of_method)
 
     def held_calls(self) -> Collection[IncomingCall]:
         """Return the held calls, without those of the other methods of its service."""
@@ -117,29 +125,10 @@ class ServiceSlots:
     """The slots of a service with ``concurrency``."""
 
     concurrency: int
-    usage: Callable[[], tuple[int, int, int, int | None]]
-    """Returns the fields of :class:`Usage`, for all its methods together."""
     methods: dict[int, MethodSlots] = attrs.field(factory=dict)
     """By number."""
 
-    def allowed(self) -> int:
-        """Return how many calls could start now as far as ``concurrency`` is concerned."""
-        processes, _, aside, _ = self.usage()
-        return self._allowed(processes, aside)
-
-    def _allowed(self, processes: int, aside: int) -> int:
+    def allowed(self, usage: Usage) -> int:
+        """Return how many calls could start now as far as ``concurrency`` is concerned, given any method's usage."""
+        processes, _, _, aside, _ = usage
         return self.concurrency * processes + aside - sum([each.running for each in self.methods.values()])
-
-    def capacity(self, room: int) -> Capacity:
-        """Return the input of the scheduler."""
-        processes, _, aside, _ = self.usage()
-        allowed = self._allowed(processes, aside)
-        free = min(room, allowed)
-        known: dict[int, Capacity] = {}
-
-        def of_method(number: int) -> Capacity:  # functools.cache is slow to set up
-            if number not in known:
-                known[number] = self.methods[number].own_capacity(free)
-            return known[number]
-
-        return Capacity(self.concurrency * processes, free, allowed, of_method)

@@ -36,7 +36,8 @@ def check_takers(pool, takers):
         free = {each: min(free[each], shared[each]) for each in able}
     assert takers.free == {each: count for each, count in free.items() if count}
     assert takers.places == jobs_in(everyone, route.number) + sum(free.values())
-    order = sorted(takers.free if method.concurrency else able, key=able.index)
+    order = [each for each in able if free[each] or not method.concurrency]
+    order = [each for each in order if not (each.calls and pool._takers.is_exclusive)]
     order.sort(key=lambda each: (len(each.jobs) if method.concurrency else 0, len(each.calls), each.last_call))
     assert [able[rank[-1]] for rank in takers.order] == order
 
@@ -68,7 +69,7 @@ def checked_counts():
     def checked(self, route, of=PoolTakers.of):
         takers = of(self, route)
         try:
-            check_takers(self._is_spent.__self__, takers)
+            check_takers(self.is_spent.__self__, takers)
         except AssertionError as error:
             failures.append(error)
         return takers

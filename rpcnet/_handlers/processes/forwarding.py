@@ -95,10 +95,6 @@ class Forwarder:
         """Return the state of the processes."""
         return self.pool.usage(self._route)
 
-    def service_usage(self) -> Usage:
-        """Return their state for the slots of the method's service."""
-        return self.pool.usage(self._route, of_service=True)
-
     def invoking(self, capture: Capture[T]) -> Invoke[T]:
         """Return a function that passes a call on in a task."""
         return lambda call, _: capture.awaited(self._forward, call, [call, None])
@@ -107,8 +103,8 @@ class Forwarder:
         """Return a function that passes a unary call on without a task, if a worker process is ready."""
 
         def offload(call: IncomingCall, _: list[object]) -> _InProcess | None:
-            attempt = self._send_now(call)
-            if attempt is None:
+            process = self.pool.choose_now(self._route, call)
+            if process is None or (attempt := self._send_to(process, call)) is None:
                 return None
             return _InProcess(attempt.stream, partial(encoding.awaited, self._forward, call, [call, attempt]))
 
@@ -126,10 +122,6 @@ class Forwarder:
                 raise
             else:
                 return None if self._method.shape.streams_results else EncodedResult(body)
-
-    def _send_now(self, call: IncomingCall) -> _Attempt | None:
-        process = self.pool.choose_now(self._route, call)
-        return None if process is None else self._send_to(process, call)
 
     async def _send(self, call: IncomingCall) -> _Attempt:
         call.started_at = None

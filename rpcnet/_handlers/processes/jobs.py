@@ -29,7 +29,7 @@ from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.errors import Status, StatusError
 from rpcnet.service import Shape
 
-from .process import Job, Route, State, WorkerProcess
+from .process import Route, SentCall, State, WorkerProcess
 from .takers import PoolTakers, Takers
 
 log = logging.getLogger("rpcnet.node")
@@ -86,27 +86,24 @@ class PoolJobs:
         self._waiting: set[int] = set()
         """The checksums of the retries in them."""
 
-    def least_busy(self, route: Route, retry: Retry | None, *, is_exclusive: bool) -> WorkerProcess | None:
+    def least_busy(self, route: Route, retry: Retry | None) -> WorkerProcess | None:
         """Return the taker with room that has the fewest jobs, no failure, the fewest calls and the longest rest."""
         takers, failing = self._takers.of(route), self._histories[route.number].judge.failing
-        if failing or retry:
-            ranks = {
-                each: takers.ranks[each] for each in self._free(takers, retry) if not (is_exclusive and each.calls)
-            }
-            return min(ranks, key=lambda each: (len(each.jobs), each.index in failing, ranks[each]), default=None)
-        first = takers.processes[takers.order[0][-1]] if takers.order else None
-        return None if first is None or (is_exclusive and first.calls) else first
+        if not (failing or retry):
+            return takers.processes[takers.order[0][-1]] if takers.order else None
+        able = [each for each in self._free(takers, retry) if each in takers.ranks]
+        return min(able, key=lambda each: (len(each.jobs), each.index in failing, takers.ranks[each]), default=None)
 
-    def places(self, takers: Takers, *, of_service: bool) -> int:
-        """Return how many jobs of a method or of its service the pool has, and could start."""
-        route = takers.route
-        key, places = (route.service, takers.places_of_service) if of_service else (route.number, takers.places)
-        if not of_service and self._histories[route.number].judge.failing:
+    def places(self, takers: Takers) -> tuple[int, int]:
+        """Return how many jobs of a method the pool has and could start, and how many of its service."""
+        route, places, in_service = takers.route, takers.places, takers.places_of_service
+        if self._histories[route.number].judge.failing:
             places += sum(self._free(takers, None).values()) - sum(takers.free.values())
         for queue in self._queues.values():
-            if key in ((first := next(iter(queue.retries))).route.service, first.route.number):
-                places += len(queue.retries) - bool(self._free(self._takers.of(first.route), first))
-        return places
+            if (first := next(iter(queue.retries))).route.service == route.service:
+                waiting = len(queue.retries) - bool(self._free(self._takers.of(first.route), first))
+                places, in_service = places + waiting * (first.route is route), in_service + waiting
+        return places, in_service
 
     def _free(self, takers: Takers, retry: Retry | None) -> dict[WorkerProcess, int]:
         """Return the free slots that recent failures allow a job to use. This looks at all processes."""
@@ -158,9 +155,9 @@ class PoolJobs:
             if not queue.retries:
                 del self._queues[key]
 
-    def on_end(self, process: WorkerProcess, job: Job, error: StatusError | None) -> None:
+    def on_end(self, process: WorkerProcess, job: SentCall, error: StatusError | None) -> None:
         """Record the outcome of a job."""
-        (route, call, sent_at), now = job, trio.current_time()
+        (route, call, _, sent_at), now = job, trio.current_time()
         history = self._histories[route.number]
         is_late = call.timeout is not None and now >= call.deadline - (1 - _NEARLY_ALL) * call.timeout
         if not call.is_cancelled and (error is None or error.wire_fields is not None):
@@ -171,7 +168,7 @@ class PoolJobs:
         elif is_late or (error is not None and not call.is_cancelled and _is_failure(error)):
             self._on_failure(process, job, None if is_late else _checksum(route, call), now)
 
-    def _on_failure(self, process: WorkerProcess, job: Job, checksum: int | None, now: float) -> None:
+    def _on_failure(self, process: WorkerProcess, job: SentCall, checksum: int | None, now: float) -> None:
         history, index = self._histories[job.route.number], process.index
         earlier, has_failed_before = history.jobs.get(checksum, ()), index in history.judge.failing
         if checksum is not None and (has_failed_before or process.state is not State.ENDED):
@@ -182,7 +179,7 @@ class PoolJobs:
             text = "%s has failed %d jobs of %s in a row; it gets fewer if it is broken"
             log.warning(text, process, _WARN_AFTER, job.route.method.full_name)
 
-    def _has_only_bad_requests(self, job: Job, index: int, now: float) -> bool:
+    def _has_only_bad_requests(self, job: SentCall, index: int, now: float) -> bool:
         """Note a failure; return whether its caller has others elsewhere, and no job that has outlasted it."""
         callers, address = self._histories[job.route.number].callers, job.call.session.peer_address
         callers.renew(address, indexes := {index, *callers.get(address, ())})

@@ -78,11 +78,12 @@ class Route(NamedTuple):
     start_timeout: Callable[[IncomingCall, float], None]
 
 
-class Job(NamedTuple):
-    """A call of a method with ``concurrency`` in a worker process."""
+class SentCall(NamedTuple):
+    """A call in a worker process. It is a *job* if its method has ``concurrency``."""
 
     route: Route
     call: IncomingCall
+    stream: CallStream
     sent_at: float
 
 
@@ -107,8 +108,10 @@ class WorkerProcess:
         on_change: is called when its load has changed, after a stall has begun, and before one ends.
     """
 
-    jobs: dict[int, Job]
+    calls: dict[int, SentCall]
     """Those that it has not answered, by id."""
+    jobs: dict[int, SentCall]
+    """The jobs among them."""
     jobs_of: defaultdict[int | str, int]
     """How many they are, by the number of their method and by the name of their service."""
     last_call = 0
@@ -132,7 +135,7 @@ class WorkerProcess:
         window: int,
         *,
         on_message: Callable[[WorkerProcess, Message, Any], None],
-        on_job_end: Callable[[WorkerProcess, Job, StatusError | None], None],
+        on_job_end: Callable[[WorkerProcess, SentCall, StatusError | None], None],
         on_change: Callable[[WorkerProcess], None],
     ) -> None:
         self.app, self.index, self._window = app, index, window
@@ -144,15 +147,11 @@ class WorkerProcess:
         self._progress = (0, False)
         """At the last check: how many calls it had started, and whether others waited."""
         self._metrics_arrived: trio.Event | None = None
-        self._origins: dict[int, tuple[Route, IncomingCall]] = {}
-        """The method and the incoming call, by id."""
         self._waiting_inside: Mapping[str, int] = {}
-        self.inspector, self.jobs, self.jobs_of = Inspector(), {}, defaultdict(int)
+        self.inspector, self.calls, self.jobs, self.jobs_of = Inspector(), {}, {}, defaultdict(int)
         self.state = State.STARTING
-        self.calls: dict[int, CallStream] = {}
-        """The calls that it has not answered, by id."""
         self.cancelled: dict[int, float] = {}
-        """When some of them were cancelled, the earliest first."""
+        """When some calls were cancelled, the earliest first."""
         self._batch_owners: Sequence[int] = ()
         """The calls that run a batch for others, as last reported."""
         self.has_entered = False
@@ -348,11 +347,10 @@ class WorkerProcess:
         self.take_back()
         self._take_metrics(None)
         cause = self.failure.partition(":")[0]  # the rest can be a traceback, which is only for the log
-        self.lost = [route for route, _ in self._origins.values()]
-        for call_id, stream in list(self.calls.items()):
+        self.lost = [sent.route for sent in self.calls.values()]
+        for call_id in list(self.calls):
             error = Unavailable(f"{self} {cause} (on {node})")
-            self._end_call(call_id, error)
-            stream.fail(error)
+            self._end_call(call_id, error).fail(error)
 
     async def fetch_metrics(self) -> None:
         """Ask for :attr:`metrics`, unless that has been done, and wait for the answer. A checkpoint."""
@@ -396,19 +394,20 @@ class WorkerProcess:
             self._socket.send(kind, call_id, route.number, key, body)
         else:
             self._socket.send(CALL_WITH_METADATA, call_id, route.number, key, call.body, prefix=header(claim).encode())
-        stream = self.calls[call_id] = self._socket.open_stream(call_id, credit=0, window=self._window)
-        self._origins[call_id] = route, call
+        stream = self._socket.open_stream(call_id, credit=0, window=self._window)
+        sent = self.calls[call_id] = SentCall(route, call, stream, trio.current_time())
         if route.method.concurrency is not None:
-            self._add_job(call_id, Job(route, call, trio.current_time()))
-        self._plain_calls += route.uses_threads
-        self._on_change(self)
+            self.jobs[call_id] = sent
+            self.least_time_left = min(self.least_time_left or math.inf, call.deadline - sent.sent_at)
+        self._count(route, 1)
         return stream
 
-    def _add_job(self, call_id: int, job: Job) -> None:
-        self.jobs[call_id] = job
-        self.jobs_of[job.route.number] += 1
-        self.jobs_of[job.route.service] += 1
-        self.least_time_left = min(self.least_time_left or math.inf, job.call.deadline - job.sent_at)
+    def _count(self, route: Route, change: int) -> None:
+        self._plain_calls += change * route.uses_threads
+        if route.method.concurrency is not None:
+            self.jobs_of[route.number] += change
+            self.jobs_of[route.service] += change
+        self._on_change(self)
 
     def busy_threads(self, route: Route) -> int:
         """Return the calls that have a thread or wait for one, and that a call of a method could not pass."""
@@ -448,13 +447,13 @@ class WorkerProcess:
         """Return by service how many calls it has not started, or has last reported as waiting."""
         if not self.calls:
             return Counter()
-        unclaimed = islice(reversed(self._origins.values()), self._claims.unclaimed)
-        return Counter(route.service for route, _ in unclaimed) + Counter(self._waiting_inside)
+        unclaimed = islice(reversed(self.calls.values()), self._claims.unclaimed)
+        return Counter(sent.route.service for sent in unclaimed) + Counter(self._waiting_inside)
 
     def forwarded(self) -> list[tuple[IncomingCall, int, bool]]:
         """Return each call that it has not answered, with its id there and whether it has started."""
         n_started = len(self.calls) - self._claims.unclaimed if self.calls else 0
-        return [(call, call_id, at < n_started) for at, (call_id, (_, call)) in enumerate(self._origins.items())]
+        return [(sent.call, call_id, at < n_started) for at, (call_id, sent) in enumerate(self.calls.items())]
 
     def check_progress(self, now: float, frozen_after: float) -> float:
         """Note a stall if a call that waited at the last check is still the next one; return its seconds so far."""
@@ -492,23 +491,19 @@ class WorkerProcess:
         """End the calls that it has not started. It answers them when it runs again, which ends a stall."""
         for claim in self._claims.take_back():
             self._n_taken_back += 1
-            if (stream := self._forget(claim % _CALL_IDS)) is not None:
-                stream.fail(error())
+            if claim % _CALL_IDS in self.calls:
+                self._forget(claim % _CALL_IDS).fail(error())
 
-    def _forget(self, call_id: int) -> CallStream | None:
+    def _forget(self, call_id: int) -> CallStream:
         self.cancelled.pop(call_id, None)
-        if (origin := self._origins.pop(call_id, None)) is not None:
-            self._plain_calls -= origin[0].uses_threads
-        if (job := self.jobs.pop(call_id, None)) is not None:
-            self.jobs_of[job.route.number] -= 1
-            self.jobs_of[job.route.service] -= 1
-        self._on_change(self)
-        return self.calls.pop(call_id, None)
+        self.jobs.pop(call_id, None)
+        self._count((sent := self.calls.pop(call_id)).route, -1)
+        return sent.stream
 
-    def _end_call(self, call_id: int, error: StatusError | None) -> None:
+    def _end_call(self, call_id: int, error: StatusError | None) -> CallStream:
         if call_id in self.jobs:
             self._on_job_end(self, self.jobs[call_id], error)
-        self._forget(call_id)
+        return self._forget(call_id)
 
     def _take(self, frames: list[Frame]) -> None:
         for frame in frames:
@@ -517,24 +512,22 @@ class WorkerProcess:
                 self._take_message(*message_of(frame))
                 continue
             self._end_stall()
-            if (stream := self.calls.get(call_id)) is None:
+            if (sent := self.calls.get(call_id)) is None:
                 continue  # it was taken back
             if kind == ITEM:
-                stream.put(frame.body)
+                sent.stream.put(frame.body)
             elif kind == FrameKind.CREDIT:
-                stream.grant(frame.b)
+                sent.stream.grant(frame.b)
             elif kind == RESULT:
-                call = self._origins[call_id][1]
+                call = sent.call
                 call.code = self.digest
                 if frame.b and call.arrived_at is not None:
                     # The node's clock may have stood still while the handler ran.
                     call.started_at = max(trio.current_time() - frame.b * RUN_TIME_UNIT, call.arrived_at)
-                self._end_call(call_id, None)
-                stream.succeed(for_sending(frame.body))
+                self._end_call(call_id, None).succeed(for_sending(frame.body))
             else:
                 error = status_error_of(frame)
-                self._end_call(call_id, error)
-                stream.fail(error)
+                self._end_call(call_id, error).fail(error)
 
     def _take_message(self, message: Message, argument: Any) -> None:
         if message is Message.LOG:
@@ -546,13 +539,12 @@ class WorkerProcess:
             self._tell_to_stop()
         elif message is Message.TRACE:
             call_id, trace_id = argument
-            if call_id in self._origins:
-                self._origins[call_id][1].trace_id = trace_id
+            if sent := self.calls.get(call_id):
+                sent.call.trace_id = trace_id
         elif message is Message.TIMEOUT:
             call_id, timeout = argument
-            if call_id in self._origins:
-                route, call = self._origins[call_id]
-                route.start_timeout(call, timeout)
+            if sent := self.calls.get(call_id):
+                sent.route.start_timeout(sent.call, timeout)
         elif message is Message.COUNTERS:
             self._take_counters(*argument)
         elif message is Message.METRICS:

@@ -169,7 +169,7 @@ class ProcessServer:
         """The calls whose shared parts are missing, with the reason."""
         self._idle = trio.lowlevel.ParkingLot()
         self._count_client: Callable[[], ClientCounts] = dict
-        self._client: ClientCounts = {}
+        self._counters: list[object] = []
         """As last reported."""
 
     async def run(self, inspection: int, parts: int | None, count_client: Callable[[], ClientCounts]) -> None:
@@ -215,11 +215,11 @@ class ProcessServer:
     async def _watch_client(self) -> None:
         while True:
             await trio.sleep(_CLIENT_INTERVAL)
-            if self._idle and self._client != self._count_client():
+            if self._idle:
                 self._send_counters()
 
     async def _report_counters(self) -> None:
-        """Send the counters regularly while there are calls, and when a value was loaded or closed."""
+        """Check the counters regularly while there are calls, and when a value was loaded or closed."""
         if self._table.loaded:
             self._table.loaded.on_change = self._idle.unpark_all
             self._send_counters()
@@ -236,11 +236,13 @@ class ProcessServer:
         owners = [call.call_id for batcher in batchers.values() for call in batcher.owners]
         waiting = self._table.waiting_calls(())  # the node counts the queue
         loaded = {name: attrs.astuple(each) for name, each in self._table.loaded.statistics().items()}
-        self._client = self._count_client()
         plain = [each for each in self._table.suspended if each.handler.definition.kind is Kind.THREAD]
         without_thread = max(len(plain) - self._table.threads.usage()[1], 0)  # in middleware, or stepped aside
         lendable = self._table.threads.lendable
-        self._socket.tell(Message.COUNTERS, [waiting, batches, owners, loaded, self._client, without_thread, lendable])
+        counters: list[object] = [waiting, batches, owners, loaded, self._count_client(), without_thread, lendable]
+        if counters != self._counters or owners or self._queue.waiting:  # for those two, the node needs a sign of life
+            self._socket.tell(Message.COUNTERS, counters)
+        self._counters = counters
         if self._table.loaded.on_thrashing is not None:
             self._socket.tell(Message.ROOM, {cache.name: cache.room_seconds() for cache in self._table.loaded.caches})
 

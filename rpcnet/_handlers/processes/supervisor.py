@@ -68,7 +68,7 @@ from .json_descriptions import JsonDescriptions
 from .launching import Launcher, spawn
 from .logs import log_levels
 from .placement import Placement
-from .process import Job, Route, State, WorkerProcess
+from .process import Route, SentCall, State, WorkerProcess
 from .process_socket import Message
 from .random_states import RandomStates
 from .takers import PoolTakers
@@ -155,12 +155,11 @@ class PoolSupervisor:
         self._slots = [_Slot(index) for index in range(settings.workers)]
         self._failing: set[_Slot] = set()
         """Those whose last start has failed, or whose start in progress has taken so long that it may hang."""
-        self._is_exclusive = config.rpc.max_running_handlers <= settings.workers
         self._placement = Placement(settings.workers)
         self._random_states = RandomStates(settings.app)
         self._room_since: dict[WorkerProcess, dict[str, float]] = {}
         self._processes: list[WorkerProcess] = []
-        self._takers = PoolTakers(self._processes, self._is_spent)
+        self._takers = PoolTakers(self._processes, self._is_spent, config.rpc.max_running_handlers <= settings.workers)
         self._json, self._jobs = JsonDescriptions(self._processes), PoolJobs(self._processes, self._takers)
         self._services: Sequence[Described] | None = None
         self._ready: dict[str, bool] = {}
@@ -316,9 +315,9 @@ class PoolSupervisor:
             self._idle.unpark()
             self._note_change()
 
-    async def _until(self, condition: Callable[[], bool], lot: ParkingLot | None = None) -> None:
+    async def _until(self, condition: Callable[[], bool]) -> None:
         while not condition():
-            await (self._changes if lot is None else lot).park()
+            await self._changes.park()
 
     def _note_change(self) -> None:
         self._takers.reset()
@@ -571,15 +570,16 @@ class PoolSupervisor:
 
     # --- calls
 
-    def usage(self, route: Route, *, of_service: bool = False) -> Usage:
-        """Return the state of the processes, for the slots of a method or of its service."""
-        takers, aside = self._takers.of(route), 0
-        count = len(takers.processes)
-        if slots := route.method.service_concurrency if of_service else route.method.concurrency:
-            aside = self._jobs.places(takers, of_service=of_service) - slots * count
-        return Usage(
-            count, takers.threads, aside, takers.vacant - self._waiting.total() if self._is_exclusive else None
+    def usage(self, route: Route) -> Usage:
+        """Return the state of the processes, for the slots of a method."""
+        takers, method = self._takers.of(route), route.method
+        count, (places, in_service) = len(takers.processes), self._jobs.places(takers)
+        aside, of_service = (
+            places - (method.concurrency or 0) * count,
+            in_service - (method.service_concurrency or 0) * count,
         )
+        vacant = takers.vacant - self._waiting.total() if self._takers.is_exclusive else None
+        return count, takers.threads, aside, of_service, vacant
 
     async def choose(self, route: Route, call: IncomingCall) -> WorkerProcess:
         """Return the process for a call. A checkpoint only if it has to wait for one.
@@ -589,17 +589,19 @@ class PoolSupervisor:
         """
         if process := self.choose_now(route, call):
             return process
-        if (retry := self._jobs.retry_of(route, call)) and (
-            process := await self._wait_for_untried(route, call, retry)
-        ):
-            return self._count_call(process)
-        process = await self._wait_for_process(route)
+        self._waiting[route.service] += 1
+        try:
+            if (retry := self._jobs.retry_of(route, call)) and (process := await self._wait_for_untried(call, retry)):
+                return self._count_call(process)
+            process = await self._wait_for_process(route)
+        finally:
+            self._waiting[route.service] -= 1
         return self.choose_now(route, call) or self._count_call(process)
 
     def choose_now(self, route: Route, call: IncomingCall) -> WorkerProcess | None:
         """Return the process for a call; None if none is ready."""
         owner = call.affinity and self._owner(route.service, *call.affinity)
-        process = owner or self._least_busy(route, self._jobs.retry_of(route, call))
+        process = owner or self._jobs.least_busy(route, self._jobs.retry_of(route, call))
         return None if process is None else self._count_call(process)
 
     def _owner(self, service: str, key_slot: int, spill_over: int) -> WorkerProcess | None:
@@ -642,44 +644,37 @@ class PoolSupervisor:
             self._idle.unpark()
         return process
 
-    def _on_job_end(self, process: WorkerProcess, job: Job, error: StatusError | None) -> None:
+    def _on_job_end(self, process: WorkerProcess, job: SentCall, error: StatusError | None) -> None:
         self._jobs.on_end(process, job, error)
         if self._room:
             self._room.unpark_all()
 
-    async def _wait_for_untried(self, route: Route, call: IncomingCall, retry: Retry) -> WorkerProcess | None:
+    async def _wait_for_untried(self, call: IncomingCall, retry: Retry) -> WorkerProcess | None:
         """Wait for a process in which a job has not failed, for at most half of its time."""
-        seconds = min(call.deadline - trio.current_time(), self.config.rpc.queue_timeout or math.inf)
-
-        def is_over() -> bool:
-            return bool(self._least_busy(route, retry)) or self._draining.is_set() or not self.usage(route).processes
-
-        self._waiting[route.service] += 1
-        try:
-            with trio.move_on_after(max(seconds / 2, 0)):
-                async with self._jobs.turn_of(retry):
-                    await self._until(is_over, self._room)
-        finally:
-            self._waiting[route.service] -= 1
-        return self._least_busy(route, retry)
+        route, seconds = (
+            retry.route,
+            min(call.deadline - trio.current_time(), self.config.rpc.queue_timeout or math.inf),
+        )
+        with trio.move_on_after(max(seconds / 2, 0)):
+            async with self._jobs.turn_of(retry):
+                while self._takers.of(route).processes and self._must_wait(route, retry):
+                    await self._room.park()
+        return self._jobs.least_busy(route, retry)
 
     async def _wait_for_process(self, route: Route) -> WorkerProcess:
         timeout = self.config.rpc.queue_timeout
-        self._waiting[route.service] += 1
-        try:
-            while True:
-                with trio.move_on_after(DEFAULT_QUEUE_TIMEOUT if timeout is None else timeout):
-                    await self._until(lambda: bool(self._least_busy(route)) or self._draining.is_set(), self._room)
-                if (process := self._least_busy(route)) is not None:
-                    return process
-                state = "free" if self.usage(route).processes else "running"
-                if timeout is not None or self._draining.is_set() or state != "free":
-                    raise Unavailable(f"no worker process of {self.settings.app} is {state}", never_ran=True)
-        finally:
-            self._waiting[route.service] -= 1
+        while True:
+            with trio.move_on_after(DEFAULT_QUEUE_TIMEOUT if timeout is None else timeout):
+                while self._must_wait(route, None):
+                    await self._room.park()
+            if (process := self._jobs.least_busy(route, None)) is not None:
+                return process
+            state = "free" if self._takers.of(route).processes else "running"
+            if timeout is not None or self._draining.is_set() or state != "free":
+                raise Unavailable(f"no worker process of {self.settings.app} is {state}", never_ran=True)
 
-    def _least_busy(self, route: Route, retry: Retry | None = None) -> WorkerProcess | None:
-        return self._jobs.least_busy(route, retry, is_exclusive=self._is_exclusive)
+    def _must_wait(self, route: Route, retry: Retry | None) -> bool:
+        return self._jobs.least_busy(route, retry) is None and not self._draining.is_set()
 
     @enable_ki_protection
     async def _watch(self) -> None:

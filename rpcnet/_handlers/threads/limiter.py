@@ -40,6 +40,7 @@ from rpcnet._core.calls.queue_policy import GRACE, QueuePolicy
 from rpcnet._handlers.capture import Captured
 from rpcnet._handlers.drain import Drain
 from rpcnet._handlers.handlers import Pending
+from rpcnet._handlers.method_slots import Usage
 from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT, DRAINING, no_thread, overloaded, too_late, too_slow
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._util.context import call_depth, own_node, serving_run, while_calling
@@ -158,17 +159,17 @@ class ThreadLimiter:
         """How many of the calls in :meth:`usage` a nested one can pass, as a job at its caller may be."""
         return len(self._calling) + len(self._waiting) if self._calling and self._config.max_threads > 1 else 0
 
-    def usage(self) -> tuple[int, int, int, None]:
-        """Return the fields of ``Usage`` for this process."""
+    def usage(self) -> Usage:
+        """Return the state of this process, for the slots of a method."""
         used = len(self._running) + len(self._waiting) + len(self._returning)
         if self._calling and (stalls_at := self._stuck_since() + self._stall_seconds) <= trio.current_time():
             # The calls that the handlers need may wait at their callers, so some more are let into the queue.
             used += sum((use.waits_since or 0.0) >= stalls_at for use in self._waiting) - self.lendable
-        return 1, used, 0, None
+        return 1, used, 0, 0, None
 
-    def usage_for_jobs(self) -> tuple[int, int, int, None]:
+    def usage_for_jobs(self) -> Usage:
         """As :meth:`usage`, for a method with ``concurrency``."""
-        return 1, max(self.usage()[1] - self.lendable, 0), 0, None
+        return 1, max(self.usage()[1] - self.lendable, 0), 0, 0, None
 
     def hand_back(self, identities: Iterable[int]) -> None:
         """Refuse those of some calls, given by their ``id()``, that wait for a thread, because the node drains."""

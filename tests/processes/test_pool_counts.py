@@ -1,0 +1,146 @@
+"""The counts that a pool keeps stay correct, and spare a job from looking at all worker processes."""
+
+import os
+import random
+import signal
+import sys
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+import trio
+from _job_app import Desk, Lab
+from _pool_counts import check_counts
+from _pools import config, needs_workers, serving, sign, states, until
+from _worker_apps import folder
+
+import rpcnet
+from rpcnet._handlers.processes.process import WorkerProcess
+from rpcnet._handlers.processes.process_socket import Message
+
+pytestmark = [needs_workers, pytest.mark.slow]
+PACKAGE = Path(rpcnet.__file__).parent
+NODE_FILES = str(PACKAGE / "_handlers"), str(PACKAGE / "_core" / "scheduling" / "slots.py")
+PERIODIC = {"_watch", "_on_timer", "_take_message"}
+"""What these functions call depends on the elapsed time, and not on the number of jobs."""
+
+
+def lab(workers, **options):
+    return rpcnet.ProcessPool("_job_app:APP", workers=workers, **options)
+
+
+def is_idle(node):
+    return not any(each.calls for each in node.statistics().processes) and not check_counts(node)
+
+
+@pytest.mark.parametrize("seed", range(4))
+async def test_the_counts_agree_through_crashes_recycling_reloads_cancellations_and_a_drain(seed):
+    rng, pool, outcomes = random.Random(seed), lab(3, max_calls=40), set()
+
+    async def call(function, arguments, seconds):
+        with trio.move_on_after(seconds), suppress(rpcnet.StatusError):
+            await function(*arguments)
+            outcomes.add(function)
+        check_counts(node)
+
+    async def keep_calling(seed):
+        own = random.Random(seed)
+        while True:
+            await call(*own.choice(calls), own.choice([0.002, 0.02, 60, 60]))
+
+    async def signal_one(number):
+        await until(lambda: "ready" in states(node))
+        pid = rng.choice([each.pid for each in node.statistics().processes if each.state == "ready"])
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
+            await trio.sleep(0.3)  # long enough for a stall, if it gets a call
+            os.kill(pid, signal.SIGCONT)
+
+    async def reload():
+        pool.reload()
+        await node._assembly._processes.wait_reloaded()
+
+    async with serving(pool, config=config(queue_timeout=None)) as (node, _):
+        stub, desk = node.stub(Lab), node.stub(Desk)
+        calls = [(stub.predict, [1]), (stub.serve, ["ada"]), (desk.job, []), (desk.pid, []), (stub.check, [-1])]
+        events = [(signal_one, signal.SIGKILL), (signal_one, signal.SIGSTOP), (call, stub.crash, [], 60), (reload,)]
+        async with trio.open_nursery() as nursery:
+            for _ in range(6):
+                nursery.start_soon(keep_calling, rng.random())
+            for event, *arguments in rng.sample(events, len(events)):
+                outcomes.clear()
+                await event(*arguments)
+                await until(lambda: len(outcomes) >= 3)
+            nursery.cancel_scope.cancel()
+        await until(lambda: is_idle(node))
+        async with trio.open_nursery() as nursery:
+            for _ in range(6):
+                nursery.start_soon(call, stub.predict, [2], 60)
+            await until(lambda: node.statistics().running_calls["Lab"] or len(nursery.child_tasks) < 6)
+            await node.drain()
+            assert not node._assembly.table.held_calls()
+            nursery.cancel_scope.cancel()  # the other calls wait at their caller for another node
+        await until(lambda: is_idle(node))
+
+
+@contextmanager
+def counting_calls():
+    """Yield a list that gets the name of each function that runs on the node's side."""
+    names = []
+
+    def note(frame, event, _):
+        if event == "call" and frame.f_code.co_filename.startswith(NODE_FILES):
+            name = frame.f_code.co_name
+            while frame is not None and frame.f_code.co_name not in PERIODIC:
+                frame = frame.f_back
+            if frame is None:
+                names.append(name)
+
+    before = sys.getprofile()
+    sys.setprofile(note)
+    try:
+        yield names
+    finally:
+        sys.setprofile(before)
+
+
+async def calls_per_job(workers):
+    """Keep all processes but one busy, and let two callers compete for that one."""
+
+    async def run_jobs():
+        for _ in range(50):
+            await stub.check(0)
+
+    async with serving(lab(workers), config=config(queue_timeout=None)) as (node, _), trio.open_nursery() as holding:
+        stub = node.stub(Lab)
+        (folder() / "go").unlink(missing_ok=True)
+        for number in range(workers - 1):
+            holding.start_soon(stub.hold, f"job {number}")
+            await sign(f"job {number}")
+        await run_jobs()
+        with counting_calls() as names:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(run_jobs)
+                nursery.start_soon(run_jobs)
+        (folder() / "go").touch()
+    return len(names) / 100
+
+
+async def test_a_job_costs_the_node_no_more_calls_with_more_processes(checked_counts):
+    checked_counts.undo()  # the check itself looks at all processes
+    few, many = await calls_per_job(1), await calls_per_job(12)
+    assert 50 < many < 1.25 * few
+
+
+async def test_a_busy_process_does_not_repeat_its_counters(monkeypatch):
+    def take_message(process, message, argument, original=WorkerProcess._take_message):
+        reports.extend([argument] if message is Message.COUNTERS else [])
+        original(process, message, argument)
+
+    reports = []
+    monkeypatch.setattr(WorkerProcess, "_take_message", take_message)
+    async with serving(lab(1)) as (node, _):
+        for item in range(50):  # at least 1.5 s, in which it looks at its counters six times
+            await node.stub(Lab).predict(item)
+        assert reports
+        assert all(map(list.__ne__, reports, reports[1:]))
