@@ -129,7 +129,7 @@ def slow_link(names: list[str]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("what", choices=["first", "throughput", "slow"])
-    parser.add_argument("--rounds", type=int, default=5, help="for first and throughput")
+    parser.add_argument("--rounds", type=int, default=3, help="for first and throughput")
     parser.add_argument(
         "--buffer-bytes", type=int, default=_ssh_lab.USUAL_BUFFER_BYTES, help="the host's rmem_max, for throughput"
     )

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 if __name__ == "__main__":
-    gc.disable()  # it would slow down these imports, and find nothing to free
+    gc.disable()  # it would slow down the imports of the start, and find nothing to free
 
 import trio
 
@@ -81,6 +81,8 @@ async def _serve(settings: NodeSettings, report: socket.socket) -> None:
     trio.lowlevel.spawn_system_task(stop_with_input)  # a nursery would put errors into a group
     with trio.CancelScope() as scope:
         async with settings.pool.served(security, config, settings.name, settings.tags) as node:
+            gc.freeze()
+            gc.enable()
             endpoint = node._running.endpoint  # noqa: SLF001 - private only for users
             socket.send_fds(report, [b"."], [cast("UdpPort", endpoint.pump._port).fileno()])  # noqa: SLF001 - as above
             try:
@@ -90,7 +92,5 @@ async def _serve(settings: NodeSettings, report: socket.socket) -> None:
 
 
 if __name__ == "__main__":
-    gc.freeze()
-    gc.enable()
     with socket.socket(fileno=int(sys.argv[2])) as to_keeper:
         main(Path(sys.argv[1]), to_keeper)

@@ -31,12 +31,14 @@ class ObeyingPool(LocalPool):
 
     @contextlib.asynccontextmanager
     async def served(self, *settings):
+        async def take_orders():
+            answer_censuses()  # only now has the node turned the garbage collector on
+            await obey(node, functools.partial(trio.to_thread.run_sync, abandon_on_cancel=True), nursery.start_soon)
+
         shared().note("loaded")
         logging.getLogger().addHandler(LogToLedger())
         async with super().served(*settings) as node, trio.open_nursery() as nursery:
-            answer_censuses()
-            in_thread = functools.partial(trio.to_thread.run_sync, abandon_on_cancel=True)
-            nursery.start_soon(obey, node, in_thread, nursery.start_soon)
+            nursery.start_soon(take_orders)
             yield node
 
 
