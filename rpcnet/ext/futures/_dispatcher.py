@@ -319,13 +319,16 @@ class Dispatcher:
         group, tasks, *_ = chunk = self._calls[job]
         job.on_end = None  # it refers to the job, which holds the response
         try:
-            results, (seconds, failed) = unpack(job.result())
+            results, (seconds, failed, is_journal_full) = unpack(job.result())
         except RpcNetError as error:
             outcomes, rest = self._after_loss(chunk, error)
         else:
             outcomes = {task.position: result for task, result in zip(tasks, results, strict=False)}
             rest = tasks[len(results) :]
             self._are_calls_short = seconds < _SHORT_CALL
+            if is_journal_full:  # as with `ulimit -f`; each further call might run only one task of its chunk
+                log.debug("the executor uses no files from now on, because a worker cannot write to one")
+                self.uses_files = False
             if failed is None:
                 group.measure(seconds, results)
             else:
@@ -351,9 +354,10 @@ class Dispatcher:
         outcomes: dict[int, Outcome] = {}
         lost, not_started = chunk.tasks, []
         if chunk.journal is not None and not never_ran:
-            results = chunk.journal.sealed_results()
-            outcomes = {task.position: result for task, result in zip(chunk.tasks, results, strict=False)}
-            lost, not_started = [chunk.tasks[len(results)]], chunk.tasks[len(results) + 1 :]
+            with suppress(OSError):
+                results = chunk.journal.sealed_results()
+                outcomes = {task.position: result for task, result in zip(chunk.tasks, results, strict=False)}
+                lost, not_started = [chunk.tasks[len(results)]], chunk.tasks[len(results) + 1 :]
         if self._idempotent and len(chunk.tasks) > 1:
             return outcomes, [task._replace(is_alone=True) for task in lost] + not_started
         return outcomes | dict.fromkeys([task.position for task in lost], _lost(error, len(lost))), not_started

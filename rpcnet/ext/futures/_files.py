@@ -21,7 +21,7 @@ import weakref
 from functools import cache
 from typing import NamedTuple
 
-from rpcnet._net.rpc.sealed_parts import SealedPart, create_sealed_file
+from rpcnet._net.rpc.sealed_parts import O_PATH, SealedPart, create_sealed_file, has_spare_descriptors
 
 MAX_DESCRIPTORS = 256
 """In one program, and at most a quarter of those that it may have."""
@@ -55,7 +55,7 @@ class FileAddress(NamedTuple):
         """
         if sys.platform != "linux":
             raise NotImplementedError
-        found = os.open(f"/proc/{self.pid}/fd/{self.descriptor}", os.O_PATH)  # opening a pipe could block
+        found = os.open(f"/proc/{self.pid}/fd/{self.descriptor}", O_PATH)  # opening a pipe could block
         try:
             if _identity(found) != self.identity:
                 raise FileNotFoundError("the script has closed the file")
@@ -86,7 +86,7 @@ class BufferFile:
     def equals(self, memory: memoryview) -> bool:
         """Compare it with as many other bytes."""
         content = self._mapping or mmap.mmap(self.address.descriptor, 0, access=mmap.ACCESS_COPY)
-        if _has_room():  # a new mapping takes as long as the comparison
+        if _has_room() and has_spare_descriptors():  # a new mapping takes as long as the comparison
             self._mapping = content
             _holders.add(content)
         if not memory.readonly:  # ctypes has no address of other memory

@@ -31,7 +31,7 @@ class Journal:
         self.address = FileAddress.of(descriptor)
 
     def sealed_results(self) -> list[Pickle]:
-        """Stop the chunk, and return the results of its first tasks."""
+        """Stop the chunk, and return the results of its first tasks; or raise ``OSError``."""
         seal(self.address.descriptor)
         results = []
         with open(self.address.descriptor, "rb", closefd=False) as file, suppress(EOFError, pickle.UnpicklingError):

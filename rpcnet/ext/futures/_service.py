@@ -73,6 +73,8 @@ class Reply(NamedTuple):
     seconds: float
     failed: tuple[Stage, Failure] | None
     """If the last pickle is an exception."""
+    is_journal_full: bool = False
+    """Whether the chunk has ended because nothing could be appended."""
 
 
 @rpcnet.service(name="ExecutorTasks", concurrency=1)
@@ -109,14 +111,14 @@ class Tasks:
             return pack([pickled], Reply(0, (Stage.OPENING_FILES, failure)))
         _pickles.class_table.update(zip(keys, classes, strict=True))
         results: list[Pickle] = []
-        failed, begun = None, math.inf
+        failed, begun, is_journal_full = None, math.inf, False
         try:
             if not self._is_initialized:
                 self._initialize()
             for variable, value in self._initialized_variables.items():
                 variable.set(value)
             begun = time.perf_counter()
-            self._run_tasks(pickled_function, tasks, limits, journal, results)
+            is_journal_full = self._run_tasks(pickled_function, tasks, limits, journal, results)
         except BaseException as error:  # noqa: BLE001 - the script gets it
             if self._stage.value:
                 with suppress(Exception):
@@ -129,7 +131,7 @@ class Tasks:
                 journal.close()
             _pickles.class_table.clear()
             _pickles.received_classes.clear()
-        return pack(results, Reply(max(time.perf_counter() - begun, 0), failed))
+        return pack(results, Reply(max(time.perf_counter() - begun, 0), failed, is_journal_full))
 
     def _run_tasks(
         self,
@@ -138,7 +140,8 @@ class Tasks:
         limits: Limits,
         journal: io.FileIO | None,
         results: list[Pickle],
-    ) -> None:
+    ) -> bool:
+        """Add the results of the first tasks, and return whether it was the journal that has stopped the others."""
         until, room, is_shared = time.perf_counter() + limits.seconds, limits.result_bytes, len(tasks) > 1
         for task in tasks:
             result = copy_context().run(self._run_task, pickled_function, task, is_shared=is_shared)
@@ -146,8 +149,9 @@ class Tasks:
             is_last = task is tasks[-1] or room <= 0 or time.perf_counter() >= until
             if is_last or (journal is not None and not append(journal, result)):
                 results.append(result)
-                return
+                return not is_last
             results.append(result.captured())  # the next task may change an array that this one has returned
+        return False
 
     def _run_task(self, pickled_function: Pickle, task: Pickle, *, is_shared: bool) -> Pickle:
         self._stage = Stage.LOADING_FUNCTION

@@ -6,7 +6,7 @@ import os
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from rpcnet._net.rpc import sealed_parts
-from rpcnet.ext.futures import ClusterExecutor, WorkerLost, _files
+from rpcnet.ext.futures import ClusterExecutor, WorkerLost, _files, _journal
 from rpcnet.ext.futures._files import file_of
 from rpcnet.ext.futures._journal import Journal, append
 from rpcnet.ext.futures._pickles import TaskPickler, pack, unpack
@@ -44,6 +44,19 @@ def until(condition):
     while not condition():
         assert time.monotonic() < end
         time.sleep(0.01)
+
+
+@contextmanager
+def limited(pid, name, most):
+    """Lower a limit of a process."""
+    import resource  # noqa: PLC0415 - not on Windows
+
+    before = resource.prlimit(pid, kind := getattr(resource, name))
+    resource.prlimit(pid, kind, (most, before[1]))
+    try:
+        yield
+    finally:
+        resource.prlimit(pid, kind, before)
 
 
 @pytest.fixture
@@ -83,6 +96,11 @@ def test_nothing_changes_a_file():
     with pytest.raises(PermissionError):
         os.pwrite(file.address.descriptor, b"1", 0)
     assert file.address.mapped() == bytes(200_000)
+
+
+def test_files_work_in_a_python_that_was_built_with_old_headers(monkeypatch):
+    monkeypatch.delattr(os, "O_PATH", raising=False)
+    assert file_of(memoryview(bytearray(200_000))).address.mapped() == bytes(200_000)
 
 
 def test_an_address_does_not_open_what_has_got_its_descriptor(tmp_path):
@@ -134,6 +152,15 @@ def test_a_task_may_keep_its_arrays(pool):
     assert sorted(last) == list(range(count))
     assert len(files_of(pool.submit(os.getpid).result())) <= sealed_parts.MAX_SEALED
     pool.submit(delattr, sys, "kept_by_a_test").result()
+
+
+def test_the_arrays_of_a_chunk_leave_descriptors_for_its_tasks(pool):
+    def open_files(array):
+        with ExitStack() as stack:
+            return len([stack.enter_context(io.FileIO(os.devnull)) for _ in range(10)])
+
+    with limited(pool.submit(os.getpid).result(), "RLIMIT_NOFILE", 64):
+        assert list(pool.map(open_files, [np.ones(LENGTH)] * 64, chunksize=64)) == [10] * 64
 
 
 def test_buffers_travel_in_the_calls_if_the_system_refuses_a_file(pool, monkeypatch):
@@ -197,3 +224,33 @@ def test_a_map_yields_all_results_before_the_task_that_crashes(pool, new_files):
         next(results)
     assert "chunk" not in str(caught.value)
     until(lambda: not new_files())
+
+
+def test_journals_and_buffers_leave_descriptors_for_the_script():
+    kept, most = [], max(map(int, os.listdir("/proc/self/fd"))) + 100  # noqa: PTH208 - only the numbers
+    with limited(0, "RLIMIT_NOFILE", most), ExitStack() as stack:
+        kept.append(file_of(memoryview(bytearray(200_000))))
+        with suppress(OSError):
+            while True:
+                kept.append(Journal())
+        assert len(kept) > 30
+        assert file_of(memoryview(bytearray(200_000))) is kept[0]
+        assert file_of(memoryview(bytearray(300_000))) is None
+        for _ in range(20):
+            stack.enter_context(io.FileIO(os.devnull))
+
+
+def test_chunks_stay_whole_if_a_worker_cannot_write_their_journals(pool, monkeypatch):
+    dispatcher, calls = pool._dispatcher, []
+    monkeypatch.setattr(dispatcher, "uses_files", True)  # to restore it
+    monkeypatch.setattr(dispatcher, "_send", lambda chunk, send=dispatcher._send: calls.append(1) or send(chunk))
+    with limited(pool.submit(os.getpid).result(), "RLIMIT_FSIZE", 0):
+        assert list(pool.map(abs, range(50), chunksize=50)) == list(range(50))
+    assert len(calls) <= 3
+
+
+def test_a_crash_fails_only_its_chunk_if_the_system_refuses_to_seal_the_journal(pool, monkeypatch):
+    monkeypatch.setattr(_journal, "seal", lambda descriptor: os.dup(-1))
+    with pytest.raises(WorkerLost, match="all 3 tasks of its chunk"):
+        next(pool.map(lambda n: n and os._exit(1), range(3), chunksize=3))
+    assert pool.submit(abs, -1).result() == 1
