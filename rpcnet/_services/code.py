@@ -37,15 +37,20 @@ _MAIN_BLOCK = re.compile(rb"""^if __name__ == ["']__main__["']:.*\n(?:[ \t#].*\n
 _MAY_BE_SECRET = re.compile(
     rb"""
     \#[^\n]*
-    | (["'])\1\1 (?:\\.|[^\\])*? \1\1\1
-    | \b(?i:r?[ft]|[ft]r) (["'])(?!\2\2) (?>\{\{|\{[^{}\n]*\}|\\.|[^\n])*? \2  # a field may have the same quotes
-    | (["']) (?:\\.|[^\\\n])*? \3
+    | (["'])\1\1 (?:\\.|[^\\])*? (?:\1\1\1|\Z)
+    | \b(?i:r?[ft]|[ft]r) (["'])(?!\2\2) (?>\{\{|\{[^{}]*\}|\\[^{]|[^\n])*? (?:\2|$)  # a field may have the same quotes
+    | (["']) (?:\\.|[^\\\n])*? (?:\3|$)
     | \b\d\w{3,}
     """,
-    re.VERBOSE | re.DOTALL,
+    re.VERBOSE | re.DOTALL | re.MULTILINE,
 )
-_SECRET_VALUES = 251
-"""A prime, so that the remainder changes with any one character of ASCII, and if two neighbours are swapped."""
+"""A string without an end matches too, or the search would begin again at each quote in it."""
+_SECRET_VALUES, _BASE = 251, 11
+"""A literal counts as a number in this base, modulo this prime, which changes with any one character of ASCII.
+
+The remainder is linear, so edits around a password in the same string tell nothing new about its characters. The powers
+of the base take all values, and it is above 9, so that no change of two neighbouring digits cancels out.
+"""
 
 Stamps = Mapping[bytes, Sequence[int]]
 """What ``stat`` has said about some paths."""
@@ -192,7 +197,10 @@ def _digest_of_source(text: bytes) -> str:
 def _blur_unless_main(found: re.Match[bytes]) -> bytes:
     if found[0][1:-1] == b"__main__":
         return found[0]
-    return b"#%d#" % (int.from_bytes(found[0]) % _SECRET_VALUES)
+    value = 0
+    for byte in found[0]:
+        value = (value * _BASE + byte) % _SECRET_VALUES
+    return (b"#%d" if found[0].startswith(b"#") else b'"%d"') % value  # only a comment continues the main block
 
 
 def _digest(data: bytes) -> str:

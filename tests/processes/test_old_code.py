@@ -9,6 +9,7 @@ import re
 import signal
 import subprocess
 import sys
+import time
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -212,14 +213,18 @@ def test_a_file_that_is_saved_while_a_worker_starts_is_a_version_of_its_own(load
         "SETTINGS = f'''{RATE}\n@'''",
         """URL = f"{{" + f"{quote("@")}" + '}'""",
         "PASSWORD = 'a\\\n@'",
+        r'PATTERN = rf"\{quote("@")}"',
+        'URL = f"{quote(\n"ana")}" + "@"',
+        "UNFINISHED = '@",
         "# it's @",
-        "PIN = @",
+        "URL = 'host-$:@/shop-$'",
+        "PIN = 0x@",
     ],
 )
 def test_no_number_of_versions_lets_a_client_confirm_the_guess_of_a_password(line):
     def seen(password):
-        versions = (f"RATE = {rate}\n{line}\nNAME = 'v{rate}'\n" for rate in range(3))
-        return tuple(code._digest_of_source(text.replace("@", str(password)).encode()) for text in versions)
+        versions = (f"RATE = {rate}\n{line}\nNAME = 'v{rate}'\n".replace("$", str(rate)) for rate in range(3))
+        return tuple(code._digest_of_source(text.replace("@", f"a{password}").encode()) for text in versions)
 
     fitting = Counter(map(seen, range(100_000, 103_000)))
     assert len(fitting) <= 251
@@ -230,6 +235,32 @@ def test_any_one_changed_character_changes_the_digest():
     text = b"""def price(row):  # in cents\n    return row["net"] * 1000 + len(f'{row["tax"]}%') - 7"""
     edits = {text[:at] + bytes([new]) + text[at + 1 :] for at in range(len(text)) for new in b"a0#'\"+"} - {text}
     assert code._digest_of_source(text) not in set(map(code._digest_of_source, edits))
+
+
+@pytest.mark.parametrize(
+    "edits",
+    [
+        [(f"LIMIT = {limit}", f"LIMIT = {limit + 500}") for limit in range(1000, 99_000, 500)],
+        [(f"RATE = '0.{rate:03}'", f"RATE = '0.{rate + 5:03}'") for rate in range(0, 990, 5)],
+        [(f"SQL = '{n} a{' ' * 24}b'", f"SQL = '{n} b{' ' * 24}a'") for n in range(200)],
+    ],
+    ids=["round numbers", "steps of five", "swaps"],
+)
+def test_no_ordinary_kind_of_edit_is_missed_more_often_than_by_chance(edits):
+    assert sum(code._digest_of_source(old.encode()) == code._digest_of_source(new.encode()) for old, new in edits) < 6
+
+
+def test_a_line_that_begins_with_a_string_is_no_part_of_the_main_block():
+    text = b'if __name__ == "__main__":\n    main()\n# a comment\n    rest()\n"a b".split(sep=first)\n'
+    assert code._digest_of_source(text) != code._digest_of_source(text.replace(b"first", b"second"))
+    assert code._digest_of_source(text) == code._digest_of_source(text.replace(b"rest", b"more"))
+
+
+@pytest.mark.parametrize("part", [b'\\"', b'\\"""\n', b'{f"}'])
+def test_strings_without_an_end_do_not_take_quadratic_time(part):
+    began = time.process_time()
+    code._digest_of_source(part * 30_000)
+    assert time.process_time() - began < 5
 
 
 def on_a_terminal(*arguments):
