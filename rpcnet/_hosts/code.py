@@ -8,6 +8,7 @@ The rules of this file:
   tree of data costs little.
 * Hidden files and environments are left out, even if they were imported. So is rpcnet, which a host has or installs.
 * A hidden directory above the script or the working directory hides nothing, since the whole project is in it.
+  Nor does one above an editable install, since pip puts checkouts into ``.venv/src`` and no host would install it.
 """
 
 from __future__ import annotations
@@ -57,12 +58,13 @@ def collect_code(include: Iterable[str | os.PathLike[str]]) -> Code:
     """
     files = _Files()
     first, later = _roots()
-    for root in filter(_is_visible, first + later):
+    searched, editable = list(filter(_is_visible, first + later)), editable_modules()
+    for root in searched:
         files.add_modules(root, str(root))
-    for name, location in _modules_elsewhere(first + later):
+    for name, location in _modules_elsewhere(searched, editable):
         has_its_name = location.name.partition(".")[0] == name
         root = location.parent if has_its_name else Path(_LOOSE)
-        if _is_visible(location):
+        if name in editable or _is_visible(location):
             files.add_modules(location, str(location if has_its_name else root / f"{name}{location.suffix}"))
         later.append(root)
     for path in filter(_is_visible, own_module_files()):  # whatever the search has missed
@@ -132,7 +134,8 @@ def _is_visible(path: Path) -> bool:
     script = running_script()
     homes = [Path.cwd(), *([_absolute(os.fsdecode(script.path))] if script else [])]
     homes += [home.resolve() for home in homes]
-    return all(any(home.is_relative_to(each) for home in homes) for each in hidden)
+    above = {each for home in homes for each in (home, *home.parents)}
+    return all(each in above or Path(os.path.realpath(each)) in above for each in hidden)
 
 
 def _entries(directory: Path) -> list[os.DirEntry[str]]:
@@ -181,9 +184,9 @@ def _own_specs() -> Iterator[ModuleSpec]:
                 yield spec
 
 
-def _modules_elsewhere(roots: list[Path]) -> Iterator[tuple[str, Path]]:
+def _modules_elsewhere(roots: list[Path], editable: list[str]) -> Iterator[tuple[str, Path]]:
     """Yield the names and the locations of the top-level modules and packages to which no root leads."""
-    names = [spec.name.partition(".")[0] for spec in _own_specs()] + editable_modules()
+    names = [spec.name.partition(".")[0] for spec in _own_specs()] + editable
     environment = _environment()
     for name in dict.fromkeys(names):
         with contextlib.suppress(ImportError, ValueError):

@@ -96,6 +96,22 @@ def test_a_project_may_itself_be_in_a_hidden_directory(tmp_path, copied, monkeyp
     assert copied() == set(visible)
 
 
+def test_a_hidden_link_to_the_project_hides_nothing(tmp_path, copied):
+    write(tmp_path, "project/my-library/a.py")
+    (tmp_path / ".current").symlink_to("project")
+    code.sys.path.append(str(tmp_path / ".current" / "my-library"))
+    assert copied() == {".current/my-library/a.py"}
+
+
+def test_an_editable_install_is_copied_from_a_hidden_directory(tmp_path, copied, monkeypatch):
+    checkout = "project/.venv/src/tool"  # where pip puts that of `-e git+https://...`
+    write(tmp_path, f"{checkout}/tool/__init__.py", f"{checkout}/tool/.secret.py", f"{checkout}/other.py")
+    install(tmp_path / "site-packages", "tool", origin={"url": "file:///", "dir_info": {"editable": True}})
+    code.sys.path.append(str(tmp_path / checkout))
+    monkeypatch.syspath_prepend(tmp_path / checkout)
+    assert copied() == {f"{checkout}/tool/__init__.py"}
+
+
 def test_an_editable_install_is_copied_before_it_is_imported(tmp_path, copied, monkeypatch):
     write(tmp_path, "checkout/lib/__init__.py", "checkout/lib/late.py", "checkout/setup.py")
     install(tmp_path / "site-packages", "tool", origin={"url": "file:///", "dir_info": {"editable": True}})
