@@ -55,7 +55,7 @@ class SlotKeeper:
         table: the methods that are served.
         config: limits.
         room: returns how many more handlers may suspend.
-        start: starts a call that has got its slot, possibly before it returns.
+        start: starts a call that has got its slot, possibly before it returns, but without calling :meth:`advance`.
         refuse: answers a call with an error.
         drop: ends a call that its caller has cancelled.
     """

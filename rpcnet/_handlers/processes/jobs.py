@@ -77,10 +77,10 @@ class _History:
 
 
 class PoolJobs:
-    """The jobs of one pool, given its changing list of processes, and their counts."""
+    """The jobs of one pool, given its processes with their counts."""
 
-    def __init__(self, processes: Sequence[WorkerProcess], takers: PoolTakers) -> None:
-        self._processes, self._takers = processes, takers
+    def __init__(self, takers: PoolTakers) -> None:
+        self._processes, self._takers = takers.processes, takers
         self._histories = defaultdict[int, _History](_History)
         self._queues: dict[tuple[int, tuple[int, ...]], _Queue] = {}
         self._waiting: set[int] = set()

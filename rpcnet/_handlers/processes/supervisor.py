@@ -160,7 +160,7 @@ class PoolSupervisor:
         self._room_since: dict[WorkerProcess, dict[str, float]] = {}
         self._processes: list[WorkerProcess] = []
         self._takers = PoolTakers(self._processes, self._is_spent, config.rpc.max_running_handlers <= settings.workers)
-        self._json, self._jobs = JsonDescriptions(self._processes), PoolJobs(self._processes, self._takers)
+        self._json, self._jobs = JsonDescriptions(self._processes), PoolJobs(self._takers)
         self._services: Sequence[Described] | None = None
         self._ready: dict[str, bool] = {}
         self._node: Mapping[str, object] | None = None
@@ -574,10 +574,8 @@ class PoolSupervisor:
         """Return the state of the processes, for the slots of a method."""
         takers, method = self._takers.of(route), route.method
         count, (places, in_service) = len(takers.processes), self._jobs.places(takers)
-        aside, of_service = (
-            places - (method.concurrency or 0) * count,
-            in_service - (method.service_concurrency or 0) * count,
-        )
+        aside = places - (method.concurrency or 0) * count
+        of_service = in_service - (method.service_concurrency or 0) * count
         vacant = takers.vacant - self._waiting.total() if self._takers.is_exclusive else None
         return count, takers.threads, aside, of_service, vacant
 
@@ -651,15 +649,12 @@ class PoolSupervisor:
 
     async def _wait_for_untried(self, call: IncomingCall, retry: Retry) -> WorkerProcess | None:
         """Wait for a process in which a job has not failed, for at most half of its time."""
-        route, seconds = (
-            retry.route,
-            min(call.deadline - trio.current_time(), self.config.rpc.queue_timeout or math.inf),
-        )
+        seconds = min(call.deadline - trio.current_time(), self.config.rpc.queue_timeout or math.inf)
         with trio.move_on_after(max(seconds / 2, 0)):
             async with self._jobs.turn_of(retry):
-                while self._takers.of(route).processes and self._must_wait(route, retry):
+                while self._takers.of(retry.route).processes and self._must_wait(retry.route, retry):
                     await self._room.park()
-        return self._jobs.least_busy(route, retry)
+        return self._jobs.least_busy(retry.route, retry)
 
     async def _wait_for_process(self, route: Route) -> WorkerProcess:
         timeout = self.config.rpc.queue_timeout
