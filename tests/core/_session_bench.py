@@ -7,7 +7,7 @@ and closes. Programs of such steps are read from bytes, so that Hypothesis and a
 from __future__ import annotations
 
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from types import MappingProxyType, SimpleNamespace
 from typing import TYPE_CHECKING, cast
 
@@ -95,6 +95,7 @@ class Pump(Corkable):
         self.thread = threading.get_ident()
         self._writers: list[Writer] = []
         self.expiries = Expiries()
+        self.code_watchers: dict[Callable[[object, int], None], None] = {}
 
     @property
     def clock(self) -> trio.abc.Clock:

@@ -13,6 +13,8 @@ from _session_programs import against_a_client, against_a_server
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rpcnet._util.trio_internals import seeded_scheduler
+
 
 @pytest.fixture(autouse=True, scope="module")
 def _quiet() -> Iterator[None]:
@@ -25,7 +27,8 @@ def _quiet() -> Iterator[None]:
 
 
 def play(program: Callable[[bytes], Awaitable[None]], steps: bytes) -> None:
-    trio.run(program, steps, clock=trio.testing.MockClock(autojump_threshold=0))
+    with seeded_scheduler(0):
+        trio.run(program, steps, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 programs = st.binary(min_size=20, max_size=500)
