@@ -45,8 +45,8 @@ def run(pair: Pair, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.Monke
 @pytest.mark.slow
 def test_members_are_listed_as_a_table_or_as_json_lines(pair: Pair, run: Runner) -> None:
     head, first, second = run("members").said.splitlines()
-    assert head.split() == ["name", "address", "state", "phi", "load", "rtt", "since", "tags", "services", "code"]
-    assert re.fullmatch(rf"a +{pair.a.address} +alive .* zone=eu +Printing +[0-9a-f]{{8}}", first)
+    assert head.split() == ["name", "address", "state", "phi", "load", "rtt", "since", "tags", "services"]
+    assert re.fullmatch(rf"a +{pair.a.address} +alive .* zone=eu +Printing", first)
     assert second.startswith("b ")
     [b] = run("members", "--where", "!zone", "--json").values
     assert (b["name"], b["address"], b["state"], b["tags"], b["services"]) == ("b", pair.b.address, "alive", {}, [])
