@@ -155,7 +155,7 @@ class ClusterExecutor(Executor):
             fn: the function. Each task gets its own copy.
             iterables: one for each argument. All items are taken and pickled now, unless there is a ``buffersize``.
             timeout: seconds from now after which waiting for a result raises ``TimeoutError``.
-            chunksize: how many tasks a worker gets in one call. By default, as many as take about 50 ms.
+            chunksize: how many tasks a worker gets in one call. By default, as many as take about 0.15 s.
             buffersize: the most items that are taken before their results have been read.
 
         Raises:

@@ -22,7 +22,7 @@ from rpcnet._core.codec.shared_parts import SHARED_BYTES
 from ._pickles import Pickle, TaskPickler, pack
 from ._service import Limits, call
 
-CHUNK_SECONDS = 0.05
+CHUNK_SECONDS = 0.15
 _SECONDS_PER_WORKER = 0.01
 _OVERRUN = 1.5
 """A chunk that is only a little longer than planned should not cost another call."""
