@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import attrs
 
@@ -21,8 +21,11 @@ class LocalPool(ProcessPool):
     """A pool for a person who waits: the first batch uses all cores, and Ctrl-C frees them."""
 
     _waits_for_all = True
-    _passes_warning_filters = True
     _kill_cancelled_after = 1.0
+
+    def __init__(self, app: Any, *, warning_filters: bool = False, **options: Any) -> None:
+        self._passes_warning_filters = warning_filters
+        super().__init__(app, **options)
 
     def __getstate__(self) -> dict[str, object]:
         """Return what a host gets. With the key of ``multiprocessing``, it could run code in the script's managers."""

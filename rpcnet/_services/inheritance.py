@@ -3,7 +3,7 @@
 The rules of this file:
 
 * It is one value of plain data, so that it can also be sent to another machine.
-* It has what a child of ``multiprocessing``'s ``spawn`` gets. A script's workers also get its warning filters.
+* It has what a child of ``multiprocessing``'s ``spawn`` gets. A script can also pass its warning filters.
 * The start method and the filters are set after the application's import. The program has usually set them after its
   own imports too, and a script that chooses the start method at its top level could not do so a second time.
 * A filter names its category, so that no worker process imports a library only to ignore its warnings.

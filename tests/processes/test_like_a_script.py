@@ -133,7 +133,7 @@ def test_a_worker_process_is_like_a_spawned_child(place):
     assert child["arguments"] == ["script.py", "--scale", "\udce9", "late"]
     different = {item: worker[item] for item in child if worker[item] != child[item]}
     # The script is only run again if that is needed, so one whose services are in a module needs no guard.
-    assert different == {"warning filter": True} | ({"script": None} if place == "module" else {})
+    assert different == ({"script": None} if place == "module" else {})
 
 
 @pytest.mark.slow

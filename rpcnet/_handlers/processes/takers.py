@@ -6,7 +6,7 @@ The rules of this file:
 
 * Processes that are stalled or not ready only take calls if no other could.
 * A call that starts or ends changes the share of its own process, which is counted again at the next question.
-* Anything else is rare, such as a process that starts, stalls or stops. Then all counts are made anew.
+* Other changes are rare, as when a process starts, stalls or stops. After one, everything is recounted.
 * A slot belongs to a process. One that is worn out or frozen passes a slot to its successor when the job in it ends.
 """
 

@@ -76,6 +76,7 @@ class ClusterExecutor(Executor):
         cluster = start_workers(
             Tasks,
             workers=max_workers,
+            warning_filters=True,
             hosts=hosts,
             install=install,
             include=include,

@@ -93,6 +93,7 @@ def start_workers(
     arguments: Mapping[str, object] | None = None,
     max_calls: int | None = None,
     max_memory_bytes: int | None = None,
+    warning_filters: bool = False,
     hosts: Iterable[str | Host] | None = None,
     install: bool = False,
     include: Iterable[str | os.PathLike[str]] = (),
@@ -113,6 +114,7 @@ def start_workers(
         arguments: keyword arguments for the constructor of a single class.
         max_calls: calls after which a process is replaced, which fails no call; None for no limit.
         max_memory_bytes: resident memory above which a process is replaced in the same way; None for no limit.
+        warning_filters: whether jobs get this program's warning filters, so that ``"error"`` fails them too.
         hosts: the machines to use in place of this one: destinations of ssh, ``"localhost"``, or :class:`Host`. Each
             gets a copy of the program's code. One that does not start is logged and left out.
         install: whether pip installs rpcnet and the program's packages on the hosts, into cached environments.
@@ -134,7 +136,12 @@ def start_workers(
         raise ConfigError("start_workers takes service classes, as in start_workers(Jobs, workers=4, arguments={...})")
     count: Any = "auto" if workers is None else workers
     pool = LocalPool(
-        services, workers=count, arguments=arguments, max_calls=max_calls, max_memory_bytes=max_memory_bytes
+        services,
+        workers=count,
+        arguments=arguments,
+        max_calls=max_calls,
+        max_memory_bytes=max_memory_bytes,
+        warning_filters=warning_filters,
     )
     config = attrs.evolve(checked_config(config or _DEFAULTS), tracebacks=True)
     security = import_security({"material": secrets.token_bytes(32), "cluster": "local", "loopback_only": True})
