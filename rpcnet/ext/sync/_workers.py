@@ -129,20 +129,10 @@ def start_workers(
         ConfigError: an argument is wrong, a class cannot be imported, or this is Windows.
         NodeCrashed: no process or no host could start; the message says why.
     """
-    check_not_importing()
-    if current_turn() is not None:
-        raise ConfigError("a simulation cannot start processes: give the services to one of its nodes")
-    if not services or not all(isinstance(each, type) for each in services):
-        raise ConfigError("start_workers takes service classes, as in start_workers(Jobs, workers=4, arguments={...})")
+    _check_start(services)
     count: Any = "auto" if workers is None else workers
-    pool = LocalPool(
-        services,
-        workers=count,
-        arguments=arguments,
-        max_calls=max_calls,
-        max_memory_bytes=max_memory_bytes,
-        warning_filters=warning_filters,
-    )
+    limits: dict[str, Any] = {"max_calls": max_calls, "max_memory_bytes": max_memory_bytes}
+    pool = LocalPool(services, workers=count, arguments=arguments, warning_filters=warning_filters, **limits)
     config = attrs.evolve(checked_config(config or _DEFAULTS), tracebacks=True)
     security = import_security({"material": secrets.token_bytes(32), "cluster": "local", "loopback_only": True})
     settings: dict[str, Any] = {"retry": retry, "middleware": check_middleware(middleware)}
@@ -154,6 +144,14 @@ def start_workers(
     assembly = HostsAssembly(name=None, security=security, config=plan.config, **settings)
     source = _OwnHosts(partial(assembly.start_hosts, plan))
     return _opened(ClusterClient(source, timeout, config), partial(source.opened, NEVER))
+
+
+def _check_start(services: tuple[type, ...]) -> None:
+    check_not_importing()
+    if current_turn() is not None:
+        raise ConfigError("a simulation cannot start processes: give the services to one of its nodes")
+    if not services or not all(isinstance(each, type) for each in services):
+        raise ConfigError("start_workers takes service classes, as in start_workers(Jobs, workers=4, arguments={...})")
 
 
 def _start_here(
