@@ -9,7 +9,7 @@ from campaign.compare.intended import CHANGES, V0_4, V0_5
 from campaign.compare.verdict import changes_since, compare
 from campaign.compare.versions import RELEASES, ROOT, Outcome, started
 
-HEALTHY, SLOW_LINK, BROKEN, PROCESSES, GATEWAY = (0, 1, 2, 38, 71, 215, 440), 3, 7, 49, 19
+HEALTHY, SLOW_LINK, BROKEN, PROCESSES, GATEWAY = (0, 1, 2, 38, 71, 215, 440), (3, 493), 7, 49, 19
 
 
 @pytest.fixture(scope="module")
@@ -24,7 +24,7 @@ def release_and_checkout(cache):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [*HEALTHY, SLOW_LINK, BROKEN, PROCESSES, GATEWAY])
+@pytest.mark.parametrize("number", [*HEALTHY, *SLOW_LINK, BROKEN, PROCESSES, GATEWAY])
 def test_no_caller_is_worse_off_than_with_the_last_release(number, release_and_checkout):
     comparison = compare(draw(number), *release_and_checkout)
     assert comparison.differences == [], comparison.history

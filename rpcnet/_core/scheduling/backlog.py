@@ -5,7 +5,8 @@ The rules of this file:
 * A caller sends a node no more calls than it has room for. The others wait in a :class:`Backlog`, one for all calls
   that can use the same workers. While any wait, a node's slots are only reached through its offers.
 * An offer goes to the oldest call that fits. One that no call can use is declined immediately.
-* So is one for a call whose upload has to wait for others. The next review asks that node again.
+* So is one for a call with a deadline whose upload has to wait for others, or which would wait for a busy slot for an
+  unknown time, while another worker may be idle. The next review asks that node again.
 * For large requests, a caller wants no more offers than its link can soon use, and says how long an upload takes.
 * A backlog first asks the worker that the strategy prefers. It asks more when they are full, as it grows, and as time
   passes, and every worker that joins. So one call costs a few messages in a cluster of any size.
@@ -143,9 +144,10 @@ class RemoteSlots:
         while left and self.backlogs:
             backlog = min(self.backlogs, key=Backlog.first_order)
             node, job = self.backlogs[backlog], backlog.oldest()
+            is_risky = left <= early and not self.cost and backlog.has_unused_slots(besides=self)
             if backlog.workers.is_at_limit(node):
                 backlog.on_worker(node)
-            elif job.deadline != math.inf and not backlog.workers.admits(job, node):
+            elif job.deadline != math.inf and (is_risky or not backlog.workers.admits(job, node)):
                 backlog.drop(node.id)
             else:
                 self.request_bytes = len(job.body)
@@ -300,6 +302,10 @@ class Backlog:
         """Notice that a worker must no longer be used, before its offer is."""
         if (nodes := self.workers.usable()) is not self._nodes and nodes != self._nodes:
             self.refresh()
+
+    def has_unused_slots(self, *, besides: RemoteSlots) -> bool:
+        """Return whether another asked worker has more slots than calls of this caller."""
+        return any(each is not besides and each.in_flight < each.slots for each in self._asked)
 
     def refresh(self) -> None:
         """Follow changes of the workers and their connections."""

@@ -308,6 +308,25 @@ def test_the_offer_for_a_waiting_upload_or_a_probe_is_declined():
     assert woken == ["a"]
 
 
+@pytest.mark.parametrize(
+    ("deadline", "cost", "early", "other_calls", "is_taken"),
+    [(6, 0, 1, 1, False), (math.inf, 0, 1, 1, True), (6, 1, 1, 1, True), (6, 0, 0, 1, True), (6, 0, 1, 2, True)],
+    ids=["risky", "no deadline", "known cost", "free slot", "the other is full too"],
+)
+def test_a_job_with_a_deadline_prefers_an_idle_worker_to_a_wait_of_unknown_length(
+    deadline, cost, early, other_calls, is_taken
+):
+    told, woken, nodes = [], [], (info("a"), info("b"))
+    slots = {"a": remote_slots(SlotRule(SlotKind.CONCURRENCY, 2), told.append)}
+    slots["b"] = remote_slots(SlotRule(SlotKind.CONCURRENCY, 2), [].append)
+    slots["b"].in_flight = other_calls
+    backlog = backlog_of(None, lambda _, node: woken.append(node.id), lambda *_: True)
+    backlog.workers.usable, backlog.workers.reach = lambda: nodes, lambda node: slots[node.id]
+    backlog.add(record(0, bytes(MB), deadline=deadline), 0)
+    slots["a"].on_offer(Offer(1, 2, 2, cost, early))
+    assert (woken, told[-1].declined) == ((["a"], 0) if is_taken else ([], 1))
+
+
 @pytest.mark.slow
 def test_distant_callers_do_not_overload_single_slots():
     farm, at = Farm(round_trip=0.08), 0
