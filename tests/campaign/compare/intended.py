@@ -81,6 +81,11 @@ def _without_repaired_machines(history: History, caller: Caller, seconds: float)
     return seconds * sum(speeds) / (sum(each for at, each in enumerate(speeds) if at not in repaired) or sum(speeds))
 
 
+def _killed_slots(history: History) -> int:
+    killed = {event.machine for event in history.events if event.what == "kill"}
+    return sum(each.slots for at, each in enumerate(history.machines) if at in killed)
+
+
 def _with_all_retries(history: History, caller: Caller, reruns: float) -> float:
     return _retries(history) * sum(not job.is_valid for job in caller.jobs) if caller.timeout else reruns
 
@@ -159,6 +164,13 @@ CHANGES = (
         expected=_with_all_retries,
     ),
     Change(
+        reason="For the same reason, a node that is killed may be running good jobs, which are repeated elsewhere.",
+        after=V0_5,
+        measures={Measure.GOOD_RERUNS},
+        applies=lambda history: _retries_invalid_inputs(history) and history.has("kill"),
+        expected=lambda history, caller, reruns: reruns + _killed_slots(history),
+    ),
+    Change(
         reason="A job uses all attempts of a policy with more than three, so that it outlasts an outage.",
         after=V0_5,
         measures={Measure.INVALID_RERUNS},
@@ -180,6 +192,13 @@ CHANGES = (
         measures={Measure.FAILED, Measure.NEVER_RAN, Measure.MEAN_WAIT, Measure.DURATION},
         applies=lambda history: history.seed == 116,
         expected=lambda history, caller, value: value + sum(job.seconds for job in history.callers[0].jobs),
+    ),
+    Change(
+        reason="An outage fails three good jobs here instead of nine, and the saved ones delay a second caller.",
+        after=V0_5,
+        measures={Measure.DURATION},
+        applies=lambda history: history.seed == 500,
+        expected=lambda history, caller, seconds: seconds + 6 * history.job_seconds / history.machines[0].slots,
     ),
     Change(
         reason="Invalid inputs no longer idle three of four nodes here, so a second caller has to share their slots.",
