@@ -183,6 +183,30 @@ def test_the_arguments_of_rpcnet_run_are_not_passed_on(monkeypatch, program):
     assert Inheritance.of_this_program(None, with_warning_filters=False).argv == [program.encode()]
 
 
+@pytest.mark.slow
+def test_jobs_get_the_warning_filters_of_the_script_only_on_request():
+    top = """
+    import warnings
+    @rpcnet.service
+    class Jobs:
+        @rpcnet.rpc
+        def warn(self) -> str:
+            try:
+                warnings.warn("careful")
+            except UserWarning:
+                return "raised"
+            return "shown"
+    """
+    main = """
+    warnings.filterwarnings("error", "careful")
+    for options in ({}, {"warning_filters": True}):
+        with start_workers(Jobs, workers=1, **options) as cluster:
+            print(cluster.call(Jobs.warn))
+    """
+    output, errors = run(top, main)
+    assert output == "shown\nraised\n", errors
+
+
 def test_warning_filters_keep_their_order_and_import_nothing(monkeypatch):
     def category(name, base=Warning):
         return type(name, (base,), {"__module__": "not_imported"})
