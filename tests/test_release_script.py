@@ -90,6 +90,12 @@ def test_a_step_that_fails_later_is_open_again(run):
     assert passed(run) == []
 
 
+def test_variables_of_the_shell_do_not_choose_the_tests_of_a_step(run, tmp_path):
+    (tmp_path / "Makefile").write_text("test-log-export:\n\t@env\n")
+    chosen = dict.fromkeys(("AREA", "ARGS", "NEWEST_PYTHON", "PYTEST_ADDOPTS", "RPCNET_ENGINE", "OTHER"), "chosen")
+    assert re.findall(r"(\w+)=chosen", run(".ci/release", "log_export", **chosen).stdout) == ["OTHER"]
+
+
 def test_a_step_without_its_program_fails(run):
     done = run(".ci/release", "torch")
     assert (done.returncode, passed(run)) == (1, [])
