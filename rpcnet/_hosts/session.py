@@ -8,7 +8,8 @@ The rules of this file:
   ready. The script keeps both, because a keeper may hang in any system call.
 * Silence is counted in ticks, so that a script that was suspended accuses no host.
 * To stop a host, the script closes the command's input, and shows its last output. It kills the command only if the
-  keeper has fallen silent or takes too long.
+  keeper has fallen silent or takes too long, and then with its whole process group.
+* A command that has ended by itself keeps its children: with ``ControlPersist``, other sessions use its proxy.
 """
 
 from __future__ import annotations
@@ -142,19 +143,35 @@ class Session:
                         await self._process.wait()
                         break
                     self._take(data)
-        for name in ("SIGTERM", "SIGKILL"):
-            with trio.move_on_after(_EXIT_TIMEOUT, shield=True):
-                self._signal(name)
-                await self._process.wait()
+        if self._process.poll() is None:
+            await self._end_process_group()
         self._frames.close()
         self._errors.close()
         for output in self._outputs.values():
             output.flush()
 
-    def _signal(self, name: str) -> None:
-        if sys.platform != "win32" and self._process.poll() is None:
-            with contextlib.suppress(OSError):
-                os.killpg(self._process.pid, signal.Signals[name])
+    async def _end_process_group(self) -> None:
+        """End the command and its children, such as a ``ProxyCommand``, which may be stopped or ignore SIGTERM."""
+        if sys.platform == "win32":
+            raise NotImplementedError
+        with trio.move_on_after(_EXIT_TIMEOUT, shield=True):
+            self._signal(signal.SIGTERM)
+            await self._process.wait()
+            while self._signal(0):  # noqa: ASYNC110 - only a parent can wait for a process
+                await trio.sleep(0.02)
+            return
+        with trio.move_on_after(_EXIT_TIMEOUT, shield=True):
+            self._signal(signal.SIGKILL)
+            await self._process.wait()
+
+    def _signal(self, number: int) -> bool:
+        """Send a signal to the command's process group, and return whether that still exists."""
+        if sys.platform == "win32":
+            raise NotImplementedError
+        with contextlib.suppress(OSError):
+            os.killpg(self._process.pid, number)
+            return True
+        return False
 
     # --- starting
 

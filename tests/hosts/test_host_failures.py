@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import itertools
+import os
+import select
 import subprocess
 import sys
 from pathlib import Path
@@ -12,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import rpcnet
-from rpcnet._hosts import client, launcher
+from rpcnet._hosts import client, launcher, session
 from rpcnet._hosts.code import Code
 from rpcnet._hosts.host import hosts_by_name
 from rpcnet._hosts.keeper.copies import pack
@@ -121,6 +123,20 @@ def test_if_no_host_starts_the_error_names_each_with_its_cause_and_remedy(tmp_pa
     for message in cases.values():
         caught.match(f"\n{message}")
     assert (list(temporary.iterdir()), Path("injected").exists()) == ([], False)
+
+
+@pytest.mark.slow
+def test_the_children_of_a_command_get_time_to_end_and_are_then_killed(tmp_path, monkeypatch, little_code):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(session, "_EXIT_TIMEOUT", 2.0)
+    os.mkfifo("alive")
+    greet, linger = "printf '\\nrpcnet-keeper 3.8\\n'", "sleep 60 & wait; sleep 60"
+    stubborn = f"trap 'sleep 0.1; : >warned' TERM; exec 3>alive; {greet}; {linger}"
+    with os.fdopen(os.open("alive", os.O_RDONLY | os.O_NONBLOCK), "rb") as alive:
+        with pytest.raises(rpcnet.NodeCrashed, match=r"has Python 3\.8"):
+            start_workers(Idle, hosts=[Host("a", command=shell(f"({stubborn}) & wait"))])
+        assert select.select([alive], [], [], 30)[0], "a child still has the pipe open"
+    assert Path("warned").exists()
 
 
 @given(st.lists(st.tuples(st.sampled_from(Kind), st.binary(max_size=40))), st.lists(st.integers(0, 200)), st.booleans())

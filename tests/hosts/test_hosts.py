@@ -201,10 +201,10 @@ def test_a_silent_host_is_replaced_and_its_old_processes_end(script, project, te
     family = script.on("a", FAMILY)
     begin_waiting(script, "repeatable", project / "go")
     with Path(f"/proc/{family[2]}/fd/0").open("wb"):  # the keeper's input does not end
-        os.kill(int((project / "relay").read_text()), signal.SIGSTOP)
+        os.kill(stopped := int((project / "relay").read_text()), signal.SIGSTOP)
         assert "a has been silent for silence_timeout, 4 s" in script.wait_for_line("a host is lost")
         script.wait_for_line("a has started again")
-        assert list(filter(is_running, family)) == []
+        assert list(filter(is_running, [*family, stopped])) == []
     (project / "go").touch()
     assert script("finish()") == ["a"]
     assert script.end() == 0
