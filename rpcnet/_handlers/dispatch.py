@@ -43,7 +43,6 @@ import random
 from itertools import islice
 from typing import TYPE_CHECKING
 
-import attrs
 import trio
 from trio.lowlevel import Abort, RaiseCancelT, current_task, enable_ki_protection, reschedule, wait_task_rescheduled
 
@@ -76,18 +75,6 @@ def _ends_the_task(error: BaseException) -> bool:
     if isinstance(error, Exception):
         return False
     return is_or_has(error, (KeyboardInterrupt, GeneratorExit)) or trio.current_effective_deadline() == -math.inf
-
-
-@attrs.frozen
-class DispatcherStatistics:
-    """Counters of a dispatcher."""
-
-    tasks: int
-    """Tasks that run handlers or wait for calls."""
-    idle: int
-    """Tasks that wait for calls."""
-    running: int
-    """Suspended handlers, without those of built-in services."""
 
 
 class Dispatcher:
@@ -155,10 +142,6 @@ class Dispatcher:
             self.asyncio = dispatch.AsyncioDispatcher(
                 nursery, table, table.asyncio, calls=self.calls, lead=self.lead, base=self.base, on_calls=self.on_calls
             )
-
-    def statistics(self) -> DispatcherStatistics:
-        """Return the counters."""
-        return DispatcherStatistics(self._n_tasks, len(self._idle), len(list(self.calls.slots())))
 
     @property
     def is_full(self) -> bool:

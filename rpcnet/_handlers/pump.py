@@ -18,10 +18,6 @@ class Pump(Protocol):
     def busy(self) -> bool:
         """Whether answers wait for :meth:`finish`."""
 
-    @property
-    def thread(self) -> int:
-        """The thread of its Trio run."""
-
     def finish(self) -> None:
         """Stop being busy, and send what was written meanwhile."""
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import threading
 from collections.abc import AsyncIterator, Callable, Coroutine
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import attrs
@@ -70,7 +70,6 @@ class Pump(Corkable):
     def __init__(self) -> None:
         super().__init__()
         self.finished = 0
-        self.thread = threading.get_ident()
 
     def finish(self) -> None:
         self.busy = False
@@ -129,6 +128,12 @@ class Harness:
         return [self.session.answers[call.call_id] for call in calls]
 
 
+def counts_of(dispatcher):
+    """Return the numbers of its tasks, of the idle ones, and of the suspended handlers that are not built in."""
+    running = len(list(dispatcher.calls.slots()))
+    return SimpleNamespace(tasks=dispatcher._n_tasks, idle=len(dispatcher._idle), running=running)
+
+
 def new_harness(nursery, table=None, watch=None, **settings) -> Harness:
     def gate(_call, _handler):
         if draining.is_set():
@@ -152,13 +157,13 @@ async def open_harness(
         dispatcher, queue, pump = harness.dispatcher, harness.queue, harness.pump
         yield harness
         await trio.testing.wait_all_tasks_blocked()
-        statistics = dispatcher.statistics()
+        statistics = counts_of(dispatcher)
         assert statistics.running == 0
         assert statistics.tasks == statistics.idle
         assert queue.active == 0
         assert not pump.busy
         nursery.cancel_scope.cancel()
-    assert dispatcher.statistics().tasks == 0
+    assert counts_of(dispatcher).tasks == 0
 
 
 async def quick() -> str:

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 import trio
 import trio.testing
-from _dispatching import open_harness, quick, slow
+from _dispatching import counts_of, open_harness, quick, slow
 from trio.testing import MockClock
 
 from rpcnet._handlers.loop_watch import LoopWatch
@@ -37,7 +37,7 @@ async def test_handlers_that_never_suspend_share_one_worker(autojump_clock: Mock
         for _ in range(10):
             assert await harness.outcomes(*[which] * 50) == [1] * 50
         assert len(tasks) == 1
-        assert harness.dispatcher.statistics().tasks == 1
+        assert counts_of(harness.dispatcher).tasks == 1
 
 
 async def test_a_suspended_handler_does_not_block_others(autojump_clock: MockClock) -> None:
@@ -94,7 +94,7 @@ async def test_handlers_that_compute_before_they_suspend_let_other_tasks_run(aut
 async def test_no_worker_is_woken_for_the_waiting_calls_of_another_method(autojump_clock: MockClock) -> None:
     async with open_harness() as harness:
         assert await harness.outcomes(slow, *[quick] * 40) == ["slow", *["quick"] * 40]
-        assert harness.dispatcher.statistics().tasks == 2
+        assert counts_of(harness.dispatcher).tasks == 2
 
 
 async def test_calls_wait_while_the_maximum_of_handlers_is_suspended(autojump_clock: MockClock) -> None:
@@ -102,11 +102,11 @@ async def test_calls_wait_while_the_maximum_of_handlers_is_suspended(autojump_cl
         begun = trio.current_time()
         harness.submit(*[slow] * 12)
         await trio.sleep(0.5)
-        assert harness.dispatcher.statistics().running == 5
+        assert counts_of(harness.dispatcher).running == 5
         assert len(harness.queue.waiting) == 7
         await harness.queue.wait_idle()
         assert trio.current_time() == begun + 3
-        assert harness.dispatcher.statistics().tasks <= 5
+        assert counts_of(harness.dispatcher).tasks <= 5
         assert await harness.outcomes(quick) == ["quick"]
 
 
@@ -114,7 +114,7 @@ async def test_the_number_of_idle_workers_is_bounded(autojump_clock: MockClock) 
     async with open_harness(max_running=1000) as harness:
         await harness.outcomes(*[slow] * 500)
         await trio.testing.wait_all_tasks_blocked()
-        assert harness.dispatcher.statistics().tasks == 64
+        assert counts_of(harness.dispatcher).tasks == 64
 
 
 async def test_a_free_worker_takes_waiting_calls(autojump_clock: MockClock) -> None:

@@ -8,7 +8,7 @@ import attrs
 import pytest
 import trio
 import trio.testing
-from _dispatching import open_harness, slow
+from _dispatching import counts_of, open_harness, slow
 
 import rpcnet
 
@@ -49,8 +49,8 @@ async def test_the_end_of_the_dispatcher_answers_them(autojump_clock):
         got_task = forward_to_nobody(harness)
         harness.submit(slow, slow)
         await trio.testing.wait_all_tasks_blocked()
-        assert (harness.dispatcher.statistics().running, got_task) == (2, [])
+        assert (counts_of(harness.dispatcher).running, got_task) == (2, [])
         with trio.CancelScope(shield=True):
             await harness.dispatcher.end()
     assert [type(answer) for answer in harness.session.answers.values()] == [rpcnet.Unavailable] * 2
-    assert (harness.dispatcher.statistics().running, harness.queue.active) == (0, 0)
+    assert (counts_of(harness.dispatcher).running, harness.queue.active) == (0, 0)

@@ -134,7 +134,7 @@ async def test_calls_wait_while_the_maximum_of_threads_runs() -> None:
         for key in "abc":
             nursery.start_soon(stub.hold, key)
         threads = node._running.table.threads
-        await until(lambda: threads.waiting == 1 and len(press.entered) == 2)
+        await until(lambda: len(threads.waiting_numbers()) == 1 and len(press.entered) == 2)
         assert len(threads._running) == 2
         await stub.release()
     assert sorted(press.left) == ["a", "b", "c"]
@@ -173,7 +173,7 @@ async def test_a_call_that_is_cancelled_while_it_waits_for_a_thread_never_runs()
         with trio.CancelScope() as scope:
             async with trio.open_nursery() as inner:
                 inner.start_soon(stub.hold, "b")
-                await until(lambda: node._running.table.threads.waiting == 1)
+                await until(lambda: len(node._running.table.threads.waiting_numbers()) == 1)
                 scope.cancel()
         await until(lambda: node.statistics().active_calls == 1)
         await stub.release()

@@ -222,7 +222,7 @@ async def test_a_thread_that_has_stepped_aside_with_a_lock_does_not_deadlock(mon
             await until(lambda: threads._aside)
             for _ in range(2):
                 nursery.start_soon(stub.predict, "warm", True)
-            await until(lambda: threads.waiting)
+            await until(threads.waiting_numbers)
             first.cancel_scope.cancel()
-        await until(lambda: not threads.waiting)
+        await until(lambda: not threads.waiting_numbers())
     assert models.computing == ["cold"]

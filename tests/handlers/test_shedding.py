@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 import trio
-from _dispatching import open_harness, quick, slow
+from _dispatching import counts_of, open_harness, quick, slow
 from trio.testing import MockClock
 
 from rpcnet.errors import CallCancelled, DeadlineExceeded, ResourceExhausted
@@ -87,7 +87,7 @@ async def test_under_any_load_each_call_ends_once_and_the_queue_stays_bounded(
         calls = []
         for _ in range(60):
             calls += harness.submit(*rng.choices([slow, quick], k=rng.randrange(4)), timeout_ms=rng.choice([0, 1500]))
-            assert len(harness.queue.waiting) <= 5 or harness.dispatcher.statistics().running < 3
+            assert len(harness.queue.waiting) <= 5 or counts_of(harness.dispatcher).running < 3
             if rng.random() < 0.2 and calls:
                 rng.choice(calls[-5:]).cancel()
             await trio.sleep(rng.random() * 0.6)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 import pytest
 import trio
 import trio.testing
-from _dispatching import HOST, new_harness
+from _dispatching import HOST, counts_of, new_harness
 
 import rpcnet
 from rpcnet._handlers import dispatch
@@ -73,7 +73,7 @@ async def serving(**settings):
     async with trio.open_nursery() as nursery:
         server = Server(nursery, **settings)
         yield server
-        assert server.dispatcher.statistics().running == 0
+        assert counts_of(server.dispatcher).running == 0
         await server.dispatcher.end()
 
 
@@ -102,7 +102,7 @@ async def test_short_handlers_run_in_threads_without_a_task_of_their_own(max_thr
         idents = await server.answers(server.submit([threading.get_ident] * 100))
         assert threading.get_ident() not in idents
         assert await server.answers(server.submit([returning(number) for number in range(100)])) == list(range(100))
-        assert server.dispatcher.statistics().tasks == 1
+        assert counts_of(server.dispatcher).tasks == 1
 
 
 @pytest.mark.usefixtures("patient")
@@ -110,9 +110,9 @@ async def test_in_a_worker_process_only_a_call_that_is_alone_needs_no_task():
     async with serving() as server:
         server.table.threads.claims_calls = True
         assert await server.answers(server.submit([returning(1)])) == [1]
-        assert server.dispatcher.statistics().tasks == 1
+        assert counts_of(server.dispatcher).tasks == 1
         assert await server.answers(server.submit([returning(2), returning(3)])) == [2, 3]
-        assert server.dispatcher.statistics().tasks > 1
+        assert counts_of(server.dispatcher).tasks > 1
 
 
 @pytest.mark.usefixtures("patient")
@@ -176,7 +176,7 @@ async def test_idle_tasks_do_not_keep_the_calls_that_moved_to_them():
         release.set()
         await server.answers([])
         gc.collect()
-        assert server.dispatcher.statistics().idle >= 5
+        assert counts_of(server.dispatcher).idle >= 5
         assert [call() for call in calls] == [None] * 5
 
 
@@ -196,7 +196,7 @@ async def test_calls_without_a_task_keep_the_limit_of_running_handlers():
     async with serving(max_running=4) as server:
         calls = server.submit([lambda: int(release.wait(60))] * 10)
         await trio.testing.wait_all_tasks_blocked()
-        assert (server.dispatcher.statistics().running, len(server.queue.waiting)) == (4, 6)
+        assert (counts_of(server.dispatcher).running, len(server.queue.waiting)) == (4, 6)
         release.set()
         assert await server.answers(calls) == [1] * 10
 
@@ -226,7 +226,7 @@ async def test_a_server_that_is_cancelled_while_it_starts_calls_answers_every_ca
         monkeypatch.setattr(server.dispatcher.calls, "_gate", cancel)
         calls = server.submit([returning(number) for number in range(3)])
     assert await server.answers(calls) == [0, 1, 2]
-    assert server.dispatcher.statistics().running == 0
+    assert counts_of(server.dispatcher).running == 0
 
 
 @pytest.mark.usefixtures("patient")

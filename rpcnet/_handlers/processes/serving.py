@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
-from threading import get_ident
 from typing import Any, cast
 
 import attrs
@@ -106,7 +105,6 @@ class _SocketPump(Corkable):
         self._is_offered = False
         self._scope = trio.CancelScope()
         super().__init__()
-        self.thread = get_ident()
 
     async def run(self, on_calls: Callable[[], None]) -> None:
         """Read whenever no task has the role, until the node has closed the socket."""

@@ -150,11 +150,6 @@ class ThreadLimiter:
         self._last_ended: dict[str, float] = {}
 
     @property
-    def waiting(self) -> int:
-        """The number of calls that wait for a thread."""
-        return len(self._waiting)
-
-    @property
     def lendable(self) -> int:
         """How many of the calls in :meth:`usage` a nested one can pass, as a job at its caller may be."""
         return len(self._calling) + len(self._waiting) if self._calling and self._config.max_threads > 1 else 0
@@ -173,10 +168,10 @@ class ThreadLimiter:
 
     def hand_back(self, identities: Iterable[int]) -> None:
         """Refuse those of some calls, given by their ``id()``, that wait for a thread, because the node drains."""
-        chosen, now = set(identities), trio.current_time()
+        chosen = set(identities)
         for use in [each for each in self._waiting if each.call_identity in chosen]:
             use.refusal = DRAINING
-            self._leave_queue(use, now)
+            self._leave_queue(use)
 
     def longest(self, number: int) -> float:
         """Return for how long a call of a method can be expected to keep its thread."""
@@ -414,7 +409,7 @@ class ThreadLimiter:
         """Give back a thread, or a place in the queue."""
         now = trio.current_time()
         if use in self._waiting:
-            self._leave_queue(use, now)
+            self._leave_queue(use)
         elif self._aside:  # a thread that its handler has started may still wait
             self._return(use)
         begun = self._running.pop(use, None)
@@ -442,7 +437,7 @@ class ThreadLimiter:
                     self._return(use)
         while self._waiting and self._has_room(deepest := max(self._nested, default=0)):
             first = next(iter(self._waiting if self._has_room(0) else self._nested[deepest]))
-            self._leave_queue(first, now)
+            self._leave_queue(first)
             if self._drain.has_end and self._drain.is_too_late(first.caller, self.longest(first.number)):
                 first.refusal = DRAINING
             else:
@@ -510,7 +505,7 @@ class ThreadLimiter:
                 since = now
         if now >= since + timeout:
             use.refusal = f"the node is full: the call got no thread within {timeout:g} s (queue_timeout); {self}"
-            self._leave_queue(use, now)
+            self._leave_queue(use)
         return since + timeout
 
     def _review(self, now: float) -> bool:
@@ -522,7 +517,7 @@ class ThreadLimiter:
         running = [(use.number, begun) for use, begun in self._running.items()]
         for use, wait in self._policy.review(in_order, running, now).items():
             use.refusal = f"{too_late('a thread', wait, use.deadline - now)}; {self}"
-            self._leave_queue(use, now)
+            self._leave_queue(use)
         return True
 
     def _leave_nested(self, use: ThreadUse) -> None:
@@ -531,7 +526,7 @@ class ThreadLimiter:
             if not self._nested[use.depth]:
                 del self._nested[use.depth]
 
-    def _leave_queue(self, use: ThreadUse, now: float) -> None:
+    def _leave_queue(self, use: ThreadUse) -> None:
         self._leave_nested(use)
         del self._waiting[use]
         self._with_deadline -= use.deadline != math.inf
