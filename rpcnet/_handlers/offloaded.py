@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Coroutine
-from contextvars import Context
 from typing import Any
 
 import trio
@@ -45,7 +44,7 @@ class OffloadedCalls:
     ) -> None:
         self._nursery, self._finish, self._move = nursery, finish, move
         self._calls: dict[_Offloaded, None] = {}
-        self._timer: DeadlineTimer | None = None
+        self._timer = DeadlineTimer(lambda: self._due, self._on_timer)
         self._due = math.inf
 
     def add(self, running: RunningCall, pending: Pending) -> HandlerScope:
@@ -54,7 +53,8 @@ class OffloadedCalls:
         self._calls[offloaded] = None
         pending.watch(offloaded.on_change)
         if running.call.deadline < self._due:
-            self._wake_at(running.call.deadline)
+            self._due = running.call.deadline
+            self._timer.rearm_in(self._nursery)
         return offloaded
 
     def on_change(self, offloaded: _Offloaded) -> None:
@@ -79,13 +79,6 @@ class OffloadedCalls:
         """Give a task to every call whose deadline is not after a time."""
         for offloaded in [each for each in self._calls if each.running.call.deadline <= until]:
             self.give_task(offloaded)
-
-    def _wake_at(self, deadline: float) -> None:
-        self._due = deadline
-        if self._timer is None:
-            self._timer = DeadlineTimer(lambda: self._due, self._on_timer)
-            Context().run(self._nursery.start_soon, self._timer.run)
-        self._timer.rearm()
 
     def _on_timer(self, now: float) -> None:
         self.give_tasks(now + _NEAR)

@@ -13,7 +13,6 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable
-from contextvars import Context
 from typing import cast
 
 import attrs
@@ -77,7 +76,7 @@ class SlotKeeper:
         self._now = trio.lowlevel.current_clock().current_time
         self.contended: dict[MethodSlots, None] = {}
         """The slots for which somebody waits."""
-        self._timer: DeadlineTimer | None = None
+        self._timer = DeadlineTimer(lambda: self._due, self._on_timer)
         self._due, self._interval = math.inf, _FIRST_INTERVAL
         self._is_draining = False
         self._cancelled: dict[tuple[int, float | None], str] = {}
@@ -265,10 +264,7 @@ class SlotKeeper:
     def _watch(self, slots: MethodSlots, delay: float = _FIRST_INTERVAL) -> None:
         self.contended[slots], self._interval = None, _FIRST_INTERVAL
         self._due = min(self._due, self._now() + delay)
-        if self._timer is None:
-            self._timer = DeadlineTimer(lambda: self._due, self._on_timer)
-            Context().run(self._nursery.start_soon, self._timer.run)
-        self._timer.rearm()
+        self._timer.rearm_in(self._nursery)
 
     def _on_timer(self, now: float) -> None:
         timeout = self._config.queue_timeout

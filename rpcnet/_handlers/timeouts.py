@@ -14,8 +14,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection
-from contextlib import suppress
-from contextvars import Context
 from typing import Any, TypeVar
 
 import trio
@@ -44,7 +42,7 @@ class HandlerTimeouts:
         """Begin to watch the calls of a dispatcher."""
         self._nursery, self._suspended = nursery, suspended
         self._now = trio.lowlevel.current_clock().current_time
-        self._timer: DeadlineTimer | None = None
+        self._timer = DeadlineTimer(lambda: self._due, self._expire)
         self._due = math.inf
 
     def start(self, call: IncomingCall, timeout: float | None) -> None:
@@ -55,12 +53,8 @@ class HandlerTimeouts:
         call.timeout, call.deadline = timeout, now + timeout
         if self.tell_node is not None:
             self.tell_node(call)
-        if self._timer is None:
-            self._timer = DeadlineTimer(lambda: self._due, self._expire)
-            with suppress(RuntimeError):  # a worker process may report a start after the dispatcher has ended
-                Context().run(self._nursery.start_soon, self._timer.run)
         self._due = min(self._due, call.deadline)
-        self._timer.rearm()
+        self._timer.rearm_in(self._nursery)  # a worker process may report a start after the nursery has ended
 
     def limited(self, invoke: Invoke[T], timeout: float | None) -> Invoke[T]:
         """Return a function that also starts the timeout of an ``async def``, if it has one."""

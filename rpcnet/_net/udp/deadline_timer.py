@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
+from contextvars import Context
 
 import trio
 from trio.lowlevel import enable_ki_protection
@@ -23,6 +25,7 @@ class DeadlineTimer:
         self._due = due
         self._fire = fire
         self._scope: trio.CancelScope | None = None
+        self._has_task = False
         self.at: float = _NEVER
         """When it will fire, in Trio time."""
 
@@ -39,6 +42,14 @@ class DeadlineTimer:
             self.at = at
             if self._scope is not None:
                 self._scope.deadline = at
+
+    def rearm_in(self, nursery: trio.Nursery) -> None:
+        """Call :meth:`rearm`, and the first time start a task for :meth:`run`. So an unused timer needs no task."""
+        if not self._has_task:
+            self._has_task = True
+            with suppress(RuntimeError):  # the nursery has ended, and its timers with it
+                Context().run(nursery.start_soon, self.run)
+        self.rearm()
 
     @enable_ki_protection
     async def run(self) -> None:

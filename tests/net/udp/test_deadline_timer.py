@@ -26,3 +26,17 @@ async def test_a_timer_that_was_moved_fires_once_at_its_last_time(autojump_clock
         await trio.sleep(10)
         assert fired == [3.0]
         nursery.cancel_scope.cancel()
+
+
+async def test_a_timer_gets_one_task_when_it_is_first_needed(autojump_clock):
+    due, fired = [], []
+    timer = DeadlineTimer(lambda: min(due, default=None), lambda now: fired.append((now, due.pop())))
+    async with trio.open_nursery() as nursery:
+        for at in (5.0, 2.0):
+            due.append(at)
+            timer.rearm_in(nursery)
+            await trio.testing.wait_all_tasks_blocked()
+        await trio.sleep(10)
+        assert (fired, len(nursery.child_tasks)) == ([(2.0, 2.0), (5.0, 5.0)], 1)
+        nursery.cancel_scope.cancel()
+    DeadlineTimer(lambda: 20.0, fired.append).rearm_in(nursery)  # too late for a task, which is no error
