@@ -42,47 +42,29 @@ class OffloadedCalls:
         finish: Callable[[RunningCall, Captured[bytes]], None],
         move: Callable[[RunningCall, Callable[[], Coroutine[Any, Any, Captured[bytes]]]], None],
     ) -> None:
-        self._nursery, self._finish, self._move = nursery, finish, move
-        self._calls: dict[_Offloaded, None] = {}
+        self._nursery, self.finish, self.move = nursery, finish, move
+        self.calls: dict[_Offloaded, None] = {}
         self._timer = DeadlineTimer(lambda: self._due, self._on_timer)
         self._due = math.inf
 
     def add(self, running: RunningCall, pending: Pending) -> HandlerScope:
         """Watch the work of a call, and return what cancels it."""
         offloaded = _Offloaded(self, running, pending)
-        self._calls[offloaded] = None
+        self.calls[offloaded] = None
         pending.watch(offloaded.on_change)
         if running.call.deadline < self._due:
             self._due = running.call.deadline
             self._timer.rearm_in(self._nursery)
         return offloaded
 
-    def on_change(self, offloaded: _Offloaded) -> None:
-        """Answer a call whose work has ended, or give it the task that it needs."""
-        running, pending = offloaded.running, offloaded.pending
-        captured = pending.take_outcome()
-        if captured is None:
-            self.give_task(offloaded)
-            return
-        del self._calls[offloaded]
-        pending.watch(None)
-        running.later_seconds = pending.blocked_seconds
-        self._finish(running, captured)
-
-    def give_task(self, offloaded: _Offloaded) -> None:
-        """Let a Trio task wait for the work of a call."""
-        del self._calls[offloaded]
-        offloaded.pending.watch(None)
-        self._move(offloaded.running, offloaded.pending.wait)
-
     def give_tasks(self, until: float = math.inf) -> None:
         """Give a task to every call whose deadline is not after a time."""
-        for offloaded in [each for each in self._calls if each.running.call.deadline <= until]:
-            self.give_task(offloaded)
+        for offloaded in [each for each in self.calls if each.running.call.deadline <= until]:
+            offloaded.give_task()
 
     def _on_timer(self, now: float) -> None:
         self.give_tasks(now + _NEAR)
-        self._due = min((each.running.call.deadline for each in self._calls), default=math.inf)
+        self._due = min((each.running.call.deadline for each in self.calls), default=math.inf)
 
 
 class _Offloaded:
@@ -94,8 +76,21 @@ class _Offloaded:
     def __init__(self, owner: OffloadedCalls, running: RunningCall, pending: Pending) -> None:
         self._owner, self.running, self.pending = owner, running, pending
 
-    def cancel(self) -> None:
-        self._owner.give_task(self)
-
     def on_change(self) -> None:
-        self._owner.on_change(self)
+        """Answer the call if its work has ended, or give it the task that it needs."""
+        captured = self.pending.take_outcome()
+        if captured is None:
+            self.give_task()
+            return
+        del self._owner.calls[self]
+        self.pending.watch(None)
+        self.running.later_seconds = self.pending.blocked_seconds
+        self._owner.finish(self.running, captured)
+
+    def give_task(self) -> None:
+        """Let a Trio task wait for its work."""
+        del self._owner.calls[self]
+        self.pending.watch(None)
+        self._owner.move(self.running, self.pending.wait)
+
+    cancel = give_task  # which passes the cancellation on

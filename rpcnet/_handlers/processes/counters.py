@@ -30,17 +30,13 @@ def read_batches(reported: Mapping[str, Mapping[str, Any]]) -> Batches:
     }
 
 
-def without_waiting(batches: Batches) -> Batches:
-    """Return what remains of the statistics of a worker process that has ended."""
-    return {name: attrs.evolve(statistics, waiting=0) for name, statistics in batches.items()}
-
-
-def total(parts: Iterable[Batches]) -> Batches:
-    """Return the sum of the statistics of several processes."""
+def total_batches(running: Iterable[Batches], ended: Iterable[Batches]) -> Batches:
+    """Return the sum of the statistics of batches; in processes that have ended, no calls wait."""
+    parts = [(name, attrs.evolve(each, waiting=0)) for part in ended for name, each in part.items()]
+    parts += [item for part in running for item in part.items()]
     found: dict[str, BatchStatistics] = {}
-    for part in parts:
-        for name, statistics in part.items():
-            found[name] = _sum(found[name], statistics) if name in found else statistics
+    for name, statistics in parts:
+        found[name] = _sum(found[name], statistics) if name in found else statistics
     return found
 
 

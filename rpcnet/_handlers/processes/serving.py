@@ -189,7 +189,7 @@ class ProcessServer:
 
     async def _serve(self) -> None:
         async with trio.open_nursery() as nursery:
-            pump = _SocketPump(self._socket, self._take_all)
+            pump = _SocketPump(self._socket, self._take)
             dispatcher = self._dispatcher(nursery, pump)
             try:
                 nursery.start_soon(self._socket.keep_sending)
@@ -268,25 +268,22 @@ class ProcessServer:
             raise ResourceExhausted(self._unmapped[call], never_ran=True)
         self._wear.count_call()
 
-    def _take_all(self, frames: list[Frame]) -> None:
+    def _take(self, frames: list[Frame]) -> None:
         for frame in frames:
-            self._take(frame)
-
-    def _take(self, frame: Frame) -> None:
-        kind = frame.kind
-        if kind == CALL_WITH_METADATA:
-            self._accept(frame)
-        elif kind == FrameKind.SPLICED_CALL:
-            _, references, rest = split_references(frame.body)
-            self._accept(frame._replace(body=rest), references)
-        elif kind == FrameKind.STATE:
-            self._take_message(*message_of(frame))
-        elif (call := self._calls.get(frame.call_id)) is None:
-            return  # it has just ended
-        elif kind == FrameKind.CANCEL:
-            call.cancel()
-        else:
-            _take_for_stream(cast("CallStream", call.stream), frame)
+            kind = frame.kind
+            if kind == CALL_WITH_METADATA:
+                self._accept(frame)
+            elif kind == FrameKind.SPLICED_CALL:
+                _, references, rest = split_references(frame.body)
+                self._accept(frame._replace(body=rest), references)
+            elif kind == FrameKind.STATE:
+                self._take_message(*message_of(frame))
+            elif (call := self._calls.get(frame.call_id)) is None:
+                continue  # it has just ended
+            elif kind == FrameKind.CANCEL:
+                call.cancel()
+            else:
+                _take_for_stream(cast("CallStream", call.stream), frame)
 
     def _take_message(self, message: Message, argument: Any) -> None:
         if message is Message.NODE_RUNS and argument["moves_keys"] and self._table.loaded:

@@ -61,7 +61,7 @@ from rpcnet.service import ServiceDefinition
 
 from . import reaper
 from .app_metrics import COLLECT_TIMEOUT, Family, Part, merged
-from .counters import Batches, ClientCounts, Loaded, total, total_client, total_loaded, without_waiting
+from .counters import Batches, ClientCounts, Loaded, total_batches, total_client, total_loaded
 from .described import Described, changes, use_descriptions
 from .jobs import PoolJobs, Retry
 from .json_descriptions import JsonDescriptions
@@ -214,7 +214,7 @@ class PoolSupervisor:
 
     def batches(self) -> Batches:
         """Return the statistics of batches, including those of earlier processes."""
-        return total([self._ended_batches, *(process.batches for process in self._processes)])
+        return total_batches([process.batches for process in self._processes], [self._ended_batches])
 
     def loaded(self) -> Loaded:
         """Return the statistics of loaded values, including those of earlier processes."""
@@ -424,7 +424,7 @@ class PoolSupervisor:
         finally:
             self._processes.remove(process)
             self._room_since.pop(process, None)
-            self._ended_batches = total([self._ended_batches, without_waiting(process.batches)])
+            self._ended_batches = total_batches([], [self._ended_batches, process.batches])
             self._ended_loaded = total_loaded([], [self._ended_loaded, process.loaded])
             self._ended_client = total_client([], [self._ended_client, process.client])
             self._ended_metrics = merged([(None, self._ended_metrics), (None, process.metrics)])
