@@ -100,6 +100,7 @@ async def test_a_drain_hands_back_only_those_calls_in_a_worker_process_that_can_
         await other.join([node.address])
         await until(lambda: len(client.registry.snapshot().nodes) == 2)
         nursery.start_soon(node.drain)
+        await sign("c")  # the count also drops for a moment when the worker process reads a call
         await until(lambda: node.statistics().waiting_calls[name] == 4 - moved)
         (folder() / "go").touch()
     assert [int((folder() / job).read_text()) == os.getpid() for job in "abcd"] == [moved == 3, moved == 3, True, False]
