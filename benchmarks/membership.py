@@ -1,7 +1,6 @@
 """Compare the membership of rpcnet with hashicorp/memberlist: costs, crashes, packet loss, busy processors.
 
-``python benchmarks/membership.py`` takes about ten minutes. With ``--publish``, it also writes the tables into the
-documentation, unless the machine was busy with other programs.
+``python benchmarks/membership.py`` takes about ten minutes.
 
 Both run the same number of nodes, one per process, with their default settings for a LAN, in a network namespace. All
 nodes start at the same moment and join through one seed. Then they stay idle, and finally five of them are killed.
@@ -12,14 +11,12 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import re
 import secrets
 import sys
 import textwrap
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any
 
 import attrs
@@ -30,14 +27,9 @@ from harness.measure import busy_seconds, machine, versions
 from harness.report import RESULTS
 from peers import memberlist_peer
 
-DOCS = Path(__file__).resolve().parent.parent / "docs"
-PAGE = "performance.md"
-MOST_OTHERS = 0.05
-"""The share of the processors that other programs may have used."""
 TIMEOUT = 30.0
 """Seconds after which a step has failed; the measurement continues."""
 PEERS = {"rpcnet": (), "memberlist": (str(memberlist_peer.PROGRAM),)}
-_MEASURED = re.compile(r"(?<=<!-- measured with memberlist -->\n).*?(?=<!-- end of measured -->)", re.DOTALL)
 
 
 @attrs.frozen
@@ -156,20 +148,6 @@ def tables(data: dict[str, Any]) -> str:
     return "\n".join([*lines, "", textwrap.fill(conditions, 120), "", ""])
 
 
-def publish(data: dict[str, Any]) -> None:
-    """Write the tables into the page, between the comments that mark their place.
-
-    Raises:
-        SystemExit: the machine was busy with other programs.
-    """
-    others = max(result["others_share"] for result in data["results"] if result["condition"] == CONDITIONS[0].title)
-    if others > MOST_OTHERS:
-        raise SystemExit(f"other programs used {others:.0%} of the processors: measure again on a quiet machine")
-    page = (DOCS / PAGE).read_text(encoding="utf-8")
-    (DOCS / PAGE).write_text(_MEASURED.sub(lambda _: tables(data), page, count=1), encoding="utf-8")
-    print(f"wrote the results into {PAGE}", file=sys.stderr)
-
-
 def arguments() -> argparse.Namespace:
     """Parse the command line."""
     parser = argparse.ArgumentParser(description="Compare the membership of rpcnet with hashicorp/memberlist.")
@@ -177,7 +155,6 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, default=30.0, help="how long they stay idle")
     parser.add_argument("--settle", type=float, help="seconds before that; default: 70 if undisturbed, otherwise 10")
     parser.add_argument("--kill", type=int, default=5, help="how many are killed at once")
-    parser.add_argument("--publish", action="store_true", help="write the tables into the documentation")
     given = parser.parse_args()
     if not 1 <= given.kill <= given.nodes - 2:
         parser.error("--kill: must be at least 1, and leave two nodes")
@@ -208,8 +185,6 @@ def main() -> None:
     path = RESULTS / f"membership-{time.strftime('%Y%m%d-%H%M%S')}.json"
     path.write_text(json.dumps(data, indent=2), encoding="utf-8")
     print(tables(data))
-    if given.publish:
-        publish(data)
 
 
 if __name__ == "__main__":

@@ -94,7 +94,7 @@ def test_memberlist_is_skipped_without_go(monkeypatch):
         memberlist_peer.build()
 
 
-def membership_result(peer, condition, *, others_share=0.01, all_know=4.2):
+def membership_result(peer, condition, *, all_know=4.2):
     detection = {"known_p50": 3.0, "known_p95": 4.0, "all_know_p50": all_know, "all_know_max": all_know}
     return {
         "peer": peer,
@@ -105,7 +105,7 @@ def membership_result(peer, condition, *, others_share=0.01, all_know=4.2):
         "cpu_share": 0.004,
         "detection": {**detection, "not_noticed": 0},
         "falsely_failed": 1,
-        "others_share": others_share,
+        "others_share": 0.01,
     }
 
 
@@ -119,23 +119,12 @@ def membership_session(**more):
     return {"machine": machine, "versions": {"python": "3.11.7"}, "killed": 5, "results": results}
 
 
-def test_the_comparison_of_membership_is_written_into_its_page(tmp_path, monkeypatch):
-    file = tmp_path / membership.PAGE
-    file.write_text((membership.DOCS / membership.PAGE).read_text())
-    monkeypatch.setattr(membership, "DOCS", tmp_path)
-    membership.publish(membership_session())
-    page = file.read_text()
-    assert "| sent per node and second, with headers | 240 B | 240 B |" in page
-    assert "| 30 % packet loss | 4.2 s | 4.2 s | 1 nodes | 1 nodes |" in page
-    membership.publish(membership_session(all_know=None))
-    page = file.read_text()
-    assert "| 30 % packet loss | not within 30 s | not within 30 s |" in page
-    assert "4.2 s" not in page.partition("<!-- measured with memberlist -->")[2]
-
-
-def test_a_comparison_of_membership_on_a_busy_machine_is_not_published():
-    with pytest.raises(SystemExit, match="other programs used 40%"):
-        membership.publish(membership_session(others_share=0.4))
+def test_the_comparison_of_membership_has_a_column_for_each_peer():
+    tables = membership.tables(membership_session())
+    assert "| sent per node and second, with headers | 240 B | 240 B |" in tables
+    assert "| 30 % packet loss | 4.2 s | 4.2 s | 1 nodes | 1 nodes |" in tables
+    tables = membership.tables(membership_session(all_know=None))
+    assert "| 30 % packet loss | not within 30 s | not within 30 s |" in tables
 
 
 def test_a_session_on_long_paths_replaces_only_their_table(tmp_path, monkeypatch):
