@@ -38,7 +38,17 @@ class Job:
         try:
             await trio.sleep_forever()
         finally:
-            self._running.remove(name)
+            self._running.discard(name)
+
+
+async def kill(cluster: SimulatedCluster, nodes: list[SimulatedNode]) -> None:
+    """End the first node's process."""
+    await cluster.kill(nodes[0])
+
+
+async def crash(cluster: SimulatedCluster, nodes: list[SimulatedNode]) -> None:
+    """Switch off the first node's machine."""
+    await cluster.crash(nodes[0])
 
 
 async def cut_off(cluster: SimulatedCluster, nodes: list[SimulatedNode]) -> None:
@@ -65,8 +75,8 @@ async def pause(cluster: SimulatedCluster, nodes: list[SimulatedNode]) -> None:
 
 FAULTS: dict[str, Fault] = {
     "it drains": lambda _, nodes: nodes[0].node.drain(),
-    "its process is killed": lambda cluster, nodes: cluster.kill(nodes[0]),
-    "its machine is lost": lambda cluster, nodes: cluster.crash(nodes[0]),
+    "its process is killed": kill,
+    "its machine is lost": crash,
     "it is cut off alone": cut_off,
     "it is cut off with one other node": split,
     "that partition heals": heal,
@@ -90,6 +100,8 @@ def measure(fault: Fault, seed: int) -> tuple[float, float]:
             await trio.sleep(WATCHED_SECONDS)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fault, cluster, nodes)
+            if fault in {kill, crash}:  # a dead process runs no `finally` block
+                running.clear()
             for _ in range(round(WATCHED_SECONDS / STEP)):
                 await trio.sleep(STEP)
                 samples[min(len(running), 2)] += 1
