@@ -15,6 +15,8 @@ The rules of this file:
 * A retry waits for a sound place that it has not tried. If there is none, it takes the one that has worked last.
 * After the time of a job, it takes more places. With an attempt to spare, it tries an idle or a repaired one.
   It also returns to a *trusted* one, which is sound, and whose failed jobs have failed elsewhere too.
+* A place that has failed the whole batch gets no new job to prove its repair. So when it has long been idle, it gets a
+  retry. That costs an attempt, so the time doubles.
 * The processes of a pool share a machine and its code, so at most half of them pause without proof.
 * A retry stops waiting for a place on which its caller has had no job for long: the slots there may be stuck.
 """
@@ -39,6 +41,7 @@ _PAUSE_PER_JOB = 0.2
 _FORGET_AFTER, _PROOF_LIFETIME = 3 * MAX_PAUSE, 600.0
 _PATIENCE_IN_JOBS, _MIN_PATIENCE, _UNKNOWN_PATIENCE, _HUNG_PATIENCE = 10, 60.0, 600.0, 2.0
 _POOL_PATIENCE_IN_JOBS, _MIN_POOL_PATIENCE = 3, 3.0
+_IDLE_JOBS, _MIN_IDLE = 3, 5.0
 _SMOOTHING = 0.1
 _FAR_MORE, _BAD_INPUTS_FOR_TRUST, _FEW_FAILURES = 6, 3, 4
 _MAX_PLACES = 4096
@@ -110,6 +113,11 @@ class _Place:
         """Return whether it may only have had bad inputs, and its pause is over."""
         may_work = self.worked > -inf or self.run.length <= _FEW_FAILURES
         return may_work and now >= self.run.resumes_at and not (self.hangs or self.is_proven_broken)
+
+    def is_long_idle(self, now: float, job_seconds: float) -> bool:
+        """Return whether its failures have ended longer ago than they have lasted, and than a few jobs take."""
+        least = max(self.ended_at - self.run.since, _IDLE_JOBS * job_seconds, _MIN_IDLE)
+        return not (self.is_sound or self.hangs) and now >= self.ended_at + least
 
     def is_blamed(self, now: float) -> bool:
         return now < self.blamed_at + _PROOF_LIFETIME
@@ -305,6 +313,8 @@ class Places(Generic[K]):
             if not is_last:
                 chosen += [each for each in places.values() if each.is_proven_broken and each.is_sound]  # repaired
                 chosen += [each for key, each in awaited.items() if each.deserves_trial(now) and not is_busy(key)]
+                idle = [key for key, each in places.items() if each.is_long_idle(now, self.job_seconds or 0.0)]
+                chosen += [places[key] for key in idle if not is_busy(key)]
             if 2 * self._fails_after >= (self.job_seconds or inf):  # one place would need long for all such failures
                 latest = max([each.standing for each in awaited.values()])
                 chosen += [each for each in awaited.values() if each.worked > -inf and each.run.since > latest]

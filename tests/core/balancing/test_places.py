@@ -174,14 +174,23 @@ def test_a_retry_with_an_attempt_to_spare_may_try_an_idle_place(farm):
 
 def test_a_retry_spends_no_attempt_on_a_place_that_has_only_failed_good_jobs(farm):
     farm.fail("bccccc", 0, seconds=0.1)
-    assert farm.retry("a", 40) == "bd"
+    assert farm.retry("a", 5) == "bd"
     farm.fail("d", 0, seconds=0.1)
     assert farm.retry("a") == "bd"
 
 
+def test_a_place_that_has_long_been_idle_gets_a_retry_ever_more_seldom(farm):
+    farm.fail("aaaaa", 0, seconds=0.1)
+    assert [farm.retry("a", 6), farm.retry("a", 6, busy="a"), farm.retry("ab", 6)] == ["abcd", "bcd", "cd"]
+    farm.fail("a", 20, seconds=0)
+    assert [farm.retry("a", 39), farm.retry("a", 40)] == ["bcd", "abcd"]
+    farm.succeed("b", 0, seconds=10)
+    assert [farm.retry("a", 49), farm.retry("a", 50)] == ["bcd", "abcd"]
+
+
 def test_a_retry_with_an_attempt_to_spare_returns_to_a_repaired_place(farm):
     farm.fail_one_job("a", 0, then_succeed_on="b")
-    assert farm.retry("a", 40) == "bcd"
+    assert farm.retry("a", 5) == "bcd"
     farm.succeed("a", 40)
     assert [farm.retry("a", 41), farm.retry("ab", 41)] == ["abcd", "cd"]
 
@@ -215,7 +224,7 @@ def test_only_slow_failures_spread_over_the_places_that_have_failed_together(far
 def test_a_retry_returns_to_a_place_whose_failures_were_bad_inputs(farm):
     for begun in (0, 2, 4):
         farm.fail_one_job("ab", begun)
-        assert "a" not in farm.retry("a", 100)
+        assert "a" not in farm.retry("a", begun + 5)
     farm.succeed("a", 6)
     assert [farm.retry("a", 7, since=7), farm.retry("a", 8, busy="b", since=7)] == ["cd", "acd"]
     farm.places.succeeded("d", 9, 10, [Failure("a", 5)])
