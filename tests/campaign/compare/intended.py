@@ -72,13 +72,13 @@ def _uses_all_attempts(history: History) -> bool:
     return _retries_jobs(history) and (history.max_attempts or 3) > 3
 
 
-def _repaired_machines(history: History) -> set[int | None]:
-    return {event.machine for event in history.events if event.what == "raises" and event.seconds != math.inf}
+def _seconds_to_repairs(history: History) -> list[float]:
+    return [event.seconds for event in history.events if event.what == "raises" and event.seconds != math.inf]
 
 
-def _without_repaired_machines(history: History, caller: Caller, seconds: float) -> float:
-    speeds, repaired = [each.slots / each.slowness for each in history.machines], _repaired_machines(history)
-    return seconds * sum(speeds) / (sum(each for at, each in enumerate(speeds) if at not in repaired) or sum(speeds))
+def _with_a_late_trial(history: History, caller: Caller, seconds: float) -> float:
+    """The trial follows after 5 s or three jobs, or after as long as the machine has failed."""
+    return seconds + max(5, 3 * history.job_seconds, *_seconds_to_repairs(history))
 
 
 def _killed_slots(history: History) -> int:
@@ -87,7 +87,8 @@ def _killed_slots(history: History) -> int:
 
 
 def _with_all_retries(history: History, caller: Caller, reruns: float) -> float:
-    return _retries(history) * sum(not job.is_valid for job in caller.jobs) if caller.timeout else reruns
+    is_cut_short = caller.timeout or history.has("drain")
+    return _retries(history) * sum(not job.is_valid for job in caller.jobs) if is_cut_short else reruns
 
 
 CHANGES = (
@@ -150,14 +151,14 @@ CHANGES = (
         expected=lambda history, caller, reruns: reruns + sum(job.is_valid for job in caller.jobs),
     ),
     Change(
-        reason="If it has failed all first attempts, its repair goes unnoticed, because trials by retries lose jobs.",
+        reason="If it has failed all first attempts, its repair is noticed late, because frequent trials lose jobs.",
         after=V0_5,
         measures={Measure.MEAN_WAIT, Measure.DURATION},
-        applies=lambda history: _retries_jobs(history) and bool(_repaired_machines(history)),
-        expected=_without_repaired_machines,
+        applies=lambda history: _retries_jobs(history) and bool(_seconds_to_repairs(history)),
+        expected=_with_a_late_trial,
     ),
     Change(
-        reason="Invalid inputs no longer pause nodes, so more of their retries start before the deadline.",
+        reason="Invalid inputs no longer pause nodes, so more of their retries start before a deadline or a drain.",
         after=V0_5,
         measures={Measure.INVALID_RERUNS},
         applies=_retries_invalid_inputs,
@@ -220,6 +221,41 @@ CHANGES = (
         measures={Measure.FAILED},
         applies=lambda history: history.seed == 1071,
         expected=lambda history, caller, failed: failed + 2,
+    ),
+    Change(
+        reason="A job that has travelled ahead waits for its confirmation, which slows 80 failures of 2 ms here.",
+        after=V0_5,
+        measures={Measure.MEAN_WAIT, Measure.DURATION},
+        applies=lambda history: history.seed == 610,
+        expected=lambda history, caller, seconds: seconds + 80 * 2 * history.latency / 4,
+    ),
+    Change(
+        reason="That also delays the second failure of a broken node here, so it gets one more job before its pause.",
+        after=V0_5,
+        measures={Measure.FAILED},
+        applies=lambda history: history.seed == 657,
+        expected=lambda history, caller, failed: failed + 1,
+    ),
+    Change(
+        reason="Two nodes fail all first attempts in an outage here, and then get only invalid inputs as their trials.",
+        after=V0_5,
+        measures={Measure.MEAN_WAIT, Measure.DURATION},
+        applies=lambda history: history.seed == 674,
+        expected=lambda history, caller, seconds: seconds + 23 * history.job_seconds,
+    ),
+    Change(
+        reason="The first uploads of another caller hold all slots here. In the release, they do so in fewer runs.",
+        after=V0_5,
+        measures={Measure.MEAN_WAIT, Measure.DURATION},
+        applies=lambda history: history.seed == 733,
+        expected=lambda history, caller, seconds: seconds + 6 * 62_500 * 8 / 2e6,
+    ),
+    Change(
+        reason="Trials after a recovery cost one more job here. Both lose 19 if the broken node has the first job.",
+        after=V0_5,
+        measures={Measure.FAILED},
+        applies=lambda history: history.seed == 877,
+        expected=lambda history, caller, failed: sum(job.is_valid for job in caller.jobs) - 1,
     ),
     Change(
         reason="One of two nodes restarts here, and is then a third place for the invalid inputs that are left.",
