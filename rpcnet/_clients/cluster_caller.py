@@ -55,7 +55,7 @@ from .attempt import Attempt
 from .contracts import Incompatible, no_compatible_workers
 from .demand import UnseenDemand
 from .hedging import HedgingCaller
-from .job_places import RetryWait
+from .job_places import RetryWait, place_of
 from .middleware import ClientCall
 from .targets import Request, Target
 from .waiting import WaitingCalls
@@ -390,7 +390,7 @@ class ClusterCaller(HedgingCaller):
     ) -> Nodes:
         if avoided and self.is_job(target):
             nodes = self._reachable(self._serving(target, body))
-            is_last = not self._has_attempt(target, len(avoided) + 1)
+            is_last = len(avoided) + 1 >= self._retry.max_attempts
             return self.watch.for_retry(target, nodes, avoided, since, is_last=is_last)
         nodes = self._with_degraded(target, body) if degraded else self._candidates(target, body)
         if self._endpoint.redialling.unreachable and target.node is None:
@@ -450,14 +450,11 @@ class ClusterCaller(HedgingCaller):
         workers = self.workers_of(target)
         has_untried = any(tried.count(node.id) < self._places_on(target, node) for node in workers)
         runs = sum([any(node.id == each.place[0] for node in workers) for each in request.failures])
-        is_useful = is_insistent(self._retry) or (has_untried and self._has_attempt(target, runs))
+        # By default, it has one attempt for each place. The trial of a node that was broken does not use one up.
+        runs -= tried.count(peer.id) > 1 and self.watch.places_of(target).judge.was_broken(place_of(peer))
+        has_place = runs < sum([self._places_on(target, node) for node in workers[: runs + 1]])
+        is_useful = is_insistent(self._retry) or (has_untried and has_place)
         return Prospect.JOB if is_useful and self._endpoint.config.outlier_detection else Prospect.NONE
-
-    def _has_attempt(self, target: Target, made: int) -> bool:
-        """Return whether a job that raises gets another attempt after so many: by default, one for each place."""
-        workers = self.workers_of(target)[: made + 1]
-        has_place = is_insistent(self._retry) or made < sum([self._places_on(target, node) for node in workers])
-        return has_place and made < self._retry.max_attempts
 
     def _places_on(self, target: Target, node: NodeInfo) -> int:
         """Return in how many processes a node may run a job, at most. Only a method in worker processes takes keys."""

@@ -293,7 +293,7 @@ class Places(Generic[K]):
             tried: the place of each earlier attempt.
             waits_since: when the job began to wait.
             now: the time.
-            is_last: whether this is its last attempt.
+            is_last: whether it may have no attempt after this one.
             is_busy: returns whether a place is known to run a job.
         """
         # A job that times out is lost, so a place that keeps hanging only gets its trials.
@@ -311,14 +311,19 @@ class Places(Generic[K]):
         if now >= waits_since + max(self.job_seconds or 0.0, self._fails_after):
             chosen += [each for each in places.values() if each.is_trusted(now)]
             if not is_last:
+                idle = {key: each for key, each in places.items() if not is_busy(key)}
+                rested = [each for each in idle.values() if each.is_long_idle(now, self.job_seconds or 0.0)]
                 chosen += [each for each in places.values() if each.is_proven_broken and each.is_sound]  # repaired
-                chosen += [each for key, each in awaited.items() if each.deserves_trial(now) and not is_busy(key)]
-                idle = [key for key, each in places.items() if each.is_long_idle(now, self.job_seconds or 0.0)]
-                chosen += [places[key] for key in idle if not is_busy(key)]
+                chosen += [each for each in rested if each.is_proven_broken or each in awaited.values()]
+                chosen += [each for key, each in awaited.items() if key in idle and each.deserves_trial(now)]
             if 2 * self._fails_after >= (self.job_seconds or inf):  # one place would need long for all such failures
                 latest = max([each.standing for each in awaited.values()])
                 chosen += [each for each in awaited.values() if each.worked > -inf and each.run.since > latest]
         return [key for key, each in places.items() if each in chosen]
+
+    def was_broken(self, key: K) -> bool:
+        """Return whether a job that had failed in a place has ever succeeded elsewhere."""
+        return self._place(key).blamed_at > -inf
 
     def delay_after(self, earlier: Sequence[Failure[K]]) -> float:
         """Return how long a job rests if it has met a broken place, and then one that may just have broken.

@@ -181,11 +181,18 @@ def test_a_retry_spends_no_attempt_on_a_place_that_has_only_failed_good_jobs(far
 
 def test_a_place_that_has_long_been_idle_gets_a_retry_ever_more_seldom(farm):
     farm.fail("aaaaa", 0, seconds=0.1)
-    assert [farm.retry("a", 6), farm.retry("a", 6, busy="a"), farm.retry("ab", 6)] == ["abcd", "bcd", "cd"]
+    assert [farm.retry("b", 6), farm.retry("b", 6, busy="a"), farm.retry("bc", 6)] == ["acd", "cd", "d"]
     farm.fail("a", 20, seconds=0)
-    assert [farm.retry("a", 39), farm.retry("a", 40)] == ["bcd", "abcd"]
+    assert [farm.retry("b", 39), farm.retry("b", 40)] == ["cd", "acd"]
     farm.succeed("b", 0, seconds=10)
-    assert [farm.retry("a", 49), farm.retry("a", 50)] == ["bcd", "abcd"]
+    assert [farm.retry("b", 49), farm.retry("b", 50)] == ["cd", "acd"]
+
+
+def test_a_job_only_returns_to_a_long_idle_place_that_has_proved_broken(farm):
+    farm.fail("aaaaa", 0, seconds=0.1)
+    assert (farm.retry("a", 40), farm.places.was_broken("a")) == ("bcd", False)
+    farm.fail_one_job("a", 1, then_succeed_on="b")
+    assert (farm.retry("a", 40), farm.places.was_broken("a")) == ("abcd", True)
 
 
 def test_a_retry_with_an_attempt_to_spare_returns_to_a_repaired_place(farm):
@@ -224,7 +231,7 @@ def test_only_slow_failures_spread_over_the_places_that_have_failed_together(far
 def test_a_retry_returns_to_a_place_whose_failures_were_bad_inputs(farm):
     for begun in (0, 2, 4):
         farm.fail_one_job("ab", begun)
-        assert "a" not in farm.retry("a", begun + 5)
+        assert "a" not in farm.retry("a", 100)
     farm.succeed("a", 6)
     assert [farm.retry("a", 7, since=7), farm.retry("a", 8, busy="b", since=7)] == ["cd", "acd"]
     farm.places.succeeded("d", 9, 10, [Failure("a", 5)])

@@ -12,8 +12,9 @@ from rpcnet.testing import run
 
 
 class Site:
-    def __init__(self, *slots, idempotent=True):
-        self.slots, self.idempotent = slots, idempotent
+    def __init__(self, *slots, idempotent=True, spared=None):
+        """An outage does not affect the nodes with as many slots as ``spared``."""
+        self.slots, self.idempotent, self.spared = slots, idempotent, spared
         self.runs, self.down_until = Counter(), 0.0
 
     def service(self, slots):
@@ -25,7 +26,7 @@ class Site:
             async def fit(self, item: tuple[int, float, bool]) -> float:
                 number, seconds, is_valid = item
                 site.runs[number] += 1
-                if trio.current_time() < site.down_until:
+                if trio.current_time() < site.down_until and slots != site.spared:
                     raise OSError("the database is down")
                 await trio.sleep(seconds)
                 if not is_valid:
@@ -85,6 +86,16 @@ def test_a_patient_policy_outlasts_an_outage():
     policy = rpcnet.RetryPolicy(max_attempts=10, initial_backoff=2, max_backoff=30)
     outcomes = Site(4, 4).play([(1, True)] * 30, outage=5, retry=policy)
     assert all(isinstance(each, float) for each in outcomes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("slots", [(8, 1), (4, 4, 1)])
+@pytest.mark.parametrize(("outage", "most_seconds"), [(1, 25), (1000, 90)])
+def test_a_node_that_has_failed_the_whole_batch_is_tried_again_without_a_loss(slots, outage, most_seconds):
+    site = Site(*slots, spared=1)
+    outcomes = site.play([(2, True)] * 40, outage=outage)
+    assert all(isinstance(each, float) for each in outcomes)
+    assert site.took < most_seconds  # the small node alone needs 80 s
 
 
 def test_the_first_batch_of_a_client_starts_with_its_first_items():
