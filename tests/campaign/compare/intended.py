@@ -81,13 +81,18 @@ def _with_a_late_trial(history: History, caller: Caller, seconds: float) -> floa
     return seconds + max(5, 3 * history.job_seconds, *_seconds_to_repairs(history))
 
 
+def _with_confirmations(history: History, caller: Caller, seconds: float) -> float:
+    travel_ahead = len(caller.jobs) if caller.argument_bytes > 16 << 10 else 0
+    return seconds + travel_ahead * 2 * history.latency / sum(each.slots for each in history.machines)
+
+
 def _killed_slots(history: History) -> int:
     killed = {event.machine for event in history.events if event.what == "kill"}
     return sum(each.slots for at, each in enumerate(history.machines) if at in killed)
 
 
 def _with_all_retries(history: History, caller: Caller, reruns: float) -> float:
-    is_cut_short = caller.timeout or history.has("drain")
+    is_cut_short = caller.timeout or history.has("drain", "kill")
     return _retries(history) * sum(not job.is_valid for job in caller.jobs) if is_cut_short else reruns
 
 
@@ -158,7 +163,7 @@ CHANGES = (
         expected=_with_a_late_trial,
     ),
     Change(
-        reason="Invalid inputs no longer pause nodes, so more of their retries start before a deadline or a drain.",
+        reason="Invalid inputs no longer pause nodes, so more of their retries start while there is a time and a place.",
         after=V0_5,
         measures={Measure.INVALID_RERUNS},
         applies=_retries_invalid_inputs,
@@ -209,6 +214,13 @@ CHANGES = (
         expected=lambda history, caller, failed: failed + (5 if caller.timeout else 0),
     ),
     Change(
+        reason="The same holds for a second caller here, which now waits for a slot before each of its jobs.",
+        after=V0_5,
+        measures={Measure.MEAN_WAIT, Measure.DURATION},
+        applies=lambda history: history.seed == 1378,
+        expected=lambda history, caller, seconds: seconds * (2 if caller.way == "one by one" else 1),
+    ),
+    Change(
         reason="Each invalid input is tried on both small machines here, since the large one has had no success since.",
         after=V0_4,
         measures={Measure.DURATION},
@@ -223,11 +235,11 @@ CHANGES = (
         expected=lambda history, caller, failed: failed + 2,
     ),
     Change(
-        reason="A job that has travelled ahead waits for its confirmation, which slows 80 failures of 2 ms here.",
+        reason="A job that has travelled ahead and is not idempotent waits a round trip, so that it is not lost.",
         after=V0_5,
         measures={Measure.MEAN_WAIT, Measure.DURATION},
-        applies=lambda history: history.seed == 610,
-        expected=lambda history, caller, seconds: seconds + 80 * 2 * history.latency / 4,
+        applies=lambda history: history.limited_by == "concurrency" and not history.is_idempotent,
+        expected=_with_confirmations,
     ),
     Change(
         reason="That also delays the second failure of a broken node here, so it gets one more job before its pause.",
