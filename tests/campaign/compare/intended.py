@@ -163,7 +163,7 @@ CHANGES = (
         expected=_with_a_late_trial,
     ),
     Change(
-        reason="Invalid inputs no longer pause nodes, so more of their retries start while there is a time and a place.",
+        reason="Invalid inputs no longer pause nodes, so more of their retries start before a deadline, drain or kill.",
         after=V0_5,
         measures={Measure.INVALID_RERUNS},
         applies=_retries_invalid_inputs,
