@@ -458,7 +458,7 @@ def test_a_broken_node_does_not_swallow_the_backlog_of_a_farm(attempts):
             return site.disks["n1"].runs - before
 
         if attempts > 1:  # until a retry has succeeded, the inputs may be bad. Meanwhile no job fails there twice
-            assert await runs_of_a_batch() <= 60
+            assert await runs_of_a_batch() <= 60 + 3  # and it gets a trial after 5, 10 and 20 s
         assert await runs_of_a_batch() <= 10
         assert client.statistics().failures == (site.disks["n1"].runs if attempts == 1 else 0)
         assert client.statistics().hedges == 0
