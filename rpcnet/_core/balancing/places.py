@@ -12,6 +12,7 @@ The rules of this file:
 * A place that fails jobs in a row pauses before each new job, while another one does better. The pause doubles.
 * Blame needs proof. If the failed jobs are repeated, the place only pauses once one of them has succeeded elsewhere.
 * When a place recovers, its failures had another cause. So the others get a trial at once.
+* The place that does best may break too. While it keeps failing, those that pause without proof get extra trials.
 * A retry waits for a sound place that it has not tried. If there is none, it takes the one that has worked last.
 * After the time of a job, it takes more places. With an attempt to spare, it tries an idle or a repaired one.
   It also returns to a *trusted* one, which is sound, and whose failed jobs have failed elsewhere too.
@@ -63,6 +64,8 @@ class _Run:
     length: int = 0
     allowed: int = 1
     """The length up to which it costs no pause."""
+    doubted: int = 0
+    """The length at which it has last caused extra trials elsewhere."""
     hangs: bool = False
     """Whether the latest one was a timeout."""
     fails_after: float = 0.0
@@ -256,6 +259,15 @@ class Places(Generic[K]):
             if self._share_one_machine and run.length <= length:
                 run.allowed, run.pause = length, 0.0
 
+    def _doubt(self, run: _Run, now: float) -> None:
+        """Try the places that pause without proof, if the place of this run has failed several more jobs."""
+        if run.length < run.doubted + _FAR_MORE:
+            return
+        run.doubted = run.length
+        for key, place in self.failing.items():
+            if key in self.paused and place.run.resumes_at > now and not (place.hangs or place.is_proven_broken):
+                place.run.pause, place.run.resumes_at = place.run.pause / 2, now  # a failure doubles it again
+
     def _pausing(self, keys: Collection[K], now: float) -> list[K]:
         places = [self._place(key) for key in keys]
         best = max([each.standing for each in places], default=-inf)
@@ -267,8 +279,11 @@ class Places(Generic[K]):
             is_worse = not all_hang if place.hangs else best >= run.since or run.length > _FAR_MORE * fewest
             if key in keys and not (is_worse and len(places) > 1):
                 run.pause, run.resumes_at = 0.0, -inf
+                self._doubt(run, now)
             elif run.pause >= _JITTER and not place.is_sound and (place.hangs or not run.lacks_proof):
                 found.append(key)
+        if keys and set(found).issuperset(keys):  # all would get jobs then, so keep the one whose trial is going well
+            found = [key for key in found if self.failing[key].hopeful < best]
         if not self._share_one_machine:
             return found
         worst = sorted([key for key in found if key in keys], key=lambda key: self.failing[key].worked)

@@ -263,11 +263,11 @@ CHANGES = (
         expected=lambda history, caller, seconds: seconds + 6 * 62_500 * 8 / 2e6,
     ),
     Change(
-        reason="Trials after a recovery cost one more job here. Both lose 19 if the broken node has the first job.",
+        reason="Trials after a recovery cost one more job here.",
         after=V0_5,
         measures={Measure.FAILED},
         applies=lambda history: history.seed == 877,
-        expected=lambda history, caller, failed: sum(job.is_valid for job in caller.jobs) - 1,
+        expected=lambda history, caller, failed: failed + 1,
     ),
     Change(
         reason="One of two nodes restarts here, and is then a third place for the invalid inputs that are left.",

@@ -126,6 +126,28 @@ def test_a_recovery_gives_the_other_places_a_trial(farm):
     assert (farm.usable(12), farm.places.paused) == ("abcd", {"a": 1})
 
 
+def test_a_place_that_does_best_but_keeps_failing_gives_the_others_extra_trials(farm):
+    farm.fail("aabbcc", 0, seconds=20)
+    farm.fail_one_job("c", 20, then_succeed_on="d")
+    for now in (23, 25):
+        farm.fail("ddddd", now - 1)
+        assert farm.usable(now) == "d"
+        farm.fail("d", now - 1)
+        assert farm.usable(now) == "abd"
+        farm.fail("ab", now)
+    assert (farm.usable(26), farm.due) == ("d", 40)
+    assert [farm.usable(45), farm.usable(46)] == ["cd", "abcd"]
+
+
+def test_a_trial_that_outlasts_failures_at_once_takes_the_place_of_the_last_usable_one(farm):
+    farm.fail("aabbcc", 0, seconds=0.001)
+    farm.succeed("d", 0)
+    farm.fail("dd", 1, seconds=0.001)
+    assert farm.usable(1.003, a=1.002) == "bcd"
+    farm.fail("d", 1.004, seconds=0.001)
+    assert farm.usable(1.005, a=1.002) == "abc"
+
+
 def test_a_process_may_fail_as_often_as_one_that_has_recovered(pool):
     pool.fail("aabbbb", 0, seconds=10)
     pool.succeed("b", 11)

@@ -12,9 +12,9 @@ from rpcnet.testing import run
 
 
 class Site:
-    def __init__(self, *slots, idempotent=True, spared=None):
-        """An outage does not affect the nodes with as many slots as ``spared``."""
-        self.slots, self.idempotent, self.spared = slots, idempotent, spared
+    def __init__(self, *slots, idempotent=True, spared=None, fills_disk=None):
+        """An outage spares the nodes with as many slots as ``spared``. The job ``fills_disk`` breaks its node."""
+        self.slots, self.idempotent, self.spared, self.fills_disk = slots, idempotent, spared, fills_disk
         self.runs, self.down_until = Counter(), 0.0
 
     def service(self, slots):
@@ -22,13 +22,18 @@ class Site:
 
         @rpcnet.service
         class Sweep:
+            is_full = False
+
             @rpcnet.rpc(idempotent=site.idempotent, concurrency=slots)
             async def fit(self, item: tuple[int, float, bool]) -> float:
                 number, seconds, is_valid = item
                 site.runs[number] += 1
                 if trio.current_time() < site.down_until and slots != site.spared:
                     raise OSError("the database is down")
+                if self.is_full:
+                    raise OSError("the disk is full")
                 await trio.sleep(seconds)
+                self.is_full = number == site.fills_disk
                 if not is_valid:
                     raise OSError("an invalid input")
                 return trio.current_time() - site.began
@@ -96,6 +101,14 @@ def test_a_node_that_has_failed_the_whole_batch_is_tried_again_without_a_loss(sl
     outcomes = site.play([(2, True)] * 40, outage=outage)
     assert all(isinstance(each, float) for each in outcomes)
     assert site.took < most_seconds  # the small node alone needs 80 s
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", [2, 5])
+def test_a_node_that_breaks_while_invalid_inputs_pause_all_others_does_not_fail_the_batch(nodes):
+    jobs = [*[(0, False)] * nodes, (3, True), *[(0, False)] * 80, *[(0.1, True)] * 100]
+    outcomes = Site(*[1] * nodes, idempotent=False, fills_disk=nodes).play(jobs)
+    assert sum(isinstance(each, float) for each in outcomes[-100:]) >= 85
 
 
 def test_the_first_batch_of_a_client_starts_with_its_first_items():
