@@ -12,7 +12,7 @@ The rules of this file:
 * A place that fails jobs in a row pauses before each new job, while another one does better. The pause doubles.
 * Blame needs proof. If the failed jobs are repeated, the place only pauses once one of them has succeeded elsewhere.
 * When a place recovers, its failures had another cause. So the others get a trial at once.
-* The place that does best may break too. While it keeps failing, those that pause without proof get extra trials.
+* The place that does best may break too. While it keeps failing, those that have failed less get extra trials.
 * A retry waits for a sound place that it has not tried. If there is none, it takes the one that has worked last.
 * After the time of a job, it takes more places. With an attempt to spare, it tries an idle or a repaired one.
   It also returns to a *trusted* one, which is sound, and whose failed jobs have failed elsewhere too.
@@ -221,7 +221,7 @@ class Places(Generic[K]):
             run = place.run
             if place.is_sound and run.length > 1:
                 self._excuse(run.length, now)
-                run.length = 1
+                run.length, run.doubted = 1, 0
             forget_at = inf if key in on_trial else place.ended_at + _FORGET_AFTER
             if place.succeeded >= run.since or now >= forget_at:
                 del self.failing[key]
@@ -260,12 +260,13 @@ class Places(Generic[K]):
                 run.allowed, run.pause = length, 0.0
 
     def _doubt(self, run: _Run, now: float) -> None:
-        """Try the places that pause without proof, if the place of this run has failed several more jobs."""
+        """Try the places that pause without proof and after fewer failures, whenever this run has grown by a few."""
         if run.length < run.doubted + _FAR_MORE:
             return
         run.doubted = run.length
         for key, place in self.failing.items():
-            if key in self.paused and place.run.resumes_at > now and not (place.hangs or place.is_proven_broken):
+            may_work = place.run.length < run.length and not (place.hangs or place.is_proven_broken)
+            if may_work and key in self.paused and place.run.resumes_at > now:
                 place.run.pause, place.run.resumes_at = place.run.pause / 2, now  # a failure doubles it again
 
     def _pausing(self, keys: Collection[K], now: float) -> list[K]:

@@ -139,6 +139,27 @@ def test_a_place_that_does_best_but_keeps_failing_gives_the_others_extra_trials(
     assert [farm.usable(45), farm.usable(46)] == ["cd", "abcd"]
 
 
+def test_a_place_that_has_failed_more_jobs_than_the_best_one_gets_no_extra_trial(farm):
+    farm.fail("aaaaaabbbbbcccccc", 0, seconds=20)
+    farm.succeed("d", 20)
+    assert farm.usable(21) == "d"
+    farm.fail("dddddd", 21)
+    assert farm.usable(22) == "bd"
+
+
+def test_extra_trials_begin_anew_if_the_best_place_breaks_during_a_long_job(farm):
+    farm.fail("aabbcc", 0, seconds=30)
+    farm.succeed("d", 30)
+    farm.fail("d" * 50, 31, seconds=0)
+    assert farm.usable(31) == "d"
+    assert farm.usable(32, d=31.5) == "abcd"
+    farm.fail("abc", 32, seconds=0)
+    farm.fail("d", 31.5)
+    assert farm.usable(33) == "d"
+    farm.fail("dddd", 33, seconds=0)
+    assert farm.usable(33) == "abcd"
+
+
 def test_a_trial_that_outlasts_failures_at_once_takes_the_place_of_the_last_usable_one(farm):
     farm.fail("aabbcc", 0, seconds=0.001)
     farm.succeed("d", 0)
