@@ -268,7 +268,7 @@ def ways_to_set(command, option):
         yield f"{option.name} in case.toml", [key_for(option)], {}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("command", COMMANDS)
 def test_every_option_takes_effect_also_as_a_variable_and_as_a_key(observe, address, command):
     is_asking = any(option.name == "node" for option in options_of(command))

@@ -56,7 +56,7 @@ def by_gateway(seed, jobs, folder):
     ("current", "released", "submit"),
     [
         (["", "node"], ["", "node"], by_scatter),
-        (["process", "process", ""], [], by_gateway),
+        pytest.param(["process", "process", ""], [], by_gateway, marks=pytest.mark.release),
         pytest.param(["process", "process"], [], by_scatter, marks=pytest.mark.release),
         pytest.param(["", "node"] * 3, [], by_gateway, marks=pytest.mark.release),
     ],

@@ -30,7 +30,7 @@ def test_no_caller_is_worse_off_than_with_the_last_release(number, release_and_c
     assert comparison.differences == [], comparison.history
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_campaign_finds_that_a_small_machine_delays_failing_inputs_since_0_4_0(cache):
     with started(V0_4, cache) as release, started(V0_5, cache) as candidate:
         [difference] = compare(draw(38), release, candidate).differences

@@ -10,9 +10,10 @@ from collections.abc import AsyncIterator
 import pytest
 import trio
 from _peer import PATIENCE
+from _releases import EACH_RELEASE
 
 import rpcnet
-from test_released_api import RELEASES, unpack_release
+from test_released_api import unpack_release
 
 PROGRAM = """
 import sys
@@ -67,7 +68,7 @@ async def both_are_workers(node):
 @pytest.mark.slow
 @pytest.mark.trio
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no worker processes")
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", EACH_RELEASE)
 async def test_a_released_node_calls_a_method_with_a_key_and_owns_keys_itself(release, tmp_path):
     unpack_release(release, tmp_path)
     pool = rpcnet.ProcessPool(f"{__name__}:Rooms", workers=1)

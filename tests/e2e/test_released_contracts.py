@@ -8,8 +8,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from _releases import EACH_RELEASE
 
-from test_released_api import RELEASES, ROOT, unpack_release
+from test_released_api import ROOT, unpack_release
 
 PROGRAM = """
 import dataclasses, datetime, enum, logging, sys, zoneinfo
@@ -168,7 +169,7 @@ def run_pair(release: str, released: str, tmp_path: Path, *program: str) -> tupl
 
 @pytest.mark.slow
 @pytest.mark.parametrize("released", ["client", "server"])
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", EACH_RELEASE)
 def test_an_unchanged_contract_with_enums_defaults_and_time_zones_is_compatible(
     release: str, released: str, tmp_path: Path
 ) -> None:

@@ -16,11 +16,12 @@ from pathlib import Path
 import pytest
 import trio
 from _peer import PATIENCE, config, eventually
+from _releases import EACH_RELEASE
 
 import rpcnet
 from _pki import GOSSIP_KEY, Files, root
 from rpcnet._core.keys.keyring import GossipKey
-from test_released_api import RELEASES, unpack_release
+from test_released_api import unpack_release
 
 PROGRAM = """
 import sys, rpcnet, trio
@@ -41,7 +42,7 @@ SUBSTITUTE = NEW.variants()[1]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", EACH_RELEASE)
 def test_a_released_node_uses_a_substitute_and_hands_it_to_a_node_that_has_only_the_secret(
     release: str, tmp_path: Path
 ) -> None:

@@ -66,8 +66,8 @@ def request(port, number):
     "command",
     [
         pytest.param(f"{GUNICORN} --preload with_flask:app", id="flask-sync-preload"),
-        pytest.param(f"{GUNICORN} --threads 4 with_flask:app", id="flask-threads"),
-        pytest.param(f"{GUNICORN} with_django:app", id="django-sync"),
+        pytest.param(f"{GUNICORN} --threads 4 with_flask:app", id="flask-threads", marks=pytest.mark.release),
+        pytest.param(f"{GUNICORN} with_django:app", id="django-sync", marks=pytest.mark.release),
         pytest.param(f"{GUNICORN} --threads 4 --preload with_django:app", id="django-threads-preload"),
         pytest.param("uvicorn --fd {} --no-access-log with_fastapi:app", id="fastapi"),
     ],

@@ -58,6 +58,7 @@ def test_a_host_gives_it(check_pipeline):
     check_pipeline("--data=.", "--hosts", "localhost")
 
 
+@pytest.mark.release
 def test_three_nodes_give_it_although_the_seed_is_killed_during_a_job(check_pipeline):
     Path("doomed.py").write_text(DOOMED)
     seed = []

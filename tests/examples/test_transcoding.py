@@ -101,7 +101,7 @@ class Farm(ExitStack):
 
 
 @needs_ffmpeg
-@pytest.mark.slow
+@pytest.mark.release
 def test_good_clips_arrive_and_bad_ones_are_reported_while_nodes_come_and_go(tmp_path):
     good = ["-i.mkv", "a b.mkv", "a b.mp4", "concat:$(x) ü.avi"]
     with Farm(tmp_path) as farm:

@@ -210,6 +210,7 @@ def test_a_client_from_openapi_python_client(site, tmp_path):
     assert json.loads(output_of(sys.executable, "client.py", url, TOKEN, cwd=tmp_path)) == EXPECTED
 
 
+@pytest.mark.release
 def test_the_page_asks_for_the_token_and_calls_a_method(site):
     playwright = pytest.importorskip("playwright.sync_api")
     names = ("chromium-headless-shell", "chromium", "google-chrome")

@@ -128,6 +128,7 @@ def test_the_document_is_valid_openapi(url, tmp_path):
     assert done.returncode == 0, done.stdout.decode()
 
 
+@pytest.mark.release
 @slow
 @pytest.mark.untraced
 @needs_module("schemathesis")
@@ -207,6 +208,7 @@ def probes(url: str) -> list[int]:
         return [http.get(path).status_code for path in ("/livez", "/readyz")]
 
 
+@pytest.mark.release
 @slow
 def test_it_is_live_but_not_ready_while_the_node_loads_its_service():
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}

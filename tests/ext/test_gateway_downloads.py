@@ -131,6 +131,7 @@ def test_a_refused_upload_gets_its_answer_from_each_server(url):
         assert client.recv(12) == b"HTTP/1.1 409"
 
 
+@pytest.mark.release
 @slow
 @posix
 @pytest.mark.parametrize("way", WAYS[1:])

@@ -319,7 +319,7 @@ run(main)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_removal_by_name_applies_to_the_call_of_a_stub_as_in_0_3_0(tmp_path):
     unpack_release("567a3fd3", tmp_path)
     for folder in (tmp_path, Path(rpcnet.__file__).parents[1]):

@@ -130,6 +130,7 @@ def test_the_manual_lists_every_metric():
         assert f"| `{metric.name}` | {', '.join(f'`{label}`' for label in metric.labels)} |" in manual
 
 
+@pytest.mark.release
 @slow
 @posix
 def test_the_command_shows_demand_for_a_pool_of_zero_nodes_which_are_its_only_seeds():

@@ -54,7 +54,9 @@ async def check(package, place, style):
 
 
 @pytest.mark.parametrize(("place", "style"), [("node", "rpcnet"), ("worker", "fastapi")])
-@pytest.mark.parametrize("package", MODULES)
+@pytest.mark.parametrize(
+    "package", [pytest.param(name, marks=[] if name == "openai" else pytest.mark.release) for name in MODULES]
+)
 def test_objects_arrive_equal_and_have_the_json_of_fastapi(package, place, style, monkeypatch):
     pytest.importorskip(MODULES[package][0])
     monkeypatch.syspath_prepend(Path(__file__).parent)

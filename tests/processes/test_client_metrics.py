@@ -59,7 +59,7 @@ async def expect(url, **expected):
 
 
 @pytest.mark.trio
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("workers", [(), pytest.param(("--workers", "1"), marks=needs_workers)])
 async def test_client_metrics_are_the_same_with_and_without_worker_processes(workers, signs):
     (signs / "app.py").write_text(APP)

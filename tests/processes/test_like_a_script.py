@@ -123,7 +123,7 @@ with multiprocessing.Manager() as manager, multiprocessing.Pool(1) as pool:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("place", ["script", "module"])
+@pytest.mark.parametrize("place", ["script", pytest.param("module", marks=pytest.mark.release)])
 def test_a_worker_process_is_like_a_spawned_child(place):
     Path("probe.py").write_text(PROBE)
     write(PROBE if place == "script" else "from probe import Jobs, observe", COMPARISON)
@@ -250,7 +250,7 @@ def test_equal_random_states_are_reported_once():
     assert "the same random numbers from random and numpy.random and self.generator and shared, because" in line
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("form", ["profiled", "profiled module", "zipapp", "compiled", "Latin-1 directory"])
 def test_every_form_of_a_script_works(form):
     directory = Path(os.fsdecode(b"donn\xe9es") if form == "Latin-1 directory" and sys.platform == "linux" else "app")

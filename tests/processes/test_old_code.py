@@ -277,7 +277,7 @@ async def run_command(*arguments, address):
     return done.returncode, done.stdout.decode()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_reload_waits_for_the_new_code_or_says_why_not(load, tmp_path, caplog):
     app = write(tmp_path / "app", 1)
     arguments = ("-m", "rpcnet", "run", "shop_prices:Prices", "--workers", "2", "--name", "a")

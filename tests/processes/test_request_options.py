@@ -103,7 +103,7 @@ def test_other_objects_are_not_middleware(name):
         import_middleware([name])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("has_format", [True, False])
 def test_the_crash_of_the_only_worker_process_reaches_the_format_and_sentry_of_the_application(signs, has_format):
     pytest.importorskip("sentry_sdk")

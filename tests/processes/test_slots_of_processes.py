@@ -48,6 +48,7 @@ def starts(name):
     return len((folder() / name).read_text().split())
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("method", "limits"), [("job", {}), ("plain", {"max_running_handlers": 2})])
 async def test_the_retry_of_a_crashing_job_spares_the_job_of_another_process(method, limits):
     async with serving(pool(2), config=config(**limits)) as (node, _), trio.open_nursery() as nursery:

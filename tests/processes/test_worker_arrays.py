@@ -61,7 +61,7 @@ def memory(field, pids):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("direction", ["argument", "result"])
 async def test_an_array_of_100_mb_takes_at_most_220_mb_in_the_node_and_its_process(direction, tmp_path):
     values = np.arange(12_500_000, dtype=float)

@@ -105,7 +105,7 @@ async def test_search(simulated_cluster, schedule):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_pytest_reports_the_shrunk_faults_and_the_log(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(SESSION)
     variables = {name: value for name, value in os.environ.items() if name != "PYTHONHASHSEED"}

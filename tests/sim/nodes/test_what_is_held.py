@@ -103,7 +103,7 @@ def test_calls_leave_nothing_behind_on_either_side() -> None:
     run(scenario, check_determinism=False, max_trace_entries=1)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_former_nodes_leave_only_the_data_needed_against_replays() -> None:
     config = attrs.evolve(rpcnet.NodeConfig.local(), rpc=rpcnet.RpcConfig(max_tickets=2, max_resumable_peers=2))
 

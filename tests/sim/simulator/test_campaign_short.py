@@ -154,7 +154,7 @@ def test_a_mass_join_gives_a_minority_no_quorum() -> None:
     assert pool.writable() == pool.running
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(("lost", "leaving"), [([39], range(13, 39)), ([0, 1, 2], [])])
 def test_a_pool_may_shrink_and_lose_hosts_soon_after_a_mass_join(lost, leaving) -> None:
     pool = quorum.Pool(0, 6)
@@ -168,7 +168,7 @@ def test_a_pool_may_shrink_and_lose_hosts_soon_after_a_mass_join(lost, leaving) 
     assert pool.writable() == pool.running
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_cluster_of_newcomers_recovers_from_a_cut_soon_after_its_mass_join() -> None:
     pool = quorum.Pool(0, 1)
     for _ in range(39):
