@@ -72,6 +72,13 @@ def _uses_all_attempts(history: History) -> bool:
     return _retries_jobs(history) and (history.max_attempts or 3) > 3
 
 
+def _with_further_uploads(history: History, seconds: float) -> float:
+    """The release makes an attempt on each machine, and each further one sends the arguments again."""
+    further = max(_retries(history) + 1 - len(history.machines), 0)
+    size = sum(each.argument_bytes for each in history.callers for job in each.jobs if not job.is_valid)
+    return seconds + further * size * 8 / (history.bits_per_second or math.inf)
+
+
 def _seconds_to_repairs(history: History) -> list[float]:
     return [event.seconds for event in history.events if event.what == "raises" and event.seconds != math.inf]
 
@@ -189,8 +196,15 @@ CHANGES = (
         measures={Measure.MEAN_WAIT, Measure.DURATION},
         applies=lambda history: _uses_all_attempts(history) and _retries_invalid_inputs(history),
         expected=lambda history, caller, seconds: _with_later_errors(
-            history, caller, _with_further_work(history, caller, seconds)
+            history, caller, _with_further_work(history, caller, _with_further_uploads(history, seconds))
         ),
+    ),
+    Change(
+        reason="A good job that has failed in an outage uses them too.",
+        after=V0_5,
+        measures={Measure.GOOD_RERUNS},
+        applies=lambda history: _uses_all_attempts(history) and history.has("outage"),
+        expected=lambda history, caller, reruns: reruns * _retries(history) / max(len(history.machines) - 1, 1),
     ),
     Change(
         reason="A first batch starts in order. Here it misses an outage, and its 19 saved jobs delay the others.",
@@ -238,7 +252,7 @@ CHANGES = (
         reason="A job that has travelled ahead and is not idempotent waits a round trip, so that it is not lost.",
         after=V0_5,
         measures={Measure.MEAN_WAIT, Measure.DURATION},
-        applies=lambda history: history.limited_by == "concurrency" and not history.is_idempotent,
+        applies=lambda history: history.limited_by in {"concurrency", "threads"} and not history.is_idempotent,
         expected=_with_confirmations,
     ),
     Change(
@@ -263,11 +277,18 @@ CHANGES = (
         expected=lambda history, caller, seconds: seconds + 6 * 62_500 * 8 / 2e6,
     ),
     Change(
-        reason="Trials after a recovery cost one more job here.",
+        reason="After a row of invalid inputs, a broken node gets one more trial, in case the others have broken.",
         after=V0_5,
         measures={Measure.FAILED},
-        applies=lambda history: history.seed == 877,
+        applies=lambda history: _pauses_without_proof(history) and history.has("raises"),
         expected=lambda history, caller, failed: failed + 1,
+    ),
+    Change(
+        reason="The job that is on its way to a killed node belongs to the other caller here.",
+        after=V0_5,
+        measures={Measure.NEVER_RAN},
+        applies=lambda history: history.seed == 1458,
+        expected=lambda history, caller, lost: max(lost, 1),
     ),
     Change(
         reason="One of two nodes restarts here, and is then a third place for the invalid inputs that are left.",
