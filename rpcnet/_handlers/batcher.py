@@ -33,7 +33,7 @@ import trio
 
 from rpcnet._core.calls.batch_meter import BatchMeter, BatchStatistics
 from rpcnet._core.calls.bodies import Affinity
-from rpcnet._core.calls.queue_policy import QueuePolicy
+from rpcnet._core.calls.durations import Durations
 from rpcnet._net.environment import clean_context
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.around import AroundCalls
@@ -156,7 +156,7 @@ class Batcher:
         self._returning: dict[_Batch, trio.Event] = {}
         self._collecting = trio.CancelScope()
         self._meter = BatchMeter()
-        self._drain, self._durations = drain, QueuePolicy(1)
+        self._drain, self._durations = drain, Durations()
 
     def statistics(self) -> BatchStatistics:
         """Return the counters."""
@@ -297,7 +297,7 @@ class Batcher:
         now = trio.current_time()
         if not leader.is_live(now):
             return
-        if self._drain.has_end and self._drain.is_too_late(leader.call.session.peer_name, self._durations.longest(0)):
+        if self._drain.has_end and self._drain.is_too_late(leader.call.session.peer_name, self._durations.longest):
             leader.outcome = leader.capture.error(overloaded(leader.call, DRAINING))
             return
         batch = self._running = self._take(leader.key, now)
@@ -340,7 +340,7 @@ class Batcher:
         try:
             with batch.scope:
                 outcomes = await self._run(batch)
-                self._durations.record(0, (now := trio.current_time()) - begun, now)
+                self._durations.record((now := trio.current_time()) - begun, now)
                 for member, captured in zip(batch.members, outcomes, strict=True):
                     is_awaited = isinstance(captured, Later) and member.batch is batch
                     member.outcome = await captured.finish() if is_awaited else captured

@@ -56,8 +56,8 @@ class MethodSlots:
     running: int = 0
     service: ServiceSlots | None = None
     """Those that it shares with the other methods of its service. They all have one scheduler then."""
-    scheduler: SlotScheduler[IncomingCall, ServerSession] = attrs.field(factory=SlotScheduler)
-    policy: QueuePolicy = attrs.field(factory=lambda: QueuePolicy(1))
+    scheduler: SlotScheduler[IncomingCall, ServerSession]
+    policy: QueuePolicy = attrs.Factory(lambda self: QueuePolicy(1, self.scheduler.durations), takes_self=True)
     """Refuses the held calls that would be late."""
 
     def rule(self, processes: int) -> SlotRule | None:

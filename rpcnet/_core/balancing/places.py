@@ -30,6 +30,7 @@ from typing import Generic, NamedTuple, TypeVar
 
 import attrs
 
+from rpcnet._core.calls.durations import Durations
 from rpcnet._util.bounded_dict import BoundedDict
 
 from .ejections import MAX_PAUSE
@@ -43,7 +44,8 @@ _FORGET_AFTER, _PROOF_LIFETIME = 3 * MAX_PAUSE, 600.0
 _PATIENCE_IN_JOBS, _MIN_PATIENCE, _UNKNOWN_PATIENCE, _HUNG_PATIENCE = 10, 60.0, 600.0, 2.0
 _POOL_PATIENCE_IN_JOBS, _MIN_POOL_PATIENCE = 3, 3.0
 _IDLE_JOBS, _MIN_IDLE = 3, 5.0
-_SMOOTHING = 0.1
+_STEADY_WEIGHT = 10
+"""No later job moves the average by more than a tenth of its difference, so that pauses and patience are steady."""
 _FAR_MORE, _BAD_INPUTS_FOR_TRUST, _FEW_FAILURES = 6, 3, 4
 _MAX_PLACES = 4096
 
@@ -144,8 +146,12 @@ class Places(Generic[K]):
         """The places that have failed recently. Without any, no review is needed."""
         self.paused: dict[K, int] = {}
         """The places that only get trials, and how many they may get now."""
-        self.job_seconds: float | None = None
+        self._durations = Durations(_STEADY_WEIGHT)
+
+    @property
+    def job_seconds(self) -> float | None:
         """The moving average of the jobs that have succeeded."""
+        return self._durations.mean
 
     def _place(self, key: K) -> _Place:
         place = self._places.get(key)
@@ -157,9 +163,9 @@ class Places(Generic[K]):
 
     def succeeded(self, key: K, begun: float, now: float, earlier: Iterable[Failure[K]] = ()) -> None:
         """Count a job with a result, given its earlier attempts."""
-        place, mean = self._place(key), self.job_seconds
+        place = self._place(key)
         place.succeeded, place.ended_at = max(place.succeeded, begun), now
-        self.job_seconds = now - begun if mean is None else mean + _SMOOTHING * (now - begun - mean)
+        self._durations.record(now - begun, now)
         for failure in earlier:
             self._helped_at = now
             if failure.place != key:

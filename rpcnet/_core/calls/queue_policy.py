@@ -7,10 +7,8 @@ The rules of this file:
   the rest is refused while another node can still take it.
 * A call without a deadline is never refused. Neither is a call that hardly waits: if its deadline is too short for the
   method, that is not an overload. These calls also keep the costs up to date.
-* Doubt favours the call. A method costs nothing until it has been measured a few times, its slowest call is ignored,
-  and the waiting call itself is expected to be a fast one.
-* A method may have become faster, as after a cold start. So a new queue refuses nothing for a fifth of the timeout, and
-  if the latest calls were much faster than those before them, only they count.
+* Doubt favours the call: see the costs in ``durations.py``. The waiting call itself is expected to be a fast one.
+* A method may have become faster, as after a cold start. So a new queue refuses nothing for a fifth of the timeout.
 * A queue that has not been empty for a whole timeout and still refuses calls is a standing queue, which adds delay and
   no throughput (Nichols and Jacobson, "Controlling Queue Delay", 2012). Then each method may only queue a little work.
   The limit is per method, so an expensive method cannot crowd out a cheap one. It ends when capacity goes unused.
@@ -21,17 +19,15 @@ from __future__ import annotations
 
 import heapq
 import math
-from bisect import bisect_right
-from collections import deque
+from collections import defaultdict
 from collections.abc import Collection, Iterable
 from typing import Protocol, TypeVar
 
-import attrs
+from .durations import Cost, Durations
 
 GRACE = 0.2
 """The share of a timeout for which a new queue refuses nothing."""
-_SAMPLES, _MIN_SAMPLES, _LATEST_SAMPLES = 32, 3, 4
-_FORGET_AFTER = 60.0
+_UNKNOWN = Cost()
 _MARGIN = 0.05
 """The share of a timeout that is left for the network and for errors of the prediction."""
 _SHORT_QUEUE = 0.1
@@ -56,35 +52,17 @@ class WaitingCall(Protocol):
 C = TypeVar("C", bound=WaitingCall)
 
 
-@attrs.frozen
-class _Cost:
-    mean: float = 0.0
-    least: float = 0.0
-
-
-_UNKNOWN = _Cost()
-
-
-def _cost_of(samples: Collection[float]) -> _Cost:
-    if len(samples) < _MIN_SAMPLES:
-        return _UNKNOWN
-    usual, latest = sorted(samples)[:-1], list(samples)[-_LATEST_SAMPLES:]
-    if max(latest) < sum(usual) / len(usual) / 2:
-        usual = sorted(latest)
-    return _Cost(sum(usual) / len(usual), usual[len(usual) // 8])
-
-
 class QueuePolicy:
     """The policy of one queue.
 
     Args:
         servers: how many calls run at once.
+        durations: for how long the calls of each method occupy a server, if somebody else records that.
     """
 
-    def __init__(self, servers: int) -> None:
+    def __init__(self, servers: int, durations: defaultdict[int, Durations] | None = None) -> None:
         self.servers: int = servers
-        self._samples: dict[int, deque[float]] = {}
-        self._measured_at: dict[int, float] = {}
+        self._durations = defaultdict(Durations) if durations is None else durations
         self._reviewed_at = self._refused_at = self._counted_at = -math.inf
         self._busy_since = math.inf
         self._free = 0
@@ -100,19 +78,16 @@ class QueuePolicy:
 
     def record(self, method: int, seconds: float, now: float) -> None:
         """Record for how long a call has occupied its server."""
-        if now - self._measured_at.get(method, -math.inf) > _FORGET_AFTER + seconds:
-            self._samples[method] = deque(maxlen=_SAMPLES)
-        self._samples[method].append(seconds)
-        self._measured_at[method] = now
+        self._durations[method].record(seconds, now)
 
     def assume(self, servers: int, seconds: float, now: float) -> None:
         """Take the servers and the cost of method 0 from others, for a queue that does not see its calls run."""
-        self.servers, self._samples[0], self._measured_at[0] = servers, deque([seconds] * _MIN_SAMPLES), now
+        self.servers = servers
+        self._durations[0].assume(seconds, now)
 
     def longest(self, method: int) -> float:
-        """Return the longest recent call of a method, apart from those above twice the median; 0 without one."""
-        samples = sorted(self._samples.get(method, (0.0,)))
-        return samples[bisect_right(samples, 2 * samples[len(samples) // 2]) - 1]
+        """Return ``Durations.longest`` of a method; safe in any thread."""
+        return self._durations[method].longest if method in self._durations else 0.0
 
     def on_empty(self, now: float, free: int = 1) -> None:
         """Record that no call waits, and how many servers are free from now on."""
@@ -134,7 +109,7 @@ class QueuePolicy:
             now: the time, on the clock of the deadlines.
         """
         self._check_standing(now)
-        costs = {method: self._cost(method, now) for method in self._samples}
+        costs = {method: durations.cost(now) for method, durations in self._durations.items()}
         free_at = [_expected_end(begun, costs.get(method, _UNKNOWN).mean, now) for method, begun in running]
         free_at += [now] * max(min(self.servers - len(free_at), len(waiting)), 0)
         heapq.heapify(free_at)
@@ -152,10 +127,6 @@ class QueuePolicy:
         self.review_at = now + _REVIEW_INTERVAL + _REVIEW_INTERVAL_PER_CALL * (len(waiting) + len(free_at))
         return refused
 
-    def _cost(self, method: int, now: float) -> _Cost:
-        samples = self._samples[method]
-        return _UNKNOWN if now - self._measured_at[method] > _FORGET_AFTER + samples[-1] else _cost_of(samples)
-
     def _check_standing(self, now: float) -> None:
         """Stop keeping the queue short if that leaves servers idle, or is no longer needed."""
         self._count_idle(now)
@@ -163,7 +134,7 @@ class QueuePolicy:
         if self._idle > _SHORT_QUEUE or now - self._refused_at > max(_CALM_AFTER, self._standing_timeout):
             self._idle = self._standing_timeout = 0.0
 
-    def _refuses(self, call: WaitingCall, start: float, cost: _Cost, ahead: float, now: float) -> bool:
+    def _refuses(self, call: WaitingCall, start: float, cost: Cost, ahead: float, now: float) -> bool:
         """Return whether to refuse a call that would start then, behind so many seconds of calls of its own method."""
         since = now if call.waits_since is None else call.waits_since
         timeout = call.deadline - since

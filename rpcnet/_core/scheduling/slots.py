@@ -23,12 +23,14 @@ from __future__ import annotations
 
 import enum
 import math
-from collections import Counter, OrderedDict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from itertools import islice
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 import attrs
+
+from rpcnet._core.calls.durations import Durations
 
 from .messages import MAX_OFFERS, REFRESH_INTERVAL, Demand, Offer
 from .transfers import Arrivals, Sent, Throughput, early_offers, is_worth_hiding
@@ -44,7 +46,6 @@ _DISTANT = 0.05
 """A shorter round trip may only show that a process was busy."""
 _SHORT = 5
 """Calls are short if they take less than so many horizons."""
-_MIN_SAMPLES, _SAMPLES = 4, 8
 
 
 class Caller(Protocol):
@@ -194,8 +195,8 @@ class SlotScheduler(Generic[C, P]):
         self._unanswered: dict[_Waiter[P], int] = {}
         self._promised = self._offered, self._held, self._starting = Counter[int](), Counter[int](), Counter[int]()
         """By method."""
-        self._costs: dict[int, tuple[float, int]] = {}
-        """The moving average of each method, and its number of samples."""
+        self.durations: defaultdict[int, Durations] = defaultdict(Durations)
+        """Those of the calls with a result, by method."""
         self._ended_at = -math.inf
         self.awaits_transfers: bool = False
         """Whether an offer may soon be due although no call arrives or ends."""
@@ -252,7 +253,7 @@ class SlotScheduler(Generic[C, P]):
 
     def _patience(self, method: int, upload: float) -> float:
         """Return for how long a call that was sent early waits for its slot."""
-        return OFFER_TIMEOUT + self._latest_cost(method) + 2 * upload
+        return OFFER_TIMEOUT + (self.durations[method].mean or 0.0) + 2 * upload
 
     def _on_prefetched(self, call: C, method: int, capacity: Capacity, returns_at: float) -> Verdict:
         if not self._held[method] and capacity.spare(method, self._starting, self._held) > 0:
@@ -296,17 +297,8 @@ class SlotScheduler(Generic[C, P]):
 
     def record(self, method: int, seconds: float, now: float) -> None:
         """Record the duration of a call with a result. Errors do not count, or a broken node would prefetch most."""
-        mean, count = self._costs.get(method, (0.0, 0))
-        count += count < _SAMPLES
-        self._costs[method], self._ended_at = (mean + (seconds - mean) / count, count), now
-
-    def _cost(self, method: int, *, default: float) -> float:
-        mean, count = self._costs.get(method, (0.0, 0))
-        return mean if count >= _MIN_SAMPLES else default
-
-    def _latest_cost(self, method: int) -> float:
-        """Return the average of however few calls; 0 without one."""
-        return self._costs.get(method, (0.0, 0))[0]
+        self.durations[method].record(seconds, now)
+        self._ended_at = now
 
     # --- callers
 
@@ -358,7 +350,7 @@ class SlotScheduler(Generic[C, P]):
                 self._turns.pop(waiter, None)
         stuck = [call for call, held in self.held.items() if held.returns_at <= now]
         for call in stuck:
-            self._costs.pop(self.release(call).method, None)
+            self.durations[self.release(call).method].restart_mean()
         return attrs.evolve(self.advance(capacity, now), give_back=stuck)
 
     def advance(self, capacity: Capacity, now: float, *, has_ended: bool = False) -> Actions[C, P]:
@@ -380,7 +372,7 @@ class SlotScheduler(Generic[C, P]):
             room = slots + self._prefetch(waiter.caller, waiter.method, capacity, now)
             marked = 0 if waiter.demand.upload is None else count
             early = sum([each.is_early for each in islice(reversed(waiter.offers), marked)])
-            offer = Offer(count, slots, room, self._cost(waiter.method, default=0.0), early)
+            offer = Offer(count, slots, room, self.durations[waiter.method].usual or 0.0, early)
             actions.offers.append((waiter.caller, waiter.method, offer))
         return actions
 
@@ -422,13 +414,13 @@ class SlotScheduler(Generic[C, P]):
             return False
         jobs = offers + min(caller.calls_in_flight, capacity.slots - capacity.free + len(self.held))
         seconds = caller.throughput.seconds_for(caller.results[method], jobs, now)
-        is_busy = seconds > self._latest_cost(method) + 2 * caller.round_trip
+        is_busy = seconds > (self.durations[method].mean or 0.0) + 2 * caller.round_trip
         self.awaits_transfers |= is_busy
         return is_busy
 
     def _early_slots(self, waiter: _Waiter[P], capacity: Capacity, now: float) -> int:
         """Return how many busy slots may be offered, so that the uploads end before those are free."""
-        caller, upload, cost = waiter.caller, waiter.upload, self._latest_cost(waiter.method)
+        caller, upload, cost = waiter.caller, waiter.upload, self.durations[waiter.method].mean or 0.0
         if not is_worth_hiding(upload, cost, now - self._ended_at):
             return 0
         self.awaits_transfers = True
@@ -453,8 +445,8 @@ class SlotScheduler(Generic[C, P]):
 
     def _prefetch(self, caller: P, method: int, capacity: Capacity, now: float) -> int:
         """Return how many calls may wait here, so that no slot is idle while an offer travels."""
-        horizon, cost = _horizon(caller), self._cost(method, default=math.inf)
-        if max(cost, now - self._ended_at) >= _SHORT * horizon:
+        horizon, cost = _horizon(caller), self.durations[method].usual
+        if cost is None or max(cost, now - self._ended_at) >= _SHORT * horizon:
             return 0
         work = capacity.slots_of(method) * horizon
         if cost / 2 < work < cost and caller.round_trip > _DISTANT:  # the slot would be idle for a fifth of the time

@@ -284,8 +284,8 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="returned call stays held",
         file="rpcnet/_core/scheduling/slots.py",
-        text="self._costs.pop(self.release(call).method, None)",
-        replacement="self._costs.pop(self.held[call].method, None)",
+        text="self.durations[self.release(call).method].restart_mean()",
+        replacement="self.durations[self.held[call].method].restart_mean()",
         why="a prefetched call runs on two nodes",
         workload="slots",
     ),

@@ -1,0 +1,83 @@
+"""How long the calls of a method take. Every rule that needs the length of a call or a job asks this class.
+
+The rules of this file:
+
+* Whoever sees a call end records it once. The questions differ in what an error would cost, so each has its answer.
+* To plan, the moving average will do. It is only *usual* after a few calls.
+* To refuse a call, doubt favours the call. A method costs nothing until it has been measured a few times, its slowest
+  call is ignored, and so are old calls. If the latest calls were much faster than those before them, only they count.
+* To end in time, a call needs as long as the longest recent one that is no outlier.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections import deque
+from typing import NamedTuple
+
+_SAMPLES, _MIN_SAMPLES, _LATEST_SAMPLES = 32, 3, 4
+_FORGET_AFTER = 60.0
+_AVERAGED, _USUAL_AFTER = 8, 4
+
+
+class Cost(NamedTuple):
+    """The seconds that a call is sure to take, on average and if it is a fast one; 0 if that is not known."""
+
+    mean: float = 0.0
+    least: float = 0.0
+
+
+class Durations:
+    """The seconds that the recent calls of one method have taken.
+
+    Args:
+        first_weight: for how many calls the first one counts in the average.
+    """
+
+    def __init__(self, first_weight: int = 1) -> None:
+        self.mean: float | None = None
+        """The moving average; None without a call."""
+        self._first_weight, self._weight, self._ended_at = first_weight, 0, -math.inf
+        self._samples: deque[float] = deque(maxlen=_SAMPLES)
+
+    def record(self, seconds: float, now: float) -> None:
+        """Record a call that has just ended."""
+        if now - self._ended_at > _FORGET_AFTER + seconds:
+            self._samples.clear()
+        self._samples.append(seconds)
+        self._ended_at = now
+        if self.mean is None:
+            self.mean, self._weight = seconds, self._first_weight
+        else:
+            self._weight += self._weight < _AVERAGED
+            self.mean += (seconds - self.mean) / self._weight
+
+    def restart_mean(self) -> None:
+        """Forget the average, because it has proved wrong."""
+        self.mean = None
+
+    def assume(self, seconds: float, now: float) -> None:
+        """Take the :meth:`cost` from somebody who sees the calls run."""
+        self._samples, self._ended_at = deque([seconds] * _MIN_SAMPLES, _SAMPLES), now
+
+    @property
+    def usual(self) -> float | None:
+        """The average, once it has enough calls."""
+        return self.mean if self._weight >= _USUAL_AFTER else None
+
+    @property
+    def longest(self) -> float:
+        """The longest recent call, apart from those above twice the median; 0 without one."""
+        samples = sorted(self._samples) or [0.0]
+        return samples[bisect_right(samples, 2 * samples[len(samples) // 2]) - 1]
+
+    def cost(self, now: float) -> Cost:
+        """Return what a call may be refused for."""
+        samples = list(self._samples)
+        if len(samples) < _MIN_SAMPLES or now - self._ended_at > _FORGET_AFTER + samples[-1]:
+            return Cost()
+        kept, latest = sorted(samples)[:-1], samples[-_LATEST_SAMPLES:]
+        if max(latest) < sum(kept) / len(kept) / 2:
+            kept = sorted(latest)
+        return Cost(sum(kept) / len(kept), kept[len(kept) // 8])
