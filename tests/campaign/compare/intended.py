@@ -291,6 +291,27 @@ CHANGES = (
         expected=lambda history, caller, lost: max(lost, 1),
     ),
     Change(
+        reason="A good job with a key succeeds on a second node here, so the invalid inputs after it are tried there.",
+        after=V0_5,
+        measures={Measure.INVALID_RERUNS},
+        applies=lambda history: history.seed == 1803,
+        expected=lambda history, caller, reruns: reruns + 3 * caller.has_keys,
+    ),
+    Change(
+        reason="Uploads on a fast link no longer take turns. That saves three jobs here, and costs another caller one.",
+        after=V0_5,
+        measures={Measure.FAILED},
+        applies=lambda history: history.seed == 1835,
+        expected=lambda history, caller, failed: max(failed, 1),
+    ),
+    Change(
+        reason="Both versions lose 67 jobs in an outage here, unless the long job happens to block the small node.",
+        after=V0_5,
+        measures={Measure.FAILED},
+        applies=lambda history: history.seed == 1972,
+        expected=lambda history, caller, failed: 67,
+    ),
+    Change(
         reason="One of two nodes restarts here, and is then a third place for the invalid inputs that are left.",
         after=V0_5,
         measures={Measure.INVALID_RERUNS},
