@@ -1,12 +1,11 @@
-"""How long the calls of a method take. Every rule that needs the length of a call or a job asks this class.
+"""How long the calls of a method take, for the queues in which they wait, and for the places that run jobs.
 
 The rules of this file:
 
-* Whoever sees a call end records it once. The questions differ in what an error would cost, so each has its answer.
-* To plan, the moving average will do. It is only *usual* after a few calls.
-* To refuse a call, doubt favours the call. A method costs nothing until it has been measured a few times, its slowest
-  call is ignored, and so are old calls. If the latest calls were much faster than those before them, only they count.
-* To end in time, a call needs as long as the longest recent one that is no outlier.
+* ``mean`` is for planning, such as when to make an offer. ``usual`` is the same, but only after a few calls.
+* ``cost`` is for refusing calls, so doubt favours the call. It is 0 until a few calls have been measured, and again
+  after an idle minute. The slowest call is ignored. If the latest calls were much faster, only they count.
+* ``longest`` is for deciding whether a call will end before its node stops.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ _AVERAGED, _USUAL_AFTER = 8, 4
 
 
 class Cost(NamedTuple):
-    """The seconds that a call is sure to take, on average and if it is a fast one; 0 if that is not known."""
+    """A cautious estimate of the seconds of a call: their average, and those of a fast one; 0 if they are unknown."""
 
     mean: float = 0.0
     least: float = 0.0
@@ -32,7 +31,7 @@ class Durations:
     """The seconds that the recent calls of one method have taken.
 
     Args:
-        first_weight: for how many calls the first one counts in the average.
+        first_weight: for how many calls the first one counts. From 8, that is the span of the average for good.
     """
 
     def __init__(self, first_weight: int = 1) -> None:
@@ -63,7 +62,7 @@ class Durations:
 
     @property
     def usual(self) -> float | None:
-        """The average, once it has enough calls."""
+        """The average, once it counts for four calls."""
         return self.mean if self._weight >= _USUAL_AFTER else None
 
     @property
@@ -73,7 +72,7 @@ class Durations:
         return samples[bisect_right(samples, 2 * samples[len(samples) // 2]) - 1]
 
     def cost(self, now: float) -> Cost:
-        """Return what a call may be refused for."""
+        """Return the seconds to expect when a queue decides which calls would be late."""
         samples = list(self._samples)
         if len(samples) < _MIN_SAMPLES or now - self._ended_at > _FORGET_AFTER + samples[-1]:
             return Cost()

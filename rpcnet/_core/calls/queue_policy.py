@@ -86,7 +86,7 @@ class QueuePolicy:
         self._durations[0].assume(seconds, now)
 
     def longest(self, method: int) -> float:
-        """Return ``Durations.longest`` of a method; safe in any thread."""
+        """Return ``Durations.longest`` of a method."""
         return self._durations[method].longest if method in self._durations else 0.0
 
     def on_empty(self, now: float, free: int = 1) -> None:
@@ -109,7 +109,9 @@ class QueuePolicy:
             now: the time, on the clock of the deadlines.
         """
         self._check_standing(now)
-        costs = {method: durations.cost(now) for method, durations in self._durations.items()}
+        running = list(running)
+        methods = {call.number for call in waiting} | {method for method, _ in running}
+        costs = {method: self._durations[method].cost(now) for method in methods if method in self._durations}
         free_at = [_expected_end(begun, costs.get(method, _UNKNOWN).mean, now) for method, begun in running]
         free_at += [now] * max(min(self.servers - len(free_at), len(waiting)), 0)
         heapq.heapify(free_at)

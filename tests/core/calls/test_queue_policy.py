@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 
 import attrs
 import pytest
 
+from rpcnet._core.calls.durations import Durations
 from rpcnet._core.calls.queue_policy import QueuePolicy
 
 EXPENSIVE, CHEAP = 0, 1
@@ -125,6 +127,16 @@ def test_a_few_idle_servers_of_many_do_not_end_a_standing_queue(free: int, stays
 
 def test_a_queue_stops_standing_when_it_refuses_nothing() -> None:
     assert not standing().review(calls(10, 4.1), [], 4.1)
+
+
+def test_a_policy_reads_shared_durations_and_keeps_nothing_for_an_unknown_method() -> None:
+    durations = defaultdict(Durations)
+    policy = QueuePolicy(1, durations)
+    policy.review([], [], -0.5)
+    for _ in range(3):
+        durations[EXPENSIVE].record(0.125, 0.0)
+    assert len(policy.review(calls(30) + calls(1, method=999, timeout=60), [], 0.0)) == 15
+    assert (policy.longest(999), list(durations)) == (0, [EXPENSIVE])
 
 
 def test_a_long_queue_is_reviewed_more_rarely() -> None:
