@@ -28,6 +28,7 @@ from .values import VALUES
 _IMPORTED_LATE = (
     *("rpcnet._net.quic.python_engine.endpoint", "rpcnet._assembly.pools", "rpcnet._assembly.client"),
     *("rpcnet._json.node_codec", "rpcnet._json.describing", "rpcnet._net.relay.port", "uvloop", "encodings.idna"),
+    "email.mime.text",  # by cbor2, at the first array. A Ctrl-C in an import can make Python warn of an unclosed file
 )
 
 

@@ -118,7 +118,10 @@ class _Values(dict):
 @functools.cache
 def _frame():
     cls = importlib.import_module("pandas").DataFrame
-    return Value(cls, lambda number: cls({"number": _small(number), "text": str(number)}))
+    value = Value(cls, lambda number: cls({"number": _small(number), "text": str(number)}))
+    library_type("pandas.DataFrame").encode(value.make(0))  # both import more, which no Ctrl-C should interrupt
+    value.data(0)
+    return value
 
 
 def _is_frame(value):
