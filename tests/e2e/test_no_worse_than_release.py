@@ -56,7 +56,7 @@ class Scripted:
     commit = None
     is_native = True
 
-    def play(self, seed, run, engine):
+    def play(self, history, run, engine):
         return Outcome([self.records[run % len(self.records)]], None, 0.0)
 
 

@@ -1,4 +1,4 @@
-"""The process that plays histories on one version of rpcnet: a line of JSON in, a line of JSON out."""
+"""The process that plays histories on one version of rpcnet: a line with a pickle in, a line of JSON out."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import gc
 import json
 import logging
 import os
+import pickle
 import sys
 import time
 import traceback
@@ -15,7 +16,7 @@ import attrs
 import rpcnet
 from campaign.compare import pools, simulated
 from campaign.compare.callers import Record
-from campaign.compare.histories import History, draw
+from campaign.compare.histories import History
 from rpcnet._net.quic.engines import native_codec
 from rpcnet.testing import SimulatedCluster
 
@@ -37,8 +38,8 @@ def main() -> None:
     abilities = {"is_native": native_codec() is not None, "has_slow_links": hasattr(SimulatedCluster, "set_bandwidth")}
     print(json.dumps({"package": rpcnet.__file__, **abilities}), file=responses)
     for line in sys.stdin:
-        seed, run_number, os.environ["RPCNET_ENGINE"] = json.loads(line)
-        history, began = draw(seed), time.process_time()
+        history, run_number, os.environ["RPCNET_ENGINE"] = pickle.loads(bytes.fromhex(line))
+        began = time.process_time()
         try:
             records = _play(history, run_number)
             outcome: dict[str, object] = {"records": [attrs.asdict(records[number]) for number in sorted(records)]}

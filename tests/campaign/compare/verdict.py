@@ -138,8 +138,8 @@ def compare(history: History, release: Version, candidate: Version) -> Compariso
     first, most = (REAL_RUNS, REAL_RUNS) if history.kind == "processes" else (FIRST_RUNS, MOST_RUNS)
     for run in range(most):
         with ThreadPoolExecutor(1) as thread:
-            released = thread.submit(release.play, history.seed, run, engine)
-            comparison.candidate.append(candidate.play(history.seed, run, engine))
+            released = thread.submit(release.play, history, run, engine)
+            comparison.candidate.append(candidate.play(history, run, engine))
             comparison.released.append(released.result())
         comparison.differences = comparison.certain_differences()
         if comparison.differences:

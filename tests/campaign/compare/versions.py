@@ -6,6 +6,7 @@ import hashlib
 import importlib
 import json
 import os
+import pickle
 import shutil
 import subprocess
 import sys
@@ -17,7 +18,7 @@ from pathlib import Path
 import attrs
 
 from campaign.compare.callers import Record
-from campaign.compare.histories import kind_of
+from campaign.compare.histories import History, draw
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
@@ -52,14 +53,15 @@ class Version:
     first_run: int = 0
     """Added to the number of each run, for other simulation seeds."""
 
-    def play(self, seed: int, run: int, engine: str) -> Outcome:
+    def play(self, history: History, run: int, engine: str) -> Outcome:
         # A difference between real processes is confirmed side by side, under the same load.
-        is_cached = self.commit is not None and not (kind_of(seed) == "processes" and run)
-        file = self.cache / f"{self.commit}-{engine}" / f"{seed}-{self.first_run + run}.json"
+        is_cached = self.commit is not None and not (history.kind == "processes" and run)
+        variant = "" if history == draw(history.seed) else "-" + hashlib.sha256(repr(history).encode()).hexdigest()[:12]
+        file = self.cache / f"{self.commit}-{engine}" / f"{history.seed}{variant}-{self.first_run + run}.json"
         if is_cached and file.exists():
             return _parse(file.read_text())
         assert self.process.stdin is not None
-        print(json.dumps([seed, self.first_run + run, engine]), file=self.process.stdin, flush=True)
+        print(pickle.dumps((history, self.first_run + run, engine)).hex(), file=self.process.stdin, flush=True)
         outcome = _parse(line := _read_line(self.process))
         if is_cached and outcome.crash is None:
             file.parent.mkdir(parents=True, exist_ok=True)
