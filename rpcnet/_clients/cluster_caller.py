@@ -463,17 +463,28 @@ class ClusterCaller(HedgingCaller):
         return max(entry.slots.slots, 1) if entry is not None and entry.slots is not None and entry.takes_key else 1
 
     def waiting_retries(self, target: Target) -> int:
-        return self.waiting.count_retries(target) + self.watch.places_of(target).count_retries()
+        places = self.watch.places_of(target)
+        retries = self.waiting.count_retries(target) + places.count_retries()
+        return retries if target.timeout is None else int(min(retries, places.jobs_in_time(target.timeout)))
+
+    def broken_connections(self, target: Target) -> set[ClientSession | None]:
+        return {self._endpoint.session(node.address, node.name) for node in self.watch.places_of(target).broken()}
 
     def has_backlog(self, target: Target) -> bool:
         return self.waiting.has_backlog(target)
+
+    async def _back_off(self, request: Request, error: StatusError, peer: NodeInfo, seconds: float) -> None:
+        if not self.is_job(request.target):
+            await trio.sleep(seconds)
+            return
+        places = self.watch.places_of(request.target)
+        with RetryWait(places, self._endpoint, peer, error.message, None):
+            await places.back_off(request, seconds)
 
     async def _retry_in_turn(self, request: Request, error: StatusError, peer: NodeInfo) -> Attempt[NodeInfo] | None:
         target = request.target
         if not self.is_job(target):
             return None
-        if delay := self.watch.places_of(target).judge.delay_after(request.failures):
-            await trio.sleep(max(min(delay, (request.deadline - trio.current_time()) / 4), 0))
         may_give_up = isinstance(error, Internal) and not is_insistent(self._retry)
         pool_slots = partial(self._slots_of_only_worker, target, peer) if may_give_up else None
         with RetryWait(self.watch.places_of(target), self._endpoint, peer, error.message, pool_slots):

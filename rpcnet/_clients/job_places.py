@@ -4,7 +4,7 @@ The rules of this file:
 
 * A node that pauses is in the table of ejections, like any other that is avoided. Its trials are granted here.
 * A place is one process of a node, so a node that restarts begins without failures.
-* A job that would miss its deadline ends the pauses.
+* A job that would miss its deadline ends the pauses. Only one with plenty of time waits through a cooldown.
 * If a retry waits, its error is logged. If only unusually long jobs in its own pool keep it waiting, it is given up.
 """
 
@@ -17,9 +17,11 @@ from types import TracebackType
 
 import trio
 
+from rpcnet._core.balancing.cooldown import Cooldown
 from rpcnet._core.balancing.ejections import Ejection, Ejections, Nodes, Reason
 from rpcnet._core.balancing.places import Failure, Places
 from rpcnet._core.scheduling.backlog import REVIEW_INTERVAL
+from rpcnet._core.scheduling.messages import PATIENT_AFTER
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.expiries import withdraw
 from rpcnet.errors import ResourceExhausted
@@ -54,6 +56,9 @@ class JobPlaces:
         """Returns those of the job that has failed last."""
         self._failing: dict[Place, tuple[NodeInfo, Reason]] = {}
         self._report_at = -inf
+        self._cooldown = Cooldown()
+        self.retrying = self.backing_off = 0
+        """How many jobs are between two attempts, and how many of those do not wait for a slot yet."""
 
     def succeeded(self, attempt: Attempt[NodeInfo], node: NodeInfo, now: float) -> None:
         """Count a job with a result."""
@@ -72,7 +77,8 @@ class JobPlaces:
         if not self._failing:
             return inf
         jobs = [(place_of(node), each.begun) for each, node in self._running.items() if each.leave_dial is None]
-        due, table = self.judge.review(dict.fromkeys(map(place_of, self.workers())), jobs, now), self._ejections
+        places, table = dict.fromkeys(map(place_of, self.workers())), self._ejections
+        due = self.judge.review(places, jobs, now)
         for place, (node, reason) in list(self._failing.items()):
             ejection, trials = table.get(node, self._method), self.judge.paused.get(place)
             if ejection is None and trials is not None:
@@ -81,7 +87,29 @@ class JobPlaces:
                 table.remove(ejection) if trials is None else table.set_trials(ejection, trials)
             if place not in self.judge.failing:
                 del self._failing[place]
-        return due
+        return min(due, self._review_cooldown(places, now))
+
+    def _review_cooldown(self, places: Collection[Place], now: float) -> float:
+        cooldown, before = self._cooldown, self._cooldown.until
+        cooldown.review(self.judge.all_fail_since(places), self.retrying, self.judge.job_seconds or 0.0, now)
+        self._ejections.has_changed |= cooldown.until != before  # which makes the queues look at their workers again
+        return inf if cooldown.until is None else cooldown.until
+
+    def cools_down(self, node: NodeInfo, deadline: float) -> bool:
+        """Return whether a retry with this deadline must not go to a node now, because all nodes fail."""
+        if (until := self._cooldown.until) is None or place_of(node) not in self._failing:
+            return False
+        return deadline - until > PATIENT_AFTER + _RESERVE_IN_JOBS * (self.judge.job_seconds or 0.0)
+
+    async def back_off(self, request: Request, seconds: float) -> None:
+        """Let a failed job wait for as long as its policy and then the judge demand. A checkpoint."""
+        self.backing_off += 1
+        try:
+            await trio.sleep(seconds)
+            if delay := self.judge.delay_after(request.failures):
+                await trio.sleep(max(min(delay, (request.deadline - trio.current_time()) / 4), 0))
+        finally:
+            self.backing_off -= 1
 
     def for_retry(self, nodes: Nodes, tried: Collection[str], since: float, now: float, *, is_last: bool) -> Nodes:
         """Return the nodes for whose slots a failed job waits, given the ids of those that it has tried."""
@@ -97,6 +125,15 @@ class JobPlaces:
     def count_retries(self) -> int:
         """Return how many of the attempts in flight follow a failure."""
         return sum(map(_is_retry, self._running))
+
+    def jobs_in_time(self, timeout: float) -> float:
+        """Return how many jobs can wait without a risk to their timeout, even if only one slot works."""
+        usual = self.judge.job_seconds
+        return timeout / 4 / usual if usual else 0
+
+    def broken(self) -> list[NodeInfo]:
+        """Return the nodes that pause, or keep failing jobs which succeed elsewhere."""
+        return [node for place, (node, _) in self._failing.items() if self.judge.is_broken(place)]
 
     def is_stuck_in_pool(self, node: NodeInfo, slots: int, since: float, now: float) -> bool:
         """Return whether a retry has waited too long for the only node, whose slots all have long jobs.
@@ -118,12 +155,12 @@ class JobPlaces:
         """Log the error of a job whose retry waits, because its caller only gets that much later."""
         if now >= self._report_at:
             self._report_at = now + _LOG_INTERVAL
-            text = "a job of %s has failed on %s, and waits for a slot for its next attempt: %s"
+            text = "a job of %s has failed on %s, and waits for its next attempt: %s"
             log.warning(text, self._method, node.name, error, extra={"peer": node.name, "method": self._method})
 
 
 class RetryWait:
-    """The block in which a failed job waits for a slot. A timer logs its error, and may end the wait.
+    """The block in which a failed job waits for its next attempt. A timer logs its error, and may end the wait.
 
     Args:
         places: those of its method.
@@ -150,10 +187,12 @@ class RetryWait:
 
     def __enter__(self) -> None:
         self._scope.__enter__()
+        self._places.retrying += 1
         self._timer = self._add_timer(self._since + _CHECK_INTERVAL, self._check)
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         withdraw(self._timer)
+        self._places.retrying -= 1
         self._scope.__exit__(kind, error, at)
         if self._scope.cancelled_caught:
             raise ResourceExhausted("all worker processes have unusually long jobs", never_ran=True) from None

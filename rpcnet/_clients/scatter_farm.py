@@ -8,7 +8,8 @@ The rules of this file:
 * Under a timeout, free slots only count while the requests on their way need less than a quarter of that time, and
   none has taken longer: connections do not share a link equally, and new uploads can starve an old one.
 * Meanwhile the other workers are probed. If none is delayed, the slow uploads use other links, and do not count.
-* Under a timeout, a worker has no more slots than requests fit into its ``max_request_bytes``.
+* Under a timeout, a worker has no more slots than requests fit into its ``max_request_bytes``. A broken one has
+  a single slot, for its trials.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Supply(NamedTuple):
     """Those that requests can reach, with one for each worker without a connection."""
     in_flight: int = 0
     retries: int = 0
-    """The jobs that have failed, and wait for a slot or for their next outcome."""
+    """The jobs that have failed, and wait for a slot or for their next outcome; only few if they have a timeout."""
     request_bytes: int = 0
     """The size of a call that has waited lately."""
     unsent_bytes: int = 0
@@ -64,6 +65,7 @@ class _Caller(CodeCaller, Protocol):
     pump: PortPump
 
     def connections(self, target: Target) -> list[ClientSession | None] | None: ...
+    def broken_connections(self, target: Target) -> set[ClientSession | None]: ...
     def call_later(self, seconds: float, function: Callable[[], None]) -> None: ...
     def waiting_retries(self, target: Target) -> int: ...
     def has_backlog(self, target: Target) -> bool: ...
@@ -167,12 +169,10 @@ class Stage:
         since = {session: link.busy_since for session, link in links.items() if link.queued > _SHORT_BYTES}
         apart = set() if self.target.timeout is None else self._slow_on_their_own(found, since, now)
         size = self.farm.request_bytes or max([each.request_bytes for each in found.values()])
-        sure = sum(
-            [
-                min(slots.slots or 1, slots.in_flight if each in apart else each.calls_that_fit(self.target.name, size))
-                for each, slots in found.items()
-            ]
-        )
+        sure, broken = 0, self.caller.broken_connections(self.target)
+        for each, slots in found.items():
+            reachable = slots.in_flight if each in apart else each.calls_that_fit(self.target.name, size)
+            sure += min(max(slots.in_flight, 1) if each in broken else reachable, slots.slots or 1)
         others = [session for session in found if session not in apart]
         return Supply(
             slots=known * len(workers) // len(found),

@@ -5,7 +5,8 @@ The rules of this file:
 * Items with a running call and items with an unread result are at most ``concurrency`` together.
 * Without ``concurrency``, that limit follows the slots of a farm. Results that only wait for an earlier item then count
   towards ``MAX_AHEAD_BYTES`` instead. Once the next result is ready, all count again, so a slow reader stops new calls.
-* A job that waits for a retry leaves that limit too, so that it holds up no new job.
+* A job that waits for a retry leaves that limit too, so that it holds up no new job. Under a timeout, only few do,
+  or a broken node would start the timeouts of a whole batch.
 * An item counts with its request and its result, from ``add`` to ``take``. Beyond twice the slots, another one is only
   added below ``MAX_BYTES``. A request is dropped when its call ends.
 * A call's timeout runs while it waits for a slot. So under a timeout, only calls that end early let others wait.

@@ -35,6 +35,7 @@ class WaitReason(enum.StrEnum):
     NO_PROCESS = "no_process"
     LOAD_LIMIT = "load_limit"
     LINK = "link"
+    BACKOFF = "backoff"
     RETRY = "retry"
     NO_OFFER = "no_offer"
     BUSY = "busy"
@@ -50,6 +51,7 @@ _TEXTS = {
     WaitReason.NO_PROCESS: (logging.WARNING, "for {node}, which has no worker process that is ready"),
     WaitReason.LOAD_LIMIT: (logging.INFO, "for {node}, because of the client's LoadLimit"),
     WaitReason.LINK: (logging.INFO, "for the link to {node}, or for other callers there"),
+    WaitReason.BACKOFF: (logging.INFO, "for their next attempt, because all nodes fail"),
     WaitReason.RETRY: (logging.INFO, "for another node than {node}, because they have failed before"),
     WaitReason.NO_OFFER: (logging.INFO, "for {node}, whose slots other calls have"),
     WaitReason.MEMORY: (logging.WARNING, "in scatter, because its items and results have reached its limit in bytes"),

@@ -8,7 +8,7 @@
   handler does so unless it has little time, is a part of another call, or has a ``LoadLimit`` that decides instead.
 * A job with large arguments is only sent on an offer. So is the retry of a job, which thus never goes to a dead node.
 * A retry waits for a node that it has not tried, unless the first attempt of a job has only lost its connection.
-  For a job, ``places.py`` chooses the nodes instead.
+  For a job, ``places.py`` chooses the nodes instead, and ``cooldown.py`` may hold it back.
 * If a farm was at work a moment ago, its jobs wait through an outage in which no worker can be reached. Those of
   a handler whose own node serves them do not: that node drains then, and takes them without offers.
 * If the last workers drain, the other calls that have waited for their slots are sent, and wait there.
@@ -136,8 +136,9 @@ class _Group:
         return Reach.UNANNOUNCED if is_refusing else reach
 
     def is_at_limit(self, node: NodeInfo) -> bool:
-        limit = self._queue.limit
-        return limit is not None and self.need is not Need.WORKER and self.in_flight(node) >= limit.max_in_flight
+        if (limit := self._queue.limit) is None:
+            return bool(self.avoided and self.backlog) and self._queue.cools_down(self, self.backlog.oldest(), node)
+        return self.need is not Need.WORKER and self.in_flight(node) >= limit.max_in_flight
 
 
 @attrs.define(eq=False)
@@ -217,7 +218,7 @@ class WaitingCalls:
 
     def by_reason(self) -> dict[str, int]:
         """Return why calls wait, and why batches do not take further items."""
-        found = Counter[str]()
+        found = Counter({WaitReason.BACKOFF.value: self._client.watch.count_backoffs()})
         for group in self.groups.values():
             found[self._explain(group).reason.value] += len(group.backlog)
         for farm in {stage.farm: None for stage in self._client.stages}:
@@ -229,6 +230,8 @@ class WaitingCalls:
         if group.need is not Need.SLOT:
             return Explanation(WaitReason.NO_WORKER if group.need is Need.WORKER else WaitReason.LOAD_LIMIT)
         nodes = self._client.compatible(group.target, group.n_arguments, self._client.workers_of(group.target))
+        if group.backlog and any(self.cools_down(group, group.backlog.oldest(), node) for node in nodes):
+            return Explanation(WaitReason.BACKOFF)
         reachable, unreachable = self._endpoint.redialling.divide(nodes)
         workers = [(node, self.reach(group.target, node)) for node in reachable]
         workers += [(node, Reach.UNREACHABLE) for node in unreachable]
@@ -369,6 +372,13 @@ class WaitingCalls:
         """Return whether older calls wait for the same slots."""
         return any(each.target.where == target.where and each.backlog for each in self._for_slots_of(target))
 
+    def cools_down(self, group: _Group, job: Job, node: NodeInfo) -> bool:
+        """Return whether a call is a retry that must not use a node now; never if a setting limits its wait."""
+        may_wait = self.limit is None and group.method is not None and group.method.rule.queue_timeout == inf
+        if not (group.avoided and may_wait and self.is_job(group.target)):
+            return False
+        return self._client.watch.places_of(group.target).cools_down(node, job.deadline)
+
     def count_retries(self, target: Target) -> int:
         """Return how many calls of a method wait after a failed attempt."""
         return sum([len(each.backlog) for each in self._for_slots_of(target) if each.avoided])
@@ -502,6 +512,8 @@ class WaitingCalls:
     def _still_holds(self, job: Attempt[NodeInfo], node: NodeInfo) -> bool:
         """Return whether a woken call may use its node, which may have failed a job or got its one trial since."""
         avoided = () if job.request is None else job.request.state.avoided
+        if avoided and self.cools_down(self._waits[job].group, job, node):
+            return False
         for since in (self._now(), -inf):  # a retry may have waited for long
             nodes = self._client.askable(job.target, job.body, avoided, degraded=True, since=since)
             if nodes is not self._checked[0]:

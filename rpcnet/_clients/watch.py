@@ -168,6 +168,10 @@ class Watch:
         nodes = self.ejections.usable(ALL_METHODS, nodes, Tie.STRICT_KEY)
         return self.places_of(target).for_retry(nodes, tried, since, self._now(), is_last=is_last)
 
+    def count_backoffs(self) -> int:
+        """Return how many failed jobs of all methods do not wait for a slot yet."""
+        return sum([each.places.backing_off for each in self._methods.values() if each.places])
+
     def pause_of(self, target: Target, node: NodeInfo) -> float | None:
         """Return the seconds until an ejected node gets a trial; None if it is not ejected."""
         method = self._method(target)

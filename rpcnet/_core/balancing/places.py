@@ -63,6 +63,8 @@ class _Run:
 
     since: float
     """The start of the first one."""
+    tried_at: float = -inf
+    """The end of the latest one, apart from jobs that had failed in two other places, which are bad inputs."""
     length: int = 0
     allowed: int = 1
     """The length up to which it costs no pause."""
@@ -121,8 +123,8 @@ class _Place:
 
     def is_long_idle(self, now: float, job_seconds: float) -> bool:
         """Return whether its failures have ended longer ago than they have lasted, and than a few jobs take."""
-        least = max(self.ended_at - self.run.since, _IDLE_JOBS * job_seconds, _MIN_IDLE)
-        return not (self.is_sound or self.hangs) and now >= self.ended_at + least
+        least = max(self.run.tried_at - self.run.since, _IDLE_JOBS * job_seconds, _MIN_IDLE)
+        return not (self.is_sound or self.hangs) and now >= self.run.tried_at + least
 
     def is_blamed(self, now: float) -> bool:
         return now < self.blamed_at + _PROOF_LIFETIME
@@ -189,6 +191,8 @@ class Places(Generic[K]):
             place.run = _Run(begun)
         run = place.run
         run.length += 1
+        if run.length == 1 or len({each.place for each in earlier} - {key}) < 2:
+            run.tried_at = now
         if run.length > run.allowed and (begun >= run.resumes_at or run.pause < _JITTER):
             # Jobs that were sent together count once.
             first = max(now - begun, _PAUSE_PER_JOB * min(self.job_seconds or 1.0, 1.0))
@@ -342,6 +346,18 @@ class Places(Generic[K]):
                 latest = max([each.standing for each in awaited.values()])
                 chosen += [each for each in awaited.values() if each.worked > -inf and each.run.since > latest]
         return [key for key, each in places.items() if each in chosen]
+
+    def all_fail_since(self, keys: Iterable[K]) -> float | None:
+        """Return since when all places keep failing jobs quickly, while earlier jobs still run; None if they do not."""
+        places, quick = [self._place(key) for key in keys], (self.job_seconds or 0.0) / 2
+        if any(each.is_sound or each.run.length < 2 or each.run.fails_after >= quick for each in places):
+            return None
+        return max([each.run.since for each in places]) if any(each.lasting > -inf for each in places) else None
+
+    def is_broken(self, key: K) -> bool:
+        """Return whether a place pauses, or has not worked since it failed a job that has succeeded elsewhere."""
+        place = self._place(key)
+        return key in self.paused or (place.is_proven_broken and not place.is_sound)
 
     def was_broken(self, key: K) -> bool:
         """Return whether a job that had failed in a place has ever succeeded elsewhere."""

@@ -66,7 +66,7 @@ class Workers(Protocol):
         """Return how many calls the client has on a worker, including those that were just woken for it."""
 
     def is_at_limit(self, node: NodeInfo) -> bool:
-        """Return whether the client's own limit forbids another call."""
+        """Return whether the client itself allows no further call there: by its limit, or during a cooldown."""
 
     def admits(self, job: Job, node: NodeInfo) -> bool:
         """Return whether the upload of a call with a deadline may begin, which it then does."""

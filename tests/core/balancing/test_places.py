@@ -231,6 +231,38 @@ def test_a_place_that_has_long_been_idle_gets_a_retry_ever_more_seldom(farm):
     assert [farm.retry("b", 49), farm.retry("b", 50)] == ["cd", "acd"]
 
 
+def test_a_known_bad_input_does_not_postpone_the_next_retry_of_an_idle_place(farm):
+    farm.fail("aaaaa", 0, seconds=0.1)
+    farm.fail_one_job("bca", 20)
+    assert "a" in farm.retry("b", 24)
+
+
+def test_a_place_is_broken_while_it_pauses_or_from_the_proof_until_it_works(farm):
+    farm.fail_one_job("a", 0, then_succeed_on="d")
+    farm.fail("bbc", 0)
+    farm.usable(2)
+    assert list(filter(farm.places.is_broken, ALL)) == ["a", "b"]
+    farm.succeed("a", 3)
+    assert not farm.places.is_broken("a")
+
+
+@pytest.mark.parametrize(
+    ("failures", "seconds", "running", "expected"),
+    [
+        ("aabbccdd", 0.1, {"a": 1}, 5),
+        ("aabbccdd", 0.1, {}, None),
+        ("aabbccdd", 0.1, {"a": 6}, None),
+        ("aabbccdd", 0.6, {"a": 1}, None),
+        ("aabbccd", 0.1, {"a": 1}, None),
+    ],
+)
+def test_all_places_fail_if_each_fails_often_and_quickly_beside_older_jobs(farm, failures, seconds, running, expected):
+    farm.succeed("a", 0)
+    farm.fail(failures, 5, seconds)
+    farm.usable(7, **running)
+    assert farm.places.all_fail_since(ALL) == expected
+
+
 def test_a_job_only_returns_to_a_long_idle_place_that_has_proved_broken(farm):
     farm.fail("aaaaa", 0, seconds=0.1)
     assert (farm.retry("a", 40), farm.places.was_broken("a")) == ("bcd", False)

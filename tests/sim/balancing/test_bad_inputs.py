@@ -15,7 +15,7 @@ class Site:
     def __init__(self, *slots, idempotent=True, spared=None, fills_disk=None):
         """An outage spares the nodes with as many slots as ``spared``. The job ``fills_disk`` breaks its node."""
         self.slots, self.idempotent, self.spared, self.fills_disk = slots, idempotent, spared, fills_disk
-        self.runs, self.down_until = Counter(), 0.0
+        self.runs, self.down_from, self.down_until = Counter(), 0.0, 0.0
 
     def service(self, slots):
         site = self
@@ -28,7 +28,7 @@ class Site:
             async def fit(self, item: tuple[int, float, bool]) -> float:
                 number, seconds, is_valid = item
                 site.runs[number] += 1
-                if trio.current_time() < site.down_until and slots != site.spared:
+                if site.down_from <= trio.current_time() < site.down_until and slots != site.spared:
                     raise OSError("the database is down")
                 if self.is_full:
                     raise OSError("the disk is full")
@@ -41,20 +41,21 @@ class Site:
         return Sweep
 
     @asynccontextmanager
-    async def stub(self, cluster, **options):
+    async def stub(self, cluster, call_timeout=None, **options):
         for slots in self.slots:
             [node] = await cluster.start(1, services=lambda _, n=slots: [self.service(n)()], config=SELDOM_PROBES)
         await cluster.converged(within=300)
         async with rpcnet.connect_cluster([node.address], security=cluster.security, **options) as client:
             self.began = trio.current_time()
-            yield client.stub(self.service(1))
+            yield client.stub(self.service(1), timeout=call_timeout)
 
-    def play(self, jobs, *, outage=0, **options):
+    def play(self, jobs, *, outage=0, outage_at=0, **options):
         """Return when each job has ended, or its error, given its seconds and whether it is valid."""
 
         async def scenario(cluster):
             async with self.stub(cluster, **options) as stub:
-                self.down_until, items = self.began + outage, [(number, *job) for number, job in enumerate(jobs)]
+                self.down_from, self.down_until = self.began + outage_at, self.began + outage_at + outage
+                items = [(number, *job) for number, job in enumerate(jobs)]
                 async with rpcnet.scatter(stub.fit, items, return_errors=True) as results:
                     outcomes.extend([each async for each in results])
                 self.took = trio.current_time() - self.began
@@ -84,6 +85,38 @@ def test_only_a_policy_with_more_attempts_than_the_default_uses_them_on_tried_no
     site = Site(1, 1)
     site.play([(0, False)], retry=rpcnet.RetryPolicy(max_attempts=attempts))
     assert site.runs[0] == runs
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("slots", [(12, 2), (2, 2, 2)])
+def test_a_short_outage_during_a_long_job_loses_no_job(slots):
+    outcomes = Site(*slots).play([(20, True), *[(1, True)] * 60], outage_at=1.5, outage=2)
+    assert all(isinstance(each, float) for each in outcomes)
+
+
+@pytest.mark.slow
+def test_invalid_inputs_at_the_end_of_a_batch_do_not_make_it_wait_for_a_recovery():
+    site = Site(2, 2, 2)
+    site.play([(3, True), *[(2, True)] * 5, *[(0, False)] * 30])
+    assert site.took < 3.5
+
+
+@pytest.mark.slow
+def test_a_broken_node_does_not_start_the_timeouts_of_a_whole_batch():
+    outcomes = Site(1, 2, spared=2).play([(3, True)] * 30, outage=1000, call_timeout=18)
+    assert all(isinstance(each, float) for each in outcomes)
+
+
+@pytest.mark.slow
+def test_the_slots_of_a_broken_node_do_not_count_under_a_timeout():
+    outcomes = Site(12, 1, spared=1).play([(3, True)] * 50, outage=1000, call_timeout=18)
+    assert all(isinstance(each, float) for each in outcomes[16:])  # the first ones were taken before the proof
+
+
+@pytest.mark.slow
+def test_retries_hold_up_no_new_jobs_under_a_generous_timeout():
+    jobs = [(60, True), *[(2, True)] * 2, *[(0, False)] * 30, *[(2, True)] * 10]
+    assert max(Site(1, 1, 1).play(jobs, call_timeout=600)[-10:]) < 20
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ import trio
 from _farms import Farm, Jobs, batch
 
 import rpcnet
+import rpcnet.testing
 from rpcnet._clients import scatter_farm, scatter_window
 from rpcnet._clients.wait_reasons import WaitReason
 
@@ -185,6 +186,31 @@ def test_jobs_stand_beside_a_broken_node(stalls, attempts, reason):
         assert re.fullmatch(r"\d+ jobs of Disk.write wait for n1, which pauses for \d+ s \(paused\)", text)
     else:
         assert text == "19 jobs of Disk.write wait for another node than n1, because they have failed before (retry)"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backoff", [0.05, 60], ids=["cooldown", "policy"])
+def test_failed_jobs_back_off(caplog, backoff):
+    @rpcnet.service
+    class Reports:
+        @rpcnet.rpc(idempotent=True, concurrency=2)
+        async def make(self, seconds: int) -> None:
+            if not seconds:
+                raise OSError("the database is down")
+            await trio.sleep(seconds)
+
+    async def scenario(cluster):
+        nodes = await cluster.start(2, services=lambda _: [Reports()])
+        await cluster.converged()
+        retry = rpcnet.RetryPolicy(max_attempts=4, initial_backoff=backoff, max_backoff=backoff)
+        async with rpcnet.connect_cluster([nodes[0].address], security=cluster.security, retry=retry) as client:
+            async with meanwhile(scattered, client.stub(Reports).make, [100, 2, 2, 2, *[0] * 10]):
+                await trio.sleep(4)
+                assert reasons(client) == {"backoff": 10}
+            assert reasons(client) == {}
+
+    rpcnet.testing.run(scenario, limit=10_000, allow_errors=(OSError,))
+    assert "and waits for its next attempt" in caplog.text
 
 
 @pytest.mark.slow
