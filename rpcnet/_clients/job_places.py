@@ -4,7 +4,7 @@ The rules of this file:
 
 * A node that pauses is in the table of ejections, like any other that is avoided. Its trials are granted here.
 * A place is one process of a node, so a node that restarts begins without failures.
-* A job that would miss its deadline ends the pauses. Only one with plenty of time waits through a cooldown.
+* A job that would miss its deadline ends the pauses. A cooldown only holds while all retries have plenty of time.
 * If a retry waits, its error is logged. If only unusually long jobs in its own pool keep it waiting, it is given up.
 """
 
@@ -59,6 +59,8 @@ class JobPlaces:
         self._cooldown = Cooldown()
         self.retrying = self.backing_off = 0
         """How many jobs are between two attempts, and how many of those do not wait for a slot yet."""
+        self._first_deadline = inf
+        """The earliest of such a job, since there last was none."""
 
     def succeeded(self, attempt: Attempt[NodeInfo], node: NodeInfo, now: float) -> None:
         """Count a job with a result."""
@@ -91,18 +93,25 @@ class JobPlaces:
 
     def _review_cooldown(self, places: Collection[Place], now: float) -> float:
         cooldown, before = self._cooldown, self._cooldown.until
-        cooldown.review(self.judge.all_fail_since(places), self.retrying, self.judge.job_seconds or 0.0, now)
+        if before is not None:
+            has_earlier_job = any(each.begun < cooldown.failing_since for each in self._running)
+            if now >= before or not has_earlier_job or any(map(self.judge.works, places)):
+                cooldown.end(min(now, before))
+        elif (since := self.judge.all_fail_since(places)) is not None:
+            cooldown.consider(since, self.retrying + self.count_retries(), self.judge.job_seconds or 0.0, now)
         self._ejections.has_changed |= cooldown.until != before  # which makes the queues look at their workers again
         return inf if cooldown.until is None else cooldown.until
 
-    def cools_down(self, node: NodeInfo, deadline: float) -> bool:
-        """Return whether a retry with this deadline must not go to a node now, because all nodes fail."""
+    def cools_down(self, node: NodeInfo) -> bool:
+        """Return whether retries must not go to a node now, because all nodes fail."""
         if (until := self._cooldown.until) is None or place_of(node) not in self._failing:
             return False
-        return deadline - until > PATIENT_AFTER + _RESERVE_IN_JOBS * (self.judge.job_seconds or 0.0)
+        jobs = _RESERVE_IN_JOBS + self.retrying / len(self._failing)
+        return self._first_deadline - until > PATIENT_AFTER + jobs * (self.judge.job_seconds or 0.0)
 
     async def back_off(self, request: Request, seconds: float) -> None:
         """Let a failed job wait for as long as its policy and then the judge demand. A checkpoint."""
+        self._first_deadline = min(request.deadline, self._first_deadline if self.retrying > 1 else inf)
         self.backing_off += 1
         try:
             await trio.sleep(seconds)

@@ -137,7 +137,7 @@ class _Group:
 
     def is_at_limit(self, node: NodeInfo) -> bool:
         if (limit := self._queue.limit) is None:
-            return bool(self.avoided and self.backlog) and self._queue.cools_down(self, self.backlog.oldest(), node)
+            return bool(self.avoided) and self._queue.cools_down(self, node)
         return self.need is not Need.WORKER and self.in_flight(node) >= limit.max_in_flight
 
 
@@ -230,7 +230,7 @@ class WaitingCalls:
         if group.need is not Need.SLOT:
             return Explanation(WaitReason.NO_WORKER if group.need is Need.WORKER else WaitReason.LOAD_LIMIT)
         nodes = self._client.compatible(group.target, group.n_arguments, self._client.workers_of(group.target))
-        if group.backlog and any(self.cools_down(group, group.backlog.oldest(), node) for node in nodes):
+        if any(self.cools_down(group, node) for node in nodes):
             return Explanation(WaitReason.BACKOFF)
         reachable, unreachable = self._endpoint.redialling.divide(nodes)
         workers = [(node, self.reach(group.target, node)) for node in reachable]
@@ -372,12 +372,12 @@ class WaitingCalls:
         """Return whether older calls wait for the same slots."""
         return any(each.target.where == target.where and each.backlog for each in self._for_slots_of(target))
 
-    def cools_down(self, group: _Group, job: Job, node: NodeInfo) -> bool:
-        """Return whether a call is a retry that must not use a node now; never if a setting limits its wait."""
+    def cools_down(self, group: _Group, node: NodeInfo) -> bool:
+        """Return whether these are retries that must not use a node now; never if a setting limits their wait."""
         may_wait = self.limit is None and group.method is not None and group.method.rule.queue_timeout == inf
         if not (group.avoided and may_wait and self.is_job(group.target)):
             return False
-        return self._client.watch.places_of(group.target).cools_down(node, job.deadline)
+        return self._client.watch.places_of(group.target).cools_down(node)
 
     def count_retries(self, target: Target) -> int:
         """Return how many calls of a method wait after a failed attempt."""
@@ -512,7 +512,7 @@ class WaitingCalls:
     def _still_holds(self, job: Attempt[NodeInfo], node: NodeInfo) -> bool:
         """Return whether a woken call may use its node, which may have failed a job or got its one trial since."""
         avoided = () if job.request is None else job.request.state.avoided
-        if avoided and self.cools_down(self._waits[job].group, job, node):
+        if avoided and self.cools_down(self._waits[job].group, node):
             return False
         for since in (self._now(), -inf):  # a retry may have waited for long
             nodes = self._client.askable(job.target, job.body, avoided, degraded=True, since=since)

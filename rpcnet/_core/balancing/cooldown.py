@@ -5,12 +5,13 @@ of bad inputs looks the same, and must not slow a batch down. So retries only wa
 
 The rules of this file:
 
-* A *cooldown* begins when all places keep failing, and several jobs are between two attempts. A single caller with bad
+* A *cooldown* begins when all places keep failing, and several jobs are being retried. A single caller with bad
   requests gets its errors as quickly as ever.
-* It only holds retries. New jobs go on, and the first one that works ends it.
+* It only holds retries. New jobs go on, and the first result of one ends it. That a job lasts proves nothing,
+  because it may be waiting inside a pool.
 * It also ends with the jobs that were running before, because until then the batch could not have ended anyway.
-* It delays the errors of bad inputs, so it is short, happens once for the same failures, and takes at most a tenth of
-  the time. A ``RetryPolicy`` with more attempts is the remedy for longer outages.
+* It delays the errors of bad inputs, so it is short, happens once for the same failures, and is followed by a gap
+  nine times as long. A ``RetryPolicy`` with more attempts is the remedy for longer outages.
 """
 
 from __future__ import annotations
@@ -28,22 +29,16 @@ class Cooldown:
     def __init__(self) -> None:
         self.until: float | None = None
         """When it ends at the latest; None if retries do not wait."""
+        self.failing_since: float = -inf
+        """When the failures began that have caused the latest one."""
         self._begun = self._allowed_at = -inf
 
-    def review(self, failing_since: float | None, retries: int, job_seconds: float, now: float) -> None:
-        """Begin or end it.
+    def consider(self, failing_since: float, retries: int, job_seconds: float, now: float) -> None:
+        """Begin it if the rules allow that, given how many jobs are being retried, and their usual length."""
+        if failing_since > self._begun and retries >= _MIN_RETRIES and now >= self._allowed_at:
+            self.failing_since, self._begun = failing_since, now
+            self.until = now + min(_MAX_JOBS * job_seconds, _MAX_SECONDS)
 
-        Args:
-            failing_since: the result of ``Places.all_fail_since``.
-            retries: how many jobs are between two attempts.
-            job_seconds: the usual length of a job.
-            now: the time.
-        """
-        if self.until is not None:
-            if failing_since is None or now >= self.until:
-                lasted = min(now, self.until) - self._begun
-                self.until, self._allowed_at = None, self._begun + lasted / _MAX_SHARE
-            return
-        is_new = failing_since is not None and failing_since > self._begun
-        if is_new and retries >= _MIN_RETRIES and now >= self._allowed_at:
-            self._begun, self.until = now, now + min(_MAX_JOBS * job_seconds, _MAX_SECONDS)
+    def end(self, at: float) -> None:
+        """Let retries go on."""
+        self.until, self._allowed_at = None, self._begun + (at - self._begun) / _MAX_SHARE

@@ -354,6 +354,11 @@ class Places(Generic[K]):
             return None
         return max([each.run.since for each in places]) if any(each.lasting > -inf for each in places) else None
 
+    def works(self, key: K) -> bool:
+        """Return whether a place has had a result since its latest failures, if there were any."""
+        place = self._place(key)
+        return place.succeeded >= place.run.since
+
     def is_broken(self, key: K) -> bool:
         """Return whether a place pauses, or has not worked since it failed a job that has succeeded elsewhere."""
         place = self._place(key)
@@ -366,10 +371,10 @@ class Places(Generic[K]):
     def delay_after(self, earlier: Sequence[Failure[K]]) -> float:
         """Return how long a job rests if it has met a broken place, and then one that may just have broken.
 
-        Others may have broken at the same moment. Other jobs find that out meanwhile.
+        Others may have broken at the same moment. Other jobs find that out meanwhile, so one rest is enough.
         """
         places = [self._place(each.place) for each in earlier]
-        is_at_risk = any(each.is_proven_broken for each in places[:-1]) and places[-1].worked > -inf
+        is_at_risk = len(places) == 2 and places[0].is_proven_broken and places[1].worked > -inf
         return (self.job_seconds or 0.0) if is_at_risk else 0.0
 
     def _patience(self, place: _Place) -> float:

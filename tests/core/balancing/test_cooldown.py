@@ -6,23 +6,21 @@ from rpcnet._core.balancing.cooldown import Cooldown
 
 
 def until(cooldown, now, failing_since, retries=4, job_seconds=1):
-    cooldown.review(failing_since, retries, job_seconds, now)
+    cooldown.consider(failing_since, retries, job_seconds, now)
     return cooldown.until
 
 
 @pytest.mark.parametrize(
     ("failing_since", "retries", "job_seconds", "expected"),
-    [(9, 4, 1, 13), (9, 4, 60, 15), (9, 3, 1, None), (None, 4, 1, None)],
+    [(9, 4, 1, 13), (9, 4, 60, 15), (9, 3, 1, None)],
 )
 def test_several_retries_wait_for_a_few_jobs_or_seconds(failing_since, retries, job_seconds, expected):
     assert until(Cooldown(), 10, failing_since, retries, job_seconds) == expected
 
 
-def test_the_same_failures_cause_only_one():
+@pytest.mark.parametrize(("now", "failing_since", "expected"), [(1000, 0, None), (19, 18, None), (20, 18, 23)])
+def test_the_next_one_needs_new_failures_and_a_long_gap(now, failing_since, expected):
     cooldown = Cooldown()
-    assert [until(cooldown, now, 0) for now in (0, 2, 3, 1000)] == [3, 3, None, None]
-
-
-def test_a_recovery_ends_it_and_it_takes_at_most_a_tenth_of_the_time():
-    cooldown = Cooldown()
-    assert [until(cooldown, *each) for each in ((0, 0), (2, None), (19, 18), (20, 18))] == [3, None, None, 23]
+    until(cooldown, 0, 0)
+    cooldown.end(2)
+    assert until(cooldown, now, failing_since) == expected

@@ -237,6 +237,13 @@ def test_a_known_bad_input_does_not_postpone_the_next_retry_of_an_idle_place(far
     assert "a" in farm.retry("b", 24)
 
 
+def test_only_a_result_shows_that_a_place_works_again(farm):
+    farm.fail("abc", 0)
+    farm.succeed("a", 1)
+    farm.usable(10, b=1)
+    assert list(filter(farm.places.works, ALL)) == ["a", "d"]
+
+
 def test_a_place_is_broken_while_it_pauses_or_from_the_proof_until_it_works(farm):
     farm.fail_one_job("a", 0, then_succeed_on="d")
     farm.fail("bbc", 0)
@@ -279,8 +286,8 @@ def test_a_retry_with_an_attempt_to_spare_returns_to_a_repaired_place(farm):
 
 def test_a_job_rests_if_it_has_met_a_broken_place_and_then_one_that_used_to_work(farm):
     farm.fail_one_job("a", 0, then_succeed_on="b")
-    delays = [farm.places.delay_after([Failure(name, 2) for name in names]) for names in ("", "a", "ab", "ac", "cb")]
-    assert delays == [0, 0, 1, 0, 0]
+    for names, delay in {"": 0, "a": 0, "ab": 1, "ac": 0, "cb": 0, "abb": 0}.items():
+        assert farm.places.delay_after([Failure(name, 2) for name in names]) == delay
 
 
 def test_a_retry_goes_to_an_untried_sound_place_or_else_to_the_latest_success(farm):

@@ -1,7 +1,8 @@
 """Invalid inputs and short outages do not make a healthy farm slower, and fail none of its good jobs."""
 
 from collections import Counter
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from math import inf
 
 import pytest
 import trio
@@ -16,6 +17,7 @@ class Site:
         """An outage spares the nodes with as many slots as ``spared``. The job ``fills_disk`` breaks its node."""
         self.slots, self.idempotent, self.spared, self.fills_disk = slots, idempotent, spared, fills_disk
         self.runs, self.down_from, self.down_until = Counter(), 0.0, 0.0
+        self.fails_once = ()
 
     def service(self, slots):
         site = self
@@ -30,6 +32,8 @@ class Site:
                 site.runs[number] += 1
                 if site.down_from <= trio.current_time() < site.down_until and slots != site.spared:
                     raise OSError("the database is down")
+                if number in site.fails_once and site.runs[number] == 1:
+                    raise OSError("the connection was reset")
                 if self.is_full:
                     raise OSError("the disk is full")
                 await trio.sleep(seconds)
@@ -92,6 +96,28 @@ def test_only_a_policy_with_more_attempts_than_the_default_uses_them_on_tried_no
 def test_a_short_outage_during_a_long_job_loses_no_job(slots):
     outcomes = Site(*slots).play([(20, True), *[(1, True)] * 60], outage_at=1.5, outage=2)
     assert all(isinstance(each, float) for each in outcomes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("invalid", "good", "seconds", "limit"), [(8, 1, 7, 11), (0, 49, 2, 18.5)])
+def test_no_job_misses_its_deadline_because_of_a_cooldown(invalid, good, seconds, limit):
+    async def call(stub, number):
+        with trio.fail_after(limit if number >= invalid else inf), suppress(rpcnet.Internal):
+            done.append(await stub.fit((number, seconds, True) if number >= invalid else (number, 0, False)))
+
+    async def scenario(cluster):
+        async with site.stub(cluster) as stub, trio.open_nursery() as nursery:
+            await stub.fit((-1, 2, True))
+            nursery.start_soon(stub.fit, (-1, 19, True))
+            await trio.sleep(1)
+            site.fails_once = range(invalid + good)
+            for number in site.fails_once:
+                nursery.start_soon(call, stub, number)
+                await trio.sleep(0.0001)
+
+    site, done = Site(4, 4), []
+    run(scenario, limit=10_000, allow_errors=(OSError,))
+    assert len(done) == good
 
 
 @pytest.mark.slow
