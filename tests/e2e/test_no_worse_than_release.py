@@ -9,7 +9,7 @@ from campaign.compare.intended import CHANGES, V0_4, V0_5
 from campaign.compare.verdict import changes_since, compare
 from campaign.compare.versions import RELEASES, ROOT, Outcome, started
 
-HEALTHY, SLOW_LINK, BROKEN, PROCESSES, GATEWAY = (0, 1, 2, 38, 71, 215, 440), (3, 493), 7, 49, 19
+HEALTHY, SLOW_LINK, BROKEN, PROCESSES, GATEWAY = (0, 1, 2, 38, 71, 215, 440, 1972), (3, 493), (7, 517), 49, 19
 
 
 @pytest.fixture(scope="module")
@@ -24,7 +24,7 @@ def release_and_checkout(cache):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [*HEALTHY, *SLOW_LINK, BROKEN, PROCESSES, GATEWAY])
+@pytest.mark.parametrize("number", [*HEALTHY, *SLOW_LINK, *BROKEN, PROCESSES, GATEWAY])
 def test_no_caller_is_worse_off_than_with_the_last_release(number, release_and_checkout):
     comparison = compare(draw(number), *release_and_checkout)
     assert comparison.differences == [], comparison.history
@@ -87,3 +87,41 @@ def test_a_difference_counts_if_it_is_certain_or_clear_and_repeatable(released, 
     )
     differences = compare(history, Scripted(released), Scripted(candidate)).differences
     assert expected in differences[0] if expected else differences == []
+
+
+@attrs.frozen
+class Shared:
+    """A version in which the outcome of a good job depends on whether the input of another caller is valid."""
+
+    beside_invalid: Record
+    beside_valid: Record
+    commit: str | None = None
+    is_native = True
+
+    def play(self, history, run, engine):
+        return Outcome([self.beside_valid, GOOD] if history.jobs[1].is_valid else [self.beside_invalid, LOST], None, 0)
+
+
+@pytest.mark.parametrize(
+    ("commit", "control", "candidate", "is_explained"),
+    [
+        (V0_5, LATE, LATE, True),
+        (V0_5, GOOD, LATE, False),
+        (V0_5, LATE, LOST, False),
+        (V0_5, LATE, attrs.evolve(GOOD, answered=30.0), False),
+        (V0_5, attrs.evolve(GOOD, places=[0, 0]), attrs.evolve(GOOD, places=[0, 0]), False),
+        ("0123abcd", LATE, LATE, False),
+    ],
+)
+def test_a_control_only_excuses_what_it_costs_the_release(commit, control, candidate, is_explained):
+    history = History(
+        seed=0,
+        kind="healthy",
+        job_seconds=1.0,
+        machines=(Machine(1),),
+        callers=tuple(Caller(way="one by one", jobs=(Job(n, 1.0, n == 0),), starts_at=0.0) for n in range(2)),
+        events=(),
+        is_idempotent=True,
+    )
+    comparison = compare(history, Shared(GOOD, control, commit), Shared(candidate, candidate))
+    assert (bool(comparison.explained), bool(comparison.differences)) == (is_explained, not is_explained)

@@ -72,6 +72,8 @@ def main() -> int:
             cpu_seconds += [each.cpu_seconds for each in comparison.candidate]
             if options.seed:
                 _account(comparison, with_jobs=options.jobs)
+            if comparison.explained:
+                print(f"seed {seed} differs as intended:", *comparison.explained.values(), sep="\n  ", flush=True)
             if comparison.differences:
                 worse.append(seed)
                 print(f"seed {seed} ({kind_of(seed)}) is worse:", *comparison.differences, sep="\n  ", flush=True)

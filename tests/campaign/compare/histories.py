@@ -214,7 +214,7 @@ class _Drawing:
         limits += ["concurrency"] * 8
         if self.focus == "departures" and len(machines) == 1:
             limits += ["threads"] * 8
-        return History(
+        history = History(
             seed=self.seed,
             kind=self.kind,
             job_seconds=unit,
@@ -228,6 +228,15 @@ class _Drawing:
             max_attempts=self.pick([None] * 8 + [1, 6]),
             is_warm=self.chance(0.7),
         )
+        return self.with_batch_timeout(history) if self.kind == "broken" and self.chance(0.5) else history
+
+    def with_batch_timeout(self, history: History) -> History:
+        """Give a ``scatter`` a timeout that suits one job, but not the whole batch."""
+        first, *others = history.callers
+        if first.way in {"scatter", "ordered scatter"} and first.timeout is None:
+            slowest = history.job_seconds * max(each.slowness for each in history.machines)
+            first = attrs.evolve(first, timeout=round(6 * slowest + 0.3, 3))
+        return attrs.evolve(history, callers=(first, *others))
 
     def machines(self) -> list[Machine]:
         shapes = ["equal", "equal", "equal", "mixed"]

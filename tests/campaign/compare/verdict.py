@@ -8,6 +8,8 @@ The rules of this file:
 * It is confirmed if each of the first runs of the candidate is clearly worse than each of the release, or if the
   Mann-Whitney test rules out chance. It also ends if that test shows no trend.
 * A caller that loses clearly fewer good calls may wait longer, and its jobs may run more often. No other caller may.
+* A suspicion that has outlasted the first runs also ends if the release is as bad in a control; see ``controls.py``.
+  That excuses no repeated runs, and nothing with real processes, which are too noisy.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from statistics import fmean
 
 import attrs
 
+from campaign.compare.controls import CONTROLS
 from campaign.compare.histories import History
 from campaign.compare.intended import CHANGES, Change
 from campaign.compare.measures import TIMES, Measure, measure, tolerated
@@ -70,6 +73,8 @@ class Comparison:
     released: list[Outcome] = attrs.Factory(list)
     candidate: list[Outcome] = attrs.Factory(list)
     differences: list[str] = attrs.Factory(list)
+    explained: dict[tuple[int, Measure], str] = attrs.Factory(dict)
+    """The differences that a control accounts for, by caller and measure."""
 
     def figures(self) -> list[Figures]:
         found = []
@@ -109,6 +114,27 @@ class Comparison:
         released = summary(figures.released)
         return tolerated(self.history, figures.what, released) + summary(figures.expected) - released
 
+    def is_explained(self, figures: Figures, release: Version, engine: str) -> bool:
+        """Return whether the release is about as slow, or loses as much, in a control."""
+        history, what, runs = self.history, figures.what, range(len(self.candidate))
+        if history.kind == "processes" or what in {Measure.GOOD_RERUNS, Measure.INVALID_RERUNS}:
+            return False
+        if what is Measure.NEVER_RAN and (figures.caller, Measure.FAILED) in self.explained:
+            return True
+        for control in [each for each in CONTROLS if each.after in _releases_from(release.commit)]:
+            altered = control.alter(history, history.callers[figures.caller])
+            if altered == history:
+                continue
+            outcomes = [release.play(altered, run, engine) for run in runs]
+            if any(each.crash for each in outcomes):
+                continue
+            values = [measure(altered, altered.callers[figures.caller], each.records)[what] for each in outcomes]
+            has_cost = fmean(values) > tolerated(history, what, fmean(figures.released))
+            if has_cost and fmean(figures.candidate) <= tolerated(history, what, fmean(values)):
+                self.explained[figures.caller, what] = f"{figures}; {_span(values)} in a control. {control.reason}"
+                return True
+        return False
+
     def certain_differences(self) -> list[str]:
         """Return what needs no repetition, of the latest run."""
         old, new = self.released[-1], self.candidate[-1]
@@ -126,10 +152,14 @@ class Comparison:
         return found[:3]
 
 
+def _releases_from(commit: str | None) -> tuple[str, ...]:
+    index = next((index for index, each in enumerate(RELEASES) if commit and commit.startswith(each)), len(RELEASES))
+    return RELEASES[index:]
+
+
 def changes_since(commit: str | None) -> list[Change]:
     """Return the intended changes that a commit does not have; none unless it is a release."""
-    index = next((index for index, each in enumerate(RELEASES) if commit and commit.startswith(each)), len(RELEASES))
-    return [change for change in CHANGES if change.after in RELEASES[index:]]
+    return [change for change in CHANGES if change.after in _releases_from(commit)]
 
 
 def compare(history: History, release: Version, candidate: Version) -> Comparison:
@@ -144,9 +174,10 @@ def compare(history: History, release: Version, candidate: Version) -> Compariso
         comparison.differences = comparison.certain_differences()
         if comparison.differences:
             break
-        suspicions = comparison.suspicions()
+        suspicions, comparison.explained = comparison.suspicions(), {}
         if run + 1 >= first:
             suspicions = [each for each in suspicions if each.evidence >= TREND]
+            suspicions = [each for each in suspicions if not comparison.is_explained(each, release, engine)]
             proved = [each for each in suspicions if comparison.is_always_worse(each) or each.evidence >= PROOF]
             comparison.differences = [str(each) for each in proved]
         if comparison.differences or not suspicions:
