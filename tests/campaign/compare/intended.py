@@ -197,6 +197,13 @@ CHANGES = (
         expected=lambda history, caller, reruns: 1.3 * reruns,
     ),
     Change(
+        reason="Jobs that outlast an outage return to the repaired one of two nodes, and so do invalid inputs.",
+        after=V0_5,
+        measures={Measure.INVALID_RERUNS},
+        applies=lambda history: _retries_jobs(history) and history.has("outage") and len(history.machines) == 2,
+        expected=lambda history, caller, reruns: 1.6 * reruns,
+    ),
+    Change(
         reason="A job uses all attempts of a policy with more than three, so that it outlasts an outage.",
         after=V0_5,
         measures={Measure.INVALID_RERUNS},
