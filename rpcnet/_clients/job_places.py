@@ -120,7 +120,16 @@ class JobPlaces:
         finally:
             self.backing_off -= 1
 
-    def for_retry(self, nodes: Nodes, tried: Collection[str], since: float, now: float, *, is_last: bool) -> Nodes:
+    def for_retry(
+        self,
+        nodes: Nodes,
+        tried: Collection[str],
+        since: float,
+        now: float,
+        *,
+        is_last: bool,
+        slots_of: Callable[[NodeInfo], int],
+    ) -> Nodes:
         """Return the nodes for whose slots a failed job waits, given the ids of those that it has tried."""
         by_id = {node.id: place_of(node) for node in nodes}
 
@@ -128,8 +137,11 @@ class JobPlaces:
             return any(node.id == place[0] for node in self._running.values())
 
         earlier = [by_id.get(node_id, (node_id, 0)) for node_id in tried]
-        chosen = set(self.judge.for_retry(list(by_id.values()), earlier, since, now, is_last=is_last, is_busy=is_busy))
-        return tuple([node for node in nodes if by_id[node.id] in chosen])
+        at = {by_id[node.id]: node for node in nodes}
+        chosen = self.judge.for_retry(
+            list(at), earlier, since, now, is_last=is_last, is_busy=is_busy, slots_of=lambda place: slots_of(at[place])
+        )
+        return tuple([at[place] for place in chosen])
 
     def count_retries(self) -> int:
         """Return how many of the attempts in flight follow a failure."""

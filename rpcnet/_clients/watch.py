@@ -166,7 +166,13 @@ class Watch:
     def for_retry(self, target: Target, nodes: Nodes, tried: tuple[str, ...], since: float, *, is_last: bool) -> Nodes:
         """Return the nodes for whose slots a failed job waits. Of all ejections, only a breaker's apply."""
         nodes = self.ejections.usable(ALL_METHODS, nodes, Tie.STRICT_KEY)
-        return self.places_of(target).for_retry(nodes, tried, since, self._now(), is_last=is_last)
+        slots_of = partial(self._slots_of, target)
+        return self.places_of(target).for_retry(nodes, tried, since, self._now(), is_last=is_last, slots_of=slots_of)
+
+    def _slots_of(self, target: Target, node: NodeInfo) -> int:
+        session = self._endpoint.session(node.address, node.name)
+        entry = None if session is None else session.methods.get(target.name)
+        return 1 if entry is None or entry.slots is None else max(entry.slots.slots, 1)
 
     def count_backoffs(self) -> int:
         """Return how many failed jobs of all methods do not wait for a slot yet."""

@@ -17,7 +17,7 @@ The rules of this file:
 * After the time of a job, it takes more places. With an attempt to spare, it tries an idle or a repaired one.
   It also returns to a *trusted* one, which is sound, and whose failed jobs have failed elsewhere too.
 * A place that has failed the whole batch gets no new job to prove its repair. So when it has long been idle, it gets a
-  retry. That costs an attempt, so the time doubles.
+  retry. That costs an attempt, so the time doubles, and it is not risked for a small share of the slots.
 * The processes of a pool share a machine and its code, so at most half of them pause without proof.
 * A retry stops waiting for a place on which its caller has had no job for long: the slots there may be stuck.
 """
@@ -43,7 +43,7 @@ _PAUSE_PER_JOB = 0.2
 _FORGET_AFTER, _PROOF_LIFETIME = 3 * MAX_PAUSE, 600.0
 _PATIENCE_IN_JOBS, _MIN_PATIENCE, _UNKNOWN_PATIENCE, _HUNG_PATIENCE = 10, 60.0, 600.0, 2.0
 _POOL_PATIENCE_IN_JOBS, _MIN_POOL_PATIENCE = 3, 3.0
-_IDLE_JOBS, _MIN_IDLE = 3, 5.0
+_IDLE_JOBS, _MIN_IDLE, _NEGLIGIBLE_SHARE = 3, 5.0, 1 / 6
 _STEADY_WEIGHT = 10
 """No later job moves the average by more than a tenth of its difference, so that pauses and patience are steady."""
 _FAR_MORE, _BAD_INPUTS_FOR_TRUST, _FEW_FAILURES = 6, 3, 4
@@ -311,6 +311,7 @@ class Places(Generic[K]):
         *,
         is_last: bool,
         is_busy: Callable[[K], bool],
+        slots_of: Callable[[K], int] = lambda _: 1,
     ) -> list[K]:
         """Return the places for whose slots a failed job waits.
 
@@ -321,6 +322,7 @@ class Places(Generic[K]):
             now: the time.
             is_last: whether it may have no attempt after this one.
             is_busy: returns whether a place is known to run a job.
+            slots_of: returns the size of a place.
         """
         # A job that times out is lost, so a place that keeps hanging only gets its trials.
         places = {key: self._place(key) for key in keys}
@@ -338,9 +340,10 @@ class Places(Generic[K]):
             chosen += [each for each in places.values() if each.is_trusted(now)]
             if not is_last:
                 idle = {key: each for key, each in places.items() if not is_busy(key)}
-                rested = [each for each in idle.values() if each.is_long_idle(now, self.job_seconds or 0.0)]
+                rested = {key: each for key, each in idle.items() if each.is_long_idle(now, self.job_seconds or 0.0)}
                 chosen += [each for each in places.values() if each.is_proven_broken and each.is_sound]  # repaired
-                chosen += [each for each in rested if each.is_proven_broken or each in awaited.values()]
+                if rested and sum(map(slots_of, rested)) > _NEGLIGIBLE_SHARE * sum(map(slots_of, places)):
+                    chosen += [each for key, each in rested.items() if each.is_proven_broken or key in awaited]
                 chosen += [each for key, each in awaited.items() if key in idle and each.deserves_trial(now)]
             if 2 * self._fails_after >= (self.job_seconds or inf):  # one place would need long for all such failures
                 latest = max([each.standing for each in awaited.values()])

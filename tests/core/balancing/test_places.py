@@ -231,6 +231,14 @@ def test_a_place_that_has_long_been_idle_gets_a_retry_ever_more_seldom(farm):
     assert [farm.retry("b", 49), farm.retry("b", 50)] == ["cd", "acd"]
 
 
+@pytest.mark.parametrize(("slots", "expected"), [(2, "bcd"), (3, "abcd")])
+def test_no_attempt_is_risked_for_a_small_share_of_the_slots(farm, slots, expected):
+    farm.fail_one_job("a", 0, then_succeed_on="b")
+    sizes = dict.fromkeys(ALL, 4) | {"a": slots}
+    chosen = farm.places.for_retry(ALL, "a", 0, 40, is_last=False, is_busy=lambda _: False, slots_of=sizes.get)
+    assert "".join(chosen) == expected
+
+
 def test_a_known_bad_input_does_not_postpone_the_next_retry_of_an_idle_place(farm):
     farm.fail("aaaaa", 0, seconds=0.1)
     farm.fail_one_job("bca", 20)

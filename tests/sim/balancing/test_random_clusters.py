@@ -12,7 +12,7 @@ def test_no_default_changes_a_result_on_a_healthy_cluster(number):
     assert healthy.play(number) == []
 
 
-@pytest.mark.parametrize("number", [0, 5, 252])
+@pytest.mark.parametrize("number", [0, 5, 252, 341])
 def test_broken_nodes_cost_a_farm_no_job_and_little_time(number):
     farm = farms.play(number)
     assert (farm.violations, farm.lost) == ([], 0)
