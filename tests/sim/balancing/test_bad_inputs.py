@@ -99,7 +99,7 @@ def test_a_short_outage_during_a_long_job_loses_no_job(slots):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("invalid", "good", "seconds", "limit"), [(8, 1, 7, 11), (0, 49, 2, 18.5)])
+@pytest.mark.parametrize(("invalid", "good", "seconds", "limit"), [(20, 4, 7, 11), (0, 49, 2, 18.5)])
 def test_no_job_misses_its_deadline_because_of_a_cooldown(invalid, good, seconds, limit):
     async def call(stub, number):
         with trio.fail_after(limit if number >= invalid else inf), suppress(rpcnet.Internal):
