@@ -408,17 +408,9 @@ class ClusterCaller(HedgingCaller):
         left = attempt.deadline - self.pump.clock.current_time()
         if not self.waiting.is_loose(attempt.target, slots.rule, left):
             return
-        if self._would_overtake(attempt, slots) or not self._take(attempt, attempt.peer, slots):
+        if not self._take(attempt, attempt.peer, slots):
             attempt.move(JobState.DONE)
             raise Returned
-
-    def _would_overtake(self, attempt: Attempt[NodeInfo], slots: RemoteSlots) -> bool:
-        """Return whether a new job competes with others that have waited for a dial, since those wake in any order."""
-        is_new = attempt.request is None and attempt.waits_since is None
-        if slots.rule.kind is not SlotKind.CONCURRENCY or not is_new or attempt.peer is None:
-            return False
-        is_crowded = self._dialling[attempt.peer.id, attempt.target.name] and self._active[attempt.peer.id] > slots.room
-        return bool(is_crowded) or self.waiting.has_backlog(attempt.target)
 
     def _goes_back(self, attempt: Attempt[NodeInfo], peer: NodeInfo, error: StatusError) -> bool:
         target = attempt.target
@@ -458,8 +450,7 @@ class ClusterCaller(HedgingCaller):
 
     def _places_on(self, target: Target, node: NodeInfo) -> int:
         """Return in how many processes a node may run a job, at most. Only a method in worker processes takes keys."""
-        session = self._endpoint.session(node.address, node.name)
-        entry = None if session is None else session.methods.get(target.name)
+        entry = self.watch.entry_of(target, node)
         return max(entry.slots.slots, 1) if entry is not None and entry.slots is not None and entry.takes_key else 1
 
     def waiting_retries(self, target: Target) -> int:

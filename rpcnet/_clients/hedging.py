@@ -15,7 +15,6 @@ The rules of this file:
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 from math import inf
@@ -41,6 +40,7 @@ from rpcnet.service import Shape
 
 from .attempt import Attempt
 from .caller import Caller
+from .dial_order import DialOrder
 from .targets import Request, Target, status_of
 from .watch import Watch
 
@@ -84,8 +84,7 @@ class HedgingCaller(Caller[NodeInfo]):
         self._hedging = None if hedge is None else Hedging(hedge)
         self.watch: Watch = Watch(self, endpoint, rng, breaker, self._workers_changed)
         self._on_begin = self.watch.begin if self._hedging is None else partial(self._begin_hedged, self._hedging)
-        self._dialling = Counter[tuple[str, tuple[str, str]]]()
-        """The attempts that wait for a connection, by node id and method."""
+        self._dial_order = DialOrder()
         self.hedges: int = 0
         """How many attempts were made beside another."""
         self.hedges_won: int = 0
@@ -140,16 +139,16 @@ class HedgingCaller(Caller[NodeInfo]):
     async def _connect(self, attempt: Attempt[NodeInfo], peer: NodeInfo, *, is_early: bool = False) -> ClientSession:
         if (session := self._endpoint.session(peer.address, peer.name)) is not None:
             return session
-        with trio.CancelScope() as scope:
-            attempt.leave_dial, key = partial(self._leave_dial, attempt, scope), (peer.id, attempt.target.name)
-            self._dialling[key] += 1
+        name = attempt.target.name
+        with trio.CancelScope() as scope, self._dial_order.waiting((peer.id, name), attempt) as let_oldest_pass:
+            attempt.leave_dial = partial(self._leave_dial, attempt, scope)
             try:
                 session = await super()._connect(attempt, peer, is_early=is_early)
+                method, is_loose = session.methods.get(name), self.tie_of(attempt.target, attempt.body) is Tie.NONE
+                if is_loose and method is not None and method.concurrency and method.slots:
+                    await let_oldest_pass(method.slots.slots)
             finally:
                 attempt.leave_dial = None
-                self._dialling[key] -= 1
-                if not self._dialling[key]:
-                    del self._dialling[key]
             attempt.begun = self.pump.clock.current_time()  # a handshake does not make a call late
             return session
         raise Unavailable(f"{peer.name} does not answer", never_ran=True)

@@ -26,6 +26,7 @@ from rpcnet._core.balancing.capacity import Capacities
 from rpcnet._core.balancing.ejections import ALL_METHODS, Ejection, Ejections, Nodes, Reason, Tie
 from rpcnet._core.balancing.failing import Announcements
 from rpcnet._core.balancing.outliers import Outliers
+from rpcnet._core.calls.bodies import MethodEntry
 from rpcnet._core.calls.framing import FrameKind
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.expiries import Expiry, withdraw
@@ -169,9 +170,13 @@ class Watch:
         slots_of = partial(self._slots_of, target)
         return self.places_of(target).for_retry(nodes, tried, since, self._now(), is_last=is_last, slots_of=slots_of)
 
-    def _slots_of(self, target: Target, node: NodeInfo) -> int:
+    def entry_of(self, target: Target, node: NodeInfo) -> MethodEntry | None:
+        """Return what a connected node has announced about a method."""
         session = self._endpoint.session(node.address, node.name)
-        entry = None if session is None else session.methods.get(target.name)
+        return None if session is None else session.methods.get(target.name)
+
+    def _slots_of(self, target: Target, node: NodeInfo) -> int:
+        entry = self.entry_of(target, node)
         return 1 if entry is None or entry.slots is None else max(entry.slots.slots, 1)
 
     def count_backoffs(self) -> int:
@@ -303,8 +308,7 @@ class Watch:
             method.outliers.failed(node, reason, attempt.begun, self._now(), key=key, is_repeatable=is_repeatable)
 
     def _is_job(self, attempt: Attempt[NodeInfo], node: NodeInfo) -> bool:
-        session = self._endpoint.session(node.address, node.name)
-        entry = None if session is None else session.methods.get(attempt.target.name)
+        entry = self.entry_of(attempt.target, node)
         # Workers may differ, as during a deployment.
         return (entry is not None and bool(entry.concurrency)) or self._caller.is_job(attempt.target)
 
