@@ -3,7 +3,8 @@
 The rules of this file:
 
 * Only :meth:`Job.move` changes the state, and with it the count of a node's slots. So a slot cannot leak.
-* A job that leaves an offer without running gives it back, so that the node need not wait for it to expire.
+* A job that leaves an offer without running gives it back, so that the node need not wait for it to expire. One that
+  gets an error from the node does not: the node would take back another offer, and give a slot away twice.
 * A job that is returned or retried gets a new record with the same ``order``, and so keeps its place.
 """
 
@@ -33,7 +34,7 @@ class JobState(enum.IntEnum):
     WAITING = enum.auto()
     """It is in a backlog."""
     OFFERED = enum.auto()
-    """A node keeps a slot for it. A large call stays so until it ends, since no message says that it has arrived."""
+    """A node keeps a slot for it. A large call stays so until its answer: nothing else says that it has arrived."""
     EARLY = enum.auto()
     """The same for a slot that is still busy, so that the arguments can travel meanwhile."""
     RUNNING = enum.auto()
