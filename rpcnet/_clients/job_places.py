@@ -57,15 +57,19 @@ class JobPlaces:
         self._failing: dict[Place, tuple[NodeInfo, Reason]] = {}
         self._report_at = -inf
         self._cooldown = Cooldown()
+        self._resting = trio.lowlevel.ParkingLot()
+        """The jobs that rest for the usual length of one, which each result corrects."""
         self.retrying = self.backing_off = 0
         """How many jobs are between two attempts, and how many of those do not wait for a slot yet."""
-        self._first_deadline = inf
-        """The earliest of such a job, since there last was none."""
+        self._first_deadline = self._last_deadline = inf
+        """The earliest and the latest of such a job, since there last was none."""
 
     def succeeded(self, attempt: Attempt[NodeInfo], node: NodeInfo, now: float) -> None:
         """Count a job with a result."""
         earlier = () if attempt.request is None else attempt.request.failures
         self.judge.succeeded(place_of(node), attempt.begun, now, earlier)
+        if self.backing_off:
+            self._resting.unpark_all()
 
     def failed(self, request: Request, node: NodeInfo, reason: Reason, begun: float, now: float) -> None:
         """Count a job that has failed or timed out."""
@@ -106,17 +110,24 @@ class JobPlaces:
         """Return whether retries must not go to a node now, because all nodes fail."""
         if (until := self._cooldown.until) is None or place_of(node) not in self._failing:
             return False
-        jobs = _RESERVE_IN_JOBS + self.retrying / len(self._failing)
-        return self._first_deadline - until > PATIENT_AFTER + jobs * (self.judge.job_seconds or 0.0)
+        return self._first_deadline - until > PATIENT_AFTER + self._seconds_for_retries(len(self._failing))
+
+    def _seconds_for_retries(self, nodes: int) -> float:
+        """Return how long the waiting retries need with one slot on each node, with a reserve."""
+        return (_RESERVE_IN_JOBS + self.retrying / nodes) * (self.judge.job_seconds or 0.0)
 
     async def back_off(self, request: Request, seconds: float) -> None:
         """Let a failed job wait for as long as its policy and then the judge demand. A checkpoint."""
         self._first_deadline = min(request.deadline, self._first_deadline if self.retrying > 1 else inf)
+        self._last_deadline = max(request.deadline, self._last_deadline if self.retrying > 1 else -inf)
         self.backing_off += 1
         try:
             await trio.sleep(seconds)
-            if delay := self.judge.delay_after(request.failures):
-                await trio.sleep(max(min(delay, (request.deadline - trio.current_time()) / 4), 0))
+            begun = trio.current_time()
+            with trio.CancelScope() as rest:
+                while delay := self.judge.delay_after(request.failures):
+                    rest.deadline = begun + min(delay, (request.deadline - begun) / 4)
+                    await self._resting.park()
         finally:
             self.backing_off -= 1
 
@@ -139,7 +150,14 @@ class JobPlaces:
         earlier = [by_id.get(node_id, (node_id, 0)) for node_id in tried]
         at = {by_id[node.id]: node for node in nodes}
         chosen = self.judge.for_retry(
-            list(at), earlier, since, now, is_last=is_last, is_busy=is_busy, slots_of=lambda place: slots_of(at[place])
+            list(at),
+            earlier,
+            since,
+            now,
+            is_last=is_last,
+            is_busy=is_busy,
+            slots_of=lambda place: slots_of(at[place]),
+            are_urgent=self._last_deadline < now + self._seconds_for_retries(len(at) or 1),
         )
         return tuple([at[place] for place in chosen])
 

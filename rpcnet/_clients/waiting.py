@@ -244,6 +244,10 @@ class WaitingCalls:
         if (why.reason, why.node) != (before.reason, before.node):
             group.stands_for = why, now
         elif why.reason is not WaitReason.BUSY and now >= max(method.report_at, since + LASTING):
+            others = [(each, self._explain(each)) for each in self._for_slots_of(group.target) if each is not group]
+            count += sum(
+                [len(each.backlog) for each, own in others if (own.reason, own.node) == (why.reason, why.node)]
+            )
             method.report_at = now + report_stall(count, group.target.full_name, why)
 
     @property

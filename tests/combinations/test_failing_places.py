@@ -3,6 +3,7 @@
 These cases need several nodes and minutes, so they run in virtual time.
 """
 
+import asyncio
 import time
 from collections import Counter
 from random import Random
@@ -12,6 +13,7 @@ import pytest
 import trio
 
 import rpcnet
+import rpcnet.ext.asyncio
 from campaign.farms import SELDOM_PROBES
 from rpcnet.testing import run
 
@@ -19,14 +21,21 @@ from .choosing import covering_all_pairs
 
 JOBS, LONG, INVALID = 36, 2, range(12, 24)
 OUTAGE = 1.5, 3.5
+
+
+async def passing_on(call, proceed):
+    return await proceed()
+
+
 OPTIONS = {
+    "middleware": {"middleware": [passing_on]},
     "default": {},
     "more_attempts": {"retry": rpcnet.RetryPolicy(max_attempts=5)},
     "hedging": {"hedge": rpcnet.HedgePolicy(delay=30)},
 }
 DIMENSIONS = {
     "trouble": ["broken_node", "outage", "invalid_inputs"],
-    "form": ["scatter", "unordered", "function"],
+    "form": ["scatter", "unordered", "function", "asyncio"],
     "handler": ["trio", "thread"],
     "size": [0, 20_000],
     "timeout": [None, 60],
@@ -64,6 +73,17 @@ def service_for(case, begin):
     return InTrio if case.handler == "trio" else InThread
 
 
+async def outcomes_of(form, method, items):
+    async def function(item):
+        return await method(item)
+
+    if form == "asyncio":
+        return await asyncio.gather(*map(method, items), return_exceptions=True)
+    called = function if form == "function" else method
+    async with rpcnet.scatter(called, items, ordered=form != "unordered", return_errors=True) as results:
+        return [each async for each in results]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES, ids=lambda case: "-".join(map(str, case)))
 def test_every_good_job_has_its_result_and_does_its_work_once(case):
@@ -83,21 +103,24 @@ def test_every_good_job_has_its_result_and_does_its_work_once(case):
                 raise OSError(case.trouble)
             return 8 if number == LONG else 1
 
-        async def function(item):
-            return await method(item)
+        async def program():
+            nonlocal began
+            connect = rpcnet.ext.asyncio.connect_cluster if case.form == "asyncio" else rpcnet.connect_cluster
+            async with connect([nodes[0].address], security=cluster.security, **OPTIONS[case.options]) as client:
+                began = now()
+                outcomes = await outcomes_of(case.form, client.stub(service, timeout=case.timeout).work, items)
+                values = [each for each in outcomes if not isinstance(each, rpcnet.Internal)]
+                assert sorted(values) == [(number, data[-8:]) for number, data in good]
+                assert now() - began < 16
+                assert client.statistics().waiting_reasons == {}
+            ended.set()
 
         service, now = service_for(case, begin), trio.lowlevel.current_clock().current_time
         nodes = await cluster.start(3, services=lambda _: [service()], config=SELDOM_PROBES)
         await cluster.converged(within=300)
-        options = {"security": cluster.security, **OPTIONS[case.options]}
-        async with rpcnet.connect_cluster([nodes[0].address], **options) as client:
-            method, began = client.stub(service, timeout=case.timeout).work, now()
-            called = function if case.form == "function" else method
-            async with rpcnet.scatter(called, items, ordered=case.form != "unordered", return_errors=True) as results:
-                values = [each async for each in results if not isinstance(each, rpcnet.Internal)]
-            assert sorted(values) == [(number, data[-8:]) for number, data in good]
-            assert now() - began < 16
-            assert client.statistics().waiting_reasons == {}
+        began, ended = now(), trio.Event()
+        await cluster.spawn(program, asyncio=case.form == "asyncio")
+        await ended.wait()
 
     run(scenario, limit=10_000, max_trace_entries=10, allow_errors=(OSError,))
     assert worked == {number: 1 for number, _ in good}

@@ -11,13 +11,16 @@ The rules of this file:
   twice as long as failures take counts as a success.
 * A place that fails jobs in a row pauses before each new job, while another one does better. The pause doubles.
 * Blame needs proof. If the failed jobs are repeated, the place only pauses once one of them has succeeded elsewhere.
-* When a place recovers, its failures had another cause. So the others get a trial at once.
+* When a place recovers, its failures had another cause. So the others get a trial at once: a new job or, if they
+  have not failed far more often, a retry.
 * The place that does best may break too. While it keeps failing, those that have failed less get extra trials.
 * A retry waits for a sound place that it has not tried. If there is none, it takes the one that has worked last.
 * After the time of a job, it takes more places. With an attempt to spare, it tries an idle or a repaired one.
   It also returns to a *trusted* one, which is sound, and whose failed jobs have failed elsewhere too.
+  If all retries are near their deadlines, they also take one that has worked, and has only had a few late failures.
 * A place that has failed the whole batch gets no new job to prove its repair. So when it has long been idle, it gets a
   retry. That costs an attempt, so the time doubles, and it is not risked for a small share of the slots.
+  If long jobs in the other places prevent a proof until then, many quick failures count as proof.
 * The processes of a pool share a machine and its code, so at most half of them pause without proof.
 * A retry stops waiting for a place on which its caller has had no job for long: the slots there may be stuck.
 """
@@ -64,7 +67,7 @@ class _Run:
     since: float
     """The start of the first one."""
     tried_at: float = -inf
-    """The end of the latest one, apart from jobs that had failed in two other places, which are bad inputs."""
+    """The end of the latest one, apart from retries that seem to be bad inputs."""
     length: int = 0
     allowed: int = 1
     """The length up to which it costs no pause."""
@@ -73,8 +76,12 @@ class _Run:
     hangs: bool = False
     """Whether the latest one was a timeout."""
     fails_after: float = 0.0
+    quickest: float = inf
+    """The fewest seconds that one of them has taken."""
     pause: float = 0.0
     resumes_at: float = -inf
+    excused: int = 0
+    """Its length when another place has last recovered from a similar run."""
     lacks_proof: bool = False
     """Whether its jobs are repeated, and none has succeeded elsewhere since the latest bad input."""
 
@@ -117,14 +124,21 @@ class _Place:
         return self.blamed_at > self.run.since
 
     def deserves_trial(self, now: float) -> bool:
-        """Return whether it may only have had bad inputs, and its pause is over."""
+        """Return whether it may have recovered like another, or may only have had bad inputs and its pause is over."""
+        if self.run.excused == self.run.length > 0:
+            return True
         may_work = self.worked > -inf or self.run.length <= _FEW_FAILURES
         return may_work and now >= self.run.resumes_at and not (self.hangs or self.is_proven_broken)
 
-    def is_long_idle(self, now: float, job_seconds: float) -> bool:
-        """Return whether its failures have ended longer ago than they have lasted, and than a few jobs take."""
+    def seems_unlucky(self, job_seconds: float) -> bool:
+        """Return whether it has worked, and has since failed only a few jobs, none of them quickly."""
+        is_mild = self.run.length <= _FEW_FAILURES and 4 * self.run.quickest >= job_seconds
+        return is_mild and self.worked > -inf and not (self.hangs or self.is_proven_broken)
+
+    def rested_at(self, job_seconds: float) -> float:
+        """Return when its failures will have ended longer ago than they have lasted, and than a few jobs take."""
         least = max(self.run.tried_at - self.run.since, _IDLE_JOBS * job_seconds, _MIN_IDLE)
-        return not (self.is_sound or self.hangs) and now >= self.run.tried_at + least
+        return inf if self.is_sound or self.hangs else self.run.tried_at + least
 
     def is_blamed(self, now: float) -> bool:
         return now < self.blamed_at + _PROOF_LIFETIME
@@ -190,8 +204,9 @@ class Places(Generic[K]):
         if place.is_sound:
             place.run = _Run(begun)
         run = place.run
-        run.length += 1
-        if run.length == 1 or len({each.place for each in earlier} - {key}) < 2:
+        run.length, run.quickest = run.length + 1, min(run.quickest, now - begun)
+        got_further = earlier and now - begun > max(2 * run.quickest + _JITTER, (self.job_seconds or 0.0) / 2)
+        if run.length == 1 or not (got_further or len({each.place for each in earlier} - {key}) > 1):
             run.tried_at = now
         if run.length > run.allowed and (begun >= run.resumes_at or run.pause < _JITTER):
             # Jobs that were sent together count once.
@@ -242,6 +257,20 @@ class Places(Generic[K]):
             key: int(now >= self.failing[key].run.resumes_at and key not in on_trial)
             for key in self._pausing(keys, now)
         }
+        return min(due, self._presume_outage(keys, now))
+
+    def _presume_outage(self, keys: Collection[K], now: float) -> float:
+        """Blame places with many quick failures if long jobs prevent any proof; return when that may next be due."""
+        due, usual = inf, self.job_seconds
+        for place in () if self._share_one_machine else self.failing.values():
+            run = place.run
+            is_suspect = run.lacks_proof and run.length > 2 * _FEW_FAILURES and 2 * run.fails_after < (usual or inf)
+            if not is_suspect or place.is_proven_broken or place.bad_inputs >= _BAD_INPUTS_FOR_TRUST:
+                continue
+            if now < (rested_at := place.rested_at(usual or 0.0)):
+                due = min(due, rested_at)
+            elif any(-inf < self._place(key).lasting <= run.tried_at for key in keys):
+                place.blamed_at = now
         return due
 
     def _follow(self, keys: Iterable[K], running: Iterable[tuple[K, float]], now: float) -> tuple[set[K], float]:
@@ -266,6 +295,8 @@ class Places(Generic[K]):
         """Try the other places, because one has recovered from so many failures. Processes may fail as often."""
         for run in [place.run for place in self.failing.values() if not place.run.hangs]:
             run.resumes_at = min(run.resumes_at, now)
+            if length > _FEW_FAILURES and run.length <= 2 * length:
+                run.excused = run.length
             if self._share_one_machine and run.length <= length:
                 run.allowed, run.pause = length, 0.0
 
@@ -312,6 +343,7 @@ class Places(Generic[K]):
         is_last: bool,
         is_busy: Callable[[K], bool],
         slots_of: Callable[[K], int] = lambda _: 1,
+        are_urgent: bool = False,
     ) -> list[K]:
         """Return the places for whose slots a failed job waits.
 
@@ -323,6 +355,7 @@ class Places(Generic[K]):
             is_last: whether it may have no attempt after this one.
             is_busy: returns whether a place is known to run a job.
             slots_of: returns the size of a place.
+            are_urgent: whether the wait for the safest places may cost all retries their deadlines.
         """
         # A job that times out is lost, so a place that keeps hanging only gets its trials.
         places = {key: self._place(key) for key in keys}
@@ -339,16 +372,33 @@ class Places(Generic[K]):
         if now >= waits_since + max(self.job_seconds or 0.0, self._fails_after):
             chosen += [each for each in places.values() if each.is_trusted(now)]
             if not is_last:
-                idle = {key: each for key, each in places.items() if not is_busy(key)}
-                rested = {key: each for key, each in idle.items() if each.is_long_idle(now, self.job_seconds or 0.0)}
-                chosen += [each for each in places.values() if each.is_proven_broken and each.is_sound]  # repaired
-                if rested and sum(map(slots_of, rested)) > _NEGLIGIBLE_SHARE * sum(map(slots_of, places)):
-                    chosen += [each for key, each in rested.items() if each.is_proven_broken or key in awaited]
-                chosen += [each for key, each in awaited.items() if key in idle and each.deserves_trial(now)]
+                idle = [key for key in places if not is_busy(key)]
+                chosen += self._worth_an_attempt(places, awaited, idle, waits_since, now, slots_of=slots_of)
+            if are_urgent:
+                chosen += [each for each in awaited.values() if each.seems_unlucky(self.job_seconds or inf)]
             if 2 * self._fails_after >= (self.job_seconds or inf):  # one place would need long for all such failures
                 latest = max([each.standing for each in awaited.values()])
                 chosen += [each for each in awaited.values() if each.worked > -inf and each.run.since > latest]
         return [key for key, each in places.items() if each in chosen]
+
+    def _worth_an_attempt(
+        self,
+        places: dict[K, _Place],
+        awaited: Collection[K],
+        idle: list[K],
+        waits_since: float,
+        now: float,
+        *,
+        slots_of: Callable[[K], int],
+    ) -> list[_Place]:
+        """Return the places that are repaired, or may be, for a retry with an attempt to spare."""
+        broken = {key for key, each in places.items() if each.is_proven_broken or each.blamed_at > waits_since}
+        found = [key for key in broken if places[key].is_sound]
+        found += [key for key in idle if key in awaited and places[key].deserves_trial(now)]
+        rested = [key for key in idle if now >= places[key].rested_at(self.job_seconds or 0.0)]
+        if rested and sum(map(slots_of, rested)) > _NEGLIGIBLE_SHARE * sum(map(slots_of, places)):
+            found += [key for key in rested if key in broken or key in awaited]
+        return [places[key] for key in found]
 
     def all_fail_since(self, keys: Iterable[K]) -> float | None:
         """Return since when all places keep failing jobs quickly, while earlier jobs still run; None if they do not."""

@@ -405,3 +405,36 @@ def test_pauses_bound_the_loss_of_jobs_that_are_not_repeated():
     for seed in range(50):
         lost, broken_slots, seconds, _ = run_pool(seed, attempts=1)
         assert lost <= broken_slots * (15 + seconds / MAX_PAUSE), seed
+
+
+def fail_first_attempts(farm, name, count, begun, seconds=0.01):
+    for _ in range(count):
+        farm.fail(name, begun, seconds)
+        farm.places.repeats(Failure(name, begun))
+
+
+def test_a_recovery_gives_one_retry_to_each_place_that_has_not_failed_far_more_often(farm):
+    for name, count in zip(ALL, (10, 15, 30, 10), strict=True):
+        fail_first_attempts(farm, name, count, 0)
+    farm.succeed("a", 1)
+    farm.usable(2)
+    assert (farm.retry("d", now=2), farm.retry("cd", now=2)) == ("ab", "a")
+    fail_first_attempts(farm, "b", 1, 2)
+    assert farm.retry("d", now=3) == "a"
+
+
+@pytest.mark.parametrize(("failures", "other_begun", "places"), [(20, 0, "abcd"), (3, 0, "bcd"), (20, 4, "bcd")])
+def test_many_quick_failures_are_a_proof_if_long_jobs_prevent_another(farm, failures, other_begun, places):
+    fail_first_attempts(farm, "a", failures, 1)
+    for now, expected in (5, "bcd"), (7, places):
+        farm.usable(now, **dict.fromkeys("bcd", other_begun))
+        assert farm.retry("a", now=now, busy="bcd", since=1) == expected
+
+
+@pytest.mark.parametrize(("urgent", "fails_after", "places"), [(False, 1, "d"), (True, 0.01, "d"), (True, 1, "cd")])
+def test_a_last_attempt_near_its_deadline_also_takes_a_place_with_a_late_failure(farm, urgent, fails_after, places):
+    farm.succeed("c", 0)
+    farm.succeed("d", 0)
+    farm.fail("c", 1, fails_after)
+    farm.fail("ab", 2, 0.01)
+    assert farm.places.for_retry(ALL, "ab", 2, 4, is_last=True, is_busy=bool, are_urgent=urgent) == list(places)

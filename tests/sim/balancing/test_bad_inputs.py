@@ -17,7 +17,7 @@ class Site:
         """An outage spares the nodes with as many slots as ``spared``. The job ``fills_disk`` breaks its node."""
         self.slots, self.idempotent, self.spared, self.fills_disk = slots, idempotent, spared, fills_disk
         self.runs, self.down_from, self.down_until = Counter(), 0.0, 0.0
-        self.fails_once = ()
+        self.fails_once, self.nodes = (), []
 
     def service(self, slots):
         site = self
@@ -48,9 +48,10 @@ class Site:
     async def stub(self, cluster, call_timeout=None, **options):
         for slots in self.slots:
             [node] = await cluster.start(1, services=lambda _, n=slots: [self.service(n)()], config=SELDOM_PROBES)
+            self.nodes.append(node)
         await cluster.converged(within=300)
         async with rpcnet.connect_cluster([node.address], security=cluster.security, **options) as client:
-            self.began = trio.current_time()
+            self.client, self.began = client, trio.current_time()
             yield client.stub(self.service(1), timeout=call_timeout)
 
     def play(self, jobs, *, outage=0, outage_at=0, **options):
@@ -92,9 +93,9 @@ def test_only_a_policy_with_more_attempts_than_the_default_uses_them_on_tried_no
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("slots", [(12, 2), (2, 2, 2)])
+@pytest.mark.parametrize("slots", [(12, 2), (2, 2, 2), (16, 16, 16, 16)])
 def test_a_short_outage_during_a_long_job_loses_no_job(slots):
-    outcomes = Site(*slots).play([(20, True), *[(1, True)] * 60], outage_at=1.5, outage=2)
+    outcomes = Site(*slots).play([(20, True), *[(1, True)] * max(60, 4 * sum(slots))], outage_at=1.5, outage=2)
     assert all(isinstance(each, float) for each in outcomes)
 
 
@@ -193,4 +194,65 @@ def test_no_job_misses_its_deadline_because_a_healthy_node_pauses(is_length_know
             nursery.cancel_scope.cancel()
 
     site = Site(1, 1, idempotent=False)
+    run(scenario, limit=10_000, allow_errors=(OSError,))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("invalid", [0, 6])
+def test_a_node_that_has_failed_the_whole_batch_does_not_wait_for_a_proof_behind_a_long_job(invalid):
+    async def scenario(cluster):
+        async with site.stub(cluster) as stub, trio.open_nursery() as nursery:
+            await stub.fit((-1, 1, True))
+            site.down_until = trio.current_time() + 2
+            nursery.start_soon(stub.fit, (-2, 100, True))
+            await trio.sleep(1)
+            items = [(number, 1, number >= invalid) for number in range(40)]
+            async with rpcnet.scatter(stub.fit, items, return_errors=True) as results:
+                ends.extend([each async for each in results])
+
+    site, ends = Site(8, 1, spared=1), []
+    run(scenario, limit=10_000, max_trace_entries=10, allow_errors=(OSError,))
+    assert max(ends[invalid:]) < 40
+
+
+@pytest.mark.slow
+def test_retries_in_a_cooldown_run_on_the_node_that_replaces_all_others():
+    async def call(stub, number):
+        with suppress(rpcnet.Internal):
+            done.append(await stub.fit((number, 1, True)))
+
+    async def scenario(cluster):
+        [seed] = await cluster.start(1, config=SELDOM_PROBES)
+        async with site.stub(cluster) as stub, trio.open_nursery() as nursery:
+            await stub.fit((-1, 2, True))
+            nursery.start_soon(stub.fit, (-1, 9, True))
+            await trio.sleep(1)
+            site.down_until = inf
+            for number in range(9):
+                nursery.start_soon(call, stub, number)
+            await trio.sleep(0.5)
+            held = site.client.statistics().waiting_reasons["backoff"]  # the first failures have revealed the outage
+            for node in site.nodes:
+                nursery.start_soon(cluster.stop, node)
+            await trio.sleep(2)
+            await cluster.start(1, services=lambda _: [site.service(2)()], seeds=[seed.address])
+        assert len(done) == held > 6
+
+    site, done = Site(4, 4, spared=2), []
+    run(scenario, limit=10_000, allow_errors=(OSError,))
+
+
+def test_a_backoff_ends_with_its_client():
+    async def call(stub):
+        with pytest.raises(rpcnet.Unavailable, match="has stopped"):
+            await stub.fit((0, 0, False))
+
+    async def scenario(cluster):
+        policy = rpcnet.RetryPolicy(initial_backoff=60, max_backoff=60)
+        async with trio.open_nursery() as nursery, site.stub(cluster, retry=policy) as stub:
+            nursery.start_soon(call, stub)
+            await trio.sleep(1)
+        assert trio.current_time() - site.began < 2
+
+    site = Site(1, 1)
     run(scenario, limit=10_000, allow_errors=(OSError,))
