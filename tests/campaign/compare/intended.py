@@ -234,13 +234,6 @@ CHANGES = (
         expected=lambda history, caller, value: value + sum(job.seconds for job in history.callers[0].jobs),
     ),
     Change(
-        reason="An outage fails three good jobs here instead of nine, and the saved ones delay a second caller.",
-        after=V0_5,
-        measures={Measure.DURATION},
-        applies=lambda history: history.seed == 500,
-        expected=lambda history, caller, seconds: seconds + 6 * history.job_seconds / history.machines[0].slots,
-    ),
-    Change(
         reason="Each invalid input is tried on both small machines here, since the large one has had no success since.",
         after=V0_4,
         measures={Measure.DURATION},
@@ -269,11 +262,18 @@ CHANGES = (
         expected=lambda history, caller, failed: failed + 1,
     ),
     Change(
-        reason="Two nodes fail all first attempts in an outage here, and then get only invalid inputs as their trials.",
+        reason="Failed jobs no longer multiply offers and clog the link, so six more arrive during an outage here.",
         after=V0_5,
-        measures={Measure.MEAN_WAIT, Measure.DURATION},
-        applies=lambda history: history.seed == 674,
-        expected=lambda history, caller, seconds: seconds + 12 * history.job_seconds,
+        measures={Measure.FAILED},
+        applies=lambda history: history.seed == 173,
+        expected=lambda history, caller, failed: failed + 6,
+    ),
+    Change(
+        reason="With the same correction, the one slot of a node always has a good job here when that node restarts.",
+        after=V0_5,
+        measures={Measure.GOOD_RERUNS},
+        applies=lambda history: history.seed == 283,
+        expected=lambda history, caller, reruns: max(reruns, 1),
     ),
     Change(
         reason="The first uploads of another caller hold all slots here. In the release, they do so in fewer runs.",
@@ -288,13 +288,6 @@ CHANGES = (
         measures={Measure.FAILED},
         applies=lambda history: _pauses_without_proof(history) and history.has("raises"),
         expected=lambda history, caller, failed: failed + 1,
-    ),
-    Change(
-        reason="A good job with a key succeeds on a second node here, so the invalid inputs after it are tried there.",
-        after=V0_5,
-        measures={Measure.INVALID_RERUNS},
-        applies=lambda history: history.seed == 1803,
-        expected=lambda history, caller, reruns: reruns + 3 * caller.has_keys,
     ),
     Change(
         reason="Uploads on a fast link no longer take turns. That saves three jobs here, and costs another caller one.",
