@@ -21,6 +21,7 @@ The rules of this file:
 * A place that has failed the whole batch gets no new job to prove its repair. So when it has long been idle, it gets a
   retry. That costs an attempt, so the time doubles, and it is not risked for a small share of the slots.
   If long jobs in the other places prevent a proof until then, many quick failures count as proof.
+  If all retries are near their deadlines, the time of one job is long enough.
 * The processes of a pool share a machine and its code, so at most half of them pause without proof.
 * A retry stops waiting for a place on which its caller has had no job for long: the slots there may be stuck.
 """
@@ -135,9 +136,10 @@ class _Place:
         is_mild = self.run.length <= _FEW_FAILURES and 4 * self.run.quickest >= job_seconds
         return is_mild and self.worked > -inf and not (self.hangs or self.is_proven_broken)
 
-    def rested_at(self, job_seconds: float) -> float:
+    def rested_at(self, job_seconds: float, *, is_urgent: bool = False) -> float:
         """Return when its failures will have ended longer ago than they have lasted, and than a few jobs take."""
-        least = max(self.run.tried_at - self.run.since, _IDLE_JOBS * job_seconds, _MIN_IDLE)
+        idle = job_seconds if is_urgent else max(_IDLE_JOBS * job_seconds, _MIN_IDLE)
+        least = max(self.run.tried_at - self.run.since, idle)
         return inf if self.is_sound or self.hangs else self.run.tried_at + least
 
     def is_blamed(self, now: float) -> bool:
@@ -373,7 +375,9 @@ class Places(Generic[K]):
             chosen += [each for each in places.values() if each.is_trusted(now)]
             if not is_last:
                 idle = [key for key in places if not is_busy(key)]
-                chosen += self._worth_an_attempt(places, awaited, idle, waits_since, now, slots_of=slots_of)
+                chosen += self._worth_an_attempt(
+                    places, awaited, idle, waits_since, now, slots_of=slots_of, is_urgent=are_urgent
+                )
             if are_urgent:
                 chosen += [each for each in awaited.values() if each.seems_unlucky(self.job_seconds or inf)]
             if 2 * self._fails_after >= (self.job_seconds or inf):  # one place would need long for all such failures
@@ -390,12 +394,13 @@ class Places(Generic[K]):
         now: float,
         *,
         slots_of: Callable[[K], int],
+        is_urgent: bool,
     ) -> list[_Place]:
         """Return the places that are repaired, or may be, for a retry with an attempt to spare."""
         broken = {key for key, each in places.items() if each.is_proven_broken or each.blamed_at > waits_since}
         found = [key for key in broken if places[key].is_sound]
         found += [key for key in idle if key in awaited and places[key].deserves_trial(now)]
-        rested = [key for key in idle if now >= places[key].rested_at(self.job_seconds or 0.0)]
+        rested = [key for key in idle if now >= places[key].rested_at(self.job_seconds or 0.0, is_urgent=is_urgent)]
         if rested and sum(map(slots_of, rested)) > _NEGLIGIBLE_SHARE * sum(map(slots_of, places)):
             found += [key for key in rested if key in broken or key in awaited]
         return [places[key] for key in found]

@@ -438,3 +438,10 @@ def test_a_last_attempt_near_its_deadline_also_takes_a_place_with_a_late_failure
     farm.fail("c", 1, fails_after)
     farm.fail("ab", 2, 0.01)
     assert farm.places.for_retry(ALL, "ab", 2, 4, is_last=True, is_busy=bool, are_urgent=urgent) == list(places)
+
+
+@pytest.mark.parametrize(("urgent", "is_last", "places"), [(False, False, "b"), (True, True, "b"), (True, False, "ab")])
+def test_a_broken_place_gets_a_spare_attempt_sooner_if_deadlines_are_near(farm, urgent, is_last, places):
+    farm.fail_one_job("a", 0, then_succeed_on="b")
+    chosen = farm.places.for_retry("ab", "a", 1, 3, is_last=is_last, is_busy="b".__eq__, are_urgent=urgent)
+    assert chosen == list(places)
