@@ -163,10 +163,9 @@ class LeastConnections:
 
     def select(self, workers: WorkerView) -> NodeInfo:
         """Return one of ``workers.nodes``."""
-        nodes, active, random = workers.nodes, workers.active, workers.rng.random
-        if len(nodes) <= _FEW:
+        if len(workers.nodes) <= _FEW:
             return self._select_exactly(workers)
-        others = workers.loads.others
+        nodes, active, others, random = workers.nodes, workers.active, workers.loads.others, workers.rng.random
         best, fewest = nodes[0], math.inf
         for _ in range(_TRIES):
             node = nodes[int(random() * len(nodes))]
@@ -182,16 +181,15 @@ class LeastConnections:
         return best
 
     def _select_exactly(self, workers: WorkerView) -> NodeInfo:
-        nodes, active, others = workers.nodes, workers.active, workers.loads.others
-        counts = [active.get(node.id, 0) for node in nodes]
-        if others:
-            counts = [count + others.get(node.id, 0) for node, count in zip(nodes, counts, strict=True)]
-        least = min(counts)
-        ties = counts.count(least)
-        if ties == 1:
-            return nodes[counts.index(least)]
-        chosen = int(workers.rng.random() * ties)
-        return [node for node, count in zip(nodes, counts, strict=True) if count == least][chosen]
+        active, others, fewest = workers.active, workers.loads.others, math.inf
+        best: list[NodeInfo] = []
+        for node in workers.nodes:
+            count = active.get(node.id, 0) + (others.get(node.id, 0) if others else 0)
+            if count < fewest:
+                best, fewest = [node], count
+            elif count == fewest:
+                best.append(node)
+        return best[0] if len(best) == 1 else best[int(workers.rng.random() * len(best))]
 
 
 @attrs.define(eq=False)

@@ -17,6 +17,7 @@ from __future__ import annotations
 import enum
 import struct
 from collections.abc import Callable
+from math import ceil
 from typing import NamedTuple
 
 from rpcnet._core.codec.typed_arrays import LongBody, ReceivedParts, fill, own_body
@@ -149,7 +150,7 @@ def timeout_to_wire(seconds: float) -> int:
     milliseconds = seconds * 1000
     if milliseconds >= MAX_TIMEOUT_MS:
         return 0
-    return -int(-milliseconds // 1) if milliseconds > 1 else 1
+    return ceil(milliseconds) if milliseconds > 1 else 1
 
 
 class _Assembly:

@@ -406,8 +406,9 @@ class ServerSession(Session):
         is_short = size <= self._short and self._closed is None
         if is_short and not (call.own_stream or call.is_cancelled):  # as most answers
             del self._incoming[call_id]
-            load = self._sink.in_progress
-            frame = pack_head(size, RESULT, call_id, min(_MAX_LOAD, load), call.code or self._sink.code) + body
+            if (load := self._sink.in_progress) > _MAX_LOAD:  # min() is slower
+                load = _MAX_LOAD
+            frame = pack_head(size, RESULT, call_id, load, call.code or self._sink.code) + body
             parts = self._output.get(call.stream_id)
             if parts is not None:
                 parts.append(frame)
