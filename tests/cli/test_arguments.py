@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import socket
 import subprocess
 import sys
 
 import pytest
 from typer.testing import CliRunner
 
+from _ports import free_address
 from rpcnet._net.quic.engines import engine_name
 from rpcnet._version import __version__
 from rpcnet.cli import _asking
@@ -50,10 +50,7 @@ def test_a_shell_completes_commands_and_options() -> None:
 @pytest.mark.slow
 def test_an_unreachable_node_exits_with_78_and_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RPCNET_SECRET", "kh2OhM8AnJ0b7vIfVxyDzqEEJ3n5pJ5C")
-    with socket.socket(type=socket.SOCK_DGRAM) as unused:
-        unused.bind(("127.0.0.1", 0))
-        port = unused.getsockname()[1]
-    asked = CliRunner().invoke(app, ["ping", "--node", f"127.0.0.1:{port}"])
+    asked = CliRunner().invoke(app, ["ping", "--node", free_address()])
     assert (asked.exit_code, asked.stderr.count("\n")) == (78, 1)
     assert asked.stderr.startswith("UNAVAILABLE: ")
     assert asked.stderr.endswith("; use --node HOST:PORT, or start a node with 'rpcnet agent'\n")

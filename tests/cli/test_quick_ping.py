@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from _ports import free_address
 from rpcnet import Security
 from rpcnet._net.security.health_datagrams import HealthFlags, answer_health
 from rpcnet.cli._quick_ping import quick_ping
@@ -72,9 +73,7 @@ def test_json_contains_the_answer_of_the_node(node: Node, capsys: pytest.Capture
 
 
 def test_a_closed_port_is_reported_immediately(node: Node, capsys: pytest.CaptureFixture[str]) -> None:
-    with socket.socket(type=socket.SOCK_DGRAM) as unused:
-        unused.bind(("127.0.0.1", 0))
-        address = "{}:{}".format(*unused.getsockname())
+    address = free_address()
     assert quick_ping([address]) == 78
     assert capsys.readouterr().err.startswith(f"UNAVAILABLE: no process listens at {address}; ")
 

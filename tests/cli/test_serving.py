@@ -20,6 +20,7 @@ from typer.testing import CliRunner
 
 import rpcnet
 import rpcnet.testing
+from _ports import free_address
 from rpcnet.cli._lines import Output
 from rpcnet.cli._node_options import NodeOptions, Profile, _usual_bind
 from rpcnet.cli._options import split_seeds
@@ -354,9 +355,7 @@ async def test_probes_are_answered_from_before_the_services_start_until_they_hav
         async with httpx.AsyncClient(timeout=60) as kubelet:
             answers.append([(await kubelet.get(f"http://{address}/{path}")).status_code for path in paths])
 
-    with trio.socket.socket() as free:
-        await free.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = free_address()
     server, (reader, writer) = rpcnet.Server([Model()]), os.pipe()
     output = Output(as_json=True, descriptor=writer)
     async with trio.open_nursery() as nursery:

@@ -6,13 +6,13 @@ the fault of its round decides exactly how a call may end, however slow the mach
 
 import os
 import signal
-import socket
 import time
 from collections import Counter
 from random import Random
 
 import rpcnet
 import rpcnet.ext.sync
+from _ports import free_address
 
 from . import rules
 from .caller_process import CALLERS
@@ -44,9 +44,7 @@ class Node:
     """A process of ``rpcnet run`` with one worker process."""
 
     def __init__(self, soak, name, seed=None):
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-            sock.bind(("127.0.0.1", 0))
-            self.address = f"127.0.0.1:{sock.getsockname()[1]}"
+        self.address = free_address()
         self._soak = soak
         self._words = ["run", f"{__name__}:application", "--workers", "1", "--kill-after", "300", "--name", name]
         self._words += ["--bind", self.address, "--config", str(soak.settings), *(["--seed", seed] if seed else [])]

@@ -6,7 +6,6 @@ import contextlib
 import math
 import secrets
 import shutil
-import socket
 import subprocess
 from pathlib import Path
 
@@ -16,6 +15,7 @@ import trio
 import yaml
 
 import rpcnet
+from _ports import free_address
 from rpcnet.ext.prometheus import serve_metrics
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(shutil.which("prometheus") is None, reason="needs prometheus")]
@@ -42,8 +42,7 @@ def prometheus(folder, urls):
     job = {"job_name": "rpcnet", "static_configs": [{"targets": [url.split("/")[2] for url in urls]}]}
     config = {"global": {"scrape_interval": "1s"}, "scrape_configs": [job]}
     (folder / "config.yml").write_text(yaml.safe_dump(config))
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = free_address()
 
     async def evaluate(query):
         async with httpx.AsyncClient(timeout=60) as http:

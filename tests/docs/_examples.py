@@ -38,7 +38,6 @@ import os
 import re
 import secrets
 import signal
-import socket
 import subprocess
 import sys
 import types
@@ -48,6 +47,7 @@ from pathlib import Path
 import attrs
 
 from _forked import Forked, plain_commands
+from _ports import free_address
 
 __all__ = ["Example", "Player", "Section", "read_sections", "tables_of"]
 
@@ -166,8 +166,8 @@ class Player:
         self.secret = secrets.token_urlsafe(32)
         """The value of ``RPCNET_SECRET``."""
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-        self._port = f"127.0.0.1:{_free_port()}"
-        self._http = f"127.0.0.1:{_free_port(socket.SOCK_STREAM)}"
+        self._port = free_address()
+        self._http = free_address()
         text = "".join(example.text + example.output for example in section.examples)
         self._shown = next((port for port in _PORTS if port in text), _USUAL)
         self._environment = {**os.environ, "PATH": path, "RPCNET_SECRET": self.secret}
@@ -278,13 +278,6 @@ def _restore(loggers: dict[str, tuple[bool, list[logging.Handler]]]) -> None:
     """Undo the changes of examples to loggers, which other tests use too."""
     for name in _loggers():
         logging.getLogger(name).propagate, logging.getLogger(name).handlers = loggers.get(name, (True, []))
-
-
-def _free_port(kind: int = socket.SOCK_DGRAM) -> int:
-    with socket.socket(socket.AF_INET, kind) as found:
-        found.bind(("127.0.0.1", 0))
-        port: int = found.getsockname()[1]
-        return port
 
 
 def _fits(expected: str, printed: str) -> bool:

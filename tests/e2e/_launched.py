@@ -7,12 +7,11 @@ import os
 import re
 import secrets
 import signal
-import socket
 import subprocess
 import sys
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import trio
@@ -125,12 +124,3 @@ async def launched(*command: str) -> AsyncIterator[Launched]:
         process.kill()
         with trio.CancelScope(shield=True):
             await process.wait()
-
-
-def free_addresses(count: int) -> list[str]:
-    """Return loopback addresses whose UDP ports are free."""
-    with ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for _ in range(count)]
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [f"127.0.0.1:{each.getsockname()[1]}" for each in sockets]

@@ -16,11 +16,12 @@ from contextlib import asynccontextmanager
 import attrs
 import pytest
 import trio
-from _launched import PATIENCE, ROOT, free_addresses
+from _launched import PATIENCE, ROOT
 from hypothesis import given
 from hypothesis import strategies as st
 
 import rpcnet
+from _ports import free_address
 from examples.chat.history import History, Message
 from examples.chat.talk import Talk
 from rpcnet.testing import SimulatedCluster, SimulatedNode, run
@@ -264,7 +265,7 @@ async def terminal(*command: str, environment: dict[str, str]) -> AsyncIterator[
 @pytest.mark.slow
 async def test_three_terminals_exchange_messages_and_show_joins_and_leaves() -> None:
     environment = {**os.environ, "RPCNET_SECRET": secrets.token_urlsafe(32)}
-    (address,) = free_addresses(1)
+    address = free_address()
     meeting = ("--meeting", address)
     with trio.fail_after(PATIENCE):
         async with terminal("ann", *meeting, environment=environment) as ann:

@@ -10,9 +10,10 @@ from signal import SIGKILL, SIGTERM
 import attrs
 import pytest
 import trio
-from _launched import free_addresses, launched
+from _launched import launched
 
 import rpcnet
+from _ports import free_address
 from examples.coordinator_workers.director import Director, Job, Outcome
 from examples.coordinator_workers.load import PATIENCE, Load
 from examples.coordinator_workers.worker import Primes
@@ -158,7 +159,7 @@ async def test_an_invalid_job_is_rejected() -> None:
 
 @pytest.mark.release
 async def test_no_job_fails_while_real_processes_are_killed_and_restarted() -> None:
-    directors = free_addresses(2)
+    directors = [free_address(), free_address()]
     options = ("--workers", "2", "--clients", "1", "--directors", *directors)
     async with launched("examples.coordinator_workers", *options) as example:
         for name, number in (("w1", SIGKILL), ("d1", SIGKILL), ("d2", SIGTERM), ("w2", SIGTERM)):

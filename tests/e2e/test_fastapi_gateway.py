@@ -11,9 +11,10 @@ from contextlib import asynccontextmanager
 import httpx
 import pytest
 import trio
-from _launched import PATIENCE, free_addresses, launched
+from _launched import PATIENCE, launched
 
 import rpcnet
+from _ports import free_address
 from examples.fastapi_gateway.errors import http_status
 from examples.fastapi_gateway.worker import Factors, Numbers
 
@@ -36,7 +37,8 @@ async def healthy(client: httpx.AsyncClient, workers: int) -> None:
 
 @pytest.mark.slow
 async def test_requests_and_streams_continue_on_other_workers_when_one_is_killed() -> None:
-    async with launched("examples.fastapi_gateway", "--port", "0", "--seeds", *free_addresses(2)) as example:
+    seeds = free_address(), free_address()
+    async with launched("examples.fastapi_gateway", "--port", "0", "--seeds", *seeds) as example:
         address = (await example.says(SERVES))[1]
         seen: list[int] = []
         async with client_of(address) as client, trio.open_nursery() as nursery:
@@ -118,7 +120,7 @@ class Slow(Numbers):
 
 @pytest.mark.slow
 async def test_a_client_that_disconnects_cancels_the_handler_on_the_worker(monkeypatch: pytest.MonkeyPatch) -> None:
-    slow, seeds = Slow(), free_addresses(1)
+    slow, seeds = Slow(), [free_address()]
     async with launched("examples.fastapi_gateway.gateway", "--port", "0", "--seeds", *seeds) as gateway:
         monkeypatch.setenv("RPCNET_SECRET", gateway.environment["RPCNET_SECRET"])
         async with client_of((await gateway.says(SERVES))[1]) as client:

@@ -9,9 +9,10 @@ from collections.abc import Awaitable, Callable
 import attrs
 import pytest
 import trio
-from _launched import free_addresses, launched
+from _launched import launched
 
 import rpcnet
+from _ports import free_address
 from examples.gpu_pool.client import render
 from examples.gpu_pool.fractal import Picture, render_row
 from examples.gpu_pool.worker import Device, Row
@@ -158,7 +159,7 @@ def test_an_excessively_large_picture_is_rejected() -> None:
 
 @pytest.mark.release
 async def test_real_processes_finish_their_pictures_although_one_is_killed() -> None:
-    (address,) = free_addresses(1)
+    address = free_address()
     async with launched("examples.gpu_pool", "--bind", address, "--orders", "1") as example:
         await example.says("picture 4 for .* is cancelled: .*")
         rows: list[tuple[str, str]] = []

@@ -4,30 +4,17 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 
 import pytest
 from _launched import launched
 
+from _ports import free_port
 from examples.hierarchy import NODES, REGIONS
-
-
-def free_ports(count: int) -> int:
-    """Return the first of this many consecutive free UDP ports."""
-    for first in range(20_000, 60_000, count):
-        try:
-            for port in range(first, first + count):
-                with socket.socket(type=socket.SOCK_DGRAM) as found:
-                    found.bind(("127.0.0.1", port))
-        except OSError:
-            continue
-        return first
-    raise AssertionError("there are no free ports")
 
 
 @pytest.mark.release
 async def test_a_call_between_regions_survives_the_death_of_a_leader() -> None:
-    port = str(free_ports(2 * len(REGIONS) * len(NODES)))
+    port = str(free_port(2 * len(REGIONS) * len(NODES)))
     async with launched("examples.hierarchy", "--port", port) as example:
         await example.says(r"\S+ leads eu")
         leader = (await example.says(r"(\S+) leads us"))[1]

@@ -17,6 +17,7 @@ from _peer import PATIENCE, Peer, config
 
 import _open_files
 import rpcnet
+from _ports import free_address
 
 pytestmark = pytest.mark.traced
 
@@ -31,9 +32,8 @@ def bind_udp(address: str) -> socket.socket:
 
 
 @pytest.fixture
-def free_address() -> str:
-    with bind_udp("127.0.0.1:0") as probe:
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+def address() -> str:
+    return free_address()
 
 
 def open_files() -> int:
@@ -103,38 +103,38 @@ class Namesake:
     ids=lambda value: re.sub(r" at 0x[0-9a-f]+", "", repr(value)),
 )
 async def test_an_invalid_setting_is_rejected_with_name_value_and_rule_and_binds_no_port(
-    settings: dict[str, Any], message: str, free_address: str
+    settings: dict[str, Any], message: str, address: str
 ) -> None:
     before = open_files()
     with trio.fail_after(PATIENCE), pytest.raises(rpcnet.ConfigError) as caught:
-        await enter(**{"bind": free_address, **settings})
+        await enter(**{"bind": address, **settings})
     assert message in str(caught.value)
     assert "a secret" not in str(caught.value)
     assert open_files() == before
-    bind_udp(free_address).close()
+    bind_udp(address).close()
 
 
 @pytest.mark.slow
-async def test_a_port_in_use_is_rejected_by_name(free_address: str) -> None:
+async def test_a_port_in_use_is_rejected_by_name(address: str) -> None:
     before = open_files()
-    with bind_udp(free_address), trio.fail_after(PATIENCE), pytest.raises(rpcnet.ConfigError) as caught:
-        await enter(bind=free_address)
-    assert str(caught.value) == f"bind address {free_address!r}: address already in use"
+    with bind_udp(address), trio.fail_after(PATIENCE), pytest.raises(rpcnet.ConfigError) as caught:
+        await enter(bind=address)
+    assert str(caught.value) == f"bind address {address!r}: address already in use"
     assert open_files() == before
 
 
 @pytest.mark.slow
-async def test_a_node_that_fails_to_join_releases_its_port(free_address: str) -> None:
+async def test_a_node_that_fails_to_join_releases_its_port(address: str) -> None:
     before = open_files()
     with trio.fail_after(PATIENCE), bind_udp("127.0.0.1:0") as silent:
         seed = f"127.0.0.1:{silent.getsockname()[1]}"
         with pytest.raises(rpcnet.JoinError) as caught:
-            await enter(bind=free_address, seeds=[seed], config=attrs.evolve(config(), join_timeout=0.3))
+            await enter(bind=address, seeds=[seed], config=attrs.evolve(config(), join_timeout=0.3))
     assert str(caught.value).startswith(f"no seed could be joined within 0.3 s: {seed}: no answer (rpcnet needs UDP")
     assert 'set a longer join_timeout or join = "background"' in str(caught.value)
     assert caught.value.answers == {seed: "no answer"}
     assert open_files() == before
-    bind_udp(free_address).close()
+    bind_udp(address).close()
 
 
 async def test_the_name_of_a_live_node_is_rejected_and_the_live_node_keeps_it() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import socket
 from collections.abc import Iterator, Sequence
 
 import attrs
@@ -14,6 +13,7 @@ from _processes import processes
 
 import rpcnet
 from _machine import needs_ipv6
+from _ports import free_address, free_port
 
 MIB = 1 << 20
 
@@ -123,12 +123,6 @@ async def test_a_small_call_is_not_blocked_by_large_ones_that_use_all_streams() 
     assert answers == [len(data)] * 150
 
 
-def free_port() -> int:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
 async def assert_that_they_call_each_other(first: rpcnet.Node, second: rpcnet.Node) -> None:
     for one, other in ((first, second), (second, first)):
         await one.registry.wait_for(2)
@@ -153,7 +147,7 @@ async def test_a_cluster_runs_on_ipv6() -> None:
 
 
 async def test_a_node_bound_to_all_addresses_is_reached_at_its_advertised_one() -> None:
-    advertised = f"127.0.0.1:{free_port()}"
+    advertised = free_address()
     with trio.fail_after(PATIENCE):
         async with (
             peer("one", advertised.replace("127.0.0.1", "0.0.0.0"), advertise=advertised) as one,
@@ -205,9 +199,7 @@ async def test_a_seed_of_another_address_family_causes_a_join_error_that_names_i
 async def test_a_node_with_an_unreachable_advertised_port_says_so_and_is_not_declared_failed(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as closed:
-        closed.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{closed.getsockname()[1]}"
+    address = free_address()
     with trio.fail_after(PATIENCE):
         async with (
             rpcnet.Node("a", config=config()) as a,

@@ -19,6 +19,7 @@ from aioquic import tls
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 import rpcnet
+from _ports import free_address
 from rpcnet._core.calls.framing import FrameKind
 from rpcnet._net.quic.endpoint import CLOSE_UNAUTHENTICATED
 from rpcnet._net.rpc.session import CLOSE_NORMAL
@@ -236,7 +237,7 @@ async def test_an_impostor_at_the_address_of_a_node_is_not_called(impostor: rpcn
     counter = Counter()
     with trio.fail_after(PATIENCE):
         async with node("client") as client:
-            async with node("server", client.address, services=[Counter()]) as server:
+            async with node("server", client.address, bind=free_address(), services=[Counter()]) as server:
                 await client.registry.wait_for(2)
                 address = server.address
                 server._kill()

@@ -17,6 +17,7 @@ import rpcnet
 from _machine import LOOPBACKS, needs_ipv6
 from _open_files import open_files
 from _pki import GOSSIP_KEY, Authority, Files, root
+from _ports import free_address
 from rpcnet._net.environment import set_environment
 from rpcnet._net.udp.udp import RealEnvironment
 
@@ -138,7 +139,7 @@ async def test_if_only_one_address_family_answers_it_is_used(bind: str, ips: tup
 @needs_ipv6
 async def test_if_both_address_families_answer_the_first_one_is_used() -> None:
     with trio.fail_after(PATIENCE):
-        async with server("four") as four:
+        async with server("four", bind=free_address()) as four:
             port = four.address.rpartition(":")[2]
             async with server("six", bind=f"[::1]:{port}"):
                 for ips, name in ((("::1", "127.0.0.1"), "six"), (("127.0.0.1", "::1"), "four")):
@@ -262,7 +263,7 @@ async def test_calls_continue_after_a_server_process_is_killed_and_restarted(
     started: Processes,
 ) -> None:
     with trio.fail_after(PATIENCE):
-        first = started.start("first", "127.0.0.1:0", program=SERVER)
+        first = started.start("first", free_address(), program=SERVER)
         address = await first.address()
         async with rpcnet.connect(address, security=security(), config=QUICK) as connection:
             load = Load(connection.stub(Peer))
@@ -286,7 +287,7 @@ async def test_a_non_idempotent_call_is_lost_with_its_server_and_the_next_one_su
     started: Processes,
 ) -> None:
     with trio.fail_after(PATIENCE):
-        first = started.start("first", "127.0.0.1:0", program=SERVER)
+        first = started.start("first", free_address(), program=SERVER)
         address = await first.address()
         async with rpcnet.connect(address, security=security(), config=QUICK) as connection:
             stub = connection.stub(Peer)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
-import socket
 import time
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
@@ -17,6 +16,7 @@ import trio
 import rpcnet
 import rpcnet.ext.asyncio as aio
 from _asyncio_loops import in_loops, trio_steps
+from _ports import free_address
 from _stepping import run_program
 from rpcnet._net.pump import PortPump
 
@@ -240,9 +240,7 @@ async def test_a_timeout_rejects_misuse() -> None:
 
 @in_loops("asyncio", "uvloop")
 async def test_a_node_still_reads_its_port_after_a_datagram_to_a_closed_port() -> None:
-    with socket.socket(type=socket.SOCK_DGRAM) as gone:
-        gone.bind(("127.0.0.1", 0))
-        closed = f"127.0.0.1:{gone.getsockname()[1]}"
+    closed = free_address()
     async with (
         aio.Node("a", services=[Counter()], security=SECURITY) as a,
         aio.Node("b", seeds=[closed, a.address], security=SECURITY) as b,

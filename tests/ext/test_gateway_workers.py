@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from test_gateway import BYTES, Connection, client_of, error_of, in_asyncio, node_of, site, until
 
 import rpcnet
+from _ports import free_address
 from _stepping import PATIENCE
 from rpcnet.ext.gateway import Gateway, GatewayLimits, _waiting
 from rpcnet.ext.prometheus import GatewayExporter
@@ -134,9 +134,7 @@ def test_the_manual_lists_every_metric():
 @slow
 @posix
 def test_the_command_shows_demand_for_a_pool_of_zero_nodes_which_are_its_only_seeds():
-    with socket.socket(type=socket.SOCK_DGRAM) as probe:
-        probe.bind(("127.0.0.1", 0))
-        seed = f"127.0.0.1:{probe.getsockname()[1]}"
+    seed = free_address()
     options = ("--bind=127.0.0.1:0", "--metrics=127.0.0.1:0", f"--wait-for-worker={PATIENCE}", f"--timeout={PATIENCE}")
     with started("gateway", "--expose=Store", "--seed", seed, *options, stderr=subprocess.STDOUT) as (process, line):
         metrics, url = line.removeprefix("metrics at ").strip(), process.stdout.readline().split()[0]

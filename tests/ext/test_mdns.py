@@ -8,17 +8,12 @@ import socket
 import pytest
 
 import rpcnet
+from _ports import free_address
 from rpcnet._net.addresses import _interface
 from rpcnet.ext import mdns
 from rpcnet.ext.mdns import LocalNetwork, _addresses_of
 
 LOOPBACK = ["127.0.0.1"]
-
-
-def free_address() -> str:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as found:
-        found.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{found.getsockname()[1]}"
 
 
 @pytest.mark.slow

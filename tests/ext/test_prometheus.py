@@ -15,6 +15,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 import rpcnet
+from _ports import free_address
 from rpcnet._simulator.net.memory_threads import run_plain
 from rpcnet._util.threads import set_thread_runner
 from rpcnet.ext.prometheus import ClientCalls, Exporter, serve_metrics
@@ -149,7 +150,7 @@ async def test_the_endpoint_serves_only_the_metrics_of_a_server() -> None:
 async def test_the_endpoint_releases_its_port_and_reports_one_in_use() -> None:
     async def use(server: rpcnet.Server, nursery: trio.Nursery) -> None:
         async with trio.open_nursery() as inner:
-            url = await inner.start(serve_metrics, server, "127.0.0.1:0")
+            url = await inner.start(serve_metrics, server, free_address())
             address = url.removeprefix("http://").removesuffix("/metrics")
             with pytest.raises(rpcnet.ConfigError, match=rf"bind = '{address}': Address already in use"):
                 await serve_metrics(server, address)

@@ -6,7 +6,6 @@ import json
 import os
 import secrets
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -20,6 +19,7 @@ import trio
 from typer.testing import CliRunner
 
 import rpcnet
+from _ports import free_address
 from rpcnet._core.keys.keyring import GossipKey
 from rpcnet.cli.app import app
 
@@ -70,13 +70,6 @@ class Shop:
         raise NotImplementedError
 
 
-def free_port() -> int:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as found:
-        found.bind(("127.0.0.1", 0))
-        port: int = found.getsockname()[1]
-        return port
-
-
 @attrs.define(eq=False)
 class Site:
     """A cluster of processes with fixed addresses and the same seeds."""
@@ -93,7 +86,7 @@ class Site:
     async def start(self, *names: str) -> None:
         """Start nodes together, and wait until each has joined."""
         for name in names:
-            self.addresses.setdefault(name, f"127.0.0.1:{free_port()}")
+            self.addresses.setdefault(name, free_address())
         seeds = "".join(f"{address}\n" for address in self.addresses.values())
         await trio.Path(self.directory / "seeds").write_text(seeds, encoding="utf-8")
         for name in names:

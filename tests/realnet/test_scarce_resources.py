@@ -21,6 +21,7 @@ from _member_group import Member
 from _stage import PATIENCE, Stage, member_processes, stage
 
 import rpcnet
+from _ports import free_port
 from rpcnet._net.environment import set_environment
 from rpcnet._net.seeds.snapshot_file import decode_snapshot
 from rpcnet._net.udp.udp import RealEnvironment
@@ -229,7 +230,7 @@ async def test_a_port_in_use_ends_a_command_with_exit_code_1_and_the_address(com
 async def test_a_port_can_be_bound_immediately_after_its_release() -> None:
     with trio.fail_after(PATIENCE):
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
-            taken.bind(("127.0.0.1", 0))
+            taken.bind(("127.0.0.1", free_port()))
             address = f"127.0.0.1:{taken.getsockname()[1]}"
             security = rpcnet.Security.shared_secret(SECRET)
             for make in (

@@ -24,6 +24,7 @@ import trio
 from _shop import PATIENCE, Shop, SoldOut, node, server
 
 import rpcnet
+from _ports import free_port
 from rpcnet.ext import sync
 
 tenant = contextvars.ContextVar("tenant", default="")
@@ -80,7 +81,7 @@ def client_threads():
 @contextmanager
 def silent_address():
     with socket.socket(type=socket.SOCK_DGRAM) as silent:
-        silent.bind(("127.0.0.1", 0))
+        silent.bind(("127.0.0.1", free_port()))
         yield f"127.0.0.1:{silent.getsockname()[1]}"
 
 

@@ -15,6 +15,7 @@ from _quic_engines import pytest_generate_tests, quic_engine  # noqa: F401
 
 import rpcnet
 from _machine import LOOPBACKS
+from _ports import free_port
 from rpcnet._core.calls.bodies import Hello
 from rpcnet._net.addresses import Address, format_address, from_socket, parse_address, to_socket
 from rpcnet._net.endpoint import Endpoint
@@ -136,8 +137,7 @@ async def test_calls_go_on_while_others_send_to_their_connection(bind: str) -> N
 
 @addresses
 async def test_a_port_without_a_listener_is_reported(bind: str) -> None:
-    with peer(bind) as sock:
-        closed = format_address(from_socket(sock.getsockname()))
+    closed = bind.replace(":0", f":{free_port()}")
     async with opened(bind) as a, trio.open_nursery() as nursery:
         nursery.start_soon(a.endpoint.connect, closed)
         got = await a.endpoint.membership.receive()

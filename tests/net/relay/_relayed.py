@@ -62,8 +62,8 @@ def udp_socket():
     return trio.socket.socket(type=socket.SOCK_DGRAM)
 
 
-async def bound(port):
-    await port.bind(("127.0.0.1", 0))
+async def bound(port, number=0):
+    await port.bind(("127.0.0.1", number))
     return f"127.0.0.1:{port.getsockname()[1]}".encode()
 
 

@@ -33,6 +33,7 @@ from _relayed import (
 import rpcnet
 import rpcnet.testing
 from _machine import needs_ipv6
+from _ports import free_port
 from rpcnet._net.addresses import parse_address
 from rpcnet._net.relay import marks, members, server
 from rpcnet._net.relay import port as port_module
@@ -69,9 +70,7 @@ async def test_a_connection_is_with_the_named_member():
 
 @pytest.mark.parametrize(("ip", "host"), [("127.0.0.1", "localhost"), pytest.param("::1", "[::1]", marks=needs_ipv6)])
 async def test_members_may_advertise_names_and_ipv6_addresses(ip, host):
-    with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_DGRAM) as free:
-        free.bind((ip, 0))
-        port = free.getsockname()[1]
+    port = free_port()
     bind = f"{host if ':' in ip else ip}:{port}"
     async with (
         node("a", bind=bind, advertise=f"{host}:{port}") as a,
@@ -364,7 +363,7 @@ async def test_clients_of_a_relay_on_the_machine_of_a_node_are_not_local_adminis
 @pytest.mark.skipif(sys.platform != "linux", reason="needs abstract Unix sockets")
 async def test_a_caller_whose_port_is_closed_may_have_been_relayed():
     with udp_socket() as port:
-        address = (await bound(port)).decode()
+        address = (await bound(port, free_port())).decode()
         assert not marks.may_be_relayed(address)
     assert marks.may_be_relayed(address)
 
