@@ -195,7 +195,7 @@ class Stage:
         latest = max([since[session] for session in slow], default=now)
         unproved = [session for session in idle if not session.path.passes(latest)]
         for session in unproved[:_MAX_PROBES]:
-            if since or (self.farm.request_bytes > _SHORT_BYTES and session.path.usual == math.inf):
+            if since or (self.farm.request_bytes > _SHORT_BYTES and session.path.usual.seconds == math.inf):
                 found[session].probe()
         is_clear = idle and not unproved and all(each.path.late_at < now - _SUSPECTED_FOR for each in idle)
         return slow if is_clear else set()

@@ -148,7 +148,8 @@ class SlotKeeper:
             if binding is Binding.GRANTED:
                 handler.slots.scheduler.on_started(call.number)
             elif binding is Binding.LOOSE:
-                handler.slots.scheduler.settle(cast(ServerSession, call.session), call.number)
+                session = cast(ServerSession, call.session)
+                handler.slots.scheduler.settle(session, call.number, is_tentative=call.is_tentative)
             self._watch(handler.slots)
 
     def give_back(self, call: IncomingCall) -> None:

@@ -16,6 +16,8 @@ The rules of this file:
 * A job that has come early would be lost with its node. So unless it is idempotent, it is *tentative*: when it has a
   slot, the node asks its caller, and until that has confirmed it, the caller knows that it has never run. A
   caller of 0.5 or earlier cannot confirm, so only its idempotent jobs come early.
+* A tentative call may overtake one that was offered a free slot. It takes neither that offer nor that slot, because the
+  other call would then wait here, and be lost with the node.
 * A method may have fewer slots than those that it shares. Its calls beyond that keep no other method waiting.
 """
 
@@ -33,7 +35,7 @@ import attrs
 from rpcnet._core.calls.durations import Durations
 
 from .messages import MAX_OFFERS, REFRESH_INTERVAL, Demand, Offer
-from .transfers import Arrivals, Sent, Throughput, early_offers, is_worth_hiding
+from .transfers import Arrivals, Distance, Sent, Throughput, early_offers, is_worth_hiding
 
 OFFER_TIMEOUT = 1.0
 """Seconds for which an offer holds a slot, in addition to four round trips."""
@@ -71,6 +73,7 @@ class Caller(Protocol):
     """The latest large result of each method."""
     arrivals: dict[int, Arrivals]
     """By method; empty if the caller measures its uploads itself."""
+    distance: Distance
 
 
 C = TypeVar("C")
@@ -165,6 +168,14 @@ class _Waiter(Generic[P]):
         arrivals = self.caller.arrivals.get(self.method)
         return arrivals.seconds if arrivals is not None and self.is_idempotent else 0.0
 
+    def pop_offer(self, *, is_tentative: bool = False) -> _Reservation | None:
+        """Remove the oldest offer that fits. Early ones are kept for tentative calls, which use no others."""
+        for index, offer in enumerate(self.offers):
+            if self.is_idempotent or offer.is_early == is_tentative:
+                del self.offers[index]
+                return offer
+        return self.offers.popleft() if self.offers and not is_tentative else None
+
 
 @attrs.frozen
 class Actions(Generic[C, P]):
@@ -220,7 +231,7 @@ class SlotScheduler(Generic[C, P]):
         if method in caller.arrivals:
             caller.arrivals[method].fade()
         if offer is not None and offer.binds:
-            return self.on_bound_call(call, method, capacity)
+            return self._on_promised(call, method, capacity)
         if offer is None and (
             self._turns or capacity.spare(method, *self._promised) + self._prefetch(caller, method, capacity, now) <= 0
         ):
@@ -235,12 +246,12 @@ class SlotScheduler(Generic[C, P]):
         if waiter.demand.upload is None:
             caller.arrivals.setdefault(method, Arrivals()).record(offer.made_at, now)
         if offer.binds:
-            return self.on_bound_call(call, method, capacity)
+            return self._on_promised(call, method, capacity)
         return self._on_prefetched(call, method, capacity, now + self._patience(method, now - offer.made_at))
 
     def on_tentative_call(self, call: C, caller: P, method: int, now: float) -> Verdict:
         """Hold a call that may only start when its caller has confirmed it."""
-        offer = self.settle(caller, method)
+        offer = self.settle(caller, method, is_tentative=True)
         patience = self._patience(method, 0.0 if offer is None else now - offer.made_at)
         return self._hold(call, _Held(method, now + patience, _Consent.NEEDED))
 
@@ -254,6 +265,11 @@ class SlotScheduler(Generic[C, P]):
     def _patience(self, method: int, upload: float) -> float:
         """Return for how long a call that was sent early waits for its slot."""
         return OFFER_TIMEOUT + (self.durations[method].mean or 0.0) + 2 * upload
+
+    def _on_promised(self, call: C, method: int, capacity: Capacity) -> Verdict:
+        if capacity.spare(method, self._starting, is_bound=True) > 0:
+            return Verdict.START
+        return self._hold(call, _Held(method))
 
     def _on_prefetched(self, call: C, method: int, capacity: Capacity, returns_at: float) -> Verdict:
         if not self._held[method] and capacity.spare(method, self._starting, self._held) > 0:
@@ -277,13 +293,14 @@ class SlotScheduler(Generic[C, P]):
         (self._starting if held.consent is _Consent.REQUESTED else self._held)[held.method] -= 1
         return held
 
-    def settle(self, caller: P, method: int) -> _Reservation | None:
-        """Use up the oldest offer to a caller, if there is one, because its call has arrived."""
+    def settle(self, caller: P, method: int, *, is_tentative: bool = False) -> _Reservation | None:
+        """Use up an offer to a caller, if there is one, because its call has arrived."""
         waiter = self._waiters.get((caller, method))
         if waiter is None:
             return None
-        offer = waiter.offers[0] if waiter.offers else None
-        self._take_back(waiter, 1)
+        offer = waiter.pop_offer(is_tentative=is_tentative)
+        self._offered[method] -= offer is not None
+        self._update_turn(waiter)
         return offer
 
     def on_overtaken(self, method: int, capacity: Capacity | None = None) -> None:
@@ -305,6 +322,8 @@ class SlotScheduler(Generic[C, P]):
     def on_demand(self, caller: P, method: int, demand: Demand, now: float, *, is_idempotent: bool = False) -> None:
         """Record what a caller wants."""
         waiter = self._waiters.setdefault((caller, method), _Waiter(caller, method, Demand(0), now, now, is_idempotent))
+        if demand.wanted:
+            caller.distance.record(caller.round_trip, now)
         if demand.wanted and not waiter.demand.wanted:
             self._unanswered[waiter] = 0
         waiter.demand, waiter.heard_at = demand, now
@@ -326,8 +345,11 @@ class SlotScheduler(Generic[C, P]):
 
     def _take_back(self, waiter: _Waiter[P], count: int) -> None:
         for _ in range(min(count, len(waiter.offers))):
-            waiter.offers.popleft()
+            waiter.pop_offer()
             self._offered[waiter.method] -= 1
+        self._update_turn(waiter)
+
+    def _update_turn(self, waiter: _Waiter[P]) -> None:
         if len(waiter.offers) < waiter.demand.wanted:
             self._turns[waiter] = None
             return
@@ -381,12 +403,17 @@ class SlotScheduler(Generic[C, P]):
         blocked: dict[int, int] = {}
         for call, held in self.held.items():
             if held.method not in blocked and held.consent is not _Consent.REQUESTED:
-                if capacity.spare(held.method, self._starting, is_bound=not held.is_loose) > 0:
+                has_slot = capacity.spare(held.method, self._starting, is_bound=not held.is_loose) > 0
+                if has_slot and (held.consent is _Consent.GIVEN or self._has_unoffered_slot(held.method, capacity)):
                     return call
                 blocked[held.method] = self._held[held.method]
                 if capacity.of_method is None or sum(blocked.values()) == len(self.held):
                     break
         return None
+
+    def _has_unoffered_slot(self, method: int, capacity: Capacity) -> bool:
+        offered = Counter([each.method for each in self._waiters.values() for offer in each.offers if offer.binds])
+        return capacity.spare(method, self._starting, offered) > 0
 
     def _make_offer(self, capacity: Capacity, now: float, *, has_ended: bool) -> _Waiter[P] | None:
         """Reserve room for the next waiter that can use some, and return it."""
@@ -447,6 +474,8 @@ class SlotScheduler(Generic[C, P]):
         """Return how many calls may wait here, so that no slot is idle while an offer travels."""
         horizon, cost = _horizon(caller), self.durations[method].usual
         if cost is None or max(cost, now - self._ended_at) >= _SHORT * horizon:
+            return 0
+        if cost >= 2 * _SHORT * max(caller.distance.seconds, _DISTANT):  # it only seems short after a stall
             return 0
         work = capacity.slots_of(method) * horizon
         if cost / 2 < work < cost and caller.round_trip > _DISTANT:  # the slot would be idle for a fifth of the time

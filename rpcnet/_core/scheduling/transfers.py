@@ -168,14 +168,29 @@ def early_offers(upload: float, slots: int, cost: float, since_end: float) -> in
 
 
 @attrs.define(eq=False)
+class Distance:
+    """The round trip of a connection without queues and stalls."""
+
+    seconds: float = math.inf
+    _seen_at: float = -math.inf
+
+    def record(self, round_trip: float, now: float) -> bool:
+        """Return whether a round trip is as short as usual. If none has been for long, the route has changed."""
+        if now > self._seen_at + _ROUTE_LIFETIME:
+            self.seconds = round_trip
+        if round_trip >= 1.25 * self.seconds + _JITTER:
+            return False
+        self.seconds, self._seen_at = min(self.seconds, round_trip), now
+        return True
+
+
+@attrs.define(eq=False)
 class Path:
     """How quickly a node answers the first demand for a method, which it does immediately."""
 
-    usual: float = math.inf
-    """The seconds without a queue."""
+    usual: Distance = attrs.field(factory=Distance)
     late_at: float = -math.inf
     """When an answer was last late."""
-    _usual_at: float = -math.inf
     _asked_at: dict[int, float | None] = attrs.field(factory=dict)
     """For the methods that want offers; None once the node has answered."""
     _clear_at: float = -math.inf
@@ -196,10 +211,8 @@ class Path:
             return
         self._asked_at[method] = None
         seconds = max(now - asked_at, round_trip / 2)  # the offer may answer an earlier demand
-        if now > self._usual_at + _ROUTE_LIFETIME:
-            self.usual = seconds
-        if seconds < 1.25 * self.usual + _JITTER:
-            self.usual, self._usual_at, self._late = min(self.usual, seconds), now, 0
+        if self.usual.record(seconds, now):
+            self._late = 0
             if now > self._queued_at + _RECOVERY:
                 self._clear_at = asked_at
         elif unsent <= SMALL_BYTES:  # or its own upload may be the cause
@@ -209,7 +222,7 @@ class Path:
 
     def passes(self, since: float) -> bool:
         """Return whether it has proved not to be delayed by uploads that have run since then."""
-        return self._clear_at >= since + _TRIPS_TO_FILL * self.usual + _JITTER
+        return self._clear_at >= since + _TRIPS_TO_FILL * self.usual.seconds + _JITTER
 
 
 class Link(Protocol):

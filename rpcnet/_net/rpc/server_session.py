@@ -80,7 +80,7 @@ from rpcnet._core.calls.notes import NOTE_BYTES, Note, common_notes, implied_not
 from rpcnet._core.calls.sharing import check_offsets, counted_bytes, split_references
 from rpcnet._core.codec.spliced import Spliced
 from rpcnet._core.scheduling.messages import MAX_OFFERS, Demand, Offer, decode_demand, encode_offer
-from rpcnet._core.scheduling.transfers import LARGE_RESULT_BYTES, Arrivals, Sent
+from rpcnet._core.scheduling.transfers import LARGE_RESULT_BYTES, Arrivals, Distance, Sent
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.endpoint import LinkClosed, QuicLink
 from rpcnet.config import RpcConfig
@@ -284,6 +284,7 @@ class ServerSession(Session):
         "_watermark",
         "arrivals",
         "began_early",
+        "distance",
         "is_client_draining",
         "is_two_way",
         "results",
@@ -328,6 +329,7 @@ class ServerSession(Session):
         self.results: dict[int, Sent] = {}
         """The latest large result of each of those methods."""
         self.arrivals: dict[int, Arrivals] = {}
+        self.distance: Distance = Distance()
         self._unread_offers = 0
         self._lane_limit = min(config.max_message_bytes, LONG_BYTES)
         self._watermark = config.send_watermark_bytes

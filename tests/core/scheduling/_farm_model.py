@@ -15,7 +15,7 @@ from rpcnet._core.scheduling.backlog import REVIEW_INTERVAL, Backlog, Reach, Rem
 from rpcnet._core.scheduling.job import Job as Record
 from rpcnet._core.scheduling.job import JobState
 from rpcnet._core.scheduling.slots import Capacity, SlotScheduler, Verdict
-from rpcnet._core.scheduling.transfers import Path, Throughput
+from rpcnet._core.scheduling.transfers import Distance, Path, Throughput
 from rpcnet.events import NodeInfo, NodeState
 
 
@@ -96,6 +96,7 @@ class Link:
     calls_in_flight: int = 0
     throughput: Throughput = attrs.Factory(Throughput)
     path: Path = attrs.Factory(Path)
+    distance: Distance = attrs.Factory(Distance)
     results: dict = attrs.Factory(dict)
     arrivals: dict = attrs.Factory(dict)
     bytes_to_send = staticmethod(len)
@@ -178,6 +179,9 @@ class Caller(Process):
 
     def is_at_limit(self, node):
         return self.active[node.id] >= self.limit
+
+    def slots_under_repair(self):
+        return 0
 
     def admits(self, record, node):
         return True

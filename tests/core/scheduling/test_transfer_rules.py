@@ -338,3 +338,39 @@ def test_distant_callers_do_not_overload_single_slots():
         farm.submit(farm.rng.choice(callers), 0.2, at)
     farm.run()
     assert statistics.median(job.ended_at - job.made_at for job in farm.jobs) < 0.55
+
+
+@pytest.mark.parametrize("arrives", [SlotScheduler.on_loose_call, SlotScheduler.on_large_call])
+def test_a_tentative_job_does_not_take_the_slot_of_a_job_that_it_overtakes(arrives):
+    scheduler, caller = waiting(upload=6)
+    assert offers(scheduler, FREE, 0) == 2
+    scheduler.on_tentative_call("second", caller, 0, 0.1)
+    assert scheduler.advance(FREE, 0.1).ask == []
+    assert arrives(scheduler, "first", caller, 0, FREE, 1) is Verdict.START
+    assert scheduler.advance(FREE, 11).ask == ["second"]
+
+
+def test_a_tentative_job_gets_the_slot_of_an_offer_that_is_declined():
+    scheduler, caller = waiting(upload=6)
+    offers(scheduler, FREE, 0)
+    scheduler.on_tentative_call("second", caller, 0, 0.1)
+    scheduler.on_demand(caller, 0, Demand(0, declined=1), 0.2)
+    assert scheduler.advance(FREE, 0.2).ask == ["second"]
+
+
+def test_a_tentative_job_whose_offer_has_expired_uses_no_other():
+    scheduler, caller = waiting()
+    assert offers(scheduler, FREE, 0) == 1
+    scheduler.on_tentative_call("late", caller, 0, 0.1)
+    assert scheduler.advance(FREE, 0.1).ask == []
+    assert scheduler.on_large_call("offered", caller, 0, FREE, 1) is Verdict.START
+
+
+@pytest.mark.parametrize(("slow_for", "prefetched"), [(3, 0), (40, 1)])
+def test_long_jobs_are_prefetched_on_a_new_route_but_not_after_a_stall(slow_for, prefetched):
+    scheduler, caller = waiting(cost=1)
+    for _ in range(4):
+        scheduler.record(0, 1, slow_for)
+    caller.round_trip = 0.5
+    scheduler.on_demand(caller, 0, Demand(64), slow_for)
+    assert offers(scheduler, FULL, slow_for) == prefetched
