@@ -140,6 +140,9 @@ class _Group:
             return bool(self.avoided) and self._queue.cools_down(self, node)
         return self.need is not Need.WORKER and self.in_flight(node) >= limit.max_in_flight
 
+    def slots_under_repair(self) -> int:
+        return self._queue.broken_slots(self.target) if self.avoided else 0
+
 
 @attrs.define(eq=False)
 class _Wait:
@@ -382,6 +385,11 @@ class WaitingCalls:
         if not (group.avoided and may_wait and self.is_job(group.target)):
             return False
         return self._client.watch.places_of(group.target).cools_down(node)
+
+    def broken_slots(self, target: Target) -> int:
+        """Return the slots of the workers that keep failing the jobs of a method."""
+        nodes = self._client.watch.places_of(target).broken() if self.is_job(target) else []
+        return sum([each.slots for node in nodes if isinstance(each := self.reach(target, node), RemoteSlots)])
 
     def count_retries(self, target: Target) -> int:
         """Return how many calls of a method wait after a failed attempt."""

@@ -14,7 +14,8 @@ The rules of this file:
 * A worker of an earlier version does not say when it is full. It gets an equal share of the calls, as it used to.
 * Each backlog is reported to one node, so that the sum over all nodes counts a call once.
 * Calls that would miss their deadline are refused by the policy of a node's own queues. It gets the best recent
-  pace: one long job, or a moment in which other callers have the slots, says little about a long wait.
+  pace: one long job, or a moment in which other callers have the slots, says little about a long wait. Retries also count
+  on the slots of broken workers, since refusing one loses a job that a repair would have saved.
 """
 
 from __future__ import annotations
@@ -67,6 +68,9 @@ class Workers(Protocol):
 
     def is_at_limit(self, node: NodeInfo) -> bool:
         """Return whether the client itself allows no further call there: by its limit, or during a cooldown."""
+
+    def slots_under_repair(self) -> int:
+        """Return the slots of broken workers, which the calls could still use after a repair."""
 
     def admits(self, job: Job, node: NodeInfo) -> bool:
         """Return whether the upload of a call with a deadline may begin, which it then does."""
@@ -411,7 +415,7 @@ class Backlog:
         servers = sum([min(slots.in_flight, slots.slots) for slots in self._asked])
         servers = max(servers + sum([self.workers.in_flight(node) for node, _ in self._direct.values()]), 1)
         _, servers, cost = self._best_pace.including(_Pace(servers / cost, servers, cost), now)
-        policy.assume(servers, cost, now)
+        policy.assume(servers + self.workers.slots_under_repair(), cost, now)
         late = policy.review(self._in_order(), [(0, now - cost * (n + 1) / servers) for n in range(servers)], now)
         for call, wait in late.items():
             self._wake(call, wait)

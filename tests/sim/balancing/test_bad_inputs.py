@@ -256,3 +256,10 @@ def test_a_backoff_ends_with_its_client():
 
     site = Site(1, 1)
     run(scenario, limit=10_000, allow_errors=(OSError,))
+
+
+@pytest.mark.slow
+def test_retries_are_not_refused_as_late_while_a_large_node_may_be_repaired_in_time():
+    jobs = [(10 + number * 7 % 19, True) for number in range(39)]
+    outcomes = Site(12, 1, spared=1).play(jobs, outage_at=18, outage=60, call_timeout=130)
+    assert [each for each in outcomes if isinstance(each, Exception)] == []
