@@ -14,8 +14,8 @@ The rules of this file:
 * A worker of an earlier version does not say when it is full. It gets an equal share of the calls, as it used to.
 * Each backlog is reported to one node, so that the sum over all nodes counts a call once.
 * Calls that would miss their deadline are refused by the policy of a node's own queues. It gets the best recent
-  pace: one long job, or a moment in which other callers have the slots, says little about a long wait. Retries also count
-  on the slots of broken workers, since refusing one loses a job that a repair would have saved.
+  pace: one long job, or a moment in which other callers have the slots, says little about a long wait.
+* Retries also count on the slots of broken workers, since refusing one loses a job that a repair would have saved.
 """
 
 from __future__ import annotations
