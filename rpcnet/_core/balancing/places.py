@@ -20,7 +20,7 @@ The rules of this file:
   If all retries are near their deadlines, they also take one that has worked, and has only had a few late failures.
 * A place that has failed the whole batch gets no new job to prove its repair. So when it has long been idle, it gets a
   retry. That costs an attempt, so the time doubles, and it is not risked for a small share of the slots.
-  If long jobs in the other places prevent a proof until then, many quick failures count as proof.
+  If a long job in some place may have delayed a proof until then, many quick failures count as proof.
   If all retries are near their deadlines, the time of one job is long enough.
 * The processes of a pool share a machine and its code, so at most half of them pause without proof.
 * A retry stops waiting for a place on which its caller has had no job for long: the slots there may be stuck.
@@ -32,25 +32,24 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from math import inf
 from typing import Generic, NamedTuple, TypeVar
 
-import attrs
-
 from rpcnet._core.calls.durations import Durations
 from rpcnet._util.bounded_dict import BoundedDict
 
 from .ejections import MAX_PAUSE
+from .place_record import BAD_INPUTS_FOR_TRUST, FEW_FAILURES, PROOF_LIFETIME, FailureRun, PlaceRecord, safest
 
 K = TypeVar("K", bound=Hashable)
 _JITTER = 0.05
 """Seconds that the network and the event loops may add to a failure. Shorter pauses are skipped."""
 _PAUSE_PER_JOB = 0.2
 """The first pause is at least this share of a job, or of a second. That costs little, and saves several trials."""
-_FORGET_AFTER, _PROOF_LIFETIME = 3 * MAX_PAUSE, 600.0
+_FORGET_AFTER = 3 * MAX_PAUSE
 _PATIENCE_IN_JOBS, _MIN_PATIENCE, _UNKNOWN_PATIENCE, _HUNG_PATIENCE = 10, 60.0, 600.0, 2.0
 _POOL_PATIENCE_IN_JOBS, _MIN_POOL_PATIENCE = 3, 3.0
-_IDLE_JOBS, _MIN_IDLE, _NEGLIGIBLE_SHARE = 3, 5.0, 1 / 6
+_NEGLIGIBLE_SHARE = 1 / 6
 _STEADY_WEIGHT = 10
 """No later job moves the average by more than a tenth of its difference, so that pauses and patience are steady."""
-_FAR_MORE, _BAD_INPUTS_FOR_TRUST, _FEW_FAILURES = 6, 3, 4
+_FAR_MORE = 6
 _MAX_PLACES = 4096
 
 
@@ -59,94 +58,6 @@ class Failure(NamedTuple, Generic[K]):
 
     place: K
     begun: float
-
-
-@attrs.define(eq=False)
-class _Run:
-    """The failures of a place since its latest success."""
-
-    since: float
-    """The start of the first one."""
-    tried_at: float = -inf
-    """The end of the latest one, apart from retries that seem to be bad inputs."""
-    length: int = 0
-    allowed: int = 1
-    """The length up to which it costs no pause."""
-    doubted: int = 0
-    """The length at which it has last caused extra trials elsewhere."""
-    hangs: bool = False
-    """Whether the latest one was a timeout."""
-    fails_after: float = 0.0
-    quickest: float = inf
-    """The fewest seconds that one of them has taken."""
-    pause: float = 0.0
-    resumes_at: float = -inf
-    excused: int = 0
-    """Its length when another place has last recovered from a similar run."""
-    lacks_proof: bool = False
-    """Whether its jobs are repeated, and none has succeeded elsewhere since the latest bad input."""
-
-
-@attrs.define(eq=False)
-class _Place:
-    succeeded: float = -inf
-    """The start of its latest job that has succeeded."""
-    lasting: float = -inf
-    """The start of its latest running job that has outlasted failures."""
-    hopeful: float = -inf
-    """The same without allowing for jitter, during which hundreds of jobs can fail."""
-    ended_at: float = -inf
-    """When its latest job has ended."""
-    run: _Run = attrs.Factory(lambda: _Run(-inf))
-    blamed_at: float = -inf
-    """When a job that had failed here has last succeeded elsewhere."""
-    bad_inputs: int = 0
-    """How many have failed elsewhere too."""
-
-    @property
-    def worked(self) -> float:
-        return max(self.succeeded, self.lasting)
-
-    @property
-    def is_sound(self) -> bool:
-        return self.worked >= self.run.since
-
-    @property
-    def hangs(self) -> bool:
-        return self.run.hangs and not self.is_sound
-
-    @property
-    def standing(self) -> float:
-        """The start of its latest job that has not failed; infinity if it is sound."""
-        return inf if self.is_sound else max(self.hopeful, self.worked)
-
-    @property
-    def is_proven_broken(self) -> bool:
-        return self.blamed_at > self.run.since
-
-    def deserves_trial(self, now: float) -> bool:
-        """Return whether it may have recovered like another, or may only have had bad inputs and its pause is over."""
-        if self.run.excused == self.run.length > 0:
-            return True
-        may_work = self.worked > -inf or self.run.length <= _FEW_FAILURES
-        return may_work and now >= self.run.resumes_at and not (self.hangs or self.is_proven_broken)
-
-    def seems_unlucky(self, job_seconds: float) -> bool:
-        """Return whether it has worked, and has since failed only a few jobs, none of them quickly."""
-        is_mild = self.run.length <= _FEW_FAILURES and 4 * self.run.quickest >= job_seconds
-        return is_mild and self.worked > -inf and not (self.hangs or self.is_proven_broken)
-
-    def rested_at(self, job_seconds: float, *, is_urgent: bool = False) -> float:
-        """Return when its failures will have ended longer ago than they have lasted, and than a few jobs take."""
-        idle = job_seconds if is_urgent else max(_IDLE_JOBS * job_seconds, _MIN_IDLE)
-        least = max(self.run.tried_at - self.run.since, idle)
-        return inf if self.is_sound or self.hangs else self.run.tried_at + least
-
-    def is_blamed(self, now: float) -> bool:
-        return now < self.blamed_at + _PROOF_LIFETIME
-
-    def is_trusted(self, now: float) -> bool:
-        return self.is_sound and self.bad_inputs >= _BAD_INPUTS_FOR_TRUST and not self.is_blamed(now)
 
 
 class Places(Generic[K]):
@@ -158,9 +69,9 @@ class Places(Generic[K]):
 
     def __init__(self, *, share_one_machine: bool = False) -> None:
         self._share_one_machine = share_one_machine
-        self._places: BoundedDict[K, _Place] = BoundedDict(_MAX_PLACES)
+        self._places: BoundedDict[K, PlaceRecord] = BoundedDict(_MAX_PLACES)
         self._fails_after, self._helped_at = 0.0, -inf
-        self.failing: dict[K, _Place] = {}
+        self.failing: dict[K, PlaceRecord] = {}
         """The places that have failed recently. Without any, no review is needed."""
         self.paused: dict[K, int] = {}
         """The places that only get trials, and how many they may get now."""
@@ -171,10 +82,10 @@ class Places(Generic[K]):
         """The moving average of the jobs that have succeeded."""
         return self._durations.mean
 
-    def _place(self, key: K) -> _Place:
+    def _place(self, key: K) -> PlaceRecord:
         place = self._places.get(key)
         if place is None:
-            place = self._places[key] = _Place()
+            place = self._places[key] = PlaceRecord()
         return place
 
     # --- outcomes
@@ -204,7 +115,7 @@ class Places(Generic[K]):
             self._place(failure.place).bad_inputs += 1
             self._demand_proof(failure)  # again, since an older one may have come from an error that has passed
         if place.is_sound:
-            place.run = _Run(begun)
+            place.run = FailureRun(begun)
         run = place.run
         run.length, run.quickest = run.length + 1, min(run.quickest, now - begun)
         got_further = earlier and now - begun > max(2 * run.quickest + _JITTER, (self.job_seconds or 0.0) / 2)
@@ -262,12 +173,12 @@ class Places(Generic[K]):
         return min(due, self._presume_outage(keys, now))
 
     def _presume_outage(self, keys: Collection[K], now: float) -> float:
-        """Blame places with many quick failures if long jobs prevent any proof; return when that may next be due."""
+        """Blame places with many quick failures if a long job may delay a proof; return when that may next be due."""
         due, usual = inf, self.job_seconds
         for place in () if self._share_one_machine else self.failing.values():
             run = place.run
-            is_suspect = run.lacks_proof and run.length > 2 * _FEW_FAILURES and 2 * run.fails_after < (usual or inf)
-            if not is_suspect or place.is_proven_broken or place.bad_inputs >= _BAD_INPUTS_FOR_TRUST:
+            is_suspect = run.lacks_proof and run.length > 2 * FEW_FAILURES and 2 * run.fails_after < (usual or inf)
+            if not is_suspect or place.is_proven_broken or place.bad_inputs >= BAD_INPUTS_FOR_TRUST:
                 continue
             if now < (rested_at := place.rested_at(usual or 0.0)):
                 due = min(due, rested_at)
@@ -297,12 +208,12 @@ class Places(Generic[K]):
         """Try the other places, because one has recovered from so many failures. Processes may fail as often."""
         for run in [place.run for place in self.failing.values() if not place.run.hangs]:
             run.resumes_at = min(run.resumes_at, now)
-            if length > _FEW_FAILURES and run.length <= 2 * length:
+            if length > FEW_FAILURES and run.length <= 2 * length:
                 run.excused = run.length
             if self._share_one_machine and run.length <= length:
                 run.allowed, run.pause = length, 0.0
 
-    def _doubt(self, run: _Run, now: float) -> None:
+    def _doubt(self, run: FailureRun, now: float) -> None:
         """Try the places that pause without proof and after fewer failures, whenever this run has grown by a few."""
         if run.length < run.doubted + _FAR_MORE:
             return
@@ -370,7 +281,7 @@ class Places(Generic[K]):
         }
         if not awaited or (self._share_one_machine and now >= waits_since + self.patience_in_pool(tried, now)):
             return list(places)
-        chosen = _safest(awaited.values(), [self._place(key) for key in tried])
+        chosen = safest(awaited.values(), [self._place(key) for key in tried])
         if now >= waits_since + max(self.job_seconds or 0.0, self._fails_after):
             chosen += [each for each in places.values() if each.is_trusted(now)]
             if not is_last:
@@ -387,7 +298,7 @@ class Places(Generic[K]):
 
     def _worth_an_attempt(
         self,
-        places: dict[K, _Place],
+        places: dict[K, PlaceRecord],
         awaited: Collection[K],
         idle: list[K],
         waits_since: float,
@@ -395,7 +306,7 @@ class Places(Generic[K]):
         *,
         slots_of: Callable[[K], int],
         is_urgent: bool,
-    ) -> list[_Place]:
+    ) -> list[PlaceRecord]:
         """Return the places that are repaired, or may be, for a retry with an attempt to spare."""
         broken = {key for key, each in places.items() if each.is_proven_broken or each.blamed_at > waits_since}
         found = [key for key in broken if places[key].is_sound]
@@ -435,7 +346,7 @@ class Places(Generic[K]):
         is_at_risk = len(places) == 2 and places[0].is_proven_broken and places[1].worked > -inf
         return (self.job_seconds or 0.0) if is_at_risk else 0.0
 
-    def _patience(self, place: _Place) -> float:
+    def _patience(self, place: PlaceRecord) -> float:
         if place.hangs:
             return _HUNG_PATIENCE
         return (
@@ -448,18 +359,6 @@ class Places(Generic[K]):
         That has no limit if the usual length is not known, if retries have helped, or if a place keeps failing.
         """
         keeps_failing = any(each.run.length > 1 and not each.is_sound for each in map(self._place, tried))
-        if self.job_seconds is None or keeps_failing or now < self._helped_at + _PROOF_LIFETIME:
+        if self.job_seconds is None or keeps_failing or now < self._helped_at + PROOF_LIFETIME:
             return inf
         return max(_POOL_PATIENCE_IN_JOBS * self.job_seconds, _MIN_POOL_PATIENCE)
-
-
-def _safest(places: Collection[_Place], tried: Collection[_Place]) -> list[_Place]:
-    """Return the sound places, or else those that have worked last, or have failed little."""
-    sound = [each for each in places if each.is_sound]
-    if len(tried) > 1:  # machines often break together
-        broke = max([each.run.since for each in tried])
-        proven = [each for each in sound if each.worked > -inf]
-        sound = [each for each in proven if each.worked >= broke] or proven or sound
-    ranks = {each: (not each.hangs, each.standing, each.run.length <= _FEW_FAILURES) for each in places}
-    best = max(ranks.values())
-    return sound or [each for each, rank in ranks.items() if rank == best]

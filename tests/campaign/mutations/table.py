@@ -387,7 +387,7 @@ MUTATIONS: tuple[Mutation, ...] = (
     ),
     Mutation(
         name="retry on an unsound place",
-        file="rpcnet/_core/balancing/places.py",
+        file="rpcnet/_core/balancing/place_record.py",
         text="[each for each in places if each.is_sound]",
         replacement="list(places)",
         why="broken machines use up the attempts of good jobs",
