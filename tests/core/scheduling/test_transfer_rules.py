@@ -132,6 +132,14 @@ def test_a_released_caller_gets_one_offer_at_a_time_until_its_requests_are_small
     assert sum(counts) == 19 + MANY.slots
 
 
+def test_the_slow_uploads_of_a_released_caller_leave_the_slots_to_others():
+    scheduler, caller = released_caller(is_idempotent=False)
+    assert scheduler.on_large_call("without an offer", caller, 0, MANY, 1) is None
+    assert offers(scheduler, MANY, 1) == 1
+    scheduler.on_demand(Link(None, None, 0), 0, Demand(64), 1)
+    assert offers(scheduler, MANY, 1) == 7
+
+
 def test_a_transfer_is_measured_without_the_idle_time_around_it():
     link = Throughput()
     link.update(5 * MB, 0, 10)
@@ -161,6 +169,15 @@ def test_while_results_queue_jobs_are_taken_at_the_pace_of_the_link():
         caller.throughput.update(now * MB // 2, 4 * MB - now * MB // 2, now)
         counts.append(offers(scheduler, MANY, now))
     assert counts == [0] * 5 + [1, 0, 7]
+    assert not offers(scheduler, MANY, 9)
+
+
+def test_results_on_a_fast_link_hold_nothing_back():
+    scheduler, caller = waiting(cost=0.5)
+    caller.throughput.update(0, 0, 0)
+    caller.results[0] = caller.throughput.add(8 * MB, 0)
+    caller.throughput.update(8 * MB, 0, 0.05)
+    assert offers(scheduler, MANY, 0.05) == 8
 
 
 def test_results_on_a_link_that_has_not_been_measured_hold_nothing_back():
