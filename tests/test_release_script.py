@@ -177,6 +177,8 @@ def opened():
         ("rpcnet/_hosts/keeper/main.py", "extras executor ssh lowest_jobs newest_jobs"),
         ("rpcnet/_core/membership/swim.py", "extras cluster net"),
         ("rpcnet/_dashboard/server.py", "extras dashboard"),
+        ("tests/large/test_large_streams.py", "large"),
+        ("tests/net/quic/test_quic.py", "aioquic cluster"),
     ],
 )
 def test_a_change_opens_only_the_steps_of_its_area(opened, changed, steps):
@@ -184,9 +186,10 @@ def test_a_change_opens_only_the_steps_of_its_area(opened, changed, steps):
     assert opened[changed] == set(steps.split())
 
 
-def test_a_new_version_opens_every_step(opened):
+@pytest.mark.parametrize("changed", ["rpcnet/_version.py", "tests/conftest.py"])
+def test_a_new_version_or_a_shared_fixture_opens_every_step(opened, changed):
     steps = re.findall(r"^step_(\w+)\(\)", (ROOT / ".ci/release").read_text("utf-8"), re.MULTILINE)
-    assert opened["rpcnet/_version.py"] == set(steps)
+    assert opened[changed] == set(steps)
 
 
 def test_all_code_and_every_test_that_ci_leaves_out_opens_a_step(opened):

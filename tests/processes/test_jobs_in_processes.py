@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 from _job_app import Desk, Lab
-from _pools import PATIENCE, command, config, connected, gil_held, needs_workers, pids, serving, sign, until
+from _pools import PATIENCE, command, config, connected, gil_held, needs_workers, pids, serving, sign, states, until
 from _worker_apps import folder
 
 import rpcnet
@@ -114,6 +114,31 @@ async def test_a_retry_waits_for_an_untried_process_without_a_slot_and_not_for_a
             assert node.statistics().waiting_calls["Lab"] == 1
             holding.cancel_scope.cancel()
         (folder() / "go").touch()
+
+
+async def test_only_a_second_crash_keeps_a_job_from_the_successor():
+    async def kill_its_process():
+        await sign("1001")
+        (folder() / "1001").unlink()
+        [victim] = set(pids(node)) - {other}
+        os.kill(victim, signal.SIGKILL)
+        await until(lambda: victim not in pids(node) and states(node) == ["ready"] * 2)
+
+    async def free_the_other():
+        await until_waiting(node, 1)
+        (folder() / "go").touch()
+
+    async with lab(2) as (node, _), trio.open_nursery() as nursery:
+        nursery.start_soon(node.stub(Lab).hold, "a")
+        await sign("a")
+        [other] = [each.pid for each in node.statistics().processes if each.calls]
+        for _ in range(2):
+            async with trio.open_nursery() as killing:
+                killing.start_soon(kill_its_process)
+                with pytest.raises(rpcnet.Unavailable, match="SIGKILL"):
+                    await without_retries(node).check(1001)
+        nursery.start_soon(free_the_other)
+        assert await without_retries(node).check(1001) == other
 
 
 async def test_invalid_inputs_in_a_row_idle_no_process_beside_a_long_job():

@@ -4,11 +4,14 @@ import heapq
 import math
 from collections import Counter, defaultdict
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
-from rpcnet._core.balancing.ejections import MAX_PAUSE
+from rpcnet._clients.job_places import JobPlaces
+from rpcnet._core.balancing.ejections import MAX_PAUSE, Ejection, Ejections, Reason
 from rpcnet._core.balancing.places import Failure, Places
+from rpcnet.events import NodeInfo, NodeState
 
 ALL = "abcd"
 
@@ -55,7 +58,9 @@ def pool():
     return Farm(share_one_machine=True)
 
 
-def test_the_first_failure_costs_nothing_and_pauses_then_double_until_a_success(farm):
+@pytest.mark.parametrize("kind", ["farm", "pool"])
+def test_the_first_failure_costs_nothing_and_pauses_then_double_until_a_success(kind, request):
+    farm = request.getfixturevalue(kind)
     farm.fail("a", 0)
     assert farm.usable(1) == "abcd"
     farm.fail("aaaa", now := 1)
@@ -194,6 +199,17 @@ def test_overload_ends_a_pause_and_an_idle_client_forgets_it(farm):
     assert (farm.usable(1), farm.places.paused) == ("abcd", {"a": 1})
     farm.usable(farm.due)
     assert not farm.places.paused
+
+
+def test_an_announcement_is_left_alone():
+    nodes = tuple(NodeInfo(name, name, "host:1", 1, 0, NodeState.ALIVE) for name in ALL)
+    places = JobPlaces("Farm.job", table := Ejections(1, 0.5), {})
+    places.workers = lambda: nodes
+    table.add(Ejection(nodes[0], "Farm.job", Reason.ANNOUNCED, 0, 30))
+    for now in (1, 10):  # one failure causes no pause, and the pause after two has ended by then
+        places.failed(SimpleNamespace(failures=[]), nodes[0], Reason.ERRORS, 0, 1)
+        places.review(now)
+        assert table.usable("Farm.job", nodes) == nodes[1:]
 
 
 def test_a_job_that_selects_other_nodes_ends_no_pause(farm):
