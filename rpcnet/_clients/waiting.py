@@ -56,7 +56,7 @@ from .watch import Watch
 log = logging.getLogger("rpcnet.client")
 MAX_WAITING = 1_000_000
 OUTAGE_TIMEOUT = 120.0
-_MAX_METHODS, _MAX_ASKED = 1024, 32
+_MAX_METHODS, _MAX_ASKED, _MAX_POLICIES = 1024, 32, 64
 _TIME_TO_ASK = 0.5
 """A shorter limit on waiting could end a call before the offer of an idle worker has arrived."""
 _CONCURRENCY, _SHARED = SlotKind.CONCURRENCY, SlotKind.SHARED  # looking up the member of an enum is slow
@@ -93,7 +93,8 @@ class Client(Protocol):
 class _Method:
     rule: SlotRule
     """The latest announcement of the kind for which most calls wait."""
-    policy: QueuePolicy = attrs.field(factory=lambda: QueuePolicy(1))
+    policies: BoundedDict[_Key, QueuePolicy] = attrs.field(factory=lambda: BoundedDict(_MAX_POLICIES))
+    """They outlast their groups. A shared one would miss the overload of a group while another keeps running empty."""
     reached_at: float = -inf
     """When it was last known to be at work."""
     is_local: bool = False
@@ -111,7 +112,10 @@ class _Group:
         _, self.need, self.n_arguments, self.avoided, self.is_patient, self.is_nested = key
         self.in_flight, self.admits, self.wake = queue.in_flight, queue.admits, queue.wake
         self.method = queue.methods.get(target.name) if self.need is Need.SLOT else None
-        self.backlog = Backlog(self, queue.rng, None if self.method is None else self.method.policy)
+        self.policy: QueuePolicy | None = None
+        if self.method is not None:
+            self.policy = self.method.policies[key] = self.method.policies.get(key) or QueuePolicy(1)
+        self.backlog = Backlog(self, queue.rng, self.policy)
         self.timer: Expiry | None = None
         self.asked: BoundedDict[str, NodeInfo] = BoundedDict(_MAX_ASKED)
         """Workers for whose slots it has waited, by id."""
@@ -585,8 +589,8 @@ class WaitingCalls:
         del self.groups[group.key]
         if group.timer is not None:
             withdraw(group.timer)
-        if group.method is not None:
-            group.method.policy.on_empty(self._now())
+        if group.policy is not None:
+            group.policy.on_empty(self._now())
         group.usable = tuple  # frees the arguments of the first call without the garbage collector
         if not self.groups:
             self._listeners.pop(self.refresh, None)
