@@ -16,8 +16,9 @@ The rules of this file:
 * A job that has come early would be lost with its node. So unless it is idempotent, it is *tentative*: when it has a
   slot, the node asks its caller, and until that has confirmed it, the caller knows that it has never run. A
   caller of 0.5 or earlier cannot confirm, so only its idempotent jobs come early.
-* A tentative call may overtake one that was offered a free slot. It takes neither that offer nor that slot, because the
-  other call would then wait here, and be lost with the node.
+* A tentative call takes no free slot that is offered to its own caller: the call that it has overtaken would wait here,
+  and be lost with the node. It does take one that is offered to another caller, whose upload may need a minute.
+* Calls and declines do not name their offers. So after a decline or an expiry, a call may find its slot taken.
 * A method may have fewer slots than those that it shares. Its calls beyond that keep no other method waiting.
 """
 
@@ -144,6 +145,8 @@ class _Held(NamedTuple):
     method: int
     returns_at: float = math.inf
     consent: _Consent = _Consent.GIVEN
+    caller: Caller | None = None
+    """Set while its consent is needed."""
 
     @property
     def is_loose(self) -> bool:
@@ -253,7 +256,7 @@ class SlotScheduler(Generic[C, P]):
         """Hold a call that may only start when its caller has confirmed it."""
         offer = self.settle(caller, method, is_tentative=True)
         patience = self._patience(method, 0.0 if offer is None else now - offer.made_at)
-        return self._hold(call, _Held(method, now + patience, _Consent.NEEDED))
+        return self._hold(call, _Held(method, now + patience, _Consent.NEEDED, caller))
 
     def on_confirm(self, call: C) -> bool:
         """Return whether a call that its caller has confirmed has a slot. It is then like one of ``Actions.start``."""
@@ -404,16 +407,17 @@ class SlotScheduler(Generic[C, P]):
         for call, held in self.held.items():
             if held.method not in blocked and held.consent is not _Consent.REQUESTED:
                 has_slot = capacity.spare(held.method, self._starting, is_bound=not held.is_loose) > 0
-                if has_slot and (held.consent is _Consent.GIVEN or self._has_unoffered_slot(held.method, capacity)):
+                if has_slot and (held.consent is _Consent.GIVEN or self._has_unoffered_slot(held, capacity)):
                     return call
                 blocked[held.method] = self._held[held.method]
                 if capacity.of_method is None or sum(blocked.values()) == len(self.held):
                     break
         return None
 
-    def _has_unoffered_slot(self, method: int, capacity: Capacity) -> bool:
-        offered = Counter([each.method for each in self._waiters.values() for offer in each.offers if offer.binds])
-        return capacity.spare(method, self._starting, offered) > 0
+    def _has_unoffered_slot(self, held: _Held, capacity: Capacity) -> bool:
+        own = [each for each in self._waiters.values() if each.caller is held.caller]
+        offered = Counter([each.method for each in own for offer in each.offers if offer.binds])
+        return capacity.spare(held.method, self._starting, offered) > 0
 
     def _make_offer(self, capacity: Capacity, now: float, *, has_ended: bool) -> _Waiter[P] | None:
         """Reserve room for the next waiter that can use some, and return it."""

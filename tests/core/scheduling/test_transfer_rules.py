@@ -391,3 +391,10 @@ def test_long_jobs_are_prefetched_on_a_new_route_but_not_after_a_stall(slow_for,
     caller.round_trip = 0.5
     scheduler.on_demand(caller, 0, Demand(64), slow_for)
     assert offers(scheduler, FULL, slow_for) == prefetched
+
+
+def test_a_tentative_job_does_not_wait_for_the_upload_of_another_caller():
+    scheduler, _ = waiting()
+    assert offers(scheduler, FREE, 0) == 1
+    scheduler.on_tentative_call("quick", Link(None, None, 0), 0, 0.1)
+    assert scheduler.advance(FREE, 0.1).ask == ["quick"]
