@@ -98,6 +98,8 @@ INSPECTING_FILES = {
     "rpcnet/_handlers/value_collector.py": "saves the garbage collection for a value without cycles",
     "rpcnet/_util/tracebacks.py": "frees the variables behind an error",
     "rpcnet/_handlers/call_stacks.py": "shows where calls wait",
+    "rpcnet/ext/futures/_warnings/watches.py": "warns of a global that each task loads again",
+    "rpcnet/ext/futures/_script/picklers.py": "pickles a function with its closure",
     TRIO_INTERNALS: "finds the waits of Trio and trio-asyncio",
     # These choose behaviour, and released programs rely on it. Do not add to them.
     "rpcnet/_services/plain_lifetime.py": "whether the node enters a service, without `enter=`",

@@ -15,6 +15,7 @@ The rules of this file:
   if the executor is idempotent.
 * The journal of a lost chunk tells which task was running; without one, any may have. If the executor is idempotent,
   those tasks are sent one by one, and the farm retries them. So only a task that crashes fails.
+* A large function that a worker has kept is left out of further calls. A worker that lacks it returns its chunk.
 * Other threads only add tasks and cancel them. Code of the application never runs under the lock.
 """
 
@@ -39,56 +40,70 @@ from typing import NamedTuple
 import rpcnet
 from rpcnet._clients.captured import prepare_call
 from rpcnet._clients.scatter_farm import Farm
-from rpcnet._core.codec.shared_parts import expect_repeats
+from rpcnet._core.codec.shared_parts import SHARED_BYTES, expect_repeats
 from rpcnet.errors import NoWorkers, RpcNetError, StatusError
 from rpcnet.ext.sync import ClusterClient
 from rpcnet.ext.sync._calls import UnaryCall
 from rpcnet.ext.sync._clients import Method
 from rpcnet.ext.sync._jobs import NEVER, BridgedTask, Job, Mailbox
 
-from ._errors import Failure, WorkerLost
+from ._errors import Failure, WorkerLost, summary_of
 from ._groups import Group, Outcome, Task
 from ._journal import Journal
 from ._pickles import Pickle, pack, unpack
-from ._service import Stage, Tasks
+from ._script.functions import FunctionPickles, RememberedFunctions
+from ._script.kept import Kept
+from ._script.picklers import Contents
+from ._service import LOADING, Reply, Stage, Tasks
+from ._warnings.advisor import Advisor
+from ._warnings.unread import UnreadFailures
 
 log = logging.getLogger("rpcnet.client")
 _SHORT_CALL = 0.5
 """Seconds. After longer calls, a worker loses less than 1 % if its next task is not ready to be sent."""
 _LARGE_CALL = 1 << 20
 """Bytes. Such a task should travel while another one runs."""
-_MAX_WARNINGS = 100
 POLL_INTERVAL = 0.1
 """A signal that another thread receives does not end a wait of the main thread."""
 _OWN_NAMES = re.compile(r" of rpcnet\.ext\.futures\S+|; it was running ExecutorTasks\.\w+")
-_LOADING = (Stage.LOADING_INITIALIZER, Stage.LOADING_FUNCTION, Stage.LOADING_ARGUMENTS)
 
 
 class _Chunk(NamedTuple):
     group: Group
     tasks: list[Task]
+    function: FunctionPickles
     node: str | None
     """Where it must run, if some nodes cannot load it."""
     journal: Journal | None = None
 
 
+class Options(NamedTuple):
+    """What the dispatcher needs of an executor's arguments."""
+
+    workers: int
+    """How many there are at least."""
+    idempotent: bool
+    keeps_globals: bool
+    uses_files: bool
+    """Whether the workers can open files of the script, because all are on this machine."""
+    counts_calls: bool
+    """Whether a worker is replaced after a number of calls."""
+    initializer: Contents
+    """Results may name its classes, which must live as long as those can be loaded."""
+
+
 class Dispatcher:
-    """Runs groups of tasks on a client's workers, and closes the client at the end.
+    """Runs groups of tasks on the workers of a client from ``start_workers``, and closes the client at the end."""
 
-    Args:
-        cluster: from ``start_workers``.
-        workers: how many there are at least.
-        idempotent: whether a task may run twice.
-        uses_files: whether the workers can open files of the script, because all are on this machine.
-    """
-
-    def __init__(self, cluster: ClusterClient, workers: int, *, idempotent: bool, uses_files: bool) -> None:
-        self.uses_files = uses_files
-        self.workers = workers
+    def __init__(self, cluster: ClusterClient, options: Options) -> None:
+        self.uses_files, self.keeps_globals = options.uses_files, options.keeps_globals
+        self.advisor = Advisor(keeps_globals=options.keeps_globals)
+        self.remembered = RememberedFunctions()
+        self.workers = options.workers
         """The most slots that the farm has had."""
         self.broken: Callable[[], BaseException] | None = None
         """Makes the error of all further tasks."""
-        self._cluster, self._idempotent = cluster, idempotent
+        self._cluster, self._options, self._idempotent = cluster, options, options.idempotent
         self._pid = os.getpid()
         self._lock = threading.RLock()  # the garbage collector may close a map in any thread
         self._mailbox: Mailbox = SimpleQueue()
@@ -96,7 +111,9 @@ class Dispatcher:
         self._calls: dict[Job, _Chunk] = {}
         self._ended: deque[Job] = deque()
         self._methods: dict[tuple[str | None, bool], Method] = {}
-        self._warned: set[tuple[str, str]] = set()
+        self._unread = UnreadFailures()
+        self._loaded = Kept[int]()
+        """The functions that some worker has kept."""
         self._farm = Farm(self._count_workers)
         self._are_calls_short = self._is_closing = False
         self._over = threading.Event()
@@ -129,12 +146,21 @@ class Dispatcher:
         if self._is_closing:
             raise RuntimeError("cannot schedule new futures after shutdown")
 
+    def note_failure(self, group: Group, summary: str, node: str = "local", count: int = 1) -> None:
+        """Count failed tasks, in case that nobody reads their results."""
+        self._unread.add(group.failures, _machine(node), summary, count)
+
     def add(self, group: Group, tasks: list[Task]) -> None:
         """Add tasks, unless their group was cancelled.
 
         Raises:
             RuntimeError: the executor is shut down or broken.
         """
+        if self.advisor.is_memory_due(tasks[0].arguments.size * len(tasks)):
+            with self._lock:
+                waiting = [task.arguments for each in self._queue for task in each.waiting]
+                waiting += [pickled for each in self._queue for pickled in each.function.pickles]
+            self.advisor.check_memory(waiting)
         with self._lock:
             if self._is_closing or self.broken is not None:
                 self.check_open()
@@ -198,6 +224,8 @@ class Dispatcher:
             self._break(partial(BrokenExecutor, f"the executor has failed: {error!r}"))
         finally:
             try:
+                self.remembered.clear()
+                self._unread.report()
                 self._farm.close()
                 self._cluster.close()
             finally:
@@ -255,7 +283,8 @@ class Dispatcher:
             while self._queue:
                 group = self._queue[0]
                 if group.waiting and not group.is_cancelled:
-                    return _Chunk(group, group.take(self.workers), None) if self._has_room(group) else None
+                    has_room = self._has_room(group)
+                    return _Chunk(group, group.take(self.workers), group.function, None) if has_room else None
                 if group.waiting:  # the message that ends them is on its way
                     return None
                 self._queue.popleft().is_queued = False
@@ -278,7 +307,11 @@ class Dispatcher:
                 chunk = chunk._replace(node=self._node_outside(refused_by))
             job = self._call(chunk)
         except RpcNetError as error:
-            group.finish(dict.fromkeys([task.position for task in tasks], _lost(error)))
+            group.finish(self._lose(group, tasks, error))
+            return
+        except OSError as error:  # the file of a memmap cannot be read
+            self.note_failure(group, summary_of(error), count=len(tasks))
+            group.finish(dict.fromkeys([task.position for task in tasks], partial(OSError, *error.args)))
             return
         except BaseException:  # such as MemoryError; `_break` must find these tasks
             with self._lock:
@@ -290,16 +323,26 @@ class Dispatcher:
         job.bridge.submit(job)
 
     def _call(self, chunk: _Chunk) -> Job:
-        group, tasks, node, journal = chunk
+        group, tasks, function, node, journal = chunk
         bridge, remote, _ = self._method(node, is_idempotent=self._idempotent and len(tasks) == 1).bind()
-        limits = group.limits(self.workers)._replace(journal=None if journal is None else journal.address)
+        address = None if journal is None else journal.address
+        limits = group.limits(self.workers)._replace(journal=address, digest=function.digest, settings=group.settings)
         parts = pack([task.arguments for task in tasks], limits)
-        request = prepare_call(remote, (group.function_parts(in_files=self.uses_files), parts), {})
+        request = prepare_call(remote, (self._function_parts(chunk), parts), {})
         if callable(request):
             return BridgedTask(bridge, remote.name, NEVER, partial(request, None), self._mailbox)
         if group.waiting and type(request) is not bytes:
             expect_repeats(request, 1)
         return UnaryCall(bridge, remote, request, NEVER, self._mailbox)
+
+    def _function_parts(self, chunk: _Chunk) -> list[memoryview]:
+        pickles, size, digest = chunk.function
+        if self.uses_files or size < SHARED_BYTES:  # this costs less than a call that a worker returns
+            return pack(pickles)
+        is_needed = self._options.counts_calls or chunk.tasks[0].needs_function
+        if digest is not None and not is_needed and self._loaded.get(digest):
+            return []
+        return pack([each.for_sending(in_files=False) for each in pickles])
 
     def _method(self, node: str | None, *, is_idempotent: bool) -> Method:
         if (node, is_idempotent) not in self._methods:
@@ -319,31 +362,52 @@ class Dispatcher:
         group, tasks, *_ = chunk = self._calls[job]
         job.on_end = None  # it refers to the job, which holds the response
         try:
-            results, (seconds, failed, is_journal_full) = unpack(job.result())
+            results, reply = unpack(job.result())
         except RpcNetError as error:
             outcomes, rest = self._after_loss(chunk, error)
         else:
             outcomes = {task.position: result for task, result in zip(tasks, results, strict=False)}
             rest = tasks[len(results) :]
-            self._are_calls_short = seconds < _SHORT_CALL
-            if is_journal_full:  # as with `ulimit -f`; each further call might run only one task of its chunk
-                log.debug("the executor uses no files from now on, because a worker cannot write to one")
-                self.uses_files = False
-            if failed is None:
-                group.measure(seconds, results)
-            else:
-                peer = job.peer if isinstance(job, UnaryCall) else None
+            self._learn(chunk, reply, results)
+            if reply.failed is not None:
+                peer, (stage, failure) = job.peer if isinstance(job, UnaryCall) else None, reply.failed
                 task, node = tasks[len(results) - 1], "local" if peer is None else peer.name
-                if (again := self._after_failure(group, task, node, *failed)) is not None:
+                if (again := self._after_failure(group, task, node, stage, failure)) is not None:
                     rest.append(again)
                     del outcomes[task.position]
-                else:
-                    outcomes[task.position] = partial(failed[1].error, results[-1], _machine(node))
-                if failed[0] is Stage.INITIALIZING or (failed[0] is Stage.LOADING_INITIALIZER and again is None):
-                    self._break_for_initializer(failed[1], results[-1], node)
+                elif stage in (Stage.INITIALIZING, Stage.LOADING_INITIALIZER):
+                    self._break_for_initializer(failure, results[-1], node)
                     return
+                else:
+                    outcomes[task.position] = partial(failure.error, results[-1], _machine(node))
+                    self.note_failure(group, failure.summary, node)
         self._put_back(job, rest)
         group.finish(outcomes)
+
+    def _learn(self, chunk: _Chunk, reply: Reply, results: list[Pickle]) -> None:
+        """Take all that a reply tells beside its outcomes."""
+        group, function = chunk.group, chunk.function
+        if reply.failed is not None and reply.failed[0] is Stage.FINDING_FUNCTION:
+            return
+        self._are_calls_short = reply.seconds < _SHORT_CALL
+        if reply.is_journal_full:  # as with `ulimit -f`; each further call might run only one task of its chunk
+            log.debug("the executor uses no files from now on, because a worker cannot write to one")
+            self.uses_files = False
+        if reply.failed is None:
+            group.measure(reply, results)
+            if function.digest is not None:
+                self._loaded.put(function.digest, function.size, function.size)
+        copying, group.pickling_seconds = reply.copy_seconds + group.pickling_seconds, 0
+        sizes = function.size, chunk.tasks[0].arguments.size
+        self.advisor.note_costs(group.contents, sizes, copying, reply.run_seconds)
+        self.advisor.note_reports(reply.reports, self.workers)
+        self.advisor.check_files([*function.pickles, chunk.tasks[-1].arguments])
+
+    def _lose(self, group: Group, tasks: list[Task], error: RpcNetError, suspects: int = 1) -> dict[int, Outcome]:
+        outcome = _lost(error, suspects)
+        node = error.hops[0].node if isinstance(error, StatusError) and error.hops else None
+        self.note_failure(group, summary_of(outcome()), node or "a lost worker", len(tasks))
+        return dict.fromkeys([task.position for task in tasks], outcome)
 
     def _after_loss(self, chunk: _Chunk, error: RpcNetError) -> tuple[dict[int, Outcome], list[Task]]:
         """Return the outcomes of a chunk whose call has failed, and the tasks to send again."""
@@ -360,7 +424,7 @@ class Dispatcher:
                 lost, not_started = [chunk.tasks[len(results)]], chunk.tasks[len(results) + 1 :]
         if self._idempotent and len(chunk.tasks) > 1:
             return outcomes, [task._replace(is_alone=True) for task in lost] + not_started
-        return outcomes | dict.fromkeys([task.position for task in lost], _lost(error, len(lost))), not_started
+        return outcomes | self._lose(chunk.group, lost, error, len(lost)), not_started
 
     def _after_failure(self, group: Group, task: Task, node: str, stage: Stage, failure: Failure) -> Task | None:
         """Return the task to send again, if it has not run and may be loaded on another node, or without files."""
@@ -368,11 +432,12 @@ class Dispatcher:
             log.debug("the executor uses no files from now on, because a worker cannot open one: %s", failure.summary)
             self.uses_files = False
             return task
-        if stage not in _LOADING or self._node_outside(group.refused_by | task.refused_by | {node}) is None:
+        if stage is Stage.FINDING_FUNCTION:
+            return task._replace(needs_function=True)
+        if stage not in LOADING or self._node_outside(group.refused_by | task.refused_by | {node}) is None:
             return None
-        if (node, failure.summary) not in self._warned and len(self._warned) < _MAX_WARNINGS:
-            self._warned.add((node, failure.summary))
-            log.warning("%s cannot load a task, which goes to another host: %s", _machine(node), failure.summary)
+        text = "%s cannot load a task, which goes to another host: %s"
+        self.advisor.warn((node, failure.summary), text, _machine(node), failure.summary)
         if stage is Stage.LOADING_ARGUMENTS:
             return task._replace(refused_by=task.refused_by | {node})
         group.refused_by |= {node}

@@ -11,7 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ._pickles import Pickle, ResultPickler
+from ._pickles import Pickle
+from ._script.picklers import ResultPickler
+from ._warnings.remedies import explain_missing_name
 
 _OWN_FILES = str(Path(__file__).parent) + os.sep
 _MAX_TEXT = 100_000
@@ -46,8 +48,9 @@ class Failure(NamedTuple):
             error = pickled.load(copies=True)
         except Exception as cause:  # noqa: BLE001 - loading runs code of the application
             error = RuntimeError(self.summary)
-            error.add_note(f"the exception itself cannot be loaded here: {_summary(cause)}")
+            error.add_note(f"the exception itself cannot be loaded here: {summary_of(cause)}")
         cause_text = f"in process {self.pid} on {machine}:\n{_WITHOUT_SOURCE.sub(_with_source, self.traceback)}"
+        explain_missing_name(error, self.summary, cause_text)
         BaseException.__setattr__(error, "__cause__", RemoteTraceback(cause_text))  # the class may be frozen
         return error
 
@@ -64,10 +67,10 @@ def failure_of(error: BaseException, pickler: ResultPickler) -> tuple[Failure, P
     while frames is not None and frames.tb_frame.f_code.co_filename.startswith(_OWN_FILES):
         frames = frames.tb_next
     text = "".join(traceback.format_exception(type(error), error, frames)).rstrip()
-    failure = Failure(_summary(error), text[-_MAX_TEXT:], os.getpid())
+    failure = Failure(summary_of(error), text[-_MAX_TEXT:], os.getpid())
     with suppress(Exception):
         copy = (pickled := pickler.pickled(error)).load(copies=True)
-        if _summary(copy) == failure.summary:  # pickle calls the constructor with `args`, which it may not expect
+        if summary_of(copy) == failure.summary:  # pickle calls the constructor with `args`, which it may not expect
             return failure, pickled
     state = {name: value for name, value in vars(error).items() if _survives(value, pickler)}
     with suppress(Exception):
@@ -78,7 +81,8 @@ def failure_of(error: BaseException, pickler: ResultPickler) -> tuple[Failure, P
     return failure, pickler.pickled(RuntimeError(failure.summary))
 
 
-def _summary(error: BaseException) -> str:
+def summary_of(error: BaseException) -> str:
+    """Return the class and the text of an exception."""
     try:
         return f"{type(error).__qualname__}: {error}"[:_MAX_TEXT]
     except Exception:  # noqa: BLE001 - from `__str__`

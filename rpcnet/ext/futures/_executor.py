@@ -6,10 +6,11 @@ import math
 import os
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor, Future
-from types import FunctionType, TracebackType
+from types import TracebackType
 from typing import Any, ParamSpec, TypeVar
 
 from rpcnet._util.checks import is_whole_number
@@ -18,12 +19,18 @@ from rpcnet.errors import ConfigError
 from rpcnet.ext.sync import Host, start_workers
 from rpcnet.processes import MAX_WORKERS
 
-from ._dispatcher import Dispatcher
+from ._blocks import Repeats
+from ._dispatcher import Dispatcher, Options
+from ._errors import summary_of
 from ._groups import Submission, Task
 from ._interrupts import InterruptibleFuture
 from ._map import Map
-from ._pickles import TaskPickler, pack
+from ._pickles import Pickle, check_size
+from ._script.initializers import pickled_initializer
+from ._script.picklers import Contents, TaskPickler
 from ._service import Grant, Tasks
+from ._warnings.remedies import explain_pickling
+from ._warnings.unread import Failures
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -49,6 +56,8 @@ class ClusterExecutor(Executor):
         max_tasks_per_child: tasks after which a process is replaced. A chunk counts as one, so ``map`` then makes none
             unless it has a ``chunksize``.
         idempotent: whether a task may run again if its process is lost. Otherwise it fails with :class:`WorkerLost`.
+        keep_globals: whether a worker loads each function once, and keeps it with its globals, including what tasks
+            change, like a forked pool. By default, each task gets its own copy.
 
     Raises:
         ConfigError: an argument is wrong, or this is Windows. It is a ``ValueError``.
@@ -68,11 +77,21 @@ class ClusterExecutor(Executor):
         initargs: Iterable[object] = (),
         max_tasks_per_child: int | None = None,
         idempotent: bool = False,
+        keep_globals: bool = False,
     ) -> None:
         max_workers = _checked_count("max_workers", max_workers, MAX_WORKERS)
         self._max_tasks_per_child = _checked_count("max_tasks_per_child", max_tasks_per_child)
         _check_not_exiting()
-        grant = Grant(_pickled_initializer(initializer, initargs))
+        grant = _grant(initializer, initargs, contents := Contents())
+        self._latest_long_task: Callable[[], Submission | None] = lambda: None
+        options = Options(
+            workers=max_workers or 1,
+            idempotent=idempotent,
+            keeps_globals=keep_globals,
+            uses_files=hosts is None,
+            counts_calls=self._max_tasks_per_child is not None,
+            initializer=contents,
+        )
         cluster = start_workers(
             Tasks,
             workers=max_workers,
@@ -84,7 +103,7 @@ class ClusterExecutor(Executor):
             arguments={"grant": grant},
         )
         try:
-            self._dispatcher = Dispatcher(cluster, max_workers or 1, idempotent=idempotent, uses_files=hosts is None)
+            self._dispatcher = Dispatcher(cluster, options)
             self._dispatcher.start()
         except BaseException:
             cluster.close()
@@ -121,23 +140,46 @@ class ClusterExecutor(Executor):
         Raises:
             RuntimeError: the executor is shut down, or its initializer has failed.
         """
-        future = InterruptibleFuture[_R](self._dispatcher)
-        self._submit(future, fn, args, kwargs)
+        future = InterruptibleFuture[_R](self._dispatcher, failures := Failures())
+        self._submit(future, fn, args, kwargs, failures)
         return future
 
-    def _submit(self, future: Future[Any], fn: object, args: object, kwargs: object) -> Submission:
+    def _submit(
+        self, future: Future[Any], fn: object, args: object, kwargs: object, failures: Failures | None = None
+    ) -> Submission:
         self._check_open()
-        pickler = TaskPickler()
-        group = Submission(pickler, future)
+        group, begun = Submission(future), time.perf_counter()
+        group.failures = failures or Failures(is_read=True)  # joblib reads its own
         try:
-            task = Task(0, pickler.pickled((fn, args, kwargs)).captured(in_files=self._dispatcher.uses_files))
+            pickled = self._pickle(group, fn, args, kwargs)
         except Exception as error:  # noqa: BLE001 - pickling runs code of the application
             error.add_note("the function or the arguments of the task cannot be pickled")
+            explain_pickling(error, group.contents)
+            self._dispatcher.note_failure(group, summary_of(error))
             future.set_exception(error)
         else:
-            group.size = task.arguments.size
-            self._dispatcher.add(group, [task])
+            group.size, group.pickling_seconds = pickled.size, time.perf_counter() - begun
+            group.settings = self._dispatcher.advisor.check_modules(group.contents)
+            self._dispatcher.add(group, [Task(0, pickled)])
         return group
+
+    def _pickle(self, group: Submission, fn: object, args: object, kwargs: object) -> Pickle:
+        dispatcher, repeats = self._dispatcher, None
+        if (previous := self._latest_long_task()) is not None:
+            repeats, previous.repeats = previous.repeats, None
+        task = [args, kwargs] if dispatcher.keeps_globals else (fn, args, kwargs)
+        ordered = task if repeats is None else repeats.put_first(task)
+        if dispatcher.keeps_globals:
+            pickler, pickled = dispatcher.remembered.pickled(
+                fn, ordered, group.contents, in_files=dispatcher.uses_files
+            )
+            group.function, group.contents = pickler.result, pickler.contents
+            check_size(pickled.size + group.function.size)
+        else:
+            pickled = TaskPickler(group.contents, in_files=dispatcher.uses_files).captured(ordered)
+        if pickled.has_long_stream:
+            group.repeats, self._latest_long_task = Repeats(task), weakref.ref(group)
+        return pickled
 
     def map(
         self,
@@ -153,7 +195,7 @@ class ClusterExecutor(Executor):
         have not been sent.
 
         Args:
-            fn: the function. Each task gets its own copy.
+            fn: the function. Each task gets its own copy, unless the executor has ``keep_globals``.
             iterables: one for each argument. All items are taken and pickled now, unless there is a ``buffersize``.
             timeout: seconds from now after which waiting for a result raises ``TimeoutError``.
             chunksize: how many tasks a worker gets in one call. By default, as many as take about 0.15 s.
@@ -166,6 +208,7 @@ class ClusterExecutor(Executor):
         chunksize = _checked_count("chunksize", chunksize) or (1 if self._max_tasks_per_child else None)
         buffered = _checked_count("buffersize", buffersize) or math.inf
         self._check_open()
+        self._dispatcher.remembered.clear()  # a later `submit` must not go back to an earlier state
         return Map(self._dispatcher, fn, zip(*iterables, strict=False), chunksize, buffered).results(timeout, self)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002 - standard
@@ -203,14 +246,12 @@ def _checked_count(name: str, value: Any, most: float = math.inf) -> int | None:
     return int(count)
 
 
-def _pickled_initializer(initializer: object, args: Iterable[object]) -> Hidden[list[bytes]] | None:
-    if initializer is None:
-        return None
-    if not callable(initializer):
-        raise TypeError("initializer must be a callable")
-    # Functions of one pickle share their globals. Through this one, the worker finds those of the script.
-    witness = FunctionType((lambda: None).__code__, vars(sys.modules["__main__"]))
-    return Hidden(list(map(bytes, pack([TaskPickler().pickled((initializer, tuple(args), witness))]))))
+def _grant(initializer: object, args: Iterable[object], contents: Contents) -> Grant:
+    try:
+        return Grant(Hidden(pickled_initializer(initializer, args, contents)))
+    except Exception as error:
+        explain_pickling(error, contents)
+        raise
 
 
 def _check_not_exiting() -> None:

@@ -14,17 +14,25 @@ The rules of this file:
 from __future__ import annotations
 
 import ctypes
+import gc
 import mmap
 import os
 import sys
 import weakref
-from functools import cache
-from typing import NamedTuple
+from contextlib import suppress
+from functools import cache, lru_cache, partial
+from typing import Any, NamedTuple
 
-from rpcnet._net.rpc.sealed_parts import O_PATH, SealedPart, create_sealed_file, has_spare_descriptors
+from rpcnet._net.rpc.sealed_parts import O_PATH, SealedPart, create_sealed_file, has_spare_descriptors, part_behind
 
 MAX_DESCRIPTORS = 256
 """In one program, and at most a quarter of those that it may have."""
+_MAX_MAPPINGS = 16_384
+"""A task may keep its arrays forever. Linux allows a process 65,530 mappings by default."""
+_COLLECT_AFTER = 4096
+"""Mappings. Globals form cycles, so the arrays of a task may wait for the garbage collector."""
+_NO_RESERVE = 0x4000
+"""From the headers of Linux. Without it, a private mapping cannot be larger than the memory."""
 _SAMPLES = 64
 _COMPARED_BYTES = 256 << 10
 """A piece of this size stays in the processor's cache."""
@@ -37,6 +45,8 @@ class FileAddress(NamedTuple):
     descriptor: int
     identity: tuple[int, int]
     """The device and the inode. After a call is cancelled, its descriptor may belong to any other file."""
+    span: tuple[int, int] | None = None
+    """The offset and the size, if it means only a part of the file."""
 
     @classmethod
     def of(cls, descriptor: int) -> FileAddress:
@@ -45,6 +55,8 @@ class FileAddress(NamedTuple):
 
     def mapped(self) -> memoryview:
         """Return the content, in memory that the caller may change; or raise ``OSError``."""
+        if self.span is not None:
+            return memoryview(Original(self).private(is_last=True))
         return SealedPart(self.open(os.O_RDONLY)).private()
 
     def open(self, flags: int) -> int:
@@ -96,7 +108,110 @@ class BufferFile:
         return all(content[piece].startswith(memory[piece]) for piece in pieces)  # as ==, but much faster
 
 
-_holders: weakref.WeakSet[BufferFile | mmap.mmap] = weakref.WeakSet()
+class OpenFile:
+    """A file of the application, which stays readable even if it is deleted or replaced."""
+
+    def __init__(self, path: str) -> None:
+        if not (_has_room() and has_spare_descriptors()):
+            raise OSError("no descriptor is left")
+        descriptor = os.open(path, os.O_RDONLY)
+        weakref.finalize(self, os.close, descriptor).atexit = False
+        self.path, self.address = path, FileAddress.of(descriptor)
+        self.modified = os.fstat(descriptor).st_mtime_ns
+        _holders.add(self)
+
+    @classmethod
+    def at(cls, path: str, inode: int) -> OpenFile:
+        """Return the file with a path, or raise ``OSError`` if that has another inode by now."""
+        file = _by_path.get(key := (os.getpid(), path, inode))
+        if file is None or file.has_changed():
+            file = _by_path[key] = cls(path)
+        if file.address.identity[1] != inode:
+            raise FileNotFoundError(path)
+        return file
+
+    def has_changed(self) -> bool:
+        """Return whether something has written to it since it was opened."""
+        return os.fstat(self.address.descriptor).st_mtime_ns != self.modified
+
+
+class FileRange:
+    """A buffer that is a part of such a file, and is not copied while its task waits."""
+
+    def __init__(self, file: OpenFile, offset: int, size: int) -> None:
+        self.file, self.address = file, file.address._replace(span=(offset, size))
+        self._offset, self._size = offset, size
+
+    def __len__(self) -> int:
+        return self._size
+
+    def version(self) -> bytes:
+        """Return something that differs if the content may."""
+        return repr((self.address.identity, self.address.span, self.file.modified)).encode()
+
+    def content(self) -> memoryview:
+        """Return its bytes, or raise ``OSError``."""
+        return _map_privately(self.address.descriptor, self._offset, self._size).toreadonly()
+
+
+class Original:
+    """In a worker: a buffer of which several tasks need private copies. Creating it may raise ``OSError``."""
+
+    def __init__(self, place: bytes | memoryview | FileAddress) -> None:
+        self._memory: bytes | memoryview | None = None
+        self._file: tuple[int, int, int] | None = None
+        """The descriptor, the offset and the size."""
+        if not isinstance(place, FileAddress):
+            self._memory, self._part = place, part_behind(memoryview(place))
+            self._file = None if self._part is None else (self._part.descriptor, 0, len(place))
+        elif place.span is None and not has_spare_descriptors():
+            self._memory = place.mapped()
+        else:
+            weakref.finalize(self, os.close, descriptor := place.open(os.O_RDONLY))
+            self._file = descriptor, *(place.span or (0, os.fstat(descriptor).st_size))
+        self.copied_bytes = len(self._memory or b"") if self._file is None else 0
+
+    def private(self, *, is_last: bool) -> bytes | memoryview:
+        """Return the content, in memory that no other task has."""
+        if self._memory is not None and is_last:
+            return self._memory
+        if self._file is None:
+            return memoryview(bytearray(self._memory or b""))
+        memory = _map_privately(*self._file)
+        return memory if len(_mapped) <= _MAX_MAPPINGS else memoryview(bytearray(memory))
+
+
+def _map_privately(descriptor: int, offset: int, size: int) -> memoryview:
+    """Map a part of a file, or raise ``OSError``. Before Python 3.13, each ``mmap.mmap`` would hold a descriptor."""
+    if sys.platform != "linux":
+        raise NotImplementedError
+    if os.fstat(descriptor).st_size < offset + size:
+        raise OSError("the file of a memmap has been truncated")
+    if len(_mapped) % _COLLECT_AFTER == _COLLECT_AFTER - 1:
+        gc.collect()
+    before, access, flags = offset % mmap.PAGESIZE, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE | _NO_RESERVE
+    start = _libc().mmap(None, before + size, access, flags, descriptor, offset - before)
+    if start == ctypes.c_void_p(-1).value:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    memory = _array_type(size).from_address(start + before)
+    _mapped[start] = weakref.ref(memory, partial(_unmap, start, before + size))
+    return memoryview(memory).cast("B")
+
+
+def _unmap(start: int, size: int, _: object) -> None:
+    with suppress(Exception):  # the interpreter may be ending
+        del _mapped[start]
+        _libc().munmap(start, size)
+
+
+@lru_cache(maxsize=MAX_DESCRIPTORS)
+def _array_type(size: int) -> Any:
+    return ctypes.c_ubyte * size
+
+
+_mapped: dict[int, object] = {}
+_by_path: weakref.WeakValueDictionary[tuple[int, str, int], OpenFile] = weakref.WeakValueDictionary()
+_holders: weakref.WeakSet[BufferFile | OpenFile | mmap.mmap] = weakref.WeakSet()
 """Each has a descriptor."""
 _by_sample: weakref.WeakValueDictionary[tuple[int, int, bytes], BufferFile] = weakref.WeakValueDictionary()
 """By the process, which differs after a fork, the size, and some of the bytes."""
@@ -121,7 +236,11 @@ def file_of(memory: memoryview) -> BufferFile | None:
 
 @cache
 def _libc() -> ctypes.CDLL:
-    return ctypes.CDLL(None)
+    libc = ctypes.CDLL(None, use_errno=True)
+    libc.munmap.argtypes = ctypes.c_void_p, ctypes.c_size_t
+    libc.mmap.argtypes = *libc.munmap.argtypes, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long
+    libc.mmap.restype = ctypes.c_void_p
+    return libc
 
 
 def _has_room() -> bool:

@@ -19,8 +19,13 @@ from typing import Any, NamedTuple, TypeAlias
 
 from rpcnet._core.codec.shared_parts import SHARED_BYTES
 
-from ._pickles import Pickle, TaskPickler, pack
-from ._service import Limits, call
+from ._blocks import Repeats
+from ._pickles import Pickle
+from ._script.functions import FunctionPickles
+from ._script.picklers import Contents, TaskPickler
+from ._service import Limits, Reply, call
+from ._warnings.unread import Failures
+from ._warnings.watches import Setting
 
 CHUNK_SECONDS = 0.15
 _SECONDS_PER_WORKER = 0.01
@@ -31,6 +36,8 @@ _CHUNK_BYTES = 2 << 20
 """Of arguments or of results. Sending this much takes as long as the call itself."""
 _MAX_CHUNK_BYTES = 32 << 20
 """The same if the application has chosen the number of tasks."""
+_MAX_COPIED_BYTES = 16 << 20
+"""Of arrays in the function that cannot be mapped. More cost as much as a call, whose only task needs no copy."""
 
 Outcome: TypeAlias = Pickle | Callable[[], BaseException]
 """A result, or a function that makes the exception."""
@@ -41,10 +48,13 @@ class Task(NamedTuple):
 
     position: int
     arguments: Pickle
+    """A tuple; or a list of that and the keywords."""
     refused_by: frozenset[str] = frozenset()
     """The nodes that cannot load it."""
     is_alone: bool = False
     """Whether its chunk was lost, so that it may be the one that crashes."""
+    needs_function: bool = False
+    """Whether it has met a worker that had not kept its function."""
 
     def for_sending(self, *, in_files: bool) -> Task:
         """Return the task that a call must keep until it ends, because it holds the files."""
@@ -67,9 +77,14 @@ def value_of(outcome: Outcome) -> Any:
 class Group:
     """Tasks with the same function. The lock of the dispatcher guards all that changes."""
 
-    def __init__(self, function: Pickle, pickler: TaskPickler, chunksize: int | None) -> None:
+    def __init__(self, function: FunctionPickles, contents: Contents, chunksize: int | None) -> None:
         self.function = function
-        self.pickler = pickler
+        """A ``map`` replaces it before it adds tasks that need further supplements."""
+        self.contents = contents
+        self.settings: list[Setting] = []
+        self.failures = Failures()
+        self.pickling_seconds = 0.0
+        """What the function has cost the script, until the first reply."""
         self.waiting: list[Task] = []
         """A heap."""
         self.refused_by: frozenset[str] = frozenset()
@@ -79,11 +94,7 @@ class Group:
         self._chunksize = chunksize
         self._task_seconds = math.inf
         self._result_bytes = 1.0
-
-    def function_parts(self, *, in_files: bool) -> list[memoryview]:
-        """Return the function and the table of classes, as an argument of a call."""
-        self.function, table = self.function.for_sending(in_files=in_files), self.pickler.table
-        return pack([self.function, *table.values()], list(table))
+        self._copied_bytes = 0
 
     def limits(self, workers: int) -> Limits:
         """Return when a worker must return the rest of a chunk."""
@@ -107,14 +118,14 @@ class Group:
     def _count(self, workers: int) -> int:
         if self._chunksize is not None:
             return self._chunksize
-        if sum(map(len, self.function.buffers)) > _CHUNK_BYTES:  # a task that is alone uses them without a copy
+        if self._copied_bytes > _MAX_COPIED_BYTES:
             return 1
         in_time = round(chunk_seconds(workers) / self._task_seconds)
         return min(in_time, int(_CHUNK_BYTES / self._result_bytes), -(-len(self.waiting) // workers), _MAX_TASKS)
 
-    def measure(self, seconds: float, results: list[Pickle]) -> None:
+    def measure(self, reply: Reply, results: list[Pickle]) -> None:
         """Learn from a chunk how long the tasks take, and how large their results are."""
-        self._task_seconds = max(seconds / len(results), 1e-7)
+        self._task_seconds, self._copied_bytes = max(reply.seconds / len(results), 1e-7), reply.copied_bytes
         self._result_bytes = sum([each.size for each in results]) / len(results)
 
     def start(self) -> bool:
@@ -135,14 +146,16 @@ def chunk_seconds(workers: int) -> float:
     return max(CHUNK_SECONDS, workers * _SECONDS_PER_WORKER)
 
 
-_CALL = TaskPickler().pickled(call)
+CALL = FunctionPickles((TaskPickler().pickled(call),))
 
 
 class Submission(Group):
     """The task of a ``submit``."""
 
-    def __init__(self, pickler: TaskPickler, future: Future[Any]) -> None:
-        super().__init__(_CALL, pickler, 1)
+    def __init__(self, future: Future[Any]) -> None:
+        super().__init__(CALL, Contents(), 1)
+        self.repeats: Repeats | None = None
+        """Its values, until the next task has been pickled or this one has ended."""
         self._future = future
         self.size = 0
         """The bytes of its pickle."""
@@ -157,6 +170,7 @@ class Submission(Group):
         return self._future.running() or self._future.set_running_or_notify_cancel()
 
     def finish(self, outcomes: dict[int, Outcome]) -> None:
+        self.repeats = None
         if not outcomes or not self.start():
             return
         if not isinstance(outcome := outcomes[0], Pickle):

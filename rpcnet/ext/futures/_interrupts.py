@@ -20,6 +20,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from ._dispatcher import POLL_INTERVAL, Dispatcher
+from ._warnings.unread import Failures
 
 _R = TypeVar("_R")
 
@@ -27,9 +28,11 @@ _R = TypeVar("_R")
 class InterruptibleFuture(Future[_R]):
     """The future of a ``submit``."""
 
-    def __init__(self, dispatcher: Dispatcher) -> None:
+    def __init__(self, dispatcher: Dispatcher, failures: Failures) -> None:
         super().__init__()
         self._dispatcher = dispatcher
+        self._failures = failures
+        failures.read_through(self)
         if getattr(self, "_waiters", None) == []:
             self._waiters = _Waiters(dispatcher)
 
@@ -44,7 +47,9 @@ class InterruptibleFuture(Future[_R]):
         try:
             for step in _steps(timeout):
                 with suppress(TimeoutError):  # that of a task is returned
-                    return super().exception(step)
+                    error = super().exception(step)
+                    self._failures.is_read = True
+                    return error
                 if self._dispatcher.is_inherited:  # nothing in a forked child would ever set it
                     self._dispatcher.check_open()
         except KeyboardInterrupt:

@@ -15,21 +15,23 @@ The rules of this file:
 
 from __future__ import annotations
 
-import logging
+import copy
+import operator
 import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from queue import Queue
+from types import MethodType
 from typing import Any, TypeAlias
 
 from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase, SequentialBackend
 
 from ._dispatcher import Dispatcher
 from ._groups import Submission, chunk_seconds
+from ._warnings.watches import Overwritten
 
-log = logging.getLogger("rpcnet.client")
 _LEAST_SECONDS = 0.1
 """As with joblib's own processes, where a batch waits for half of its 0.2 s."""
 Callback: TypeAlias = Callable[[Future[Any]], object]
@@ -47,7 +49,6 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self.parallel: Any = None
         self._submit, self._dispatcher = submit, dispatcher
         self._n_jobs = 1
-        self._has_warned = False
         self._latest_seconds: float | None = None
         self._callbacks = ThreadPoolExecutor(1, "rpcnet joblib")
         self._lock = threading.RLock()
@@ -76,6 +77,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         return 2 if n_jobs == -1 and self._n_jobs == 1 else self._n_jobs
 
     def start_call(self) -> None:
+        self._dispatcher.remembered.clear()  # like a `map`, each call sees changes in place
         # After an error, joblib 1.6 keeps batches that it has not dispatched, and adds their results to the next call.
         # If that queue changes, this does nothing, and a call behaves as it does with joblib's own backends.
         stale = getattr(self.parallel, "_ready_batches", None)
@@ -137,13 +139,14 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         while (batch := self._next_batch()) is not None:
             future, function = batch
             try:
-                group = self._submit(future, function, (), {})  # not under the lock: joblib's callback may run in it
+                call = _for_kept_function(function) if self._dispatcher.keeps_globals else (function, ())
+                group = self._submit(future, *call, {})  # not under the lock: joblib's callback may run in it
             except RuntimeError as error:  # the executor is shut down; in a callback, joblib would miss it and hang
                 future.set_exception(error)
                 return
-            if group.pickler.has_writable_memmap and not self._has_warned:
-                self._has_warned = True
-                log.warning("a job gets a copy of a numpy.memmap, and cannot write to its file; return the values")
+            if group.contents.has_writable_memmap:
+                text = "a job gets a copy of a numpy.memmap, and cannot write to its file; return the values"
+                self._dispatcher.advisor.warn(Overwritten, text)
             with self._lock:
                 if future in self._running:
                     self._running[future] = group
@@ -159,14 +162,39 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             return batch
 
 
+def _for_kept_function(batch: Any) -> tuple[object, tuple[object, ...]]:
+    """Return a function and arguments that run a batch. If its jobs have one function, the workers can keep that."""
+    batches = [copy.copy(each) for each in (batch.batches if isinstance(batch, _MergedBatch) else [batch])]
+    functions = [job[0] for each in batches for job in getattr(each, "items", ())]
+    if not functions or not all(_is_same(each, functions[0]) for each in functions):
+        return operator.call, (batch,)
+    for each in batches:
+        each.items = [job[1:] for job in each.items]
+    return partial(_run_with, functions[0]), (batches,)
+
+
+def _is_same(one: object, other: object) -> bool:
+    """Compare functions, of which ``delayed(model.predict)`` and ``delayed(partial(...))`` make one for each job."""
+    if type(one) is partial and type(other) is partial:
+        ones, others = ([each.func, *each.args, *each.keywords.values()] for each in (one, other))
+        return (len(ones), [*one.keywords]) == (len(others), [*other.keywords]) and all(map(_is_same, ones, others))
+    return one is other or (type(one) is type(other) is MethodType and one == other)
+
+
+def _run_with(function: object, batches: list[Any]) -> list[object]:
+    for each in batches:
+        each.items = [(function, *job) for job in each.items]
+    return _MergedBatch(batches)()
+
+
 class _MergedBatch:
     """Several batches of joblib as one."""
 
     def __init__(self, batches: list[Any]) -> None:
-        self._batches = batches
+        self.batches = batches
 
     def __len__(self) -> int:
-        return sum(map(len, self._batches))
+        return sum(map(len, self.batches))
 
     def __call__(self) -> list[object]:
-        return [result for batch in self._batches for result in batch()]
+        return [result for batch in self.batches for result in batch()]

@@ -17,10 +17,14 @@ from itertools import islice
 from queue import Empty, SimpleQueue
 from typing import Any
 
+from ._blocks import Repeats
 from ._dispatcher import POLL_INTERVAL, Dispatcher
-from ._errors import is_ctrl_c
+from ._errors import is_ctrl_c, summary_of
 from ._groups import Group, Outcome, Task, value_of
-from ._pickles import TaskPickler, check_size
+from ._pickles import check_size
+from ._script.functions import FunctionPickler, ItemPickler
+from ._script.picklers import Contents
+from ._warnings.remedies import explain_pickling
 
 
 class Map(Group):
@@ -42,9 +46,19 @@ class Map(Group):
         chunksize: int | None,
         buffersize: float,
     ) -> None:
-        self._function_pickler = TaskPickler()  # it keeps the function's classes alive
-        pickled = self._function_pickler.pickled(function).captured(in_files=dispatcher.uses_files)
-        super().__init__(pickled, TaskPickler(has_table=True), chunksize)
+        contents, begun = Contents(), time.perf_counter()
+        try:
+            pickler = FunctionPickler(
+                function, contents, in_files=dispatcher.uses_files, is_kept=dispatcher.keeps_globals
+            )
+        except Exception as error:
+            explain_pickling(error, contents)
+            raise
+        super().__init__(pickler.result, contents, chunksize)
+        self.pickling_seconds = time.perf_counter() - begun
+        self._pickler = ItemPickler(pickler)
+        self._repeats: Repeats | None = None
+        self._checked_imports = -1
         self._dispatcher = dispatcher
         self._items: Iterator[tuple[Any, ...]] | None = items
         self._buffersize = buffersize
@@ -65,7 +79,9 @@ class Map(Group):
         except BaseException as error:
             self._abandon(error)
             raise
-        return self._results(until, None if self._items is None else owner)
+        results = self._results(until, None if self._items is None else owner)
+        self.failures.read_through(results)
+        return results
 
     def _results(self, until: float, _owner: object) -> Iterator[Any]:
         try:
@@ -89,7 +105,8 @@ class Map(Group):
             self._news.get(timeout=min(left, POLL_INTERVAL))
 
     def _abandon(self, error: BaseException) -> None:
-        self._items = None
+        self.failures.is_read = True  # or the script wants no further results
+        self._end_items()
         self._outcomes.clear()
         if is_ctrl_c(error):
             self._dispatcher.cancel(kills=True)
@@ -100,7 +117,8 @@ class Map(Group):
         try:
             self._take_items()
         except Exception as error:  # noqa: BLE001 - raised in its turn
-            self._items, self._outcomes[self._taken] = None, _returning(error)
+            self._end_items()
+            self._outcomes[self._taken] = _returning(error)
             self._taken += 1
 
     def _take_items(self) -> None:
@@ -116,17 +134,29 @@ class Map(Group):
             finally:
                 self._add(tasks)
             if self._taken < end:
-                self._items = None
+                self._end_items()
+
+    def _end_items(self) -> None:
+        self._items = self._repeats = None
+        vars(self).pop("_pickler", None)  # it keeps the objects of the function alive
 
     def _pickle(self, args: tuple[Any, ...], tasks: list[Task]) -> None:
         try:
-            pickled = self.pickler.pickled(args)
+            pickled = self._pickler.captured(args if self._repeats is None else self._repeats.put_first(args))
+            self.function = self._pickler.function.result
             check_size(pickled.size + self.function.size)
         except Exception as error:  # noqa: BLE001 - pickling runs code of the application
             error.add_note("the arguments of the task cannot be pickled")
+            if not self.failures.first:  # the iterator raises no later one
+                explain_pickling(error, self.contents)
+            self._dispatcher.note_failure(self, summary_of(error))
             self._outcomes[self._taken] = _returning(error)
-        else:
-            tasks.append(Task(self._taken, pickled.captured(in_files=self._dispatcher.uses_files)))
+            return
+        self._repeats = Repeats(args) if pickled.has_long_stream else None
+        if len(self.contents.imported) != self._checked_imports:
+            self._checked_imports = len(self.contents.imported)
+            self.settings = self._dispatcher.advisor.check_modules(self.contents)
+        tasks.append(Task(self._taken, pickled))
 
     def _add(self, tasks: list[Task]) -> None:
         try:

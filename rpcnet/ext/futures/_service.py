@@ -5,8 +5,8 @@ The rules of this file:
 * It cannot be created without a :class:`Grant`, which no command line, file or variable can express. So naming it does
   not make a node serve it. The nodes of ``start_workers`` only accept callers with the secret of their run.
 * Whatever a task raises is a part of the reply. So the farm neither retries it, nor blames a process for it.
-* Each task of a chunk loads the function again, and gets its own buffers and its own context variables. NumPy and
-  ``decimal`` keep their settings in those. Each call has a new context, so the initializer's are set again.
+* Each task gets its own context variables, in which NumPy and ``decimal`` keep their settings. Each call has a new
+  context, so the initializer's are set again.
 * A chunk ends early when its time is over, when its results are large, and after an exception. The script sends the
   other tasks again.
 """
@@ -19,10 +19,9 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
-from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 import attrs
@@ -30,41 +29,54 @@ import attrs
 import rpcnet
 from rpcnet._util.hidden import Hidden
 
-from . import _pickles
 from ._errors import Failure, failure_of
 from ._files import FileAddress
 from ._journal import append
 from ._nested import keep_joblib_in_threads
-from ._pickles import Pickle, ResultPickler, pack, unpack
+from ._pickles import Pickle, pack, unpack
+from ._script import scopes
+from ._script.caches import CacheUse
+from ._script.initializers import Initializer
+from ._script.loading import Copies, KeptFunction, KeptFunctions
+from ._script.picklers import ResultPickler
+from ._warnings.remedies import MOVE
+from ._warnings.watches import WATCHED_TASKS, Refilled, Report, Setting, Watch
 
 
 @attrs.frozen
 class Grant:
     """The permission of one executor for its own workers."""
 
-    initializer: Hidden[list[bytes]] | None
+    initializer: Hidden[list[bytes]]
     """The parts of a message with the initializer and its arguments."""
 
 
 class Limits(NamedTuple):
-    """When a chunk starts no further task."""
+    """The header of a chunk: when it starts no further task, and what else its worker must know."""
 
     seconds: float
     result_bytes: int
     journal: FileAddress | None = None
     """It starts none if it cannot append to this file."""
+    digest: bytes | None = None
+    """That of a function which the worker keeps. The call may then come without the function."""
+    settings: Sequence[Setting] = ()
 
 
 class Stage(enum.Enum):
     """Where a task has failed."""
 
     OPENING_FILES = "the worker cannot open a file of the script"
+    FINDING_FUNCTION = "the worker does not have the function"
     LOADING_INITIALIZER = "the initializer cannot be loaded in the worker"
     INITIALIZING = "the initializer has failed"
     LOADING_FUNCTION = "the function cannot be loaded in the worker"
     LOADING_ARGUMENTS = "the task cannot be loaded in the worker"
     RUNNING = ""
     PICKLING_RESULT = "the task has run, but its result cannot be pickled"
+
+
+LOADING = (Stage.LOADING_INITIALIZER, Stage.LOADING_FUNCTION, Stage.LOADING_ARGUMENTS)
 
 
 class Reply(NamedTuple):
@@ -75,6 +87,12 @@ class Reply(NamedTuple):
     """If the last pickle is an exception."""
     is_journal_full: bool = False
     """Whether the chunk has ended because nothing could be appended."""
+    copy_seconds: float = 0
+    """How long it took to load functions and arguments, where that has imported no module."""
+    run_seconds: float = 0
+    copied_bytes: int = 0
+    """Of the function's buffers, for each task that is not alone in its chunk."""
+    reports: Sequence[Report] = ()
 
 
 @rpcnet.service(name="ExecutorTasks", concurrency=1)
@@ -86,9 +104,9 @@ class Tasks:
             raise rpcnet.ConfigError("this service runs pickled code, so only a ClusterExecutor can start it")
         self._grant = grant
         self._pickler = ResultPickler()
-        self._is_initialized = grant.initializer is None
-        self._initialized_variables: dict[ContextVar[Any], object] = {}
-        self._stage = Stage.RUNNING
+        self._kept = KeptFunctions()
+        self._initialized_variables: dict[ContextVar[Any], object] | None = None
+        scopes.stand_in_for_script()
         keep_joblib_in_threads()
 
     @rpcnet.rpc
@@ -101,95 +119,119 @@ class Tasks:
         """Do the same; the farm repeats this call if its process is lost."""
         return self._run(function, chunk)
 
-    def _run(self, function: list[memoryview], chunk: list[memoryview]) -> list[memoryview]:
+    def _run(self, function: list[memoryview], parts: list[memoryview]) -> list[memoryview]:
+        chunk = _RunningChunk(self._pickler)
         try:
-            (pickled_function, *classes), keys = unpack(function)
-            tasks, limits = unpack(chunk)
-            journal = None if limits.journal is None else io.FileIO(limits.journal.open(os.O_WRONLY), "w")
-        except OSError as error:
-            failure, pickled = failure_of(error, self._pickler)
-            return pack([pickled], Reply(0, (Stage.OPENING_FILES, failure)))
-        _pickles.class_table.update(zip(keys, classes, strict=True))
-        results: list[Pickle] = []
-        failed, begun, is_journal_full = None, math.inf, False
-        try:
-            if not self._is_initialized:
-                self._initialize()
-            for variable, value in self._initialized_variables.items():
-                variable.set(value)
-            begun = time.perf_counter()
-            is_journal_full = self._run_tasks(pickled_function, tasks, limits, journal, results)
+            chunk.open(parts)
+            self._initialize(chunk)
+            chunk.run(self._function(chunk, function))
         except BaseException as error:  # noqa: BLE001 - the script gets it
-            if self._stage.value:
-                with suppress(Exception):
-                    error.add_note(self._stage.value)
-            failure, pickled = failure_of(error, self._pickler)
-            failed = self._stage, failure
-            results.append(pickled)
+            chunk.fail(error)
         finally:
-            if journal is not None:
-                journal.close()
-            _pickles.class_table.clear()
-            _pickles.received_classes.clear()
-        return pack(results, Reply(max(time.perf_counter() - begun, 0), failed, is_journal_full))
+            chunk.close()
+        return chunk.reply()
 
-    def _run_tasks(
-        self,
-        pickled_function: Pickle,
-        tasks: list[Pickle],
-        limits: Limits,
-        journal: io.FileIO | None,
-        results: list[Pickle],
-    ) -> bool:
-        """Add the results of the first tasks, and return whether it was the journal that has stopped the others."""
-        until, room, is_shared = time.perf_counter() + limits.seconds, limits.result_bytes, len(tasks) > 1
-        for task in tasks:
-            result = copy_context().run(self._run_task, pickled_function, task, is_shared=is_shared)
+    def _initialize(self, chunk: _RunningChunk) -> None:
+        """Run the initializer if this is the first chunk, and set the context variables that it has set."""
+        if self._initialized_variables is None:
+            before = copy_context()
+            chunk.stage = Stage.LOADING_INITIALIZER
+            initializer = Initializer(self._grant.initializer.reveal())
+            chunk.stage = Stage.INITIALIZING
+            initializer.run()
+            after = copy_context().items()
+            self._initialized_variables = {key: value for key, value in after if before.get(key, self) is not value}
+        for variable, value in self._initialized_variables.items():
+            variable.set(value)
+
+    def _function(self, chunk: _RunningChunk, parts: list[memoryview]) -> Copies | KeptFunction:
+        chunk.stage, digest = Stage.LOADING_FUNCTION, chunk.limits.digest
+        if digest is not None and (kept := self._kept.activate(digest)) is not None:
+            return kept
+        if not parts:
+            chunk.stage = Stage.FINDING_FUNCTION
+            raise LookupError
+        chunk.stage = Stage.OPENING_FILES
+        copies = Copies(parts)
+        chunk.stage = Stage.LOADING_FUNCTION
+        return copies if digest is None else self._kept.add(digest, copies)
+
+
+class _RunningChunk:
+    """The tasks of one call, and what the script will be told about them."""
+
+    def __init__(self, pickler: ResultPickler) -> None:
+        self.stage = Stage.OPENING_FILES
+        self.limits = Limits(0, 0)
+        self._pickler = pickler
+        self._tasks: list[Pickle] = []
+        self._journal: io.FileIO | None = None
+        self._results: list[Pickle] = []
+        self._failed: tuple[Stage, Failure] | None = None
+        self._reports: list[Report] = []
+        self._is_journal_full = False
+        self._begun, self._copy_seconds, self._run_seconds, self._copied_bytes = math.inf, 0.0, 0.0, 0
+
+    def open(self, parts: list[memoryview]) -> None:
+        self._tasks, self.limits = unpack(parts)
+        if self.limits.journal is not None:
+            self._journal = io.FileIO(self.limits.journal.open(os.O_WRONLY), "w")
+
+    def run(self, function: Copies | KeptFunction) -> None:
+        """Run the first tasks."""
+        self._begun, self._copied_bytes = time.perf_counter(), function.copied_bytes
+        until, room = self._begun + self.limits.seconds, self.limits.result_bytes
+        for task in self._tasks:
+            result = copy_context().run(self._run_task, function, task)
             room -= result.size
-            is_last = task is tasks[-1] or room <= 0 or time.perf_counter() >= until
-            if is_last or (journal is not None and not append(journal, result)):
-                results.append(result)
-                return not is_last
-            results.append(result.captured())  # the next task may change an array that this one has returned
-        return False
+            is_last = task is self._tasks[-1] or room <= 0 or time.perf_counter() >= until
+            if is_last or (self._journal is not None and not append(self._journal, result)):
+                self._results.append(result)
+                self._is_journal_full = not is_last
+                return
+            self._results.append(result.captured())  # the next task may change an array that this one has returned
 
-    def _run_task(self, pickled_function: Pickle, task: Pickle, *, is_shared: bool) -> Pickle:
-        self._stage = Stage.LOADING_FUNCTION
-        function = pickled_function.load(copies=is_shared)
-        self._stage = Stage.LOADING_ARGUMENTS
+    def _run_task(self, source: Copies | KeptFunction, task: Pickle) -> Pickle:
+        begun, modules = time.perf_counter(), len(sys.modules)
+        self.stage = Stage.LOADING_FUNCTION
+        function = source.load(is_last=task is self._tasks[-1])
+        self.stage = Stage.LOADING_ARGUMENTS
         args = task.load()
-        self._stage = Stage.RUNNING
-        value = function(*args)
-        self._stage = Stage.PICKLING_RESULT
+        loaded = time.perf_counter()
+        if len(sys.modules) == modules:
+            self._copy_seconds += loaded - begun
+        self.stage = Stage.RUNNING
+        watch = Watch(self.limits.settings) if len(self._results) < WATCHED_TASKS else None
+        caches = CacheUse() if scopes.current.caches else None
+        try:
+            value = function(*args) if type(args) is tuple else function(*args[0], **args[1])
+        finally:
+            self._run_seconds += time.perf_counter() - loaded
+            dropped = () if caches is None else caches.end()
+            if watch is not None:
+                self._reports += watch.reports() + [Refilled(f"the cache of {name}()") for name in dropped]
+        self.stage = Stage.PICKLING_RESULT
         return self._pickler.pickled(value)
 
-    def _initialize(self) -> None:
-        """Run the initializer, and note which globals of the script and context variables it has set or changed."""
-        context = copy_context()
-        self._stage = Stage.LOADING_INITIALIZER
-        parts = [] if self._grant.initializer is None else self._grant.initializer.reveal()
-        initializer, args, witness = unpack([memoryview(part) for part in parts])[0][0].load(copies=True)
-        self._stage = Stage.INITIALIZING
-        namespace = witness.__globals__
-        before = {name: (value, self._content(value)) for name, value in namespace.items()}
-        initializer(*args)
-        for name, value in namespace.items():
-            if name not in before or before[name][0] is not value or before[name][1] != self._content(value):
-                _pickles.initialized_globals[name] = value
-        for variable, value in copy_context().items():
-            if variable not in context or context[variable] is not value:
-                self._initialized_variables[variable] = value
-        _pickles.received_classes.clear()  # the script does not keep these alive
-        self._is_initialized = True
+    def fail(self, error: BaseException) -> None:
+        with suppress(Exception):  # the class may be frozen
+            if self.stage.value:
+                error.add_note(self.stage.value)
+            if self.stage in LOADING and not isinstance(error, (ImportError, OSError, MemoryError)):
+                error.add_note(MOVE)
+        failure, pickled = failure_of(error, self._pickler)
+        self._failed = self.stage, failure
+        self._results.append(pickled)
 
-    def _content(self, value: object) -> object:
-        """Return something that differs once a value has been changed in place."""
-        if isinstance(value, (FunctionType, ModuleType, type)) or value is vars(sys.modules["builtins"]):
-            return None
-        try:
-            return self._pickler.pickled(value).captured()
-        except Exception:  # noqa: BLE001 - it holds a connection now, for example
-            return object()
+    def close(self) -> None:
+        scopes.current = scopes.Scope()
+        if self._journal is not None:
+            self._journal.close()
+
+    def reply(self) -> list[memoryview]:
+        seconds = max(time.perf_counter() - self._begun, 0)
+        costs = self._copy_seconds, self._run_seconds, self._copied_bytes
+        return pack(self._results, Reply(seconds, self._failed, self._is_journal_full, *costs, self._reports))
 
 
 def call(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

@@ -17,7 +17,8 @@ from rpcnet._net.rpc import sealed_parts
 from rpcnet.ext.futures import ClusterExecutor, WorkerLost, _files, _journal
 from rpcnet.ext.futures._files import file_of
 from rpcnet.ext.futures._journal import Journal, append
-from rpcnet.ext.futures._pickles import TaskPickler, pack, unpack
+from rpcnet.ext.futures._pickles import pack, unpack
+from rpcnet.ext.futures._script.picklers import TaskPickler
 from rpcnet.ext.futures._service import Limits, Tasks
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has sealed files")

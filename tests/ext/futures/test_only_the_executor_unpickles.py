@@ -19,7 +19,8 @@ import pytest
 import rpcnet
 from rpcnet._net.security.identity import export_security
 from rpcnet.ext.futures import ClusterExecutor
-from rpcnet.ext.futures._pickles import TaskPickler, pack
+from rpcnet.ext.futures._pickles import pack
+from rpcnet.ext.futures._script.picklers import TaskPickler
 from rpcnet.ext.futures._service import Limits, Tasks
 from rpcnet.ext.sync import Host, _workers, connect, connect_cluster, start_workers
 
@@ -179,7 +180,8 @@ OTHER_USER = """
 import os, sys
 import rpcnet
 from rpcnet._net.security.identity import import_security
-from rpcnet.ext.futures._pickles import TaskPickler, pack, unpack
+from rpcnet.ext.futures._pickles import pack, unpack
+from rpcnet.ext.futures._script.picklers import TaskPickler
 from rpcnet.ext.futures._service import Limits, Tasks
 from rpcnet.ext.sync import connect
 

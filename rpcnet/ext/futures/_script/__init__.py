@@ -1,0 +1,1 @@
+"""How the functions, classes and globals of the script get into a worker, and how long they last there."""

@@ -1,0 +1,80 @@
+"""What a worker does before its first task: it adopts settings of the script's interpreter, and runs the initializer.
+
+Each task brings the script's globals again. So the worker notes what the initializer has assigned or changed in place,
+and ``scopes.py`` puts that in their place.
+"""
+
+from __future__ import annotations
+
+import builtins
+import decimal
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from types import FunctionType, ModuleType
+from typing import Any
+
+from rpcnet.ext.futures._pickles import digest_of, pack, unpack
+
+from . import scopes
+from .picklers import Contents, ResultPickler, TaskPickler
+
+_USUAL_DECIMALS = decimal.Context(28, decimal.ROUND_HALF_EVEN, -999_999, 999_999)
+
+
+def pickled_initializer(initializer: object, args: Iterable[object], contents: Contents) -> list[bytes]:
+    """Return the parts of a message for :class:`Initializer`, in the script."""
+    if initializer is not None and not callable(initializer):
+        raise TypeError("initializer must be a callable")
+    call = initializer, () if initializer is None else tuple(args)
+    decimals = {name: getattr(decimal.getcontext(), name) for name in ("prec", "rounding", "Emin", "Emax")}
+    changed = {name: value for name, value in decimals.items() if value != getattr(_USUAL_DECIMALS, name)}
+    pickled = TaskPickler(contents).pickled(call).for_sending(in_files=False)
+    return list(map(bytes, pack([pickled], (changed, sys.getrecursionlimit()))))
+
+
+class Initializer:
+    """Creating it loads the initializer."""
+
+    def __init__(self, parts: Iterable[bytes]) -> None:
+        [pickled], (decimals, recursion_limit) = unpack([memoryview(part) for part in parts])
+        sys.setrecursionlimit(max(recursion_limit, sys.getrecursionlimit()))
+        for name, value in decimals.items():
+            setattr(decimal.getcontext(), name, value)
+        scopes.current = scopes.initial = scopes.Scope()
+        self._function: Callable[..., object] | None
+        self._function, self._args = pickled.load(copies=True)
+
+    def run(self) -> None:
+        """Call it, and note its changes."""
+        if self._function is None:
+            return
+        before = {(owner, name): (value, _content(value)) for owner, name, value in _variables()}
+        self._function(*self._args)
+        changed: dict[str, dict[str, Any]] = {scopes.MAIN: {}}
+        for owner, name, value in _variables():
+            earlier = before.get((owner, name))
+            if earlier is None or earlier[0] is not value or earlier[1] != _content(value):
+                changed.setdefault(owner, {})[name] = value
+        scopes.initialized.update(changed)
+
+
+def _variables() -> Iterator[tuple[str, str, object]]:
+    """Yield the globals that the initializer has, and the attributes of its classes and named functions."""
+    scope = scopes.initial
+    owners: dict[str, Mapping[str, object]] = {scopes.MAIN: scope.namespaces.get(scopes.MAIN, {})}
+    owners |= {key: vars(cls) for key, cls in scope.classes.items()}
+    owners |= {name: vars(each) for name, each in scope.named.items() if type(each) is FunctionType and "<" not in name}
+    for owner, variables in owners.items():
+        for name, value in list(variables.items()):
+            if owner == scopes.MAIN or not (name == "_abc_impl" or name[:1] == name[-1:] == "_"):
+                yield owner, name, value
+
+
+def _content(value: object) -> object:
+    """Return something that differs once a value has been changed in place."""
+    if isinstance(value, (ModuleType, type)) or hasattr(type(value), "__get__") or value is vars(builtins):
+        return None
+    try:
+        return digest_of(ResultPickler().pickled(value))
+    except Exception:  # noqa: BLE001 - it holds a connection now, for example
+        return object()

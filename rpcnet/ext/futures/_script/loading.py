@@ -1,0 +1,97 @@
+"""Gives each task in a worker its function: a new copy, or with ``keep_globals`` the one that the worker has kept.
+
+The rules of this file:
+
+* A copy gets buffers of its own. Those in files are mapped again, so a task pays only for the pages that it uses.
+* The function and its supplements share one unpickler, as they have shared one pickler.
+"""
+
+from __future__ import annotations
+
+import gc
+import io
+import pickle
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from rpcnet.ext.futures._files import Original
+from rpcnet.ext.futures._pickles import aligned, unpack
+
+from . import scopes
+from .kept import Kept
+from .scopes import Scope
+
+_COLLECTED_BYTES = 8 << 20
+"""Functions and their globals form cycles, and the garbage collector does not count bytes."""
+
+
+class Copies:
+    """The function of a chunk, from the parts of a message. Creating it may raise ``OSError``."""
+
+    def __init__(self, parts: Sequence[memoryview]) -> None:
+        pickles, _ = unpack(parts, buffer_from=Original)
+        self._stream = b"".join([piece for each in pickles for piece in each.pieces])
+        self._originals: list[Original] = [buffer for each in pickles for buffer in each.buffers]
+        self._supplements = len(pickles) - 1
+        self.size = sum(each.size for each in pickles)
+        self.copied_bytes = sum(each.copied_bytes for each in self._originals)
+        """What each task but the last has to copy, because it cannot be mapped."""
+
+    def load(self, *, is_last: bool) -> Callable[..., Any]:
+        """Return the function in a new scope, which becomes the current one."""
+        scope = scopes.current = Scope()
+        buffers = self._originals and (aligned(each.private(is_last=is_last)) for each in self._originals)
+        function: Callable[..., Any]
+        if not self._supplements:
+            function = pickle.loads(self._stream, buffers=buffers)  # noqa: S301 - from the worker's own script
+            return function
+        unpickler = pickle.Unpickler(io.BytesIO(self._stream), buffers=buffers)  # noqa: S301 - as above
+        function = unpickler.load()
+        scope.supplements = (unpickler.load() for _ in range(self._supplements))
+        return function
+
+
+class KeptFunction:
+    """A function that all its tasks in this worker share."""
+
+    copied_bytes = 0
+
+    def __init__(self, copies: Copies) -> None:
+        self._function, self.scope = copies.load(is_last=True), scopes.current
+        list(self.scope.supplements)
+        self._watched, self._classes = dict(self.scope.watched), dict(self.scope.classes)
+        self._caches = dict(self.scope.caches)
+
+    def load(self, *, is_last: bool) -> Callable[..., Any]:
+        """Return the function, and make its scope the current one, without what earlier items have brought."""
+        scope = scopes.current = self.scope
+        scope.watched, scope.classes, scope.caches = self._watched.copy(), self._classes.copy(), self._caches.copy()
+        return self._function
+
+
+class KeptFunctions:
+    """Those of one worker."""
+
+    def __init__(self) -> None:
+        self._functions = Kept[KeptFunction]()
+        self._active: KeptFunction | None = None
+        self._dropped_bytes = 0
+
+    def activate(self, digest: bytes) -> KeptFunction | None:
+        """Return a function whose tasks can run now, if the worker has it."""
+        if (found := self._functions.get(digest)) is not self._active:
+            if self._active is not None:
+                self._active.scope.suspend()
+            if found is not None:
+                found.scope.resume()
+            self._active = found
+        return found
+
+    def add(self, digest: bytes, copies: Copies) -> KeptFunction:
+        """Load a function that ``activate`` has not found."""
+        self._active = KeptFunction(copies)
+        self._dropped_bytes += self._functions.put(digest, self._active, copies.size)
+        if self._dropped_bytes > _COLLECTED_BYTES:
+            self._dropped_bytes = 0
+            gc.collect()
+        return self._active

@@ -1,0 +1,96 @@
+"""Arrays on mapped files, which numpy would copy into each pickle.
+
+The rules of this file:
+
+* A read-only ``memmap`` travels like any array if its file is within the limit of a pickle. So equal copies are shared,
+  and the script may rewrite the file while its tasks wait.
+* A larger file may not fit into memory. A task then holds the open file, and a worker on this machine maps it.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+import pickle
+import sys
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from rpcnet._core.codec.shared_parts import SHARED_BYTES
+from rpcnet.ext.futures import _pickles
+from rpcnet.ext.futures._files import FileRange, OpenFile
+
+from .reducers import Reduced
+
+
+class _Origin(NamedTuple):
+    """A line of ``/proc/self/maps``."""
+
+    zero: int
+    """The address at which the start of the file would be."""
+    inode: int
+    path: str
+
+
+_origins: weakref.WeakKeyDictionary[mmap.mmap, _Origin] = weakref.WeakKeyDictionary()
+
+
+def memory_behind(array: Any) -> Any:
+    """Return the object that owns the memory of an array."""
+    while (inner := array.obj if type(array) is memoryview else getattr(array, "base", None)) is not None:
+        array = inner
+    return array
+
+
+def is_shared_for_writing(array: Any, owner: Any) -> bool:
+    """Return whether a forked process would write to the script's array."""
+    if type(owner) is not mmap.mmap:
+        return isinstance(owner, ctypes.Array) and hasattr(owner, "_wrapper")  # from multiprocessing.sharedctypes
+    if not array.flags.writeable:
+        return False
+    if hasattr(array, "mode"):
+        return array.mode in ("r+", "w+")
+    return _origin(array, owner).path.startswith("/dev/shm/")  # noqa: S108 - where SharedMemory is
+
+
+def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRange], object]) -> Reduced:
+    """Reduce an array on a read-only mapping. ``stand_in`` returns what to pickle for a range of a file."""
+    if array.nbytes < SHARED_BYTES or array.dtype.hasobject or not memoryview(mapping).readonly:
+        return NotImplemented
+    steps = [(length - 1) * stride for length, stride in zip(array.shape, array.strides, strict=True)]
+    before, size = -sum(step for step in steps if step < 0), sum(map(abs, steps)) + array.itemsize
+    start, buffer = array.ctypes.data - before, None
+    is_dense, is_memmap = size <= array.nbytes, hasattr(array, "mode")
+    if len(mapping) > _pickles.MAX_BYTES and (is_dense or array.nbytes > _pickles.MAX_BYTES):
+        origin = _origin(array, mapping)
+        with suppress(OSError):
+            buffer = stand_in(FileRange(OpenFile.at(origin.path, origin.inode), start - origin.zero, size))
+    if buffer is None and is_dense and is_memmap:
+        memory: Any = (ctypes.c_ubyte * size).from_address(start)  # it seems writable, so it will be copied
+        memory.array = array
+        buffer = pickle.PickleBuffer(memory)
+    if buffer is None:
+        return NotImplemented
+    return _array, (type(array), array.shape, array.dtype, buffer, before, array.strides)
+
+
+def _array(cls: type, *layout: object) -> Any:
+    return sys.modules["numpy"].ndarray(*layout).view(cls)
+
+
+def _origin(array: Any, mapping: mmap.mmap) -> _Origin:
+    """Ask Linux for the file. The name that numpy has noted may belong to another one by now."""
+    if mapping not in _origins:
+        found = _Origin(0, 0, "")
+        with suppress(OSError):
+            for line in Path("/proc/self/maps").read_bytes().splitlines():
+                addresses, _, offset, _, inode, *path = line.split(maxsplit=5)
+                start, end = (int(each, 16) for each in addresses.split(b"-"))
+                if path and start <= array.ctypes.data < end:
+                    found = _Origin(start - int(offset, 16), int(inode), os.fsdecode(path[0]))
+        _origins[mapping] = found
+    return _origins[mapping]

@@ -1,0 +1,272 @@
+"""The picklers of tasks and of results, on top of cloudpickle.
+
+A *definition* is a function or a class that cannot be imported, and so travels by value. The rules of this file:
+
+* The definitions in a task load into its scope (``scopes.py``). So they share their globals, even if they come in
+  several pickles.
+* Loading a class would overwrite the attributes of the class that a process already has. So a worker returns the
+  classes of its task by their keys.
+"""
+
+from __future__ import annotations
+
+import mmap
+import pickle
+import sys
+from collections.abc import Iterable
+from functools import partial, reduce
+from types import CellType, CodeType, FunctionType, ModuleType, SimpleNamespace
+from typing import Any
+
+import attrs
+import cloudpickle
+
+from rpcnet._core.codec.shared_parts import SHARED_BYTES
+from rpcnet.ext.futures._files import FileRange
+from rpcnet.ext.futures._pickles import Pickle, check_size, digest_of
+from rpcnet.ext.futures._warnings.watches import SHARED_ARRAY, is_generator, serial_of
+
+from . import memmaps, reducers, scopes
+from .caches import CachedFunction, Version, reduce_cache
+from .reducers import Reduced, ReducedClass
+from .scopes import MAIN, Namespace
+
+PROTOCOL = 5
+
+
+class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Pickles one value after another, because making a pickler takes longer than a small value."""
+
+    def __init__(self) -> None:
+        written: list[Any] = []
+        buffers: list[Any] = []
+        ranges: dict[int, FileRange] = {}
+
+        def is_in_band(buffer: pickle.PickleBuffer) -> bool:
+            if len(part := ranges.pop(id(buffer), None) or buffer.raw()) >= SHARED_BYTES:
+                buffers.append(part)
+            return len(part) < SHARED_BYTES
+
+        self._written, self._buffers, self._ranges = written, buffers, ranges
+        super().__init__(SimpleNamespace(write=written.append), PROTOCOL, is_in_band)
+
+    def pickled(self, value: object) -> Pickle:
+        """Return a pickle whose buffers are still the memory of the value.
+
+        Raises:
+            ValueError: it is above the limit.
+        """
+        written, buffers = self._written, self._buffers
+        try:
+            self.dump(value)
+            if len(written) == 1 and not buffers:
+                return Pickle((written[0],), (), len(written[0]))
+            pieces = [each.raw() if isinstance(each, pickle.PickleBuffer) else each for each in written]
+            check_size(size := sum(map(len, pieces)) + sum(map(self._counted_bytes, buffers)))
+            return Pickle([*map(bytes, pieces)], tuple(buffers), size)
+        finally:
+            self._forget_values()
+            written.clear()
+            buffers.clear()
+            self._ranges.clear()
+
+    def _forget_values(self) -> None:
+        self.memo = dict[int, Any]()  # `clear_memo` takes as long as the largest value so far
+        self.globals_ref.clear()
+
+    def _counted_bytes(self, buffer: memoryview | FileRange) -> int:
+        return len(buffer)
+
+    def reducer_override(self, value: Any) -> Reduced:
+        kind = type(value)
+        if kind is FunctionType or kind is CachedFunction or issubclass(kind, type):
+            return self._reduce_definition(value)
+        if kind is CodeType:
+            return reducers.code_in_file, (*self.dispatch_table[CodeType](value), value.co_filename)
+        if kind in reducers.BY_TYPE:
+            return reducers.BY_TYPE[kind](value)
+        return self._reduce_value(value, kind)
+
+    def _reduce_definition(self, value: Any) -> Reduced:
+        """Return how to pickle a function or a class; ``NotImplemented`` if its name is enough."""
+        if type(value) is CachedFunction:
+            return self._reduce_cache(value) if is_definition(value) else NotImplemented
+        reduced = super().reducer_override(value)
+        if reduced is NotImplemented or len(reduced) < 6:
+            return reduced
+        if type(value) is not FunctionType:
+            return self._reduce_class(value, reducers.corrected_class(value, reduced))
+        if value.__code__ is reducers.SINGLE_DISPATCH_CODE:
+            return reducers.single_dispatch(value)
+        return self._reduce_function(value, reduced)
+
+    def _reduce_function(self, function: FunctionType, reduced: Reduced) -> Reduced:
+        return reduced
+
+    def _reduce_class(self, cls: type, reduced: ReducedClass) -> Reduced:
+        state = reduced.set_state, reduced.state, reduced.key
+        return *reduced.empty, state, None, None, scopes.set_returned_class_state
+
+    def _reduce_cache(self, cached: Any) -> Reduced:
+        return reduce_cache(cached, None)
+
+    def _reduce_value(self, value: Any, kind: type) -> Reduced:
+        return reducers.generator_by_name(value) if kind.__name__ in ("Random", "RandomState") else NotImplemented
+
+
+def is_definition(value: Any) -> bool:
+    """Return whether a function or a class travels by value."""
+    module = getattr(value, "__module__", None)
+    if module == "builtins":  # cloudpickle knows those without a name
+        return False
+    by_value = cloudpickle.list_registry_pickle_by_value()
+    if module == MAIN or (by_value and any(f"{module}.".startswith(f"{each}.") for each in by_value)):
+        return True
+    try:
+        return reduce(getattr, value.__qualname__.split("."), sys.modules[str(module)]) is not value
+    except (AttributeError, KeyError):
+        return True
+
+
+class ResultPickler(Pickler):
+    """Pickles results and exceptions in a worker."""
+
+    def _reduce_definition(self, value: Any) -> Reduced:
+        for scope in scopes.current, scopes.initial:
+            for key, cls in scope.classes.items():
+                if cls is value:
+                    return scopes.returned_class, (key,)
+        return super()._reduce_definition(value)
+
+
+@attrs.define(eq=False)
+class Contents:
+    """What the pickles of some tasks have taken from the script. It keeps no data alive."""
+
+    classes: dict[str, type] = attrs.field(factory=dict)
+    """Those that were pickled by value. They must live until the results have been loaded."""
+    globals: set[str] = attrs.field(factory=set)
+    """The names of those of the script."""
+    code: set[CodeType] = attrs.field(factory=set)
+    imported: dict[int, object] = attrs.field(factory=dict)
+    """The modules, functions and classes that were pickled by name."""
+    has_writable_memmap: bool = False
+    """Whether an array was copied that joblib's own processes would share."""
+
+
+class _Globals(dict[str, Any]):
+    """Loads as the globals of the current scope. Its items are those that every module has."""
+
+    key: scopes.NamespaceKey
+
+    def __reduce__(self) -> Reduced:
+        return scopes.namespace, (self.key, dict(self))
+
+
+class TaskPickler(Pickler):
+    """Pickles functions and arguments in the script.
+
+    Args:
+        contents: where to note what it finds.
+        in_files: whether the workers can open files of the script.
+    """
+
+    def __init__(self, contents: Contents | None = None, *, in_files: bool = False) -> None:
+        super().__init__()
+        self.contents = Contents() if contents is None else contents
+        self.in_files = in_files
+
+    def captured(self, value: object) -> Pickle:
+        """Return a pickle that stays the same if the value changes."""
+        return self.pickled(value).captured(in_files=self.in_files)
+
+    def _counted_bytes(self, buffer: memoryview | FileRange) -> int:
+        return SHARED_BYTES if self.in_files and isinstance(buffer, FileRange) else len(buffer)
+
+    def _reduce_definition(self, value: Any) -> Reduced:
+        if (reduced := super()._reduce_definition(value)) is NotImplemented:
+            self.contents.imported[id(value)] = value
+        return reduced
+
+    def _reduce_function(self, function: FunctionType, reduced: Reduced) -> Reduced:
+        make, (code, start, *others), state, _, _, set_state = reduced
+        namespace, variables = function.__globals__, state[1]["__globals__"]
+        self.contents.code.add(code)
+        if is_of_script := namespace is vars(sys.modules[MAIN]):
+            self.contents.globals.update(variables)
+        if type(start) is not _Globals and (is_of_script or self._shares(namespace)):
+            start = self.globals_ref[id(namespace)] = _Globals(start)
+            start.key = MAIN if is_of_script else id(namespace)
+        own, state[1]["__globals__"] = self._choose_globals(namespace, variables), {}
+        number = self._number(function, function.__closure__ or ())
+        # The globals come first, so that closures with the same globals have pickles that begin alike.
+        state = own, set_state, state, number, number is None and len(own) < len(variables)
+        return make, (code, start, *others), state, None, None, scopes.set_function_state
+
+    def _reduce_class(self, cls: type, reduced: ReducedClass) -> Reduced:
+        self.contents.classes[reduced.key] = scopes.own_classes[reduced.key] = cls
+        state = reduced.set_state, reduced.state, reduced.key, self._number(cls, ())
+        return *reduced.empty, state, None, None, scopes.set_class_state
+
+    def _shares(self, namespace: Namespace) -> bool:
+        """Return whether another pickle of the same task may have these globals, which are not the script's."""
+        return False
+
+    def _choose_globals(self, namespace: Namespace, variables: Namespace) -> Namespace:
+        """Return those of a function's globals that no other pickle of the task has."""
+        return variables
+
+    def _number(self, definition: Any, closure: Iterable[CellType]) -> int | None:
+        """Return the number by which other pickles can refer to a definition."""
+        return None
+
+    def _reduce_cache(self, cached: Any) -> Reduced:
+        pickler = _VersionPickler(in_files=self.in_files)
+        try:
+            digest = digest_of(pickler.pickled(cached))
+        finally:
+            self.contents.globals |= pickler.contents.globals
+        return reduce_cache(cached, Version(id(cached), digest, tuple(sorted(pickler.contents.globals))))
+
+    def _reduce_value(self, value: Any, kind: type) -> Reduced:
+        if kind is ModuleType:
+            if sys.modules.get(value.__name__) is value:
+                self.contents.imported[id(value)] = value
+        elif kind.__name__ in ("ndarray", "memmap") and kind.__module__.startswith("numpy"):
+            return NotImplemented if value.base is None else self._reduce_view(value)
+        elif is_generator(kind):
+            by_name = reducers.generator_by_name(value)
+            return _watched(value, serial_of(value)) if by_name is NotImplemented else by_name
+        return NotImplemented
+
+    def _reduce_view(self, array: Any) -> Reduced:
+        if memmaps.is_shared_for_writing(array, owner := memmaps.memory_behind(array)):
+            self.contents.has_writable_memmap |= hasattr(array, "mode")
+            return _watched(array, SHARED_ARRAY - id(owner))
+        if type(owner) is mmap.mmap:
+            return memmaps.reduce_read_only(array, owner, partial(_stand_in, self._ranges))
+        return NotImplemented
+
+
+def _stand_in(ranges: dict[int, FileRange], part: FileRange) -> pickle.PickleBuffer:
+    ranges[id(buffer := pickle.PickleBuffer(bytearray(1)))] = part
+    return buffer
+
+
+def _watched(value: Any, serial: int) -> Reduced:
+    make, args, *rest = value.__reduce_ex__(PROTOCOL)
+    return scopes.watched, (serial, make, args), *rest
+
+
+class DataPickler(TaskPickler):
+    """Pickles what a forked pool would: a value without its definitions. The pickles are only compared or measured."""
+
+    def _reduce_definition(self, value: Any) -> Reduced:
+        return (int, (id(value),)) if is_definition(value) else super()._reduce_definition(value)
+
+
+class _VersionPickler(TaskPickler):
+    """Its pickles are only compared."""
+
+    def _reduce_cache(self, cached: Any) -> Reduced:
+        return reduce_cache(cached, None)

@@ -1,0 +1,132 @@
+"""How to pickle the parts of ordinary scripts that cloudpickle rejects or changes.
+
+Each function returns what ``__reduce__`` would. State comes after an empty object, so that it can refer to that object.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import importlib
+import sys
+import typing
+from collections.abc import Callable
+from types import CodeType, MemberDescriptorType
+from typing import Any, NamedTuple, TypeAlias
+
+from .scopes import MAIN, make_class
+
+Reduced: TypeAlias = Any
+SINGLE_DISPATCH_CODE: CodeType = typing.cast("Any", functools.singledispatch(id)).__code__
+GENERATORS = ("random", "numpy.random")
+"""The modules with a global generator. A copy of it would give every task the same numbers."""
+_SIMPLE_BASES: tuple[Any, ...] = (object, int, float, str, bytes)
+_DISPATCH_ATTRIBUTES = ("register", "dispatch", "registry", "_clear_cache")
+
+
+class ReducedClass(NamedTuple):
+    """A class that is pickled by value."""
+
+    key: str
+    """The same in all processes."""
+    empty: tuple[Callable[..., type], tuple[Any, ...]]
+    set_state: Callable[[Any, Any], object]
+    state: Any
+
+
+def corrected_class(cls: type, reduced: Reduced) -> ReducedClass:
+    """Add slots, and the attributes and aliases of an enum's members, to what cloudpickle has made of a class."""
+    make, args, state, _, _, set_state = reduced
+    body, key, attributes = args[3], args[-2], state[0]
+    attributes.pop("__slotnames__", None)  # pickle caches this, so the second pickle would differ from the first
+    attributes["__qualname__"] = cls.__qualname__
+    if issubclass(cls, enum.Enum):
+        body.clear()
+        body.update(_enum_body(cls))
+        for name in (*cls.__members__, "_new_member_"):
+            attributes.pop(name, None)
+        members = {name: _own_attributes(member) for name, member in cls.__members__.items()}
+        set_state, state = _set_enum_state, (set_state, state, members)
+    elif isinstance(slots := vars(cls).get("__slots__"), (tuple, list, set, frozenset, dict, str)):
+        made = [name for name, value in vars(cls).items() if type(value) is MemberDescriptorType]
+        made += [name for name in ("__dict__", "__weakref__") if name in vars(cls) and name not in body]
+        body["__slots__"], attributes["__slots__"] = tuple(made), slots
+        for name in made:
+            attributes.pop(name, None)
+    return ReducedClass(key, (make_class, (key, make, args)), set_state, state)
+
+
+def _enum_body(cls: type[enum.Enum]) -> dict[str, Any]:
+    """Return a class body with the same members. Their own ``__new__`` and ``__init__`` need the lost arguments."""
+    base = vars(cls)["_member_type_"]
+    values = {name: member._value_ for name, member in cls.__members__.items()}
+    makers = [each for each in cls.__mro__ if "__new_member__" in vars(each) and each.__module__ != "enum"]
+    if not makers or base not in _SIMPLE_BASES:
+        return values
+    members = cls.__members__.items()
+    data = {name: (values[name], base, () if base is object else base.__getnewargs__(each)) for name, each in members}
+    return {"__new__": _new_member, "__init__": _skip_init, **data}
+
+
+def _new_member(cls: type, value: object, base: Any, args: tuple[Any, ...]) -> Any:
+    member = base.__new__(cls, *args)
+    member._value_ = value
+    return member
+
+
+def _skip_init(*_: object) -> None:
+    pass
+
+
+def _own_attributes(member: enum.Enum) -> dict[str, Any]:
+    return {name: value for name, value in vars(member).items() if name == "__doc__" or name[0] + name[-1] != "__"}
+
+
+def _set_enum_state(cls: type[enum.Enum], state: tuple[Any, ...]) -> None:
+    set_state, rest, members = state
+    set_state(cls, rest)
+    for name, attributes in members.items():
+        vars(cls.__members__[name]).update(attributes)
+
+
+def code_in_file(make: Callable[..., CodeType], args: tuple[object, ...], file: str) -> CodeType:
+    """Restore the name of a code object's file, which cloudpickle drops and a traceback needs."""
+    return make(*args).replace(co_filename=file)
+
+
+def single_dispatch(function: Any) -> Reduced:
+    """Reduce a function from ``functools.singledispatch``, whose closure has weak references."""
+    attributes = {name: value for name, value in vars(function).items() if name not in _DISPATCH_ATTRIBUTES}
+    return functools.singledispatch, (id,), (dict(function.registry), attributes), None, None, _set_dispatch_state
+
+
+def _set_dispatch_state(function: Any, state: tuple[dict[type, Any], dict[str, Any]]) -> None:
+    functools.update_wrapper(function, state[0][object], updated=())
+    vars(function).update(state[1])
+    for cls, implementation in state[0].items():
+        function.register(cls, implementation)
+
+
+def global_generator(module: str) -> Any:
+    """Return the generator behind the functions of one of the ``GENERATORS``."""
+    return importlib.import_module(module).uniform.__self__
+
+
+def generator_by_name(value: object) -> Reduced:
+    """Reduce a generator if it is a global one."""
+    for module in GENERATORS:
+        if value is getattr(getattr(sys.modules.get(module), "uniform", None), "__self__", None):
+            return global_generator, (module,)
+    return NotImplemented
+
+
+def _cached_property(value: Any) -> Reduced:
+    return type(value), (value.func,), {name: each for name, each in vars(value).items() if name != "lock"}
+
+
+def _new_type(value: Any) -> Reduced:
+    by_value = typing.NewType, (value.__qualname__, value.__supertype__), {"__module__": MAIN}
+    return by_value if value.__module__ == MAIN else NotImplemented
+
+
+BY_TYPE: dict[type, Callable[[Any], Reduced]] = {functools.cached_property: _cached_property, typing.NewType: _new_type}

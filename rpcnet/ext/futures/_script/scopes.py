@@ -1,0 +1,150 @@
+"""The script as a task sees it: one set of globals, with the functions and classes that use them.
+
+The pickles of ``picklers.py`` call the functions of this file while they are loaded. The rules of this file:
+
+* Each task has a new scope. With ``keep_globals``, all tasks of one function have the same.
+* A class exists once in a process, so that objects which outlive a task stay its instances. Loading it again sets its
+  attributes, and so binds its methods to the current scope.
+* What the initializer has set takes the place of the script's globals, and of the attributes of its definitions.
+* Nothing that a worker returns changes a class of the script.
+"""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from types import FunctionType, ModuleType
+from typing import Any, TypeAlias
+
+MAIN = "__main__"
+Namespace: TypeAlias = dict[str, Any]
+NamespaceKey: TypeAlias = str | int
+"""``MAIN``, or the address of other globals in the script, as of a module that is pickled by value."""
+
+
+class Scope:
+    """What has been loaded for a task."""
+
+    def __init__(self) -> None:
+        self.namespaces: dict[NamespaceKey, Namespace] = {}
+        self.classes: dict[str, type] = {}
+        """By their keys. The script keeps these alive until it has loaded the results."""
+        self.named: dict[str, Any] = {}
+        """The definitions of the script, by their qualified names."""
+        self.numbered: dict[int, Any] = {}
+        """The definitions that came with the function, to which its items refer."""
+        self.supplements: Iterator[object] = iter(())
+        """Each step loads a further one of those."""
+        self.caches: dict[object, Any] = {}
+        """See ``caches.py``."""
+        self.watched: dict[int, Any] = {}
+        """Values that a task should not change, because they are copies. See ``_warnings/watches.py``."""
+        self._attributes: list[tuple[type, Namespace]] = []
+
+    def suspend(self) -> None:
+        """Note the attributes of its classes, before another scope sets them."""
+        self._attributes = [(cls, dict(vars(cls))) for cls in self.classes.values()]
+
+    def resume(self) -> None:
+        """Restore the attributes of its classes."""
+        for cls, attributes in self._attributes:
+            for name, value in attributes.items():
+                if vars(cls).get(name, self) is not value:
+                    setattr(cls, name, value)
+        self._attributes = []
+
+
+current = Scope()
+initial = Scope()
+"""That of the initializer."""
+initialized: dict[str, Namespace] = {}
+"""What the initializer has set: in ``MAIN``, and by the key of a class or the qualified name of a function."""
+own_classes: weakref.WeakValueDictionary[str, type] = weakref.WeakValueDictionary()
+"""In the script: the classes that it has sent."""
+_made_classes: weakref.WeakValueDictionary[str, type] = weakref.WeakValueDictionary()
+
+
+def namespace(key: NamespaceKey, start: Namespace) -> Namespace:
+    """Return the globals for a function."""
+    if key == MAIN:
+        start.update(initialized.get(MAIN, ()))
+    return current.namespaces.setdefault(key, start)
+
+
+def set_function_state(function: FunctionType, state: tuple[Any, ...]) -> None:
+    """Complete a function of a task."""
+    variables, set_state, rest, number, needs_supplements = state
+    if needs_supplements:
+        list(current.supplements)
+    set_state(function, rest)
+    if function.__globals__ is current.namespaces.get(MAIN):
+        current.named[function.__qualname__] = function
+        if initialized:
+            variables = {name: value for name, value in variables.items() if name not in initialized[MAIN]}
+            vars(function).update(initialized.get(function.__qualname__, ()))
+    function.__globals__.update(variables)
+    if number is not None:
+        current.numbered[number] = function
+
+
+def make_class(key: str, make: Callable[..., type], args: tuple[Any, ...]) -> type:
+    """Return a class, which is empty if it is new. Making it twice would repeat ``__init_subclass__``."""
+    for known in own_classes, _made_classes:
+        if (cls := known.get(key)) is not None:
+            return cls
+    return _made_classes.setdefault(key, make(*args))
+
+
+def set_class_state(cls: type, state: tuple[Any, ...]) -> None:
+    """Complete a class of a task."""
+    set_state, rest, key, number = state
+    set_state(cls, rest)
+    for name, value in initialized.get(key, {}).items():
+        setattr(cls, name, value)
+    current.classes[key] = cls
+    if cls.__module__ == MAIN:
+        current.named[cls.__qualname__] = cls
+    if number is not None:
+        current.numbered[number] = cls
+
+
+def set_returned_class_state(cls: type, state: tuple[Any, ...]) -> None:
+    """Complete a class in a result, unless it is the script's own."""
+    set_state, rest, key = state
+    if key not in own_classes:
+        set_state(cls, rest)
+
+
+def returned_class(key: str) -> type:
+    """Return the class that a result names. A worker calls this too, when it tries to load an exception."""
+    return own_classes[key] if key in own_classes else _made_classes[key]
+
+
+def definition(number: int) -> Any:
+    """Return a function or a class that came with the function of the task."""
+    while number not in current.numbered:
+        next(current.supplements)
+    return current.numbered[number]
+
+
+def watched(serial: int, make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+    """Make a value, and note it."""
+    value = current.watched[serial] = make(*args)
+    return value
+
+
+def stand_in_for_script() -> None:
+    """Replace the module ``__main__`` of a worker, so that ``pickle`` finds the definitions of the current task."""
+    program = sys.modules[MAIN]
+
+    def find(name: str) -> Any:
+        for scope in current, initial:
+            for names in scope.namespaces.get(MAIN, {}), scope.named:
+                with suppress(KeyError):
+                    return names[name]
+        raise AttributeError(f"module {program.__name__!r} has no attribute {name!r}")  # this keeps it alive
+
+    module = sys.modules[MAIN] = ModuleType(MAIN)
+    vars(module).update({name: value for name, value in vars(program).items() if name[:2] == "__"}, __getattr__=find)

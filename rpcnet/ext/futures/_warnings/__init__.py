@@ -1,0 +1,1 @@
+"""Notices where a script behaves differently than with a forked pool. Nothing in here changes a result."""

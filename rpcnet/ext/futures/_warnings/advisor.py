@@ -1,0 +1,134 @@
+"""Decides on the warnings of an executor. Each comes once, names its remedy, and needs evidence of harm."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import suppress
+
+from rpcnet.ext.futures._files import FileRange
+from rpcnet.ext.futures._pickles import Pickle
+from rpcnet.ext.futures._script.picklers import Contents
+
+from .modules import Modules
+from .remedies import largest_global
+from .watches import WATCHED_TASKS, Advanced, Overwritten, Refilled, Report, Setting, name_of
+
+log = logging.getLogger("rpcnet.client")
+COPY_SECONDS = 3.0
+WAITING_BYTES = 2 << 30
+_LARGE_BYTES = 32 << 10
+"""Copying less is not what makes a task slow."""
+_MAX_WARNINGS = 100
+_MAX_STATES = 1024
+_LEAST_REFILLS = 4
+
+
+class Advisor:
+    """Collects the evidence. Only the executor's thread may call the methods that begin with ``note``."""
+
+    def __init__(self, *, keeps_globals: bool) -> None:
+        self._keeps_globals = keeps_globals
+        self._modules = Modules()
+        self._warned: set[object] = set()
+        self._copy_seconds = self._run_seconds = 0.0
+        self._patience = COPY_SECONDS
+        self._refills = Counter[str]()
+        self._advanced: dict[tuple[int, bytes], list[Advanced]] = {}
+        self._bytes_until_check = WAITING_BYTES
+
+    def warn(self, subject: object, text: str, *args: object) -> None:
+        """Log a warning, unless there was one about this subject."""
+        if subject not in self._warned and len(self._warned) < _MAX_WARNINGS:
+            self._warned.add(subject)
+            log.warning(text, *args)
+
+    def check_modules(self, contents: Contents) -> list[Setting]:
+        """Warn of reloaded modules, and return the variables that the workers should check."""
+        reloaded, settings = self._modules.differences(contents)
+        for name in reloaded:
+            text = "the module %s has changed since the executor started, so tasks may run its old code; %s"
+            self.warn(("module", name), text, name, "create a new executor")
+        return [each for each in settings if each[:2] not in self._warned and each.module not in reloaded]
+
+    def check_files(self, pickles: Iterable[Pickle]) -> None:
+        """Warn if the file of a large memmap has changed before its tasks ended."""
+        for part in (part for each in pickles for part in each.buffers):
+            if isinstance(part, FileRange) and part.file.has_changed():
+                text = "%s has changed while tasks were using its memmap, so they may have read the new data; %s"
+                self.warn(FileRange, text, part.file.path, "wait for them first, or write to a new file")
+
+    def is_memory_due(self, added_bytes: int) -> bool:
+        """Take the size of new tasks, and return whether ``check_memory`` is worth its time."""
+        self._bytes_until_check -= added_bytes
+        return self._bytes_until_check < 0 and "memory" not in self._warned
+
+    def check_memory(self, pickles: list[Pickle]) -> None:
+        """Warn if the pickles of the waiting tasks are large, although they share what is equal."""
+        self._bytes_until_check = max(WAITING_BYTES, sum(each.size for each in pickles)) // 4
+        parts = (part for each in pickles for part in (*each.pieces, *each.buffers) if not isinstance(part, FileRange))
+        if (size := sum({id(getattr(part, "obj", part)): len(part) for part in parts}.values())) > WAITING_BYTES:
+            text = "the copies of waiting tasks take %d MB; use map() with buffersize=, or pass the names of files%s"
+            self.warn(
+                "memory", text, size // 10**6, ", or keep_globals=True for large globals" * (not self._keeps_globals)
+            )
+
+    def note_costs(self, contents: Contents, sizes: tuple[int, int], copy_seconds: float, run_seconds: float) -> None:
+        """Take the times of a chunk, with the sizes of its function and of the arguments of one task."""
+        if sum(sizes) < _LARGE_BYTES or "copies" in self._warned:
+            return
+        self._copy_seconds += copy_seconds
+        self._run_seconds += run_seconds
+        if self._copy_seconds < self._patience:
+            return
+        if self._copy_seconds > self._run_seconds:
+            size, name = largest_global(contents)
+            if size >= max(sum(sizes) / 8, _LARGE_BYTES):
+                self._warn_of_copies(f"the largest global is {name!r}", size)
+            elif sizes[0] > sizes[1]:
+                self._warn_of_copies("most of it is in the function's closure, object or fixed arguments", sizes[0])
+            self._patience *= 2
+        self._copy_seconds = self._run_seconds = 0
+
+    def _warn_of_copies(self, cause: str, size: int) -> None:
+        remedy = "ClusterExecutor(keep_globals=True) loads it once in each worker"
+        if self._keeps_globals:
+            remedy = "keep_globals=True needs the same plain function each time, so pass what differs as its arguments"
+        text = "copying data for tasks took %.1f s, and running them %.1f s; %s, with %.1f MB; %s"
+        self.warn("copies", text, self._copy_seconds, self._run_seconds, cause, size / 1e6, remedy)
+
+    def note_reports(self, reports: Iterable[Report], workers: int) -> None:
+        """Take what a worker has seen."""
+        for report in reports:
+            match report:
+                case Advanced():
+                    self._note_generator(report)
+                case Refilled(what):
+                    self._refills[what] += 1
+                    if self._refills[what] > max(_LEAST_REFILLS, 2 * workers) and not self._keeps_globals:
+                        text = "each task fills %s again, because changes to globals end with their task; %s"
+                        self.warn(report, text, what, "ClusterExecutor(keep_globals=True) keeps them in each worker")
+                case Overwritten(shape):
+                    text = "a task has written to its copy of a memmap or a shared array of shape %s, which is lost; %s"
+                    self.warn(Overwritten, text, shape, "return the values, or open it by its name in the task")
+                case Setting(module, name):
+                    text = "the script has changed %s.%s, but tasks see the value from the module's file; %s"
+                    self.warn((module, name), text, module, name, "set it in an initializer, or pass it as an argument")
+
+    def _note_generator(self, report: Advanced) -> None:
+        if len(self._advanced) >= _MAX_STATES:
+            del self._advanced[next(iter(self._advanced))]
+        same = self._advanced.setdefault(report[:2], [])
+        if Advanced in self._warned or len(same) >= WATCHED_TASKS:
+            return
+        same.append(report)
+        with suppress(Exception):  # loading a generator may run code of the application
+            if same == [report] * WATCHED_TASKS or (len(same) > 1 and sum(map(Advanced.has_drawn, same)) > 1):
+                name = name_of(report.serial)
+                self.warn(
+                    Advanced,
+                    "tasks draw the same random numbers from their copies of %s; pass a different seed to each task, "
+                    "and create the generator there",
+                    "one generator" if name is None else f"the generator {name!r}",
+                )

@@ -1,0 +1,139 @@
+"""Notices that a module of the program differs between the script and the workers, which import it from its file.
+
+The rules of this file:
+
+* Only modules and variables count that the code of a task names, directly or through other functions of the program.
+* A variable counts as changed if its module assigns it a literal, and it now has another value. An import or the
+  initializer may do the same in the workers, so it takes a worker to confirm the difference.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+import rpcnet
+from rpcnet.ext.futures._script.caches import CachedFunction
+from rpcnet.ext.futures._script.picklers import Contents
+from rpcnet.ext.futures._script.scopes import MAIN
+
+from .watches import Setting, has_default
+
+_LIBRARIES = tuple(f"{Path(each.__file__ or '').parent}{os.sep}" for each in (os, rpcnet))
+_MAX_SEARCHED = 1000
+_MAX_LITERAL_LINES = 100
+_MAX_SOURCE_BYTES = 256 << 10
+_MAX_USES = 256
+
+
+class Modules:
+    """The program's own modules, since the start of an executor."""
+
+    def __init__(self) -> None:
+        self._started = time.time()
+        self._loaded = {name: (_variables(name).get("__spec__"), self._started) for name in list(sys.modules)}
+        """``importlib.reload`` replaces the spec."""
+        self._uses: dict[object, _Uses] = {}
+
+    def differences(self, contents: Contents) -> tuple[list[str], list[Setting]]:
+        """Return the modules of some tasks that were edited and reloaded, and the variables that were changed."""
+        own = [each for each in list(contents.imported.values()) if _own_module(each)]
+        if not own:
+            return [], []
+        key = frozenset(map(id, own)), (code := frozenset(contents.code))
+        if (uses := self._uses.get(key)) is None:
+            if len(self._uses) >= _MAX_USES:
+                self._uses.clear()
+            uses = self._uses[key] = _Uses(own, {name for each in code for name in _names_in(each)})
+        return [*filter(self._is_reloaded, uses.modules)], [each for each in uses.settings if not has_default(each)]
+
+    def _is_reloaded(self, name: str) -> bool:
+        variables = _variables(name)
+        spec, since = self._loaded.setdefault(name, (variables.get("__spec__"), time.time()))
+        # IPython may replace the code of functions without a reload.
+        if spec is not variables.get("__spec__") or "IPython.extensions.autoreload" in sys.modules:
+            with suppress(OSError, KeyError):
+                return Path(variables["__file__"]).stat().st_mtime > since
+        return False
+
+
+class _Uses:
+    """What some imported objects lead to, if code with some names uses them."""
+
+    def __init__(self, start: Iterable[object], names: set[str]) -> None:
+        self.modules: set[str] = set()
+        self._variables: set[tuple[str, str]] = set()
+        self._start = list(start)  # their addresses are in a key
+        seen: dict[object, object] = {}
+        unread = [(each, frozenset(names)) for each in self._start]
+        while unread and len(seen) < _MAX_SEARCHED:
+            value, used = unread.pop()
+            key = id(value), used if type(value) is ModuleType else None
+            if key not in seen and (module := _own_module(value)):
+                seen[key] = value
+                self.modules.add(module)
+                unread += self._inside(value, module, used)
+        literals = {module: _literals(_variables(module)["__file__"]) for module in self.modules}
+        self.settings = [Setting(at, name, literals[at][name]) for at, name in self._variables if name in literals[at]]
+
+    def _inside(self, value: Any, module: str, names: frozenset[str]) -> list[tuple[object, frozenset[str]]]:
+        found: list[object]
+        if type(value) is ModuleType:
+            variables = vars(value)
+            self._variables.update((module, name) for name in names if name in variables)
+            found = [variables[name] for name in names if name in variables]
+        elif type(value) in (FunctionType, CachedFunction):
+            names = frozenset(_names_in(value.__code__) if type(value) is FunctionType else ())
+            found = [sys.modules[module], vars(value).get("__wrapped__")]
+        elif issubclass(type(value), type):
+            found = [*value.__bases__, *vars(value).values()]
+        else:
+            found = [type(value)]
+        return [(each, names) for each in found]
+
+
+def _variables(module: str) -> dict[str, Any]:
+    found = sys.modules.get(module)
+    return vars(found) if type(found) is ModuleType else {}  # any access would make a lazy module load
+
+
+def _own_module(value: Any) -> str | None:
+    """Return the module of an object, if that is neither the script nor a library."""
+    kind = type(value)
+    has_module = kind in (FunctionType, CachedFunction) or issubclass(kind, type)
+    name = (
+        vars(value).get("__name__") if kind is ModuleType else getattr(value if has_module else kind, "__module__", "")
+    )
+    file = _variables(name).get("__file__") if isinstance(name, str) and name != MAIN else None
+    return name if isinstance(file, str) and not file.startswith(_LIBRARIES) and "-packages" not in file else None
+
+
+def _names_in(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for each in code.co_consts:
+        if isinstance(each, CodeType):
+            yield from _names_in(each)
+
+
+@lru_cache(maxsize=256)
+def _literals(file: str) -> dict[str, object]:
+    """Return the variables to which a module assigns a literal at its top level."""
+    found: dict[str, object] = {}
+    with suppress(OSError, SyntaxError, ValueError, RecursionError):
+        source = Path(file).read_bytes() if Path(file).stat().st_size <= _MAX_SOURCE_BYTES else b""
+        for line in ast.parse(source, file).body:
+            if isinstance(line, (ast.Assign, ast.AnnAssign)) and line.value is not None:
+                targets = line.targets if isinstance(line, ast.Assign) else [line.target]
+                with suppress(ValueError, TypeError):
+                    if (line.end_lineno or 0) - line.lineno < _MAX_LITERAL_LINES:
+                        value = ast.literal_eval(line.value)
+                        found |= {each.id: value for each in targets if isinstance(each, ast.Name)}
+    return found

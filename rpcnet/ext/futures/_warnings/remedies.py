@@ -1,0 +1,61 @@
+"""Adds the remedy to errors that a forked pool would not have, and finds the global that is the cause."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from types import FunctionType
+
+from rpcnet.ext.futures._script.caches import CachedFunction
+from rpcnet.ext.futures._script.picklers import Contents, DataPickler
+from rpcnet.ext.futures._script.scopes import MAIN
+
+MOVE = "if a function or a class of the script is the cause, move it into a module, and import it"
+_QUOTED = re.compile(r"'(\w+)'")
+
+
+def _sizes(contents: Contents) -> Iterator[tuple[str, int | None]]:
+    """Yield the script's globals in some pickles, with their sizes; None for one that cannot be pickled."""
+    for name in sorted(contents.globals.copy()):
+        value, size = vars(sys.modules[MAIN]).get(name), None
+        if type(value) not in (FunctionType, CachedFunction):
+            with suppress(Exception):
+                size = DataPickler(in_files=True).pickled(value).size
+            yield name, size
+
+
+def largest_global(contents: Contents) -> tuple[int, str]:
+    """Return the size and the name."""
+    return max(((size or 0, name) for name, size in _sizes(contents)), default=(0, ""))
+
+
+def explain_pickling(error: Exception, contents: Contents) -> None:
+    """Add a note to the error of a pickler."""
+    if isinstance(error, ValueError) and "the limit is" in str(error):
+        return
+    name = next((name for name, size in _sizes(contents) if size is None), None)
+    if "through inheritance" in str(error):
+        remedy = "workers are not forked: return the values, or use a lock or a queue from multiprocessing.Manager()"
+    elif name is not None:
+        remedy = "move it into a module, or leave it None in the script and create it in an initializer"
+    else:
+        remedy = MOVE if contents.code or contents.classes else ""
+    if remedy:
+        error.add_note(remedy if name is None else f"the global {name!r} cannot be pickled; {remedy}")
+
+
+def explain_missing_name(error: BaseException, summary: str, traceback: str) -> None:
+    """Add a note if a task has looked up a global by a string, as with ``eval`` or ``pickle.load``."""
+    is_lookup = (
+        isinstance(error, NameError)
+        or (isinstance(error, AttributeError) and MAIN in summary)
+        or (isinstance(error, KeyError) and "globals()" in traceback)
+    )
+    if is_lookup and (names := [each for each in _QUOTED.findall(summary) if each in vars(sys.modules[MAIN])]):
+        with suppress(Exception):  # the class may be frozen
+            error.add_note(
+                f"a task gets only the globals that its code names: use {names[0]} in its function, "
+                "or move it into a module"
+            )

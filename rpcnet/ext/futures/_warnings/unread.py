@@ -1,0 +1,95 @@
+"""Reports the failures of tasks that nobody has read, as of a ``map`` that is only called for its files.
+
+A script may read its futures after the ``with`` block. So the shutdown reports only those to which nothing refers any
+more, and the end of the program reports the rest.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import threading
+import weakref
+from collections import Counter
+from collections.abc import Callable
+
+log = logging.getLogger("rpcnet.client")
+_MAX_TEXT = 500
+
+
+class Failures:
+    """Those of one future or one ``map``."""
+
+    __slots__ = ("first", "is_read", "machines", "reader")
+
+    def __init__(self, *, is_read: bool = False) -> None:
+        self.reader: Callable[[], object] | None = None
+        """A weak reference to the future or the iterator, once that exists."""
+        self.is_read = is_read
+        self.machines: dict[str, int] = {}
+        self.first = ""
+
+    def read_through(self, reader: object) -> None:
+        """Note the object that could still raise them."""
+        self.reader = weakref.ref(reader)
+
+
+class UnreadFailures:
+    """Those of one executor. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._pid = os.getpid()
+        self._open: list[Failures] = []
+        self._sweep_at = 64
+        self._machines = Counter[str]()
+        self._first = ""
+
+    def add(self, failures: Failures, machine: str, summary: str, count: int = 1) -> None:
+        """Note failed tasks."""
+        with self._lock:
+            if not failures.machines:
+                failures.first = summary[:_MAX_TEXT]
+                self._open.append(failures)
+            failures.machines[machine] = failures.machines.get(machine, 0) + count
+            if len(self._open) >= self._sweep_at:
+                self._sweep(is_final=False)
+                self._sweep_at = 2 * len(self._open) + 64
+
+    def _sweep(self, *, is_final: bool) -> None:
+        """Forget the failures that were read, and count those that never will be."""
+        unread, self._open = [each for each in self._open if not each.is_read], []
+        for each in unread:
+            if is_final or (each.reader is not None and each.reader() is None):
+                self._machines.update(each.machines)
+                self._first, each.machines = self._first or each.first, {}
+            else:
+                self._open.append(each)
+
+    def report(self, *, is_final: bool = False) -> None:
+        """Log one warning, after the last task has ended."""
+        if os.getpid() != self._pid:
+            return
+        with self._lock:
+            self._sweep(is_final=is_final)
+            machines, first, self._machines, self._first = self._machines, self._first, Counter(), ""
+            if self._open:
+                _undecided.append(self)
+        if machines:
+            log.warning(
+                "%d of the executor's tasks failed on %s, and the script has not read their results; the first error "
+                "was %s; to get the exceptions, iterate over the results of map(), or call result() on each future",
+                machines.total(),
+                ", ".join(machines),
+                first,
+            )
+
+
+_undecided: list[UnreadFailures] = []
+
+
+@atexit.register
+def _report_the_rest() -> None:
+    while _undecided:
+        _undecided.pop(0).report(is_final=True)

@@ -1,0 +1,157 @@
+"""Watches tasks for changes that get lost, because a task has only copies of the script's values.
+
+The rules of this file:
+
+* A worker watches only the first tasks of a chunk, and reports what it has seen. The script decides on a warning.
+* Two generators are equal copies if they come from one object of the script, in one state. Equal generators that the
+  script has made separately give the same numbers in a loop too.
+"""
+
+from __future__ import annotations
+
+import dis
+import itertools
+import pickle
+import random
+import sys
+import threading
+import zlib
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import lru_cache
+from types import CodeType, FunctionType
+from typing import Any, NamedTuple, TypeAlias
+
+from rpcnet.ext.futures._script import scopes
+
+WATCHED_TASKS = 4
+SHARED_ARRAY = -1
+"""The serials of arrays are at most this."""
+_MAX_VALUES = 8
+_MAX_SERIALS = 1024
+_SEARCHED_BYTES = 1 << 20
+_CHECKED_ARRAY_TASKS = 16
+"""In the life of a worker, because each check reads the whole array."""
+
+
+class Advanced(NamedTuple):
+    """A task has changed the state of its copy of a generator."""
+
+    serial: int
+    before: bytes
+    after: bytes
+
+    def has_drawn(self) -> bool:
+        """Return whether the task has certainly drawn numbers. Otherwise it has set a seed, or has drawn very many."""
+        before, after = pickle.loads(self.before), pickle.loads(self.after)  # noqa: S301 - from the script's worker
+        if not hasattr(before, "seed"):
+            return True
+        draw = "randbytes" if isinstance(before, random.Random) else "bytes"
+        return hasattr(before, draw) and getattr(after, draw)(16) in getattr(before, draw)(_SEARCHED_BYTES)
+
+
+class Refilled(NamedTuple):
+    """A task has computed something that the next one will compute again."""
+
+    what: str
+
+
+class Overwritten(NamedTuple):
+    """A task has written to its copy of an array in shared memory."""
+
+    shape: tuple[int, ...]
+
+
+class Setting(NamedTuple):
+    """A variable of a module that the script has changed. As a report, it says that a task has seen the default."""
+
+    module: str
+    name: str
+    default: Any
+
+
+Report: TypeAlias = Advanced | Refilled | Overwritten | Setting
+
+# --- in the script
+
+_serials: dict[int, tuple[int, object]] = {}
+"""By address. Generators of numpy have no weak references, so the latest ones are kept alive."""
+_next_serial = itertools.count()
+_lock = threading.Lock()
+
+
+def is_generator(kind: type) -> bool:
+    """Return whether a class is a random generator of Python, numpy or PyTorch."""
+    is_named = kind.__name__ in ("Random", "RandomState", "Generator")
+    return is_named and kind.__module__.startswith(("random", "numpy.random", "torch"))
+
+
+def serial_of(generator: object) -> int:
+    """Return a number that no other generator has."""
+    with _lock:
+        entry = _serials[id(generator)] = _serials.pop(id(generator), (next(_next_serial), generator))
+        if len(_serials) > _MAX_SERIALS:
+            del _serials[next(iter(_serials))]
+    return entry[0]
+
+
+def name_of(serial: int) -> str | None:
+    """Return the global of the script that is a generator."""
+    variables = vars(sys.modules[scopes.MAIN]).copy()
+    return next((name for name, value in variables.items() if _serials.get(id(value), [None])[0] == serial), None)
+
+
+# --- in a worker
+
+_array_checks = itertools.count()
+
+
+class Watch:
+    """One task in the current scope, from just before its start."""
+
+    def __init__(self, settings: Iterable[Setting]) -> None:
+        self._scope = scopes.current
+        self._globals = self._scope.namespaces.get(scopes.MAIN, {})
+        self._empty = [name for name, value in self._globals.items() if value is None]
+        self._settings = settings
+        values = list(itertools.islice((scopes.initial.watched | self._scope.watched).items(), _MAX_VALUES))
+        if any(serial <= SHARED_ARRAY for serial, _ in values) and next(_array_checks) >= _CHECKED_ARRAY_TASKS:
+            values = [each for each in values if each[0] > SHARED_ARRAY]
+        self._values = [(serial, value, _state(serial, value)) for serial, value in values]
+
+    def reports(self) -> list[Report]:
+        """Return what the task has done."""
+        found: list[Report] = [each for each in self._settings if has_default(each)]
+        for serial, value, before in self._values:
+            if (after := _state(serial, value)) != before:
+                found.append(Overwritten(value.shape) if serial <= SHARED_ARRAY else Advanced(serial, before, after))
+        for name in self._empty:
+            if self._globals.get(name) is not None:
+                code = (each.__code__ for each in self._scope.named.values() if type(each) is FunctionType)
+                found += [Refilled(f"the global {name!r}")] * any(name in _tested_globals(each) for each in code)
+        return found
+
+
+def has_default(setting: Setting) -> bool:
+    """Return whether a variable has the value that its module gives it, in this process."""
+    with suppress(Exception):
+        value = vars(sys.modules[setting.module])[setting.name]
+        return type(value) is type(setting.default) and bool(value == setting.default)
+    return False
+
+
+def _state(serial: int, value: Any) -> bytes:
+    with suppress(Exception):  # a generator may have parts that only cloudpickle accepts
+        return b"%d" % zlib.crc32(value.ravel("K").view("B")) if serial <= SHARED_ARRAY else pickle.dumps(value)
+    return b""
+
+
+@lru_cache(maxsize=256)
+def _tested_globals(code: CodeType) -> set[str]:
+    """Return the globals in conditions like ``if model is None``. Each task may set the others for itself."""
+    return {
+        first.argval
+        for first, then in itertools.pairwise(each for each in dis.get_instructions(code) if "ARG" not in each.opname)
+        if first.opname == "LOAD_GLOBAL"
+        and ("JUMP" in then.opname or then.opname in ("TO_BOOL", "COPY") or then.argrepr == "None")
+    }
