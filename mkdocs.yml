@@ -74,6 +74,7 @@ nav:
           - reference/asyncio.md
           - reference/blocking.md
           - reference/executor.md
+          - reference/globals.md
           - reference/hosts.md
           - reference/connections.md
           - reference/testing.md

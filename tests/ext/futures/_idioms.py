@@ -241,13 +241,13 @@ print(run(improve, [Run(Score(n)) for n in range(3)]))
 
 add("private_and_inherited_slots")("""
 class Base:
-    __slots__ = "__secret"
+    __slots__ = ("__secret",)
     def __init__(self, n):
         self.__secret = self.shown = n
     def __repr__(self):
         return f"{self.__secret} {self.shown} {hasattr(self, '__dict__')}"
 class Child(Base):
-    __slots__ = ["shown"]
+    __slots__ = "shown"
 class Open(Base): ...
 print(run(Child, range(2)), run(repr, [Child(3), Open(4)]))
 """)

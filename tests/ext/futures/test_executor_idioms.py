@@ -43,5 +43,5 @@ def test_scripts_behave_as_with_a_forked_pool(arguments, forms, tmp_path):
         assert expected, errors
         assert not errors
         if not is_acceptable(IDIOMS[name], arguments, expected, actual):
-            differences.append(f"{name} by {form}: expected {expected}got {actual[0]}{actual[1][-1500:]}")
+            differences.append(f"{name} by {form}: expected {expected}got {actual[0]}{actual[1][-500:]}")
     assert not differences, "\n".join(differences)

@@ -47,10 +47,10 @@ def corrected_class(cls: type, reduced: Reduced) -> ReducedClass:
             attributes.pop(name, None)
         members = {name: _own_attributes(member) for name, member in cls.__members__.items()}
         set_state, state = _set_enum_state, (set_state, state, members)
-    elif isinstance(slots := vars(cls).get("__slots__"), (tuple, list, set, frozenset, dict, str)):
+    elif "__slots__" in vars(cls) and not issubclass(cls, tuple):  # NamedTuple makes its own
         made = [name for name, value in vars(cls).items() if type(value) is MemberDescriptorType]
         made += [name for name in ("__dict__", "__weakref__") if name in vars(cls) and name not in body]
-        body["__slots__"], attributes["__slots__"] = tuple(made), slots
+        body["__slots__"], attributes["__slots__"] = tuple(made), vars(cls)["__slots__"]
         for name in made:
             attributes.pop(name, None)
     return ReducedClass(key, (make_class, (key, make, args)), set_state, state)

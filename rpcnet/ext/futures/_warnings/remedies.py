@@ -50,7 +50,7 @@ def explain_missing_name(error: BaseException, summary: str, traceback: str) -> 
     """Add a note if a task has looked up a global by a string, as with ``eval`` or ``pickle.load``."""
     is_lookup = (
         isinstance(error, NameError)
-        or (isinstance(error, AttributeError) and MAIN in summary)
+        or (isinstance(error, AttributeError) and (MAIN in summary or "Can't get attribute" in summary))
         or (isinstance(error, KeyError) and "globals()" in traceback)
     )
     if is_lookup and (names := [each for each in _QUOTED.findall(summary) if each in vars(sys.modules[MAIN])]):

@@ -1,0 +1,353 @@
+"""``keep_globals``, the memory of waiting tasks, large arrays and memmaps, and the warnings about them."""
+
+import gc
+import importlib
+import os
+import subprocess
+import sys
+import time
+import tracemalloc
+from concurrent.futures import ThreadPoolExecutor, wait
+from functools import partial
+from types import ModuleType
+
+import joblib
+import numpy as np
+import pytest
+
+from rpcnet.ext.futures import ClusterExecutor, WorkerLost, _pickles
+from rpcnet.ext.futures._dispatcher import Dispatcher
+from rpcnet.ext.futures._script.kept import MAX_FUNCTIONS, MAX_KEPT_BYTES, Kept
+from rpcnet.ext.futures._warnings import advisor
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has sealed files")
+SCRIPT = """
+import os, time
+import numpy as np
+
+class Counted:
+    def __reduce__(self):
+        pickled.append(1)
+        return os.urandom, (8,)
+
+class Item:
+    def read(self):
+        return calls, len(words)
+
+pickled, token, calls, words = [], Counted(), 0, {str(n): n for n in range(20_000)}
+
+def count(*_):
+    global calls
+    calls += 1
+    return calls, token, len(words)
+
+def hold(path):
+    while not path.exists():
+        time.sleep(0.01)
+"""
+
+
+@pytest.fixture(scope="module")
+def isolating():
+    with ClusterExecutor(1) as executor:
+        yield executor
+
+
+@pytest.fixture(scope="module")
+def keeping():
+    with ClusterExecutor(1, keep_globals=True) as executor:
+        yield executor
+
+
+@pytest.fixture
+def script(monkeypatch, request):
+    """A module ``__main__``, whose functions no worker has kept."""
+    monkeypatch.setitem(sys.modules, "__main__", module := ModuleType("__main__"))
+    module.run = lambda text: exec(compile(text, request.node.name, "exec"), vars(module))
+    module.run(SCRIPT)
+    return module
+
+
+@pytest.fixture
+def pool(isolating):
+    isolating._dispatcher.advisor = advisor.Advisor(keeps_globals=False)
+    return isolating
+
+
+@pytest.fixture
+def release(pool, script, tmp_path):
+    """Occupy the worker, and the place behind it, until this function is called."""
+    held = [pool.submit(script.hold, tmp_path / "go") for _ in range(2)]
+    yield (tmp_path / "go").touch
+    (tmp_path / "go").touch()
+    wait(held)
+
+
+@pytest.fixture
+def function_bytes(monkeypatch):
+    """What each call has carried of its function."""
+    sizes, parts_of = [], Dispatcher._function_parts
+
+    def noting(self, chunk):
+        sizes.append(sum(map(len, parts := parts_of(self, chunk))))
+        return parts
+
+    monkeypatch.setattr(Dispatcher, "_function_parts", noting)
+    return sizes
+
+
+# --- keep_globals
+
+
+def test_maps_and_submits_share_a_function_until_a_global_is_assigned(keeping, script):
+    results = [*keeping.map(script.count, range(3)), *keeping.map(script.count, range(3))]
+    results += [keeping.submit(script.count).result() for _ in range(3)]
+    assert sorted(results) == [(n, results[0][1], 20_000) for n in range(1, 10)]
+    assert len(script.pickled) == 3
+    script.words = {}
+    assert keeping.submit(script.count).result()[::2] == (1, 0)
+
+
+def test_map_and_joblib_see_a_change_in_place_and_submit_does_afterwards(keeping, script):
+    keeping.submit(script.count)
+    script.words["new"] = 0
+    assert keeping.submit(script.count).result()[2] == 20_000
+    assert next(keeping.map(script.count, [0]))[2] == keeping.submit(script.count).result()[2] == 20_001
+    for size in 20_002, 20_003:
+        script.words[size] = 0
+        results = joblib.Parallel(-1, keeping.joblib_backend())(map(joblib.delayed(script.count), range(30)))
+        assert sorted(results) == [(n, results[0][1], size) for n in range(1, 31)]
+
+
+def test_closures_and_fixed_arguments_are_kept_and_items_are_copies(keeping):
+    seen, large = [], np.zeros(50_000)
+
+    def note(fixed, item):
+        for each in seen, fixed, item:
+            each.append(0)
+        return len(seen), len(fixed), len(item), large[0]
+
+    assert [keeping.submit(partial(note, []), item=[]).result() for _ in range(2)] == [(1, 1, 1, 0), (2, 2, 1, 0)]
+    large = np.ones(50_000)
+    assert keeping.submit(partial(note, []), []).result() == (1, 1, 1, 1)
+
+
+def test_the_class_of_an_item_has_the_globals_of_whichever_function_gets_it(keeping, script):
+    script.run("def once(item): return count() and item.read()\ndef twice(item): return count() and once(item)")
+    results = [keeping.submit(function, script.Item()).result()[0] for function in [script.once, script.twice] * 3]
+    assert results == [1, 2, 2, 4, 3, 6]
+
+
+def test_a_kept_function_travels_again_only_to_a_worker_that_lacks_it(keeping, script, function_bytes, monkeypatch):
+    monkeypatch.setattr(keeping._dispatcher, "uses_files", False)
+    assert [next(keeping.map(script.count, [0]))[0] for _ in range(2)] == [1, 2]
+    assert list(map(bool, function_bytes)) == [True, False]
+    assert type(keeping.submit(os._exit, 1).exception()) is WorkerLost
+    assert sorted(each[0] for each in keeping.map(script.count, range(9), chunksize=3)) == [*range(1, 10)]
+
+
+def test_the_number_and_the_size_of_kept_functions_are_limited(keeping, script):
+    for others, expected in (0, 1), (MAX_FUNCTIONS - 1, 2), (MAX_FUNCTIONS, 1):
+        wait([keeping.submit(partial(abs, number)) for number in range(others)])
+        assert keeping.submit(script.count).result()[0] == expected
+    kept = Kept()
+    assert [kept.put(b"%d" % size, size, size) for size in (1, 2, MAX_KEPT_BYTES - 2)] == [0, 0, 1]
+    assert (kept.put(b"huge", "huge", 2 * MAX_KEPT_BYTES), kept.get(b"huge")) == (MAX_KEPT_BYTES, "huge")
+
+
+@pytest.mark.slow
+def test_threads_share_a_host_whose_workers_crash_and_forget_functions(script, tmp_path):
+    script.run("""
+def work(factor, directory, item, n):
+    if n == 7 and factor % 16 == 0 and not (directory / str(factor)).exists():
+        (directory / str(factor)).touch()
+        os._exit(1)
+    return factor * words[str(n)] + item.read()[0]
+""")
+
+    def batch(factor):
+        function, items = partial(script.work, factor, tmp_path), [script.Item()] * 9
+        futures = [pool.submit(function, items[0], n) for n in range(2)]
+        return [*pool.map(function, items, range(2, 9), chunksize=3), *(each.result() for each in futures)]
+
+    factors = [*range(1, MAX_FUNCTIONS + 4), 1, 2]
+    options = {"hosts": ["localhost"], "keep_globals": True, "idempotent": True}
+    with ClusterExecutor(2, **options) as pool, ThreadPoolExecutor(4) as threads:
+        assert [*map(sorted, threads.map(batch, factors))] == [[each * n for n in range(9)] for each in factors]
+
+
+# --- memory
+
+
+MODELS = {
+    "small arrays": lambda: [np.full(1000, n) for n in range(250)],
+    "dict": lambda: {n: f"{n:1000}" for n in range(2000)},
+    "slice": lambda: np.arange(500_000)[::2],
+    "sparse bytes": lambda: [bytearray(n) + b"1" + bytes(200_000 - n) for n in range(1, 11)],
+}
+
+
+@pytest.mark.parametrize("form", ["closure", "last argument", "item"])
+@pytest.mark.parametrize("kind", [pytest.param(each, marks=[pytest.mark.slow] * (each != "dict")) for each in MODELS])
+def test_waiting_tasks_share_the_equal_parts_of_their_pickles(pool, release, kind, form):
+    model, names = MODELS[kind](), [[f"name{n}" for n in range(count)] for count in range(20)]
+    tracemalloc.start()
+    try:
+        if form == "item":
+            results = pool.map(lambda item: (item[0], len(item[1])), [(each, model) for each in names])
+        elif form == "closure":
+            futures = [pool.submit(lambda name: (name, len(model)), each) for each in names]
+        else:
+            futures = [pool.submit(lambda name, model: (name, len(model)), each, model=model) for each in names]
+        size = tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+    release()
+    assert size < 8_000_000  # each has 2 MB
+    assert list(results if form == "item" else (each.result() for each in futures)) == [(n, len(model)) for n in names]
+
+
+def test_streams_that_differ_in_one_byte_are_not_confused(pool, release):
+    model, futures = [np.zeros(1000, "u1") for _ in range(300)], []
+    for number in range(10):
+        model[100][number] = 1
+        futures.append(pool.submit(np.sum, model))
+    release()
+    assert [each.result() for each in futures] == [*range(1, 11)]
+
+
+THOUSAND_SUBMITS = """
+import resource, sys, time, os
+import numpy as np
+from rpcnet.ext.futures import ClusterExecutor
+
+model = [np.full(6250, n) for n in range(1000)]
+with ClusterExecutor(1, hosts=sys.argv[1:] or None) as pool:
+    pool.submit(lambda: list(iter(lambda: time.sleep(0.1) or os.path.exists("go"), True)))
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    futures = [pool.submit(lambda n: model[n][0], n) for n in range(1000)]
+    print((resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) * 1024 // 10**6)
+    assert all([each.cancel() for each in futures[2:-1]])
+    open("go", "w").close()
+assert futures[-1].result() == 999
+"""
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("hosts", [[], ["localhost"]])
+def test_a_thousand_submits_with_a_model_of_50_mb_take_less_than_300_mb(hosts, tmp_path):
+    megabytes = int(subprocess.check_output([sys.executable, "-c", THOUSAND_SUBMITS, *hosts], cwd=tmp_path))
+    print(megabytes, "MB")
+    assert megabytes < 300
+
+
+def test_only_copies_that_are_not_shared_lead_to_a_warning(pool, release, monkeypatch, caplog):
+    monkeypatch.setattr(advisor, "WAITING_BYTES", 2_000_000)
+    pool._dispatcher.advisor = advisor.Advisor(keeps_globals=False)
+    pool.map(len, [np.ones(20_000)] * 30)
+    assert not caplog.text
+    pool.map(len, [np.full(20_000, n) for n in range(40)])
+    assert caplog.text.count("use map() with buffersize=") == 1
+
+
+@pytest.mark.parametrize("uses_files", [True, False])
+def test_a_large_array_is_private_to_each_task_of_a_long_chunk(pool, uses_files, function_bytes, monkeypatch):
+    monkeypatch.setattr(pool._dispatcher, "uses_files", uses_files)
+    table = np.zeros(2_500_000)
+
+    def change(number):
+        table[-1] += number
+        vars(sys).setdefault("rows", []).append((number, table[-1:]))
+        return table[-1], all(row[0] == n for n, row in sys.rows[:100:9])
+
+    assert list(pool.map(change, range(300))) == [(n, True) for n in range(300)]
+    assert len(function_bytes) < 60
+    pool.submit(delattr, sys, "rows").result()
+
+
+def test_the_script_may_rewrite_the_file_of_a_small_memmap(pool, release, tmp_path):
+    futures = []
+    for number in range(3):
+        np.save(tmp_path / "rows.npy", np.full(20_000, number))
+        futures.append(pool.submit(np.max, np.load(tmp_path / "rows.npy", mmap_mode="r")))
+    release()
+    assert [each.result() for each in futures] == [0, 1, 2]
+
+
+@pytest.fixture
+def huge(tmp_path):
+    """A memmap above the limit of a pickle, on a sparse file."""
+    layout = {"dtype": "i8", "offset": 5000, "shape": (_pickles.MAX_BYTES // 100_000, 30_000)}
+    np.memmap(tmp_path / "huge", mode="w+", **layout)[-3:, 2] = 1, 2, 3
+    return np.memmap(tmp_path / "huge", mode="r", **layout)
+
+
+@pytest.mark.parametrize("uses_files", [True, False])
+def test_a_huge_memmap_is_not_copied_and_survives_its_name(pool, release, huge, uses_files, monkeypatch, caplog):
+    monkeypatch.setattr(pool._dispatcher, "uses_files", uses_files)
+    rows = pool.map(lambda row: row.__iadd__(1)[2], huge[-3:])
+    whole = pool.submit(lambda turned: (huge[-1, 2], turned[1, 1]), huge[::-1, ::2])
+    os.unlink(huge.filename)  # noqa: PTH108
+    release()
+    assert [*rows, pool.submit(np.max, huge[-1]).result()] == [2, 3, 4, 3]
+    assert whole.result() == (3, 2) if uses_files else "the limit is" in str(whole.exception())
+    assert not caplog.text
+
+
+def test_a_change_to_a_huge_memmap_is_reported(pool, release, huge, caplog):
+    future = pool.submit(np.max, huge[-1])
+    os.utime(huge.filename, (0, 0))
+    release()
+    assert future.result() == 3
+    assert "huge has changed while tasks were using its memmap" in caplog.text
+
+
+# --- warnings
+
+
+@pytest.mark.parametrize("form", ["map", "submit"])
+def test_copies_that_cost_more_than_their_tasks_lead_to_keep_globals(pool, script, form, caplog):
+    pool._dispatcher.advisor._patience = 0.005
+    pool.submit(len, script.words).result()
+    assert not caplog.text
+    list(pool.map(script.count, range(40))) if form == "map" else wait([pool.submit(script.count) for _ in range(20)])
+    [message] = caplog.messages
+    assert "the largest global is 'words', with 0.2 MB; ClusterExecutor(keep_globals=True)" in message
+
+
+def test_only_an_edited_module_that_tasks_use_is_reported_after_its_reload(pool, tmp_path, monkeypatch, caplog):
+    monkeypatch.syspath_prepend(tmp_path)
+    pool.submit(lambda: sys.path.append(str(tmp_path))).result()
+    texts = {"inner": "def one(): return 1", "outer": "from inner import one\ndef two(): return one() + 1", "plots": ""}
+    for name, text in texts.items():
+        (tmp_path / f"{name}.py").write_text(text)
+    inner, outer, plots = map(importlib.import_module, texts)
+    try:
+        assert pool.submit(outer.two).result() == 2
+        for module, is_edited in (inner, False), (plots, True), (inner, True):
+            assert not caplog.text
+            os.utime(module.__file__, (0, is_edited * (time.time() + 1)))
+            importlib.reload(module)
+            assert list(pool.map(lambda _: outer.two(), [0])) == [2]
+    finally:
+        for name in texts:
+            del sys.modules[name]
+    assert "the module inner has changed" in caplog.text
+
+
+def test_failures_are_reported_once_nobody_can_read_them(caplog):
+    with ClusterExecutor(1) as pool:
+        pool.map(int, "x" * 3)
+        pool.submit(int, "y")
+        late, forgotten, results = pool.submit(int, "z"), pool.submit(divmod, 1, 0), pool.map(int, "ab")
+        wait([late, forgotten])
+        gc.collect()
+    [message] = caplog.messages
+    assert message.startswith("4 of the executor's tasks failed on ")
+    assert "the first error was ValueError: invalid literal" in message
+    for read in late.result, partial(list, results):
+        with pytest.raises(ValueError, match="invalid literal"):
+            read()
+    pool._dispatcher._unread.report(is_final=True)
+    assert caplog.messages[1].startswith("1 of the executor's")
+    assert "ZeroDivisionError" in caplog.messages[1]
