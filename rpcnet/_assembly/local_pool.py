@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import asynccontextmanager
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from rpcnet._net.security.identity import Security
+from rpcnet._services.layout import Layout
 from rpcnet.config import NodeConfig
 from rpcnet.processes import ProcessPool
 
@@ -31,11 +33,12 @@ class LocalPool(ProcessPool):
         """Return what a host gets. With the key of ``multiprocessing``, it could run code in the script's managers."""
         return vars(self) | {"_inheritance": attrs.evolve(self._inheritance, authkey=None)}
 
-    def use_copy(self, copy: str, workers: int) -> None:
-        """Prepare a pool that was sent to a host, where the program's files are below a directory."""
+    def use_copy(self, layout: Layout, workers: int) -> None:
+        """Prepare a pool that was sent to a host, which has a copy of the program's files."""
         self.workers, self._roots = workers, []  # the host's sys.path leads to all modules
+        self._inheritance = attrs.evolve(self._inheritance, layout=json.dumps(layout))
         if (script := self._inheritance.script) is not None:
-            path = os.fsencode(copy) + os.path.normpath(script.path)
+            path = os.fsencode(layout.copy) + os.path.normpath(script.path)
             self._inheritance = attrs.evolve(self._inheritance, script=script._replace(path=path))
 
     @asynccontextmanager

@@ -19,7 +19,7 @@ import textwrap
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import ExitStack, asynccontextmanager
 from random import Random
-from typing import NoReturn, cast
+from typing import TYPE_CHECKING, NoReturn, cast
 
 import attrs
 import trio
@@ -56,8 +56,12 @@ from .host import Host, hosts_by_name, is_local
 from .keeper.main import ABANDONED_AFTER
 from .launcher import uses_ssh
 from .plan import Plan
+from .selection import checked_paths, find_project
 from .session import HostLost, Session
 from .tunnel import TunnelPort
+
+if TYPE_CHECKING:
+    from .mirror.rounds import Mirror
 
 log = logging.getLogger("rpcnet.client")
 _SILENCE_TIMEOUT = 30.0
@@ -77,6 +81,8 @@ def make_plan(
     workers: int | None,
     install: bool,
     include: Iterable[str | os.PathLike[str]],
+    exclude: Iterable[str] = (),
+    mirror: Mirror | None = None,
 ) -> Plan:
     """Check the arguments of ``start_workers`` that concern hosts, and read the program's code.
 
@@ -84,10 +90,7 @@ def make_plan(
         ConfigError: an argument is wrong, there is too much code, or this is Windows.
     """
     named = hosts_by_name(hosts)
-    given: object = include
-    paths = list(given) if isinstance(given, Iterable) and not isinstance(given, (str, bytes)) else [None]
-    if not all(isinstance(each, (str, os.PathLike)) for each in paths):
-        raise ConfigError(f"include = {include!r}: must be a list of paths, as in include=['settings.toml', 'sql']")
+    paths = checked_paths("include", include, "['settings.toml', 'sql']")
     if not isinstance(cast("object", install), bool):
         raise ConfigError(f"install = {install!r}: must be True or False")
     exported = export_security(security)
@@ -95,6 +98,15 @@ def make_plan(
         raise ConfigError("hosts: a script on Windows cannot start them; use WSL")
     timeout = _SILENCE_TIMEOUT if config.silence_timeout == RpcConfig().silence_timeout else config.silence_timeout
     installs = install and not all(map(is_local, named.values()))
+    project = find_project((), exclude) if mirror is None else mirror.project
+    code = collect_code(paths, project)
+    if code.modules_of_home and not project.exclude and not all(map(is_local, named.values())):
+        log.warning(
+            "the hosts get the modules of the whole home directory, such as %r (%d in all); give the script a "
+            "directory of its own, or leave out other projects with exclude=",
+            code.modules_of_home[0],
+            len(code.modules_of_home),
+        )
     return Plan(
         hosts=named,
         workers=workers,
@@ -109,8 +121,9 @@ def make_plan(
         ),
         silence_timeout=timeout,
         log_levels=log_levels(),
-        code=collect_code(cast("list[str]", paths)),
-        directory=os.getcwd(),  # noqa: PTH109 - it is sent as text
+        code=code,
+        project=project,
+        mirror=mirror,
         installation=packages.installation(own_module_files()) if installs else None,
         imported=frozenset(packages.imported_names()),
         needs_same_python=pool.app.startswith(_EXECUTOR),
@@ -245,6 +258,7 @@ class _Hosts(ClientPorts):
             try:
                 async with cluster.watch() as reports:
                     async for report in reports:
+                        await session.join_mirror()  # only now, because pings need the connection
                         for node in (each for each in report.nodes if each.name == state.name):
                             self._update(state, attrs.evolve(node, address=address), session)
             except RpcNetError as error:

@@ -31,6 +31,7 @@ from rpcnet.errors import ConfigError
 
 from .keeper.copies import pack
 from .packages import editable_modules
+from .project import Project, is_within
 
 MAX_BYTES, MAX_FILES = 64 << 20, 20_000
 _SUFFIXES = (".py", *EXTENSION_SUFFIXES)
@@ -48,25 +49,31 @@ class Code:
     first_roots: list[str]
     """Those that come before the standard library."""
     later_roots: list[str]
+    renamed: dict[str, str] = attrs.field(factory=dict)
+    """The packages that have another path in the archive, and their directories."""
+    modules_of_home: list[str] = attrs.field(factory=list)
+    """The files that were only found because the whole home directory was searched."""
 
 
-def collect_code(include: Iterable[str | os.PathLike[str]]) -> Code:
-    """Read the program's own modules, and the files, directories and patterns of ``include``.
+def collect_code(include: Iterable[str | os.PathLike[str]], project: Project | None = None) -> Code:
+    """Read the program's own modules, and the files, directories and patterns of ``include``, unless excluded.
 
     Raises:
         ConfigError: an entry of ``include`` does not exist, a file cannot be read, or there is too much.
     """
-    files = _Files()
+    files, renamed = _Files(project or Project("/")), dict[str, str]()
     first, later = _roots()
     searched, editable = list(filter(_is_visible, first + later)), editable_modules()
     for root in searched:
         files.add_modules(root, str(root))
+    of_home = _modules_of_home(files.paths.values(), searched)
     for name, location in _modules_elsewhere(searched, editable):
         has_its_name = location.name.partition(".")[0] == name
         root = location.parent if has_its_name else Path(_LOOSE)
         if name in editable or _is_visible(location):
             files.add_modules(location, str(location if has_its_name else root / f"{name}{location.suffix}"))
         later.append(root)
+        renamed |= {} if has_its_name else {str(root / name): str(location)}
     for path in filter(_is_visible, own_module_files()):  # whatever the search has missed
         files.add(path, str(path))
     for path in _included(include):
@@ -75,7 +82,17 @@ def collect_code(include: Iterable[str | os.PathLike[str]]) -> Code:
         archive = pack(files.paths)
     except OSError as error:
         raise ConfigError(f"cannot copy {error.filename} to the hosts: {error.strerror}") from None
-    return Code(archive, list(map(str, first)), list(map(str, dict.fromkeys(later))))
+    return Code(archive, list(map(str, first)), list(map(str, dict.fromkeys(later))), renamed, of_home)
+
+
+def _modules_of_home(found: Iterable[Path], roots: list[Path]) -> list[str]:
+    """Return the modules in those directories of the home from which the program has imported nothing."""
+    home = os.path.realpath(os.path.expanduser("~"))  # noqa: PTH111 - Path would raise for an unknown user
+    wide = [root for root in roots if is_within(home, [os.path.realpath(root)])]
+    if not wide:
+        return []
+    used = {str(each) for each in (*roots, *(path.parent for path in own_module_files())) if each not in wide}
+    return [str(path) for path in found if path.parent not in wide and not is_within(str(path), used)]
 
 
 def own_module_files() -> list[Path]:
@@ -88,13 +105,14 @@ def own_module_files() -> list[Path]:
 class _Files:
     """Files by their paths in the archive, up to the limits."""
 
-    def __init__(self) -> None:
+    def __init__(self, project: Project) -> None:
+        self._excludes = project.excludes
         self.paths: dict[str, Path] = {}
         self._sizes = Counter[Path]()
         self._size = 0
 
     def add(self, path: Path, name: str) -> None:
-        if name.lstrip("/") in self.paths or not path.is_file():
+        if name.lstrip("/") in self.paths or not path.is_file() or self._excludes(str(path)):
             return
         self.paths[name.lstrip("/")], size = path, path.stat().st_size
         self._sizes[path.parent] += size
@@ -103,14 +121,18 @@ class _Files:
             largest = ", ".join(f"{place} ({size >> 10} KiB)" for place, size in self._sizes.most_common(3))
             raise ConfigError(
                 f"the code and include= exceed {MAX_BYTES >> 20} MiB or {MAX_FILES} files, with most in {largest}: "
-                "give the script a directory of its own, and pass data as arguments"
+                "give the script a directory of its own or use exclude=, and pass data as arguments or with mirror="
             )
 
     def add_modules(self, path: Path, name: str, above: tuple[Path, ...] = (), barren: int = 0) -> None:
         """Add a file, or the modules below a directory, which has ``barren`` parents in a row without modules."""
         if not os.path.isdir(path):  # noqa: PTH112 - Path raises if it has no permission
             return self.add(path, name) if os.access(path, os.R_OK) else None
-        if (real := path.resolve()) in above or real == _RPCNET.resolve():
+        if (
+            (real := path.resolve()) in above
+            or real == _RPCNET.resolve()
+            or self._excludes(str(path), is_directory=True)
+        ):
             return None
         entries = _entries(path)
         modules = [each for each in entries if each.name.endswith(_SUFFIXES)]

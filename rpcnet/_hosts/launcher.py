@@ -36,7 +36,7 @@ for name, source in {sources!r}:
     exec(compile(source, "<rpcnet keeper>/" + name, "exec"), vars(module))
 module.Keeper().run()
 """
-_KEEPER_MODULES = ("frames", "copies", "environments", "node_socket", "main")
+_KEEPER_MODULES = ("frames", "copies", "environments", "node_socket", "sharing", "main")
 """Each after those that it imports."""
 _NO_PYTHON = "found no Python"
 _REMEDIES = {

@@ -23,13 +23,14 @@ if __name__ == "__main__":
 import trio
 
 from rpcnet._net.security.identity import import_security
+from rpcnet._services.layout import Layout
 from rpcnet._util.default_log import set_default_log, standard_error_handler, start_default_log
 from rpcnet._util.processors import usable_processors
 from rpcnet.config import NodeConfig
 from rpcnet.errors import RpcNetError
 from rpcnet.processes import MAX_WORKERS
 
-from .keeper.copies import CODE, remove_copy
+from .keeper.copies import CODE, RUNNING, remove_copy
 from .plan import NodeSettings
 
 if TYPE_CHECKING:
@@ -44,7 +45,8 @@ def main(directory: Path, report: socket.socket) -> None:
     report.set_inheritable(False)
     try:
         settings: NodeSettings = pickle.load(sys.stdin.buffer)  # noqa: S301 - from the script
-        _use_copy(settings, f"{directory / CODE}")
+        shared, tree = pickle.load(sys.stdin.buffer)  # noqa: S301 - from the keeper
+        _use_copy(settings, _layout(settings, directory, shared, tree))
         for name, level in settings.log_levels.items():
             logging.getLogger(name).setLevel(level)
         set_default_log(standard_error_handler())
@@ -59,13 +61,34 @@ def main(directory: Path, report: socket.socket) -> None:
             remove_copy(directory)
 
 
-def _use_copy(settings: NodeSettings, copy: str) -> None:
+def _layout(settings: NodeSettings, directory: Path, shared: list[str], tree: str) -> Layout:
+    copy = str(directory / CODE)
+    homes = [(copy + name, place) for name, place in settings.renamed.items() if place in shared]
+    homes += [(copy + place.rstrip("/"), place.rstrip("/")) for place in shared]
+    return Layout(
+        host=settings.name,
+        copy=copy,
+        homes=[(copy, tree)] if tree else homes,
+        project=settings.project,
+        shared=shared,
+        tree=tree,
+        running=str(directory / RUNNING) if settings.project.mirrored else "",
+        has_chosen_directory=settings.has_chosen_directory,
+    )
+
+
+def _use_copy(settings: NodeSettings, layout: Layout) -> None:
     """Make the worker processes import the copy of the code, even if this host has the same modules."""
+
+    def entry(root: str) -> str:
+        copied = layout.copy + root
+        return copied if Path(copied).is_file() else layout.at_home(copied)  # an archive has no finder of ours
+
     installed = (at for at, entry in enumerate(sys.path) if Path(entry).name in ("site-packages", "dist-packages"))
     later = next(installed, len(sys.path))
-    sys.path[later:later] = [copy + root for root in settings.later_roots]
-    sys.path[:0] = [copy + root for root in settings.first_roots]
-    settings.pool.use_copy(copy, settings.workers or min(usable_processors(), MAX_WORKERS))
+    sys.path[later:later] = map(entry, settings.later_roots)
+    sys.path[:0] = map(entry, settings.first_roots)
+    settings.pool.use_copy(layout, settings.workers or min(usable_processors(), MAX_WORKERS))
 
 
 async def _serve(settings: NodeSettings, report: socket.socket) -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 from collections.abc import Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import attrs
@@ -12,10 +14,13 @@ from rpcnet._assembly.local_pool import LocalPool
 from rpcnet._util.hidden import Hidden
 from rpcnet.config import RpcConfig
 
+from .project import Project
+
 if TYPE_CHECKING:
     from .code import Code
     from .host import Host
     from .keeper.environments import Installation
+    from .mirror.rounds import Mirror
 
 
 @attrs.frozen(kw_only=True)
@@ -31,6 +36,9 @@ class NodeSettings:
     log_levels: Mapping[str, int]
     first_roots: list[str]
     later_roots: list[str]
+    renamed: Mapping[str, str]
+    project: Project
+    has_chosen_directory: bool
 
 
 @attrs.frozen(kw_only=True)
@@ -46,12 +54,23 @@ class Plan:
     silence_timeout: float
     log_levels: Mapping[str, int]
     code: Code
-    directory: str
-    """The working directory of the script."""
+    project: Project
+    mirror: Mirror | None
     installation: Installation | None
     imported: frozenset[str]
     """The top-level modules that the script has imported."""
     needs_same_python: bool
+
+    def places_of_data(self) -> list[str]:
+        """Return the directories that a host must share to need no mirror. Any of them may be a mount point."""
+        paths = (Path(name) for name in self.project.mirrored)
+        nearest = (next(filter(os.path.isdir, (path, *path.parents))) for path in paths)
+        return list(dict.fromkeys([self.project.directory, *self.project.roots, *map(str, nearest)]))
+
+    def places_of_code(self) -> list[str]:
+        """Return the other directories in which modules may look for files."""
+        code = self.code
+        return [*self.project.aliases, *code.first_roots, *code.later_roots, *code.renamed.values()]
 
     def node_settings(self, name: str) -> Hidden[bytes]:
         """Return the pickled settings of a node, which contain the secret."""
@@ -67,5 +86,8 @@ class Plan:
             log_levels=self.log_levels,
             first_roots=code.first_roots,
             later_roots=code.later_roots,
+            renamed=code.renamed,
+            project=self.project,
+            has_chosen_directory=host.directory is not None,
         )
         return Hidden(pickle.dumps(settings))

@@ -20,6 +20,7 @@ import logging
 import os
 import pickle
 import signal
+import socket
 import sys
 from collections.abc import Callable
 from typing import NoReturn
@@ -35,8 +36,10 @@ from rpcnet._version import __version__
 
 from . import launcher, packages
 from .host import is_local
+from .keeper import sharing
 from .keeper.frames import HEARTBEAT_INTERVAL, FrameError, FrameReader, Kind, Step, encode_frame, enlarge_pipe
-from .keeper.main import STOP_TIMEOUT, Settings
+from .keeper.main import STOP_TIMEOUT, MirrorSettings, Settings
+from .mirror.link import Link, LinkClosed
 from .output import Output
 from .plan import Plan
 from .tunnel import Pipe, TunnelPort
@@ -80,6 +83,10 @@ class Session:
         self._step = Step.RECEIVE
         self._installation = None if is_local(self._host) else plan.installation
         self._expects_farewell = False
+        self._touched: dict[str, tuple[int, int]] = {}
+        self._token = trio.lowlevel.current_trio_token()
+        self._link = Link(self._send_files)
+        self._unjoined_mirror = plan.mirror
         self.directory = directory
         self.is_ready = trio.Event()
         self.versions: dict[str, object] = {}
@@ -132,6 +139,7 @@ class Session:
 
     async def close(self) -> None:
         """Let the host clean up, and end the command, in bounded time. Cannot be cancelled."""
+        self._link.close()
         self._port.detach(self.address)
         self._input.close()
         with trio.move_on_after(STOP_TIMEOUT + 1.5, shield=True) as scope:
@@ -204,15 +212,21 @@ class Session:
 
     @hides_variables
     def _send_settings(self) -> None:
-        plan = self._plan
+        plan, mirror, places = self._plan, None, self._plan.places_of_data()
+        self._touched = sharing.touch(dict.fromkeys(places + plan.places_of_code()))
+        if plan.mirror is not None:
+            owner = f"{socket.gethostname()} {self._name}"
+            mirror = tuple(MirrorSettings(tuple(plan.project), places, owner, plan.mirror.slot_of(self._name)))
         settings = Settings(
             version=__version__,
             code=plan.code.archive,
             node=plan.node_settings(self._name).reveal(),
             directory=self._host.directory,
-            script_directory=plan.directory,
+            script_directory=plan.project.directory,
             installation=None if self._installation is None else tuple(self._installation),
             predecessor=self.directory,
+            places=list(self._touched),
+            mirror=mirror,
         )
         self._input.write(launcher.keeper_source() + encode_frame(Kind.START, pickle.dumps(tuple(settings))))
 
@@ -229,7 +243,27 @@ class Session:
         activity, remedy = self._step.value
         raise HostLost(f"is still {activity} after {timeout:g} s; {remedy}, or raise Host(setup_timeout=...)")
 
+    async def join_mirror(self) -> None:
+        """Give the host the mirrored files, unless it has them. That has no time limit.
+
+        Raises:
+            HostLost: it cannot get them.
+        """
+        mirror, self._unjoined_mirror = self._unjoined_mirror, None
+        if mirror is not None:
+            try:
+                problems = await trio.to_thread.run_sync(mirror.join, self._name, self._link, abandon_on_cancel=True)
+            except LinkClosed:
+                problems = ["the transfer has ended"]
+            if problems:
+                raise HostLost("has no mirror, because " + "\n".join(problems))
+
     # --- running
+
+    def _send_files(self, frame: bytes) -> None:
+        """Send a frame of the link, from another thread."""
+        with contextlib.suppress(trio.RunFinishedError):  # the link is closed by then
+            self._token.run_sync_soon(self._input.write, encode_frame(Kind.FILES, frame))
 
     def _take(self, data: bytes) -> None:
         try:
@@ -243,6 +277,8 @@ class Session:
         for kind, content in frames:
             if kind is Kind.DATAGRAM:
                 self._port.deliver(content, self.address)
+            elif kind is Kind.FILES:
+                self._link.deliver(content)
             elif kind in self._outputs:
                 self._outputs[kind].write(content)
             elif kind is not Kind.HEARTBEAT:
@@ -260,6 +296,11 @@ class Session:
             self.directory = os.fsdecode(content)
         elif kind is Kind.PACKAGES and self._installation is not None and not self._input.is_full:
             self._input.write(encode_frame(Kind.PACKAGES, packages.rpcnet_and_pip()))
+        elif kind is Kind.SHARING and self._touched:
+            touched, self._touched, shared = self._touched, {}, []
+            with contextlib.suppress(ValueError, RecursionError):
+                shared = list(touched) if is_local(self._host) else sharing.proved(touched, json.loads(text))
+            self._input.write(encode_frame(Kind.SHARING, json.dumps(shared).encode()))
         elif kind is Kind.READY:
             with contextlib.suppress(ValueError, TypeError, RecursionError):
                 self.versions = dict(json.loads(text))

@@ -26,6 +26,8 @@ from typing import Any, NamedTuple
 
 from rpcnet.service import definition_of
 
+from .layout import source_of
+
 MAX_FILES = 2000
 _BEGAN_AT = time.time_ns()
 """A worker process imports this module before its application."""
@@ -120,7 +122,7 @@ def stamps() -> Stamps:
     found = {os.fsencode(path): _stamp(path) for path in places}
     if link := os.environ.get("PWD"):  # it may lead to the next release; its time only shows that jobs write files
         found[os.fsencode(link)] = _stamp(link)[:1]
-    return found | {os.fsencode(source.path): source.stamp or (-1,) for source in _sources.values()}
+    return found | {os.fsencode(source_of(each.path)): each.stamp or (-1,) for each in _sources.values()}
 
 
 def has_changed(earlier: Stamps) -> bool:
@@ -182,10 +184,10 @@ def _source_of(module: str) -> _Source | None:
     if not (isinstance(path, str) and path.endswith(".py")):
         return None
     try:
-        text = Path(path).read_bytes().replace(b"\r\n", b"\n")
+        text = Path(source_of(path)).read_bytes().replace(b"\r\n", b"\n")
     except OSError:  # it is in an archive, or was deleted
         return None
-    source = _sources[module] = _Source(spec, path, _digest_of_source(text), _stamp(path))
+    source = _sources[module] = _Source(spec, path, _digest_of_source(text), _stamp(source_of(path)))
     return source
 
 

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple, Self
 
 import attrs
 
+from .layout import install as install_layout
 from .scripts import MAIN, MAIN_IN_WORKER, Script
 
 
@@ -83,6 +84,8 @@ class Inheritance:
     authkey: bytes | None = None
     """That of ``multiprocessing``, without which the proxy of a ``Manager`` is refused."""
     warning_filters: Sequence[WarningFilter] = ()
+    layout: str = ""
+    """On a host: where the program's files are, as JSON."""
 
     @classmethod
     def of_this_program(cls, script: Script | None, *, with_warning_filters: bool) -> Self:
@@ -97,8 +100,8 @@ class Inheritance:
         )
 
     def as_data(self) -> dict[str, Any]:
-        """Return its fields, for CBOR."""
-        return attrs.asdict(self, recurse=False)
+        """Return its fields, for CBOR. A worker process of an older release would refuse an empty layout."""
+        return attrs.asdict(self, recurse=False, filter=lambda field, value: field.name != "layout" or bool(value))
 
     @classmethod
     def from_data(cls, data: Mapping[str, Any]) -> Self:
@@ -111,6 +114,8 @@ class Inheritance:
     def applied(self) -> Iterator[None]:
         """Give this process the state, around a block that imports the application."""
         sys.argv[:] = [os.fsdecode(each) for each in self.argv] or sys.argv[:1]
+        if self.layout:
+            install_layout(self.layout)
         if self.authkey is not None:
             import multiprocessing  # noqa: PLC0415 - only if the program has imported it
 

@@ -22,6 +22,8 @@ from zipimport import zipimporter
 
 from rpcnet.errors import ConfigError
 
+from . import layout
+
 MAIN = "__main__"
 MAIN_IN_WORKER = "__mp_main__"
 GUARD = '`if __name__ == "__main__":`'
@@ -42,6 +44,8 @@ class Script(NamedTuple):
         """Make it the main module of this process, without running what its guard protects."""
         path = os.fsdecode(self.path)
         loader, code = _load(Path(path))
+        if layout.current is not None:
+            code = layout.in_file(code, path := layout.current.at_home(path))
         module = module_from_spec(ModuleSpec(self.name or MAIN_IN_WORKER, loader, origin=path))
         module.__name__, module.__file__ = MAIN_IN_WORKER, path
         if not self.name:

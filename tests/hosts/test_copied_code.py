@@ -27,6 +27,7 @@ from rpcnet._hosts.keeper.copies import (
     unpack,
 )
 from rpcnet._hosts.keeper.environments import Environment, Installation
+from rpcnet._hosts.project import Project
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX")
 
@@ -56,8 +57,9 @@ def copied(tmp_path, monkeypatch):
     monkeypatch.setattr(code, "sys", program)
     monkeypatch.setattr(packages, "sys", program)
 
-    def collect(*include):
-        unpack(code.collect_code(include).archive, copy := tmp_path / "copy")
+    def collect(*include, exclude=()):
+        project = Project(str(Path.cwd()), exclude=exclude)
+        unpack(code.collect_code(include, project).archive, copy := tmp_path / "copy")
         files = ("/" / each.relative_to(copy) for each in copy.rglob("*") if each.is_file())
         return {str(each).removeprefix(f"{tmp_path.resolve()}/") for each in files}
 
@@ -128,6 +130,12 @@ def test_include_adds_files_directories_and_patterns(tmp_path, copied):
     assert copied(Path("sql"), "*.toml", ".named", "[c].txt", "../settings.ini") == set(wanted)
     with pytest.raises(rpcnet.ConfigError, match=r"include: '\*.yaml' matches no file in .*project"):
         copied("*.yaml")
+
+
+def test_exclude_overrides_the_search_and_include(tmp_path, copied):
+    wanted = ["project/a.py", "project/p/tests/b.py", "project/sql/c.sql"]
+    write(tmp_path, *wanted, "project/tests/d.py", "project/sql/secret.sql", "library/secret.py")
+    assert copied("sql", exclude=["/tests/", "secret.*"]) == set(wanted)
 
 
 def test_too_much_is_refused_with_the_largest_directory(tmp_path, copied):

@@ -42,7 +42,7 @@ def greeting(version, then="cat >/dev/null"):
 @pytest.fixture
 def little_code(monkeypatch):
     """The program's own modules would be all tests."""
-    monkeypatch.setattr(client, "collect_code", lambda _: Code(pack({"file.py": Path(__file__)}), [], []))
+    monkeypatch.setattr(client, "collect_code", lambda *_: Code(pack({"file.py": Path(__file__)}), [], []))
 
 
 @pytest.mark.parametrize(

@@ -107,7 +107,7 @@ def test_hosts_run_the_code_of_the_start_and_leave_nothing(script, project, temp
     assert script.wait_for_line("careful").startswith("[far] ")
     assert not any("Welcome" in line or "mail" in line for line in script.lines)
     assert (stale.parent / "result").read_text() == "1"
-    assert Path(script.wait_for_line("temporary copy").partition("; see ")[2], "beside").read_text() == "2"
+    assert (project / "beside").read_text() == "2"
     assert (list(temporary.iterdir()), list(filter(is_running, pids))) == ([], [])
 
 

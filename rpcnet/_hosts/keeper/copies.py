@@ -23,11 +23,11 @@ import sys
 import tempfile
 import time
 import zlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import IO
 
-PREFIX, CODE, LEASE = "rpcnet-", "code", "lease"
+PREFIX, CODE, LEASE, RUNNING = "rpcnet-", "code", "lease", "running"
 _COPIED_AT = 946_684_800  # the year 2000
 _SUCCESSION_TIMEOUT = 15.0
 
@@ -42,10 +42,11 @@ def pack(files: Mapping[str, Path]) -> bytes:
     return zlib.compress(pickle.dumps(entries), 1)
 
 
-def unpack(archive: bytes, directory: Path) -> None:
-    """Write the files of an archive into a directory."""
+def unpack(archive: bytes, directory: Path, placed: Callable[[str], str] = str) -> None:
+    """Write the files of an archive into a directory. A function can give each another name, or none to skip it."""
     for name, is_executable, content in pickle.loads(zlib.decompress(archive)):  # noqa: S301 - from the script
-        path = directory / os.fsdecode(name)
+        if (path := directory / placed(os.fsdecode(name))) == directory:
+            continue
         path.parent.mkdir(parents=True, exist_ok=True)
         try:
             path.write_bytes(content)
@@ -54,7 +55,17 @@ def unpack(archive: bytes, directory: Path) -> None:
             raise
         if is_executable:
             path.chmod(0o755)
-        os.utime(path, (time.time(), _copied_at(path)))  # cleaners of /tmp go by the time of the last access
+        mark_copied(path)
+
+
+def mark_copied(path: Path) -> None:
+    """Make :func:`is_copied` true until the file is changed."""
+    os.utime(path, (time.time(), _copied_at(path)), follow_symlinks=False)  # cleaners of /tmp go by the last access
+
+
+def is_copied(path: Path) -> bool:
+    """Return whether a file may be removed, because no job has written it."""
+    return path.parent.name == "__pycache__" or path.lstat().st_mtime == _copied_at(path)
 
 
 def _copied_at(path: Path) -> int:
@@ -139,7 +150,7 @@ def remove_copy(directory: Path) -> str:
     for parent, _, names in os.walk(directory / CODE, topdown=False):
         for path in (Path(parent, name) for name in names):
             with contextlib.suppress(OSError):
-                if path.parent.name == "__pycache__" or path.lstat().st_mtime == _copied_at(path):
+                if is_copied(path):
                     path.unlink()
                 else:
                     written.append(str(path))

@@ -57,12 +57,17 @@ def installed_versions() -> dict[str, str]:
     return versions
 
 
-def _make_private(directory: Path) -> None:
+def cache_directory() -> Path:
+    """Return where rpcnet keeps files for later runs."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "rpcnet").absolute()
+
+
+def make_private(directory: Path) -> bool:
+    """Create a directory unless it exists, and return False if it belongs to another user."""
     if sys.platform == "win32":
         raise NotImplementedError
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if not {directory.lstat().st_uid, directory.stat().st_uid} <= {os.geteuid(), 0}:
-        raise StartFailure(f"cannot install into {directory}, which belongs to another user; set XDG_CACHE_HOME")
+    return {directory.lstat().st_uid, directory.stat().st_uid} <= {os.geteuid(), 0}
 
 
 class Environment:
@@ -71,8 +76,7 @@ class Environment:
     def __init__(self, installation: Installation) -> None:
         self._installation = installation
         wanted = repr((tuple(installation), sys.version, sys.base_prefix, sysconfig.get_platform()))
-        cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "rpcnet", "environments")
-        self.directory = cache.absolute() / hashlib.sha256(wanted.encode()).hexdigest()[:16]
+        self.directory = cache_directory() / "environments" / hashlib.sha256(wanted.encode()).hexdigest()[:16]
         self.python = str(self.directory / "bin" / "python")
 
     def acquire(self, run: Run, fetch_packages: Callable[[], bytes]) -> IO[bytes]:
@@ -83,7 +87,10 @@ class Environment:
             OSError: the cache cannot be written.
         """
         for directory in (self.directory.parents[1], self.directory.parent):
-            _make_private(directory)
+            if not make_private(directory):
+                raise StartFailure(
+                    f"cannot install into {directory}, which belongs to another user; set XDG_CACHE_HOME"
+                )
         complete = self.directory / "complete"
         while True:
             with contextlib.ExitStack() as stack:

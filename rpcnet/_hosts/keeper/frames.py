@@ -21,6 +21,10 @@ HEARTBEAT_INTERVAL = 1.0
 class Kind(enum.IntEnum):
     """What a frame contains. No value is a character of text, so that stray output is not taken for a frame."""
 
+    FILES = 0xC0
+    """A frame of the mirror's link, in either direction."""
+    SHARING = 0xC1
+    """From the keeper: the identities of the script's directories there, as JSON. To it: those that are shared."""
     DATAGRAM = 0xF5
     """One of QUIC, in either direction."""
     HEARTBEAT = 0xF6
@@ -51,6 +55,7 @@ class Step(enum.Enum):
     CLEAN = "removing old copies of the code", "check the file system of its TMPDIR"
     INSTALL = "installing packages", "check that its pip reaches an index, and that no other installation hangs"
     STORE = "storing the code", "check the file systems of its Python and its TMPDIR"
+    MIRROR = "preparing its mirror", "check the file system of its cache"
     START = "starting its workers", "look for an import, a constructor or an initializer that waits there"
 
 

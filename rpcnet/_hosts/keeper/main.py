@@ -10,6 +10,7 @@ The rules of this file:
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib.util
 import json
 import os
@@ -27,7 +28,18 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO, Any, NamedTuple, NoReturn
 
-from .copies import CODE, LEASE, PREFIX, StartFailure, end_predecessor, hold, remove_abandoned, remove_copy, unpack
+from .copies import (
+    CODE,
+    LEASE,
+    PREFIX,
+    RUNNING,
+    StartFailure,
+    end_predecessor,
+    hold,
+    remove_abandoned,
+    remove_copy,
+    unpack,
+)
 from .environments import Environment, Installation, installed_versions
 from .frames import (
     HEARTBEAT_INTERVAL,
@@ -40,6 +52,7 @@ from .frames import (
     enlarge_pipe,
 )
 from .node_socket import NodeSocket
+from .sharing import look
 
 ABANDONED_AFTER = 3600.0
 STOP_TIMEOUT = 7.0
@@ -63,6 +76,21 @@ class Settings(NamedTuple):
     installation: tuple[Any, ...] | None
     predecessor: str | None
     """The temporary directory of the last keeper that the script has lost on this host."""
+    places: list[str]
+    """The directories of the script that the host may share."""
+    mirror: tuple[Any, ...] | None
+
+
+class MirrorSettings(NamedTuple):
+    """The part of the settings for ``mirror=``; also sent as a plain tuple."""
+
+    project: tuple[Any, ...]
+    places: list[str]
+    """The directories that a host must share to work in place."""
+    owner: str
+    """The script's machine and the name of the host."""
+    slot: str
+    """That of the predecessor, if any."""
 
 
 class Keeper:
@@ -79,6 +107,7 @@ class Keeper:
         self._child: subprocess.Popen[bytes] | None = None
         self._output: list[threading.Thread] = []
         self._socket = NodeSocket()
+        self._mirror: Any = None
 
     def run(self) -> NoReturn:
         """Serve the script until the process ends."""
@@ -114,8 +143,9 @@ class Keeper:
         try:
             if (child := self._child) is not None and child.poll() is None:
                 _stop(child)
-            notice = "" if self._directory is None else remove_copy(self._directory)
-            self._start(self._say_farewell, notice, reason).join(2 * _FAREWELL_TIMEOUT)
+            notices = [] if self._mirror is None else self._mirror.close()
+            notices += [] if self._directory is None else [remove_copy(self._directory)]
+            self._start(self._say_farewell, notices, reason).join(2 * _FAREWELL_TIMEOUT)
         finally:
             os._exit(bool(reason))
 
@@ -138,7 +168,9 @@ class Keeper:
                 frames = reader.feed(buffer[:size])
                 self._socket.send([content for kind, content in frames if kind is Kind.DATAGRAM])
                 for kind, content in frames:
-                    if kind not in (Kind.DATAGRAM, Kind.HEARTBEAT):
+                    if kind is Kind.FILES:
+                        self._mirror.link.deliver(content)
+                    elif kind not in (Kind.DATAGRAM, Kind.HEARTBEAT):
                         self._messages.put(content)
         self._end()
 
@@ -155,10 +187,10 @@ class Keeper:
         while data := os.read(pipe.fileno(), 65536):
             self._send(kind, data)
 
-    def _say_farewell(self, notice: str, reason: str) -> None:
+    def _say_farewell(self, notices: list[str], reason: str) -> None:
         for thread in self._output:
             thread.join(_FAREWELL_TIMEOUT / 2)
-        if notice:
+        for notice in filter(None, notices):
             self._send(Kind.NOTICE, notice)
         if reason:
             self._send(Kind.FAILED, reason[-100_000:])
@@ -169,6 +201,7 @@ class Keeper:
         settings = Settings(*pickle.loads(self._messages.get()))  # noqa: S301 - from the script
         self._send(Kind.STEP, Step.ENTER.name)
         _enter_directory(settings)
+        shared = self._find_shared(settings.places)
         self._send(Kind.STEP, Step.CLEAN.name)
         self._clean(settings.predecessor)
         python = sys.executable if settings.installation is None else self._install(settings.installation)
@@ -176,14 +209,43 @@ class Keeper:
         if settings.installation is None:
             _check_rpcnet(settings.version)
         self._send(Kind.DIRECTORY, os.fsencode(directory := self._store(settings.code)))
+        tree = "" if settings.mirror is None else self._open_mirror(settings, shared, python, directory)
         self._send(Kind.STEP, Step.START.name)
-        node, report = self._start_node(python, directory, settings.node)
+        node, report = self._start_node(python, directory, settings.node + pickle.dumps((shared, tree)))
         del settings
         versions = installed_versions()
         self._socket.connect(_socket_of(node, report))
         self._start(self._send_datagrams)
         self._send(Kind.READY, json.dumps(versions))
         self._end(f"has lost its node ({_status(node.wait())})")
+
+    def _find_shared(self, places: list[str]) -> list[str]:
+        if not (seen := look(places)):
+            return []
+        self._send(Kind.SHARING, json.dumps(seen))
+        return list(json.loads(self._messages.get()))
+
+    def _open_mirror(self, settings: Settings, shared: list[str], python: str, directory: Path) -> str:
+        """Start the agent of the mirror, and enter its tree. Return the prefix of that, or none to work in place."""
+        self._send(Kind.STEP, Step.MIRROR.name)
+        mirror, notices = MirrorSettings(*settings.mirror or ()), []
+        if settings.installation is not None:  # the environment was made from this Python
+            sys.path[:0] = map(str, Path(python).parents[1].glob("lib/*/site-packages"))
+        try:
+            module = importlib.import_module("rpcnet._hosts.mirror.agent")
+            self._mirror = module.Agent(mirror.project, directory / RUNNING, functools.partial(self._send, Kind.FILES))
+            if not (set(mirror.places) <= set(shared) and Path().samefile(settings.script_directory)):
+                below = None if settings.directory is None else Path.cwd()
+                notices = self._mirror.open_tree(mirror.owner, mirror.slot, settings.code, below=below)
+                os.chdir(self._mirror.prefix + settings.script_directory)
+        except ImportError as error:
+            raise StartFailure(f"needs {error.name} for mirror=; install it there, or {_INSTALL}") from None
+        except OSError as error:
+            raise StartFailure(f"cannot store its mirror: {error}; make room, or set Host(directory=...)") from None
+        for notice in notices:
+            self._send(Kind.NOTICE, notice)
+        self._start(self._mirror.serve)
+        return str(self._mirror.prefix)
 
     def _clean(self, predecessor: str | None) -> None:
         notices = []

@@ -16,6 +16,8 @@ The rules of this file:
 * The journal of a lost chunk tells which task was running; without one, any may have. If the executor is idempotent,
   those tasks are sent one by one, and the farm retries them. So only a task that crashes fails.
 * A large function that a worker has kept is left out of further calls. A worker that lacks it returns its chunk.
+* With a mirror, this thread also moves the files: before the first chunk of an idle executor, and before it passes on
+  the outcomes of the last one.
 * Other threads only add tasks and cancel them. Code of the application never runs under the lock.
 """
 
@@ -31,7 +33,7 @@ import threading
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import BrokenExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from contextvars import Context
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -51,6 +53,7 @@ from ._errors import Failure, WorkerLost, summary_of
 from ._groups import Group, Outcome, Task
 from ._journal import Journal
 from ._pickles import Pickle, pack, unpack
+from ._project.files import ProjectFiles
 from ._script.functions import FunctionPickles, RememberedFunctions
 from ._script.kept import Kept
 from ._script.picklers import Contents
@@ -95,7 +98,7 @@ class Options(NamedTuple):
 class Dispatcher:
     """Runs groups of tasks on the workers of a client from ``start_workers``, and closes the client at the end."""
 
-    def __init__(self, cluster: ClusterClient, options: Options) -> None:
+    def __init__(self, cluster: ClusterClient, options: Options, files: ProjectFiles) -> None:
         self.uses_files, self.keeps_globals = options.uses_files, options.keeps_globals
         self.advisor = Advisor(keeps_globals=options.keeps_globals)
         self.remembered = RememberedFunctions()
@@ -104,6 +107,7 @@ class Dispatcher:
         self.broken: Callable[[], BaseException] | None = None
         """Makes the error of all further tasks."""
         self._cluster, self._options, self._idempotent = cluster, options, options.idempotent
+        self._files = files
         self._pid = os.getpid()
         self._lock = threading.RLock()  # the garbage collector may close a map in any thread
         self._mailbox: Mailbox = SimpleQueue()
@@ -186,6 +190,9 @@ class Dispatcher:
             chosen = dict.fromkeys([*running, *self._queue] if groups is None else groups)
             for group in chosen:
                 group.is_cancelled = True
+            if groups is None:
+                self._files.stop_sending(is_stopped=True)
+                self._mailbox.put(partial(self._files.stop_sending, is_stopped=False))
             self._mailbox.put(partial(self._end_cancelled, list(chosen), kills=kills))
 
     def close(self, *, cancels: bool = False) -> None:
@@ -196,6 +203,15 @@ class Dispatcher:
         self._is_closing = True
         self.wake()
 
+    def shut_down(self, *, waits: bool, cancels: bool) -> None:
+        """Close, and perhaps wait for the end and raise the errors of the mirror."""
+        waits = waits and not (self.is_inherited or threading.current_thread() is self._thread)
+        self._files.is_shutdown_awaited |= waits
+        self.close(cancels=cancels)
+        if waits:
+            self.join()
+            self._files.raise_unseen()
+
     def join(self) -> None:
         """Wait until the workers have ended. Ctrl-C ends them sooner."""
         if self.is_inherited or threading.current_thread() is self._thread:
@@ -204,6 +220,9 @@ class Dispatcher:
             while not self._over.wait(POLL_INTERVAL):
                 pass
         except KeyboardInterrupt:
+            self._files.is_shutdown_awaited = False
+            if not self._calls:  # it is the files that take long
+                self._files.abandon()
             self.cancel(kills=True)
             raise
         self._thread.join()
@@ -227,7 +246,8 @@ class Dispatcher:
                 self.remembered.clear()
                 self._unread.report()
                 self._farm.close()
-                self._cluster.close()
+                with closing(self._cluster):
+                    self._files.close()
             finally:
                 self._over.set()
 
@@ -246,6 +266,8 @@ class Dispatcher:
             if (job := self._ended.popleft()) in self._calls:
                 self._receive(job)
         self._send_chunks()
+        if not self._calls and self._files.is_in_round:  # the last tasks were cancelled
+            self._files.end_round({})
 
     def _send_chunks(self) -> None:
         while (chunk := self._next_chunk()) is not None:
@@ -296,7 +318,7 @@ class Dispatcher:
 
     def _send(self, chunk: _Chunk) -> None:
         group, tasks, *_ = chunk
-        if not group.start():
+        if not ((self._files.mirror is None or self._begin_round(chunk)) and group.start()):
             return
         try:
             chunk = chunk._replace(tasks=[task.for_sending(in_files=self.uses_files) for task in tasks])
@@ -321,6 +343,21 @@ class Dispatcher:
         with self._lock:
             self._calls[job] = chunk
         job.bridge.submit(job)
+
+    def _begin_round(self, chunk: _Chunk) -> bool:
+        """Return whether the hosts have the files for a chunk. Otherwise it fails, with all tasks that wait."""
+        error = self._files.begin_round()
+        if chunk.group.is_cancelled:
+            chunk.group.cancel(chunk.tasks)
+            return False
+        if error is not None:
+            with self._lock:
+                failed = [chunk[:2], *((group, group.waiting) for group in self._queue)]
+                for group in self._queue:
+                    group.waiting = []
+            for group, tasks in failed:
+                group.finish({task.position: error for task in tasks})
+        return error is None
 
     def _call(self, chunk: _Chunk) -> Job:
         group, tasks, function, node, journal = chunk
@@ -381,8 +418,16 @@ class Dispatcher:
                 else:
                     outcomes[task.position] = partial(failure.error, results[-1], _machine(node))
                     self.note_failure(group, failure.summary, node)
+            if reply.files is not None:
+                self._files.take_report(reply.files, outcomes)
         self._put_back(job, rest)
-        group.finish(outcomes)
+        try:
+            if not self._calls and self._files.is_in_round:
+                self._send_chunks()  # only this shows whether any task that waits is still wanted
+                if not self._calls:
+                    self._files.end_round(outcomes)
+        finally:
+            group.finish(outcomes)
 
     def _learn(self, chunk: _Chunk, reply: Reply, results: list[Pickle]) -> None:
         """Take all that a reply tells beside its outcomes."""

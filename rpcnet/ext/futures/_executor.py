@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import sys
@@ -13,10 +14,13 @@ from concurrent.futures import Executor, Future
 from types import TracebackType
 from typing import Any, ParamSpec, TypeVar
 
+from rpcnet._hosts.project import Project
+from rpcnet._hosts.selection import find_project
 from rpcnet._util.checks import is_whole_number
 from rpcnet._util.hidden import Hidden, hides_variables
 from rpcnet.errors import ConfigError
-from rpcnet.ext.sync import Host, start_workers
+from rpcnet.ext.sync import Host
+from rpcnet.ext.sync._workers import start_pool
 from rpcnet.processes import MAX_WORKERS
 
 from ._blocks import Repeats
@@ -26,12 +30,14 @@ from ._groups import Submission, Task
 from ._interrupts import InterruptibleFuture
 from ._map import Map
 from ._pickles import Pickle, check_size
+from ._project.files import ProjectFiles
 from ._script.initializers import pickled_initializer
 from ._script.picklers import Contents, TaskPickler
 from ._service import Grant, Tasks
 from ._warnings.remedies import explain_pickling
 from ._warnings.unread import Failures
 
+log = logging.getLogger("rpcnet.client")
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 _dispatchers: weakref.WeakSet[Dispatcher] = weakref.WeakSet()
@@ -51,6 +57,9 @@ class ClusterExecutor(Executor):
             logged and left out.
         install: whether pip installs rpcnet and the program's packages on the hosts, into cached environments.
         include: further files, directories and glob patterns to copy to the hosts.
+        exclude: patterns as in ``.gitignore``, for files that are neither copied nor mirrored.
+        mirror: files and directories of the project that every host gets. What tasks write there comes back before the
+            last outstanding result.
         initializer: runs in each process before its first task. If it raises, all tasks fail with ``BrokenExecutor``.
         initargs: its arguments.
         max_tasks_per_child: tasks after which a process is replaced. A chunk counts as one, so ``map`` then makes none
@@ -62,6 +71,7 @@ class ClusterExecutor(Executor):
     Raises:
         ConfigError: an argument is wrong, or this is Windows. It is a ``ValueError``.
         NodeCrashed: no host could start; the message says why.
+        OSError: the outputs of an earlier run cannot be fetched from a mirror.
         TypeError: the initializer is not callable.
     """
 
@@ -73,6 +83,8 @@ class ClusterExecutor(Executor):
         hosts: Iterable[str | Host] | None = None,
         install: bool = False,
         include: Iterable[str | os.PathLike[str]] = (),
+        exclude: Iterable[str] = (),
+        mirror: Iterable[str | os.PathLike[str]] = (),
         initializer: Callable[..., object] | None = None,
         initargs: Iterable[object] = (),
         max_tasks_per_child: int | None = None,
@@ -92,18 +104,14 @@ class ClusterExecutor(Executor):
             counts_calls=self._max_tasks_per_child is not None,
             initializer=contents,
         )
-        cluster = start_workers(
-            Tasks,
-            workers=max_workers,
-            warning_filters=True,
-            hosts=hosts,
-            install=install,
-            include=include,
-            max_calls=self._max_tasks_per_child,
-            arguments={"grant": grant},
-        )
+        project = Project("/") if hosts is None else find_project(mirror, exclude)
+        files = ProjectFiles(project, idempotent=idempotent)
+        pool = {"warning_filters": True, "max_calls": self._max_tasks_per_child, "arguments": {"grant": grant}}
+        sent = {"install": install, "include": include, "exclude": project.exclude, "mirror": files.mirror}
+        cluster = start_pool((Tasks,), max_workers, pool, hosts, sent)
         try:
-            self._dispatcher = Dispatcher(cluster, options)
+            files.open()
+            self._dispatcher = Dispatcher(cluster, options, files)
             self._dispatcher.start()
         except BaseException:
             cluster.close()
@@ -125,7 +133,13 @@ class ClusterExecutor(Executor):
         """Wait for all tasks, and end the workers. After Ctrl-C, the tasks are stopped instead."""
         if isinstance(error, KeyboardInterrupt):
             self._dispatcher.cancel(kills=True)
-        self.shutdown()
+        try:
+            self.shutdown()
+        except OSError as problem:
+            if error is None:
+                raise
+            if str(problem) not in str(error):  # it must not take the place of the block's own exception
+                log.error("%s", problem)  # noqa: TRY400 - its traceback says nothing
 
     @property
     def _max_workers(self) -> int:
@@ -217,10 +231,11 @@ class ClusterExecutor(Executor):
         Args:
             wait: whether to wait for that. Otherwise the program does when it ends.
             cancel_futures: whether to cancel the tasks that have not been sent.
+
+        Raises:
+            OSError: files of ``mirror`` have not come back, or are in a conflict that no result has raised.
         """
-        self._dispatcher.close(cancels=cancel_futures)
-        if wait:
-            self._dispatcher.join()
+        self._dispatcher.shut_down(waits=wait, cancels=cancel_futures)
 
     def joblib_backend(self) -> Any:
         """Return a backend for ``joblib.parallel_config(backend=..., n_jobs=-1)`` that runs its jobs in this executor.

@@ -34,6 +34,7 @@ from ._files import FileAddress
 from ._journal import append
 from ._nested import keep_joblib_in_threads
 from ._pickles import Pickle, pack, unpack
+from ._project.watch import FileReport, watch_files
 from ._script import scopes
 from ._script.caches import CacheUse
 from ._script.initializers import Initializer
@@ -93,6 +94,7 @@ class Reply(NamedTuple):
     copied_bytes: int = 0
     """Of the function's buffers, for each task that is not alone in its chunk."""
     reports: Sequence[Report] = ()
+    files: FileReport | None = None
 
 
 @rpcnet.service(name="ExecutorTasks", concurrency=1)
@@ -108,6 +110,7 @@ class Tasks:
         self._initialized_variables: dict[ContextVar[Any], object] | None = None
         scopes.stand_in_for_script()
         keep_joblib_in_threads()
+        self._files = watch_files()
 
     @rpcnet.rpc
     def run(self, function: list[memoryview], chunk: list[memoryview]) -> list[memoryview]:
@@ -123,13 +126,17 @@ class Tasks:
         chunk = _RunningChunk(self._pickler)
         try:
             chunk.open(parts)
+            if self._files is not None:
+                self._files.begin()
             self._initialize(chunk)
             chunk.run(self._function(chunk, function))
         except BaseException as error:  # noqa: BLE001 - the script gets it
+            if self._files is not None:
+                self._files.note_error(error)
             chunk.fail(error)
         finally:
             chunk.close()
-        return chunk.reply()
+        return chunk.reply(None if self._files is None else self._files.end())
 
     def _initialize(self, chunk: _RunningChunk) -> None:
         """Run the initializer if this is the first chunk, and set the context variables that it has set."""
@@ -228,10 +235,10 @@ class _RunningChunk:
         if self._journal is not None:
             self._journal.close()
 
-    def reply(self) -> list[memoryview]:
+    def reply(self, files: FileReport | None) -> list[memoryview]:
         seconds = max(time.perf_counter() - self._begun, 0)
         costs = self._copy_seconds, self._run_seconds, self._copied_bytes
-        return pack(self._results, Reply(seconds, self._failed, self._is_journal_full, *costs, self._reports))
+        return pack(self._results, Reply(seconds, self._failed, self._is_journal_full, *costs, self._reports, files))
 
 
 def call(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

@@ -97,6 +97,7 @@ def start_workers(
     hosts: Iterable[str | Host] | None = None,
     install: bool = False,
     include: Iterable[str | os.PathLike[str]] = (),
+    exclude: Iterable[str] = (),
     timeout: float | None = None,
     config: RpcConfig | None = None,
     retry: RetryPolicy | None = None,
@@ -119,6 +120,7 @@ def start_workers(
             gets a copy of the program's code. One that does not start is logged and left out.
         install: whether pip installs rpcnet and the program's packages on the hosts, into cached environments.
         include: further files, directories and glob patterns to copy to the hosts.
+        exclude: patterns as in ``.gitignore``, for files that the hosts must not get.
         timeout: seconds that a call may take, unless its stub has another; by default there is no limit.
         config: limits and timeouts of the client and of the workers. ``tracebacks`` is always on. Without it,
             ``max_message_bytes`` is 1 GiB.
@@ -129,10 +131,34 @@ def start_workers(
         ConfigError: an argument is wrong, a class cannot be imported, or this is Windows.
         NodeCrashed: no process or no host could start; the message says why.
     """
+    pool = {
+        "arguments": arguments,
+        "max_calls": max_calls,
+        "max_memory_bytes": max_memory_bytes,
+        "warning_filters": warning_filters,
+    }
+    sent = {"install": install, "include": include, "exclude": exclude}
+    return start_pool(
+        services, workers, pool, hosts, sent, timeout=timeout, config=config, retry=retry, middleware=middleware
+    )
+
+
+@hides_variables
+def start_pool(
+    services: tuple[type, ...],
+    workers: int | None,
+    pool_options: Mapping[str, Any],
+    hosts: Iterable[str | Host] | None,
+    plan_options: Mapping[str, Any],
+    *,
+    timeout: float | None = None,
+    config: RpcConfig | None = None,
+    retry: RetryPolicy | None = None,
+    middleware: Iterable[Middleware[ClientCall]] = (),
+) -> ClusterClient:
+    """Do the work of :func:`start_workers`, with any options of ``LocalPool`` and ``make_plan``, such as a mirror."""
     _check_start(services)
-    count: Any = "auto" if workers is None else workers
-    limits: dict[str, Any] = {"max_calls": max_calls, "max_memory_bytes": max_memory_bytes}
-    pool = LocalPool(services, workers=count, arguments=arguments, warning_filters=warning_filters, **limits)
+    pool = LocalPool(services, workers="auto" if workers is None else workers, **pool_options)
     config = attrs.evolve(checked_config(config or _DEFAULTS), tracebacks=True)
     security = import_security({"material": secrets.token_bytes(32), "cluster": "local", "loopback_only": True})
     settings: dict[str, Any] = {"retry": retry, "middleware": check_middleware(middleware)}
@@ -140,7 +166,7 @@ def start_workers(
         return _start_here(pool, security, config, timeout, settings)
     from rpcnet._hosts.client import HostsAssembly, make_plan  # noqa: PLC0415 - other clients do not need it
 
-    plan = make_plan(hosts, pool, security, config, workers=workers, install=install, include=include)
+    plan = make_plan(hosts, pool, security, config, workers=workers, **plan_options)
     assembly = HostsAssembly(name=None, security=security, config=plan.config, **settings)
     source = _OwnHosts(partial(assembly.start_hosts, plan))
     return _opened(ClusterClient(source, timeout, config), partial(source.opened, NEVER))

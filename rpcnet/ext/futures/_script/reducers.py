@@ -11,8 +11,11 @@ import importlib
 import sys
 import typing
 from collections.abc import Callable
+from pathlib import PosixPath
 from types import CodeType, MemberDescriptorType
 from typing import Any, NamedTuple, TypeAlias
+
+from rpcnet.ext.futures._project import paths
 
 from .scopes import MAIN, make_class
 
@@ -91,7 +94,7 @@ def _set_enum_state(cls: type[enum.Enum], state: tuple[Any, ...]) -> None:
 
 def code_in_file(make: Callable[..., CodeType], args: tuple[object, ...], file: str) -> CodeType:
     """Restore the name of a code object's file, which cloudpickle drops and a traceback needs."""
-    return make(*args).replace(co_filename=file)
+    return make(*args).replace(co_filename=paths.on_host(file) if paths.tree else file)
 
 
 def single_dispatch(function: Any) -> Reduced:
@@ -129,4 +132,8 @@ def _new_type(value: Any) -> Reduced:
     return by_value if value.__module__ == MAIN else NotImplemented
 
 
-BY_TYPE: dict[type, Callable[[Any], Reduced]] = {functools.cached_property: _cached_property, typing.NewType: _new_type}
+BY_TYPE: dict[type, Callable[[Any], Reduced]] = {
+    PosixPath: paths.reduce_path,
+    functools.cached_property: _cached_property,
+    typing.NewType: _new_type,
+}

@@ -18,6 +18,8 @@ from contextlib import suppress
 from types import FunctionType, ModuleType
 from typing import Any, TypeAlias
 
+from rpcnet.ext.futures._project import paths
+
 MAIN = "__main__"
 Namespace: TypeAlias = dict[str, Any]
 NamespaceKey: TypeAlias = str | int
@@ -85,6 +87,8 @@ def set_function_state(function: FunctionType, state: tuple[Any, ...]) -> None:
             variables = {name: value for name, value in variables.items() if name not in initialized[MAIN]}
             vars(function).update(initialized.get(function.__qualname__, ()))
     function.__globals__.update(variables)
+    if paths.tree:
+        paths.move_script(function.__globals__)
     if number is not None:
         current.numbered[number] = function
 

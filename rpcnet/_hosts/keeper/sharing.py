@@ -1,0 +1,72 @@
+"""Proves that a host has the script's own directories, and not merely others with the same paths.
+
+The script touches each directory, and the host must see its inode with that change time. Equal contents would prove
+nothing, and machines from one disk image even have equal inodes. Only the clock of the file system takes part, and no
+file appears in the project.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import threading
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+
+_LOOK_TIMEOUT = 10.0
+
+
+def _identity(directory: str) -> tuple[int, int]:
+    descriptor = os.open(f"{directory}/.", os.O_RDONLY)  # unlike stat, this makes NFS ask its server
+    try:
+        status = os.fstat(descriptor)
+    finally:
+        os.close(descriptor)
+    return status.st_ino, status.st_ctime_ns
+
+
+def _touch(directory: str) -> None:
+    if sys.platform == "win32":
+        raise NotImplementedError
+    if os.access(directory, os.W_OK):  # a read-only directory and its exact clone are as good as each other
+        try:
+            os.chown(directory, Path(directory).stat().st_uid, -1)  # keeps the modification time, which make compares
+        except OSError:
+            os.utime(directory)
+
+
+def touch(directories: Iterable[str]) -> dict[str, tuple[int, int]]:
+    """In the script: change the times of some directories, and return their identities."""
+    found = {}
+    for directory in directories:
+        with contextlib.suppress(OSError):
+            _identity(directory)  # it may be a file
+            _touch(directory)
+            found[directory] = _identity(directory)
+    return found
+
+
+def look(directories: Iterable[str]) -> dict[str, tuple[int, int]]:
+    """On a host: return the identities of those directories that it has, even if a file system hangs."""
+    found = {}
+
+    def look_at_all() -> None:
+        for directory in directories:
+            with contextlib.suppress(OSError):
+                found[directory] = _identity(directory)
+
+    thread = threading.Thread(target=look_at_all, daemon=True)
+    thread.start()
+    thread.join(_LOOK_TIMEOUT)
+    return found.copy()
+
+
+def proved(touched: Mapping[str, Sequence[int]], seen: Mapping[str, Sequence[int]]) -> list[str]:
+    """In the script: return the shared directories. They may have changed again, before or after the host's look."""
+    shared = []
+    for directory, (inode, earliest) in touched.items():
+        with contextlib.suppress(OSError, LookupError, TypeError):
+            if seen[directory][0] == inode and earliest <= seen[directory][1] <= _identity(directory)[1]:
+                shared.append(directory)
+    return shared

@@ -1,0 +1,93 @@
+"""The directories in a host's cache that hold mirrors between runs.
+
+The rules of this file:
+
+* A slot belongs to one project and one entry of ``hosts``, and is used by one keeper at a time. A second script gets
+  the slot with the next number.
+* Its keeper locks ``lock``, and has the name of its machine in ``owner``. Machines with one home may not share locks,
+  so only that machine takes over a slot whose keeper has died.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import time
+from pathlib import Path
+from typing import IO, NamedTuple
+
+from rpcnet._hosts.keeper.copies import try_lock
+from rpcnet._hosts.project import Project
+
+from .replica import Replica
+
+_MAX_SLOTS = 64
+_UNUSED_SECONDS = 30 * 86400
+
+
+class Slot(NamedTuple):
+    """A directory that this process has taken."""
+
+    directory: Path
+    lock: IO[bytes]
+
+    def identity(self) -> str:
+        """Return a text that differs from that of any other slot, also one with this path on a new machine."""
+        path = self.directory / "identity"
+        if not (path.exists() and path.stat().st_size):
+            path.write_bytes(os.urandom(16))
+        return path.read_bytes().hex()
+
+    def release(self) -> None:
+        with self.lock, contextlib.suppress(OSError):
+            (self.directory / "owner").unlink()
+
+
+def take_slot(cache: Path, key: str, preferred: str) -> Slot:
+    """Take the slot with a name if it is free, or else the first free one of a key."""
+    names = [f"{key}-{number}" for number in range(_MAX_SLOTS)]
+    for name in sorted(names, key=lambda each: each != preferred):
+        (cache / name).mkdir(mode=0o700, exist_ok=True)
+        if (slot := _try_to_take(cache / name)) is not None:
+            (slot.directory / "used").touch()
+            return slot
+    raise OSError(f"{_MAX_SLOTS} trees of this project are in use")
+
+
+def _try_to_take(directory: Path) -> Slot | None:
+    owner, machine = directory / "owner", socket.gethostname()
+    with contextlib.ExitStack() as stack:
+        lock = stack.enter_context((directory / "lock").open("ab+"))
+        try:
+            if not try_lock(lock):
+                return None
+        except OSError:  # without locks, nothing shows that an owner has died
+            machine += f" {os.urandom(8).hex()}"
+        try:
+            owner.symlink_to(machine)  # atomic with its content, also on NFS
+        except FileExistsError:
+            try:
+                if os.readlink(owner) != machine:
+                    return None
+            except FileNotFoundError:
+                return None
+        stack.pop_all()
+        return Slot(directory, lock)
+
+
+def empty_unused(cache: Path) -> list[str]:
+    """Remove the copies of scripts' files from old slots, and return notices of the outputs that were in them."""
+    notices = []
+    for used in list(cache.glob("*/used")):
+        with contextlib.suppress(OSError):
+            if used.stat().st_mtime < time.time() - _UNUSED_SECONDS and (slot := _try_to_take(used.parent)) is not None:
+                try:
+                    replica = Replica(slot.directory, Project("/"))
+                    replica.drop_unlisted()
+                    replica.sweep()
+                    notices += replica.take_notices()
+                    used.unlink()
+                finally:
+                    slot.release()
+    return notices

@@ -1,0 +1,94 @@
+"""Finds the project of this program, and checks the arguments that select its files."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from rpcnet._services.scripts import running_script
+from rpcnet.errors import ConfigError
+
+from .project import Project, is_within, matcher
+
+_MARKS = (".git", "pyproject.toml", "setup.py")
+
+
+def checked_paths(argument: str, given: object, example: str) -> list[str]:
+    """Return the entries of an argument as text, or raise ``ConfigError``."""
+    entries: list[Any] = list(given) if isinstance(given, Iterable) and not isinstance(given, (str, bytes)) else [None]
+    if not all(isinstance(each, (str, os.PathLike)) and "\0" not in os.fsdecode(each) for each in entries):
+        raise ConfigError(f"{argument} = {given!r}: must be a list of paths, as in {argument}={example}")
+    return list(map(os.fsdecode, entries))
+
+
+def find_project(mirror: object, exclude: object) -> Project:
+    """Return the project around the working directory and the script.
+
+    Raises:
+        ConfigError: an argument is wrong.
+    """
+    patterns = checked_paths("exclude", exclude, "['tests', '*.tmp']")
+    entries = checked_paths("mirror", mirror, "['data', 'config.yaml']")
+    try:
+        if patterns:
+            matcher(tuple(patterns))
+    except (ValueError, re.error) as error:
+        raise ConfigError(f"exclude = {patterns!r}: {error}") from None
+    scripts = [] if (script := running_script()) is None else [os.fsdecode(script.path)]
+    own = [Path(each).resolve().parent for each in scripts if not _is_installed(each)]
+    roots = _outermost(str(_root_above(each)) for each in (Path.cwd(), *own))
+    names = [os.path.abspath(os.path.expanduser(each)) for each in entries]
+    aliases = _aliases([*scripts, *map(str, sys.path), *names], roots)
+    project = Project(os.getcwd(), roots, aliases, exclude=patterns)
+    names = list(map(project.without_alias, names))
+    project = project._replace(mirrored=_outermost(names))
+    for entry, name in zip(entries, names, strict=True):
+        if problem := _why_not_mirrored(project, entry, name):
+            raise ConfigError(f"mirror: {entry!r} {problem}")
+    return project
+
+
+def _is_installed(script: str) -> bool:
+    """Return whether a script is a tool such as Jupyter or pytest, whose place says nothing about the project."""
+    return "-packages/" in script or is_within(script, [os.path.dirname(os.__file__), f"{sys.prefix}/bin"])
+
+
+def _root_above(directory: Path) -> Path:
+    home = os.path.realpath(os.path.expanduser("~"))
+    candidates = [each for each in (directory, *directory.parents) if not is_within(home, [str(each)])]
+    return next((each for each in candidates if any(os.path.exists(each / mark) for mark in _MARKS)), directory)
+
+
+def _outermost(names: Iterable[str]) -> list[str]:
+    unique = set(names)
+    return sorted(name for name in unique if unique.isdisjoint(map(str, Path(name).parents)))
+
+
+def _aliases(paths: Iterable[str], roots: list[str]) -> dict[str, str]:
+    aliases = {}
+    for path in map(os.path.abspath, paths):
+        for alias in () if is_within(path, roots) else map(str, (*reversed(Path(path).parents), path)):
+            if is_within(real := os.path.realpath(alias), roots) and os.path.isdir(real):
+                aliases[alias] = real
+                break
+    return aliases
+
+
+def _why_not_mirrored(project: Project, entry: str, name: str) -> str:
+    if not entry or name == "/":
+        return "is not a path in the project"
+    if not is_within(name, project.roots):
+        return f"is outside the project, {' and '.join(project.roots)}; run the script in a directory that contains it"
+    if (real := os.path.realpath(name)) != name:
+        return f"leads through a symbolic link to {real}; only real paths of the project can be mirrored"
+    if os.path.exists(name) and not (os.path.isfile(name) or os.path.isdir(name)):
+        return "is neither a regular file nor a directory"
+    if not os.path.exists(name) and re.search(r"[*?]", entry):
+        return "is a pattern; list its directory, and leave out files with exclude="
+    if not project.mirrors(name, is_directory=os.path.isdir(name)):
+        return "is excluded; remove it from mirror=, or change exclude="
+    return ""

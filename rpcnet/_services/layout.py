@@ -1,0 +1,117 @@
+"""Where a worker process on a host finds the program's code and files.
+
+A host runs a temporary copy of the code, so that later edits do not reach it. But modules find their data through
+``__file__``, and the copy has none. So where the host has the project, on a shared disk or as a mirror, ``sys.path``
+and ``__file__`` lead to that *home*, and only the source of a module is read from the copy.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Iterable, Sequence
+from importlib import machinery
+from importlib.util import spec_from_file_location
+from types import CodeType, ModuleType
+from typing import Any, NamedTuple
+
+_LOADERS: list[Any] = [
+    (machinery.ExtensionFileLoader, machinery.EXTENSION_SUFFIXES),
+    (machinery.SourceFileLoader, machinery.SOURCE_SUFFIXES),
+    (machinery.SourcelessFileLoader, machinery.BYTECODE_SUFFIXES),
+]
+
+
+class Layout(NamedTuple):
+    """The directories of one host."""
+
+    host: str
+    copy: str
+    """The prefix of the temporary copy."""
+    homes: Sequence[Sequence[str]]
+    """Pairs of a path in the copy and its home."""
+    project: Sequence[Any]
+    """The fields of the script's ``Project``."""
+    shared: Sequence[str]
+    """The directories of the script's machine that this host has too."""
+    tree: str
+    """The prefix of the mirror; empty without one."""
+    running: str
+    """The directory in which a worker process marks that it runs tasks; empty without ``mirror=``."""
+    has_chosen_directory: bool
+
+    def at_home(self, path: str) -> str:
+        """Return the home of a path in the copy, or that path if it has none."""
+        return _moved(path, self.homes) or path
+
+    def in_copy(self, path: str) -> str:
+        """Undo :meth:`at_home`; empty if the path is in no home."""
+        return _moved(path, [pair[::-1] for pair in self.homes])
+
+
+current: Layout | None = None
+"""In a worker process on a host."""
+
+
+def install(text: str) -> None:
+    """Make this process import by a layout, given as JSON."""
+    global current  # noqa: PLW0603 - it describes the process, like sys.path
+    layout = current = Layout(*json.loads(text))
+
+    def finder(entry: str) -> _Finder:
+        for directory in (layout.in_copy(os.path.abspath(entry)), entry * entry.startswith(layout.copy)):
+            if os.path.isdir(directory):
+                return _Finder(entry, directory, layout)
+        raise ImportError(entry)
+
+    if layout.homes:
+        sys.path_hooks.insert(0, finder)
+        sys.path_importer_cache.clear()
+
+
+def source_of(path: str) -> str:
+    """Return the file from which a module with a ``__file__`` was loaded."""
+    return copied if current is not None and os.path.isfile(copied := current.in_copy(path)) else path
+
+
+def _moved(path: str, pairs: Iterable[Sequence[str]]) -> str:
+    return next((new + path[len(old) :] for old, new in pairs if f"{path}/".startswith(f"{old}/")), "")
+
+
+def in_file(code: CodeType, path: str) -> CodeType:
+    """Return code whose frames name another file."""
+    constants = tuple(in_file(each, path) if isinstance(each, CodeType) else each for each in code.co_consts)
+    return code.replace(co_filename=path, co_consts=constants)
+
+
+class _Finder(machinery.FileFinder):
+    """Finds the modules of a directory, and prefers those of its copy."""
+
+    def __init__(self, path: str, copy: str, layout: Layout) -> None:
+        super().__init__(path, *_LOADERS)
+        self._copy, self._layout = machinery.FileFinder(copy, *_LOADERS), layout
+
+    def find_spec(self, fullname: str, target: ModuleType | None = None) -> machinery.ModuleSpec | None:
+        spec = self._copy.find_spec(fullname, target)
+        if spec is None or spec.loader is None:
+            return super().find_spec(fullname, target) or spec
+        if not isinstance(spec.loader, machinery.SourceFileLoader):
+            return spec
+        path = self._layout.at_home(spec.loader.path)
+        return spec_from_file_location(fullname, path, loader=_Loader(fullname, path, spec.loader))
+
+
+class _Loader(machinery.SourceFileLoader):
+    """Loads a module from its copy, and its resources from its home."""
+
+    def __init__(self, name: str, path: str, copy: machinery.SourceFileLoader) -> None:
+        super().__init__(name, path)
+        self._copy = copy
+
+    def get_code(self, fullname: str) -> CodeType | None:
+        code = self._copy.get_code(fullname)
+        return None if code is None else in_file(code, self.path)
+
+    def get_source(self, fullname: str) -> str | None:
+        return self._copy.get_source(fullname)

@@ -1,0 +1,71 @@
+"""Warns of tasks that have used other files than they would on the script's machine."""
+
+from __future__ import annotations
+
+import logging
+import os
+from typing import TYPE_CHECKING
+
+from rpcnet._hosts.project import Project, is_within
+
+from .watch import Access, FileReport, Use, fingerprint
+
+if TYPE_CHECKING:
+    from rpcnet._hosts.mirror.rounds import Mirror
+
+log = logging.getLogger("rpcnet.client")
+_MAX_WARNINGS = 5
+
+
+class Strays:
+    """Compares the reports of workers with the script's files. Reading and writing warn once for each directory."""
+
+    def __init__(self, project: Project, mirror: Mirror | None) -> None:
+        self._project, self._mirror = project, mirror
+        self._warned: dict[tuple[bool, bool], set[str]] = {}
+
+    def check(self, report: FileReport) -> str:
+        """Log warnings, and return the note for the chunk's exception, if there is one."""
+        for access in report.accesses:
+            warned = self._warned.setdefault((access.use is Use.WRITE, access.is_in_mirror), set())
+            is_open = len(warned) < _MAX_WARNINGS and not is_within(access.name, warned - {self._project.directory})
+            if is_open and (problem := self._problem(report.host, access)) and self._subject(access) not in warned:
+                warned.add(self._subject(access))
+                log.warning("%s", self._text(report.host, access, problem))
+        if (missing := report.missing) is None:
+            return ""
+        if missing.use is Use.WRITE:
+            missing = missing._replace(name=os.path.dirname(missing.name), use=Use.LOOK)
+        problem = self._problem(report.host, missing) if os.path.exists(missing.name) else ""
+        return self._text(report.host, missing, problem) if problem else ""
+
+    def _subject(self, access: Access) -> str:
+        top = os.path.normpath(os.path.join(self._project.directory, self._entry(access.name)))
+        return self._project.directory if access.use is Use.WRITE and top == access.name else top
+
+    def _entry(self, name: str) -> str:
+        """Return the entry of ``mirror=`` that would cover a name."""
+        parts = os.path.relpath(name, self._project.directory).split("/")
+        return "/".join(parts[: parts.count("..") + 1])
+
+    def _problem(self, host: str, access: Access) -> str:
+        if access.is_in_mirror:
+            is_outdated = self._mirror is not None and self._mirror.is_outdated(host, access.name)
+            return "which has changed on the script's machine since the files went out" * is_outdated
+        if access.use is Use.WRITE:
+            is_harmless = access.found in (None, "no file") or self._project.excludes(access.name)
+            return "" if is_harmless else f"which stays there as {access.path!r}"
+        if fingerprint(access.name, access.use) in (None, access.found):
+            return ""
+        return "which only the script's machine has" if access.found is None else "which differs from the script's"
+
+    def _text(self, host: str, access: Access, problem: str) -> str:
+        if access.is_in_mirror:
+            remedy = "mirror= only sends changes when an idle executor gets work, so wait for all results first"
+        elif self._project.mirrors(access.name):
+            remedy = "mirror= does not translate an absolute path in a str, so pass a pathlib.Path or a relative path"
+        elif self._project.excludes(access.name):
+            remedy = "exclude= keeps it out of mirror="
+        else:
+            remedy = f"with mirror=[{self._entry(access.name)!r}], hosts get the script's files, and outputs come back"
+        return f"a task on {host} has {access.use.value} {self._project.shown(access.name)}, {problem}; {remedy}"

@@ -1,0 +1,298 @@
+"""The project's files in the tasks of an executor, with real processes. ``tests/realnet`` has those with ssh."""
+
+from __future__ import annotations
+
+import functools
+import os
+import signal
+import subprocess
+import sys
+import textwrap
+
+import pytest
+
+from _scripted_hosts import PATIENCE
+
+pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"), pytest.mark.untraced]
+slow = pytest.mark.slow
+PRELUDE = '''
+import os, signal, subprocess, sys, time
+from pathlib import Path
+import rpcnet
+from rpcnet.ext.futures import ClusterExecutor
+from rpcnet.ext.sync import Host
+
+OUTSIDE, SCRIPT = Path(os.environ["OUTSIDE"]), os.getpid()
+
+def apart(name):
+    """A host with a working directory of its own."""
+    (OUTSIDE / name).mkdir(exist_ok=True)
+    return Host(name, command=["env"], directory=OUTSIDE / name)
+
+def far(name):
+    """A host without the project."""
+    hide = ["unshare", "-rm", "sh", "-c", 'cd / && mount -t tmpfs none "$0" && exec "$@"', str(OUTSIDE / "laptop")]
+    return Host(name, command=hide)
+
+def here():
+    return rpcnet.current_node().name
+
+def wait_until(condition):
+    while not condition():
+        time.sleep(0.01)
+
+def meet(place):
+    """Make two tasks run on two hosts."""
+    (OUTSIDE / f"{place}-{here()}").touch()
+    wait_until(lambda: len(list(OUTSIDE.glob(f"{place}-*"))) == 2)
+
+def error_of(function, *args):
+    try:
+        function(*args)
+    except OSError as error:
+        return "\\n".join([str(error), *getattr(error, "__notes__", ())])
+    raise AssertionError("no error")
+'''
+SETTINGS = "from pathlib import Path\nDATA = Path(__file__).resolve().parent / 'data'\nVERSION = 1\n"
+
+
+@functools.cache
+def has_namespaces():
+    return subprocess.run("unshare -rm mount -t tmpfs none /tmp", shell=True, check=False).returncode == 0
+
+
+@pytest.fixture
+def project(tmp_path):
+    (project := tmp_path.resolve() / "laptop" / "my project").joinpath("data").mkdir(parents=True)
+    for name, text in {"data/in": "input", "settings.py": SETTINGS, "pyproject.toml": ""}.items():
+        (project / name).write_text(text)
+    return project
+
+
+@pytest.fixture
+def run(project):
+    def run(program, *, code=0, prefix=(), script="script.py", **variables):
+        if (prefix or "far(" in program) and not has_namespaces():
+            pytest.skip("needs unshare and user namespaces")
+        (project / "script.py").write_text(PRELUDE + textwrap.dedent(program))
+        places = dict.fromkeys(("OUTSIDE", "HOME", "XDG_CACHE_HOME", "TMPDIR"), str(project.parents[1]))
+        command, options = [*prefix, sys.executable, script], {"cwd": project, "env": os.environ | places | variables}
+        done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False, **options)
+        assert done.returncode == code, done.stderr
+        return done.stderr
+
+    return run
+
+
+def test_every_way_to_name_a_file_leads_into_the_mirror(run, project):
+    (link := project.with_name("link")).symlink_to(project)
+    program = """
+        import settings
+        ROOT = Path(__file__).parent
+
+        def work(path):
+            assert not Path.cwd().is_relative_to(OUTSIDE / "laptop")
+            for other in (ROOT / "data", Path(__file__).parent / "data", settings.DATA, Path("data"), path.parent):
+                assert other.resolve() == Path.cwd() / "data", other
+            subprocess.run([sys.executable, "-c", "import settings; (settings.DATA / 'out').touch()"], check=True)
+            return path.with_name("out"), path.read_text()
+
+        with ClusterExecutor(1, hosts=[apart("a")], mirror=[ROOT / "data"]) as pool:
+            for text in ("first", "second"):
+                Path("data/in").write_text(text)
+                assert pool.submit(work, settings.DATA / "in").result() == (settings.DATA / "out", text)
+                Path("data/out").unlink()
+        assert os.listdir("data") == ["in"]
+    """
+    assert run(program, script=link / "script.py") == ""
+
+
+@slow
+def test_on_a_shared_disk_modules_have_the_real_files_and_the_code_of_the_start(run, project):
+    (project / "package").mkdir()
+    (project / "package" / "__init__.py").write_text(SETTINGS)
+    (project / "package" / "gone.py").write_text(SETTINGS)
+    (project / "package" / "table.txt").write_text("table")
+    program = """
+        def work(_):
+            import importlib.resources, package.gone, settings
+            meet("work")
+            table = importlib.resources.files(package).joinpath("table.txt").read_text()
+            return settings.VERSION, package.gone.VERSION, str(settings.DATA), table, os.getcwd()
+
+        with ClusterExecutor(1, hosts=["localhost", Host("nfs", command=["env"])], mirror=["data"]) as pool:
+            Path("settings.py").write_text("VERSION = 2")
+            Path("package/gone.py").unlink()
+            assert list(pool.map(work, "ab")) == [(1, 1, os.path.abspath("data"), "table", os.getcwd())] * 2
+    """
+    assert run(program) == ""
+
+
+@slow
+def test_without_a_mirror_each_wrong_file_gets_one_warning_and_values_get_none(run, project):
+    for name in ("stale", "equal", "missing", "beside/a"):
+        (project / name).parent.mkdir(exist_ok=True)
+        (project / name).write_text("new")
+    program = """
+        import settings
+
+        def harmless():
+            import importlib.metadata, inspect, pickle, shutil, tempfile
+            list(importlib.metadata.distributions()), inspect.stack()
+            os.path.exists("nowhere"), Path("equal").read_text()
+            with tempfile.TemporaryDirectory(dir=".") as directory:
+                shutil.copy2("equal", directory)
+            assert os.stat in os.supports_fd and pickle.loads(pickle.dumps(open)) is open
+            return open, os.listdir
+
+        (OUTSIDE / "stale").write_text("old")
+        (OUTSIDE / "equal").write_text("new")
+        with ClusterExecutor(1, hosts=[far("m1")]) as pool:
+            assert pool.submit(harmless).result() == (open, os.listdir)
+            print("so far nothing", file=sys.stderr)
+            for number in range(2):
+                pool.submit(Path("stale").read_text).result()
+                pool.submit(lambda: list(Path("data").glob("*"))).result()
+                pool.submit(lambda: settings.DATA.with_name("beside").exists()).result()
+                pool.submit(Path(f"out{number}").write_text, "1").result()
+                assert "mirror=['missing']" in error_of(pool.submit(open, os.path.abspath("missing")).result)
+                assert "mirror=" not in error_of(pool.submit(open, "nowhere").result)
+            pool.submit(lambda: subprocess.run(["touch", settings.DATA])).result()
+    """
+    first, *warnings, last = run(program).splitlines()
+    assert first == "so far nothing"
+    for warning, name in zip(warnings, ["stale", "data", "beside", "out0", "missing"], strict=True):
+        assert ("a task on m1" in warning, f"mirror=['{name}']" in warning) == (True, True), warning
+    assert os.listdir(last.partition("temporary copy of the code, as to data; see ")[2]) == ["data"]  # noqa: PTH208
+
+
+@slow
+def test_what_a_mirror_cannot_cover_is_explained(run):
+    program = """
+        with ClusterExecutor(1, hosts=[far("m1")], mirror=["data"]) as pool:
+            assert "pathlib.Path" in error_of(pool.submit(open, os.path.abspath("data/in")).result)
+            pool.submit(meet, "busy")
+            wait_until((OUTSIDE / "busy-m1").exists)
+            Path("data/in").write_text("too late")
+            late = pool.submit(Path("data/in").read_text)
+            (OUTSIDE / "busy-script").touch()
+            assert late.result() == "input"
+            pool.submit(os.system, "echo 1 > unlisted")
+    """
+    said = run(program)
+    assert "has read 'data/in', which has changed on the script's machine since" in said
+    assert "my project/unlisted'; add their paths to mirror=" in said
+
+
+@slow
+def test_a_script_in_the_home_warns_unless_it_excludes(run, project):
+    (project / "other").mkdir()
+    (project / "other" / "private.py").touch()
+    program = """
+        for exclude, found in (([], 1), (["other/"], 0)):
+            with ClusterExecutor(1, hosts=[apart("a")], exclude=exclude) as pool:
+                assert len(list(OUTSIDE.glob("rpcnet-*/**/private.py"))) == found
+                pool.submit(Path("out").write_text, "this stays in a chosen directory").result()
+    """
+    [warning] = run(program, HOME=str(project)).splitlines()
+    assert ("other/private.py" in warning, "exclude=" in warning) == (True, True)
+
+
+@slow
+def test_a_conflict_is_raised_by_the_last_result_or_else_by_the_shutdown(run):
+    program = """
+        def append(name):
+            meet(name)
+            Path("data", name).write_text(here())
+
+        pool = ClusterExecutor(1, hosts=["localhost", apart("a")], mirror=["data"])
+        assert "'data/read'" in error_of(list, pool.map(append, ["read"] * 2))
+        pool.map(append, ["unread"] * 2)
+        problem = error_of(pool.shutdown)
+        assert "'data/unread'" in problem and "'data/read'" not in problem
+    """
+    assert run(program) == ""
+
+
+@slow
+@pytest.mark.parametrize("crashing", ["localhost", "a"])
+def test_half_a_file_of_a_crashed_process_loses_to_that_of_another_host(run, project, crashing):
+    program = f"""
+        def work(_):
+            if not (OUTSIDE / f"work-{{here()}}").exists():
+                meet("work")
+                Path("data/out").write_text("half, but longer" if here() == {crashing!r} else "whole")
+                here() == {crashing!r} and os._exit(1)
+
+        with ClusterExecutor(1, hosts=["localhost", apart("a")], mirror=["data"], idempotent=True) as pool:
+            list(pool.map(work, "ab"))
+    """
+    assert "interrupted tasks have left other versions" in run(program)
+    assert (project / "data" / "out").read_text() == "whole"
+
+
+@slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_outputs_come_back_after_ctrl_c_or_in_the_run_after_a_kill(run, project, number):
+    program = f"""
+        def work():
+            Path("data/out").write_text("1")
+            os.kill(SCRIPT, {int(number)})
+            time.sleep(3600)
+
+        wait_until(lambda: not any("owner" in os.listdir(each) for each in OUTSIDE.glob("a/*/*")))
+        with ClusterExecutor(1, hosts=[apart("a")], mirror=["data"]) as pool:
+            Path("data/out").exists() or pool.submit(work).result()
+    """
+    run(program, code=-number)
+    if number == signal.SIGKILL:
+        assert "may be incomplete:\n    'data/out' from a" in run(program)
+    assert (project / "data" / "out").read_text() == "1"
+
+
+@slow
+def test_a_full_disk_on_either_side_is_an_error_that_loses_nothing(run):
+    program = """
+        def resize(path, size):
+            subprocess.run(["mount", "--options-mode=ignore", "-o", f"remount,size={size}", path], check=True)
+
+        host = apart("a")
+        for path in ("data", host.directory):
+            subprocess.run(["mount", "-t", "tmpfs", "-o", "size=3m", "none", path], check=True)
+        with ClusterExecutor(1, hosts=[host], mirror=["data"]) as pool:
+            Path("data/in").write_bytes(bytes(2 << 20))
+            resize(host.directory, "1m")
+            assert "on a:\\n    'data/in': No space left" in error_of(list, pool.map(abs, range(50)))
+            resize(host.directory, "9m")
+            assert "'data/in': No space left" in error_of(pool.submit(Path("data/in").write_text, "x" * 2**21).result)
+            assert (os.listdir("data"), Path("data/in").read_bytes()) == (["in"], bytes(2 << 20))
+            resize("data", "9m")
+        assert Path("data/in").read_text() == "x" * 2**21
+    """
+    run(program, prefix=["unshare", "-rm"])
+
+
+@slow
+def test_a_slow_transfer_between_other_traffic_outlasts_the_timeouts_and_ends_with_ctrl_c(run):
+    program = """
+        import threading
+        from rpcnet._hosts import client
+        from rpcnet._hosts.mirror.progress import Progress
+
+        def chatter():
+            while True:
+                print("x" * 1000, flush=True)
+                time.sleep(0.01)
+
+        client._SILENCE_TIMEOUT = 5
+        with ClusterExecutor(1, hosts=[apart("a")], mirror=["data"]) as pool:
+            pool.submit(lambda: threading.Thread(target=chatter, daemon=True).start()).result()
+            Path("data/in").write_bytes(data := os.urandom(8 << 20))
+            Progress.count = lambda *_: time.sleep(0.2)
+            assert pool.submit(Path("data/in").read_bytes).result() == data
+
+            os.truncate("data/in", 1 << 30)
+            Progress.expect = lambda *_: os.kill(SCRIPT, signal.SIGINT)
+            pool.submit(abs, 1).result()
+    """
+    assert run(program, code=-signal.SIGINT).startswith("Traceback")
