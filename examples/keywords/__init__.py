@@ -1,0 +1,1 @@
+"""The keywords of some texts, computed in two stages that read and write files."""
