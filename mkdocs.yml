@@ -20,6 +20,7 @@ nav:
       - executor.md
       - pipelines.md
       - hosts.md
+      - project-files.md
       - job-farm.md
       - availability.md
       - autoscaling.md
@@ -76,6 +77,7 @@ nav:
           - reference/executor.md
           - reference/globals.md
           - reference/hosts.md
+          - reference/project-files.md
           - reference/connections.md
           - reference/testing.md
           - reference/balancing.md
