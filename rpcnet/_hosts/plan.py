@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pickle
 from collections.abc import Mapping
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -64,7 +65,10 @@ class Plan:
     def places_of_data(self) -> list[str]:
         """Return the directories that a host must share to need no mirror. Any of them may be a mount point."""
         paths = (Path(name) for name in self.project.mirrored)
-        nearest = (next(filter(os.path.isdir, (path, *path.parents))) for path in paths)
+        nearest = [next(filter(os.path.isdir, (path, *path.parents))) for path in paths]
+        for top in nearest.copy():  # only a directory that can be touched tells a disk from its clone
+            below = () if os.access(top, os.W_OK) else islice(os.walk(top), 100)
+            nearest += islice((Path(each) for each, _, _ in below if os.access(each, os.W_OK)), 1)
         return list(dict.fromkeys([self.project.directory, *self.project.roots, *map(str, nearest)]))
 
     def places_of_code(self) -> list[str]:

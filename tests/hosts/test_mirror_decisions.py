@@ -24,7 +24,7 @@ class World:
         self.rng, self.stamps = rng, map(str, itertools.count())
         self.files = dict.fromkeys(("script", *HOSTS))
         self.bases, self.agreed = dict.fromkeys(HOSTS), dict.fromkeys(HOSTS)
-        self.aside, self.wanted, self.deleted = set(), set(), set()
+        self.aside, self.wanted = set(), set()
 
     def edit(self, machine, content, origin=Origin.FINISHED):
         """Write or delete as a program does. Only that may end a version."""

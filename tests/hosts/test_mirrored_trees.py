@@ -19,7 +19,7 @@ import rpcnet
 from rpcnet._hosts import selection
 from rpcnet._hosts.keeper import sharing
 from rpcnet._hosts.keeper.copies import pack
-from rpcnet._hosts.mirror import progress, rounds, tree
+from rpcnet._hosts.mirror import agent, progress, rounds, tree
 from rpcnet._hosts.mirror.agent import Agent
 from rpcnet._hosts.mirror.link import Link
 
@@ -322,6 +322,83 @@ def test_half_a_file_of_a_lost_host_loses_to_the_retry(here, start, whole, retur
     assert kept_aside(here) == ["half, but longer"]
 
 
+@slow
+@pytest.mark.parametrize("is_consumed", [False, True])
+def test_the_next_stage_never_sees_half_a_file_of_a_host_that_returns(here, start, is_consumed):
+    a, b = (run := start("ab")).begin()
+    write(a.data, {"new/out": "wh"})
+    a.end()
+    write(b.data, {"new/out": "whole"})
+    assert run.end() == ""
+    if is_consumed:
+        (here / "data" / "new" / "out").unlink()
+    expected = files_of(here / "data")
+    run.begin()
+    assert files_of(run.join("a").data) == expected
+    assert (run.end(), files_of(here / "data"), kept_aside(here)) == ("", expected, ["wh"])
+
+
+@slow
+@pytest.mark.parametrize("is_same_run", [False, True])
+def test_half_a_file_that_comes_back_first_does_not_win_silently(here, start, is_same_run):
+    a, b = (run := start("ab")).begin()
+    write(a.data, {"out": "wh"})
+    (a.running / "crashed").touch()
+    write(b.data, {"out": "whole"})
+    b.end()
+    run.end()
+    if is_same_run:
+        run.join("b")
+        assert (run.end(), (here / "data" / "out").read_text()) == ("", "whole")
+    else:
+        run.kill()
+        assert "from-b/data/out" in start("ab").problems[0]
+
+
+def test_a_file_that_is_open_for_writing_is_not_replaced(here, start):
+    [a] = (run := start()).begin()
+    with (here / "data" / "in").open("a") as ours, (a.data / "in").open("a") as theirs:
+        print(" of a", end="", file=theirs, flush=True)
+        assert "open for writing" in run.end()
+        assert "open for writing" in run.mirror.begin_round()[0]
+        ours.write(" of the script")
+    assert (files_of(here / "data"), kept_aside(here)) == ({"in": "input of the script"}, ["input of a"])
+
+
+def test_the_old_content_written_again_conflicts_and_a_private_directory_stays_private(here, start):
+    a, b = (run := start("ab")).begin()
+    write(a.data, {"in": "input"})
+    write(b.data, {"in": "other"})
+    (a.data / "private").mkdir(0o700)
+    assert ("conflict" in run.end(), (here / "data" / "private").stat().st_mode & 0o777) == (True, 0o700)
+
+
+def test_a_reboot_is_an_error_if_outputs_had_not_come_back(start, monkeypatch):
+    (run := start()).begin()
+    run.mirror.note_result("a")
+    monkeypatch.setattr(agent, "_boot", lambda: (os.uname().nodename, "another"))
+    run.join("a")
+    assert "a has rebooted" in run.end()
+
+
+@slow
+def test_the_end_of_a_round_stops_the_transfer_to_a_host_that_joins(here, start, tmp_path):
+    (run := start()).begin()
+    os.truncate(here / "data" / "in", 64 << 20)
+    b, ending = run.hosts.setdefault("b", Host(run.mirror, "b", tmp_path / "b")), threading.Thread(target=run.end)
+
+    def end_round(frame):
+        if len(frame) > 100_000 and ending.ident is None:
+            ending.start()
+            run.mirror._ending.wait()
+        return frame
+
+    b.on_frame = end_round
+    assert run.mirror.join("b", b.link) == []
+    ending.join()
+    assert (b.traffic < 1 << 20, files_of(b.data)) == (True, {})
+
+
 def test_an_input_that_a_power_cut_has_emptied_does_not_come_back(here, start):
     [a] = (run := start()).begin()
     run.kill()
@@ -346,8 +423,9 @@ def test_an_input_of_an_interrupted_transfer_does_not_return_after_its_deletion(
 def test_only_the_partial_files_of_dead_processes_are_removed(here, start):
     with subprocess.Popen(["/bin/sh", "-c", ":"]) as dead:
         names = [f".rpcnet-{tree._machine()}-{pid}-{'0' * 12}.part" for pid in (dead.pid, os.getpid())]
-    write(here / "data", dict.fromkeys(names, ""))
+    write(here / "data", dict.fromkeys(names, "") | {f"../{names[0]}": ""})
     [a] = start().begin()
+    assert not (here / names[0]).exists()
     assert (files_of(a.data).keys(), files_of(here / "data").keys()) == ({"in"}, {"in", names[1]})
 
 

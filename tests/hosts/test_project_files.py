@@ -10,6 +10,7 @@ import sys
 import textwrap
 
 import pytest
+from test_host_installation import make_wheel
 
 from _scripted_hosts import PATIENCE
 
@@ -169,17 +170,27 @@ def test_without_a_mirror_each_wrong_file_gets_one_warning_and_values_get_none(r
 @slow
 def test_what_a_mirror_cannot_cover_is_explained(run):
     program = """
-        with ClusterExecutor(1, hosts=[far("m1")], mirror=["data"]) as pool:
+        def write_at_exit():
+            import atexit
+            atexit.register((file := open("data/buffered", "w")).close)
+            file.write("late")
+
+        os.mkdir("more")
+        with ClusterExecutor(1, hosts=[far("m1")], mirror=["data", "more"]) as pool:
             assert "pathlib.Path" in error_of(pool.submit(open, os.path.abspath("data/in")).result)
             pool.submit(meet, "busy")
             wait_until((OUTSIDE / "busy-m1").exists)
-            Path("data/in").write_text("too late")
-            late = pool.submit(Path("data/in").read_text)
+            for name in ("data/in", "more/new"):
+                Path(name).write_text("too late")
+            late = pool.submit(lambda: (Path("data/in").read_text(), os.listdir("more")))
             (OUTSIDE / "busy-script").touch()
-            assert late.result() == "input"
+            assert late.result() == ("input", [])
             pool.submit(os.system, "echo 1 > unlisted")
+            pool.submit(write_at_exit)
+            assert "'data/buffered' was still written" in error_of(pool.shutdown)
     """
     said = run(program)
+    assert "has listed 'more', which has changed" in said
     assert "has read 'data/in', which has changed on the script's machine since" in said
     assert "my project/unlisted'; add their paths to mirror=" in said
 
@@ -296,3 +307,24 @@ def test_a_slow_transfer_between_other_traffic_outlasts_the_timeouts_and_ends_wi
             pool.submit(abs, 1).result()
     """
     assert run(program, code=-signal.SIGINT).startswith("Traceback")
+
+
+@pytest.mark.release
+def test_a_host_with_only_python_installs_what_a_mirror_needs(run, tmp_path):
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "bare"], check=True)
+    program = """
+        import pathspec, xxhash
+        from rpcnet._hosts.packages import installation
+        print(*installation([]).requirements, sep="\\n", file=sys.stderr)
+    """
+    for requirement in run(program).splitlines():
+        make_wheel(requirement.partition("==")[0], tmp_path)
+    program = """
+        pip = ["PIP_NO_INDEX=1", f"PIP_FIND_LINKS={OUTSIDE}", "PIP_CONFIG_FILE=/dev/null", "PIP_COMPILE=0"]
+        command = ["env", "-i", f"PATH={os.defpath}", f"XDG_CACHE_HOME={OUTSIDE}", *pip]
+        host = Host("new", command=command, python=OUTSIDE / "bare/bin/python", directory=OUTSIDE)
+        with ClusterExecutor(1, hosts=[host], install=True, mirror=["data"], exclude=["*.tmp"]) as pool:
+            pool.submit(os.system, "cp data/in data/out")
+        assert Path("data/out").read_text() == "input"
+    """
+    run(program)

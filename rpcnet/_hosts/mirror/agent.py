@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
+import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -61,7 +62,7 @@ class Agent:
             self.prefix = replica.prefix
             self._lay_out(code)
             bases = {name: record[:2] for name, record in replica.records.items()}
-            self._greeting = {"identity": slot.identity(), "prefix": self.prefix, "bases": bases}
+            self._greeting = {"identity": slot.identity(), "prefix": self.prefix, "bases": bases, "boot": _boot()}
             return notices + replica.take_notices()
 
     def _lay_out(self, code: bytes) -> None:
@@ -128,8 +129,21 @@ class Agent:
                 notices = replica.take_notices()
                 if replica.has_had_outputs and (late := replica.unfetched()):  # as from a buffer of a worker process
                     notices.append(f"the next run fetches what has not come back, such as {self.prefix + late[0]!r}")
+                    self._tell_script(self._project.shown(late[0]))
         self._slot.release()
         return notices
+
+    def _tell_script(self, text: str) -> None:
+        thread = threading.Thread(target=self.link.write_last_words, args=[text], daemon=True)  # it may block forever
+        thread.start()
+        thread.join(_CLOSE_TIMEOUT)
+
+
+def _boot() -> tuple[str, str]:
+    """Return the name of this machine, and on Linux what changes when it reboots."""
+    with contextlib.suppress(OSError):
+        return socket.gethostname(), Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
+    return socket.gethostname(), ""
 
 
 def _is_alive(mark: Path) -> bool:

@@ -18,11 +18,13 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Collection as Many
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote
+
+import attrs
 
 from rpcnet._hosts.project import RESERVED, Project
 from rpcnet._util.log_text import on_one_line
@@ -57,19 +59,43 @@ class _Kept(NamedTuple):
     path: str
 
 
+@attrs.define(eq=False)
+class Doubts:
+    """What lost tasks mean for later collections."""
+
+    is_lost_in_place: bool = False
+    """Whether a task of this round was lost on a host that works in place."""
+    stamps: dict[str, str | None] = attrs.field(factory=dict)
+    """The script's files that have come from hosts with lost tasks."""
+    missed: dict[str, set[str]] = attrs.field(factory=dict)
+    """For each absent host, the files that others have delivered since."""
+
+
 class Collection:
     """One pass over the changes of some hosts.
 
     Args:
         project: that of the script.
         remotes: the hosts, none of which runs a task.
-        is_doubted: whether a host that works in place was lost.
+        doubts: is kept up to date.
         expects_leftovers: whether lost tasks have run again, so that their files are no conflicts.
+        only: if given, all is left alone except these names and what is below them. One with a final slash
+            stands only for itself.
     """
 
-    def __init__(self, project: Project, remotes: Many[Remote], *, is_doubted: bool, expects_leftovers: bool) -> None:
+    def __init__(
+        self,
+        project: Project,
+        remotes: Many[Remote],
+        doubts: Doubts,
+        *,
+        expects_leftovers: bool,
+        only: set[str] | None = None,
+    ) -> None:
         self._project, self._remotes, self._expects_leftovers = project, remotes, expects_leftovers
-        self.is_doubted = is_doubted
+        self._doubts, self._only = doubts, only
+        self._doubted: set[str] = set()
+        self._modes: dict[str, int] = {}
         self._changes: defaultdict[str, dict[str, Change]] = defaultdict(dict)
         self._times: dict[tuple[str, str], int] = {}
         self._ours: dict[str, Ours] = {}
@@ -92,6 +118,13 @@ class Collection:
             for_each(self._remotes, lambda remote: self._fetch(remote, progress))
         let_a_tick_pass(ours.stamp for ours in self._ours.values())
         for_each(self._remotes, self._settle)
+        for name, host in self._winners.items():
+            if self._origin(name, host) is not Origin.FINISHED:
+                self._doubts.stamps[name] = self._ours[name].stamp
+        for remote in set(self._remotes) - self.finished:
+            self._doubts.missed.setdefault(remote.host, set())
+        for absent, names in self._doubts.missed.items():
+            names.update(name for name, host in self._winners.items() if host != absent)
         return self._report()
 
     def _ask(self, remote: Remote) -> None:
@@ -101,8 +134,11 @@ class Collection:
             failed[self._project.directory] = answer["problem"]
         missing = dict.fromkeys(answer.get("missing", ()), (None, None, answer.get("origin"), False))
         with self._lock:
-            self.is_doubted |= bool(answer.get("has_lost_a_task"))
+            self._modes |= answer.get("modes", {})
+            self._doubts.is_lost_in_place |= bool(answer.get("has_lost_a_task"))
             for name, (digest, stamp, origin, is_written) in (answer.get("files", {}) | missing).items():
+                if self._only is not None and self._only.isdisjoint([name, f"{name}/", *map(str, Path(name).parents)]):
+                    continue
                 base = remote.bases.get(name)
                 if self._project.mirrors(name, is_directory=(digest or (base and base.digest)) == DIRECTORY):
                     self._changes[name][remote.host] = Change(base, digest, size_of(stamp), Origin(origin), is_written)
@@ -111,7 +147,8 @@ class Collection:
                     failed[name] = "it is not below a path of mirror="
 
     def _decide(self, tree: Tree) -> None:
-        stamps, by_host = {}, {remote.host: remote for remote in self._remotes}
+        stamps: dict[str, str | None] = {}
+        by_host = {remote.host: remote for remote in self._remotes}
 
         def fail(name: str, error: OSError) -> None:
             for host in self._changes[name]:
@@ -119,7 +156,8 @@ class Collection:
 
         for name in sorted(self._changes):
             try:
-                stamps[name] = tree.stamp(name) or (OTHER if self._is_unwanted(tree, name, by_host) else None)
+                found = stamps.get(name.rpartition("/")[0], DIRECTORY) and tree.stamp(name)
+                stamps[name] = found or (OTHER if self._is_unwanted(tree, name, by_host) else None)
             except OSError as error:
                 fail(name, error)
         let_a_tick_pass(stamps.values())
@@ -138,18 +176,25 @@ class Collection:
                     files.add(name)
 
     def _is_unwanted(self, tree: Tree, name: str, by_host: Mapping[str, Remote]) -> bool:
-        """Return whether only a lost run has left a file, in a directory that has been deleted to start afresh."""
+        """Return whether only lost hosts have a file, and the script has since deleted its directory or its retry's."""
         parent = name.rpartition("/")[0]
-        return (
-            all(c.origin is Origin.INHERITED and parent in by_host[h].bases for h, c in self._changes[name].items())
-            and tree.stamp(parent) is None
+        return all(
+            change.origin is Origin.INHERITED
+            and (
+                name in self._doubts.missed.get(host, ()) or (parent in by_host[host].bases and not tree.stamp(parent))
+            )
+            for host, change in self._changes[name].items()
         )
 
-    def _look(self, tree: Tree, name: str, stamp: str | None, changes: Iterable[Change]) -> Ours:
+    def _look(self, tree: Tree, name: str, stamp: str | None, changes: Many[Change]) -> Ours:
         if stamp is None:
             return Ours(None, None)
         known = (each.base.digest for each in changes if each.base is not None and each.base.stamp == stamp)
-        return Ours(next(known, None) or tree.digest(name, stamp), stamp, size_of(stamp), self.is_doubted)
+        digest = next(known, None) or tree.digest(name, stamp)
+        if self._doubts.is_lost_in_place or self._doubts.stamps.get(name) == stamp:
+            self._doubted.add(name)
+        is_open = any(each.digest not in (digest, None) for each in changes) and tree.is_being_written(name)
+        return Ours(digest, stamp, size_of(stamp), name in self._doubted, is_open)
 
     def _fetch(self, remote: Remote, progress: Progress) -> None:
         host = remote.host
@@ -172,7 +217,7 @@ class Collection:
     def _store(self, tree: Tree, name: str, host: str, arrival: Arrival | None) -> None:
         def write(tree: Tree, target: str, replaces: str | None) -> Ours:
             if arrival is None:
-                tree.make_directory(target)
+                tree.make_directory(target, self._modes.get(name, 0o777))
                 return Ours(DIRECTORY, DIRECTORY)
             modified = min(self._times[name, host], time.time_ns())  # make would take it for new until that time
             stamp = tree.write(target, arrival.blocks(), arrival.mode, modified, replaces=replaces)
@@ -240,6 +285,7 @@ class Collection:
         for kept in self._kept.values():
             source = self._winners.get(kept.name, _HERE)
             line = f"{shown(kept.name)} is as on {source}; the version of {kept.host} is {shown(kept.path)}"
+            line += " (a process has the file open for writing)" * self._ours[kept.name].is_open
             (leftovers if self._is_leftover(kept) else conflicts).append(line)
         if leftovers:
             log.warning("interrupted tasks have left other versions of files:%s", listed(leftovers))
@@ -248,19 +294,23 @@ class Collection:
 
     def _origin(self, name: str, host: str) -> Origin:
         if host == _HERE:
-            return Origin.INTERRUPTED if self.is_doubted else Origin.FINISHED
+            return Origin.INTERRUPTED if name in self._doubted else Origin.FINISHED
         return self._changes[name][host].origin
 
     def _is_leftover(self, kept: _Kept) -> bool:
         winner, loser = (self._origin(kept.name, host) for host in (self._winners.get(kept.name, _HERE), kept.host))
         if loser is Origin.FINISHED:
             return kept.host == _HERE  # it was the base, and is only kept as a precaution
+        if self._ours[kept.name].is_open or _begins_with(
+            kept.path, kept.name
+        ):  # an earlier run may have fetched a half
+            return False
         return self._expects_leftovers and (winner is Origin.FINISHED or _begins_with(kept.name, kept.path))
 
 
 def _begins_with(whole: str, part: str) -> bool:
     with contextlib.suppress(OSError):
-        if Path(whole).is_file():
+        if Path(whole).is_file() and Path(part).is_file():
             with Path(whole).open("rb") as longer, Path(part).open("rb") as shorter:
                 return all(block == longer.read(len(block)) for block in iter(lambda: shorter.read(RECORD_BYTES), b""))
     return False

@@ -45,7 +45,9 @@ class Ours(NamedTuple):
     stamp: str | None
     size: int = 0
     is_doubted: bool = False
-    """Whether a task was lost on a host that works in place."""
+    """Whether a lost task may have written it."""
+    is_open: bool = False
+    """Whether a process is still writing it, as with a log."""
 
 
 class Change(NamedTuple):
@@ -99,7 +101,7 @@ def _rank(change: Change) -> tuple[bool, bool, int]:
 def _replacing(ours: Ours, change: Change) -> Action | None:
     if ours.digest is None:
         return Action.FETCH if change.base is None or not change.base.stamp else None
-    if ours.digest in (change.digest, DIRECTORY, OTHER) or change.digest == DIRECTORY:
+    if ours.is_open or ours.digest in (change.digest, DIRECTORY, OTHER) or change.digest == DIRECTORY:
         return None
     is_finished = change.origin is Origin.FINISHED
     is_untouched = change.base is not None and change.base.stamp == ours.stamp
@@ -113,7 +115,7 @@ def _beside(final: str | None, change: Change) -> Action:
         return Action.FORGET
     if change.digest == final:
         return Action.AGREE
-    is_made_again = final is None and change.is_written
+    is_made_again = change.is_written and (final is None or change.origin is Origin.FINISHED)
     return Action.IGNORE if change.digest == change.base_digest and not is_made_again else Action.KEEP
 
 

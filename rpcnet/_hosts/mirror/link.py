@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 RECORD_BYTES = 256 << 10
-_FRAME_BYTES = 128 << 10
+_FRAME_BYTES = RECORD_BYTES
 _WINDOW = 16
 """With records of full size, this is twice the window of OpenSSH."""
 _LENGTH = struct.Struct("!I")
@@ -86,6 +86,14 @@ class Link:
 
     def read_value(self) -> Any:
         return json.loads(b"".join(iter(self.read, b"")))
+
+    def write_last_words(self, text: str) -> None:
+        """Send a short text although the link is closed."""
+        self._send(text.encode(errors="replace"))
+
+    def take_last_words(self) -> str:
+        """Return that text, if the link was idle when it closed."""
+        return self._frames.pop().decode(errors="replace") if self._frames else ""
 
     def _wait_for(self, condition: Callable[[], object]) -> None:
         self._changed.wait_for(lambda: self.is_closed or condition())

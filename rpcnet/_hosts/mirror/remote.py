@@ -28,6 +28,7 @@ class Remote:
         self.identity = bytes.fromhex(greeting.get("identity", "")).hex()
         self.prefix = str(greeting.get("prefix", ""))
         """Empty if the host works in place."""
+        self.machine, self.boot = greeting.get("boot", ("", ""))
         self.bases = {name: Base(*each) for name, each in greeting.get("bases", {}).items()}
 
     @property
@@ -66,7 +67,10 @@ class Remote:
         let_a_tick_pass(stamps.values())
         digests = {}
         with Tree(self._project) as tree:
-            entries = [(name, stamp, self._mode_if_only_touched(tree, name, stamp)) for name, stamp in stamps.items()]
+            entries = [
+                (name, stamp, None if stop.is_set() else self._mode_if_only_touched(tree, name, stamp))
+                for name, stamp in stamps.items()
+            ]
             progress.expect(sum(size_of(stamp) for _, stamp, mode in entries if mode is None))
             self.link.write_value(("receive", entries))
             for name, stamp, mode in entries:

@@ -27,7 +27,7 @@ from rpcnet._hosts.project import Project, is_within
 from .decisions import DIRECTORY, OTHER, Origin
 from .link import Link
 from .transfer import Arrival, send_file
-from .tree import CHANGED, Tree, let_a_tick_pass, reason_of, time_of
+from .tree import CHANGED, PARTIAL, Tree, let_a_tick_pass, reason_of, time_of
 
 HELD = "the host has a version that has not come back"
 
@@ -91,11 +91,13 @@ class Replica:
         """Return the files that differ from their records, the missing ones, and why others cannot come back."""
         self._doubt = max(self._doubt, Origin.INTERRUPTED if has_lost_a_task else Origin.FINISHED)
         stamps, others = tree.scan()
-        changed, failed = self._changed(stamps), {}
+        changed, failed, modes = self._changed(stamps), {}, {}
         before, self._found = self._found, {}
         let_a_tick_pass(changed.values())
         for name, stamp in changed.items():
             try:
+                if stamp == DIRECTORY:
+                    modes[name] = tree.mode(name)
                 is_known = name in before and before[name].stamp == stamp
                 self._found[name] = before[name] if is_known else _Found(tree.digest(name, stamp), stamp, self._doubt)
             except OSError as error:
@@ -110,7 +112,7 @@ class Replica:
         missing, origin = list(self.records.keys() - stamps.keys()), self._doubt
         if CHANGED not in failed.values():
             self._doubt = Origin.FINISHED
-        return {"files": files, "missing": missing, "origin": origin, "failed": failed}
+        return {"files": files, "missing": missing, "origin": origin, "failed": failed, "modes": modes}
 
     def _changed(self, stamps: Mapping[str, str]) -> dict[str, str]:
         get = self.records.get
@@ -190,6 +192,8 @@ class Replica:
             return Record(DIRECTORY, DIRECTORY, DIRECTORY)
         if isinstance(news, int):
             return Record(self.records[name].digest, script_stamp, tree.touch(name, time_of(script_stamp), news))
+        if old is not None and tree.is_being_written(name):
+            raise OSError("a process there still has its old version open for writing")
         blocks = news.blocks(functools.partial(journal.note, name, script_stamp))
         stamp = tree.write(name, blocks, news.mode, time_of(script_stamp), replaces=old)
         return Record(news.digest, script_stamp, stamp)
@@ -231,7 +235,7 @@ class Replica:
                 if path.is_dir() and not path.is_symlink():
                     self.sweep(name)
                     path.rmdir()
-                elif is_copied(path):
+                elif is_copied(path) or PARTIAL.fullmatch(path.name):
                     path.unlink()
                 else:
                     self._keep(name)

@@ -13,6 +13,8 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
+import glob
 import os
 import re
 import socket
@@ -35,7 +37,7 @@ CHANGED = "it has changed while it was copied"
 _SECOND, _TICK = 10**9, 11 * 10**6
 _NO_LINK: int = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)  # opening a FIFO would wait
 _AS_DIRECTORY: int = os.O_RDONLY | getattr(os, "O_DIRECTORY", 0)
-_PARTIAL = re.compile(rf"{re.escape(RESERVED)}([0-9a-f]{{8}})-(\d{{1,9}})-[0-9a-f]{{12}}\.part")
+PARTIAL = re.compile(rf"{re.escape(RESERVED)}([0-9a-f]{{8}})-(\d{{1,9}})-[0-9a-f]{{12}}\.part")
 
 
 class Scan(NamedTuple):
@@ -143,6 +145,10 @@ class Tree:
             OSError: there are too many, or a directory cannot be read. Its files must not count as deleted.
         """
         found = Scan({}, [])
+        for beside in {os.path.dirname(name): name for name in self._project.mirrored}.values():
+            with contextlib.suppress(OSError):  # that is where a listed file is written
+                for last in os.listdir(parent := self._parent(beside)[0]):
+                    _remove_if_abandoned(last, parent)
         entries = [(name, self.stamp(name)) for name in self._project.mirrored]
         while entries:
             name, stamp = entries.pop()
@@ -214,8 +220,24 @@ class Tree:
 
     # --- writing
 
-    def make_directory(self, name: str) -> None:
-        os.close(self._open_directory(name, creates=True))
+    def is_being_written(self, name: str) -> bool:
+        """Return whether a process has a file open for writing. Replacing it would lose all further writes."""
+        return self._prefix + name in self._open_for_writing
+
+    @functools.cached_property
+    def _open_for_writing(self) -> set[str]:
+        found = set()
+        for descriptor in glob.iglob("/proc/[0-9]*/fd/*"):
+            with contextlib.suppress(OSError):
+                if os.lstat(descriptor).st_mode & stat.S_IWUSR:
+                    found.add(os.readlink(descriptor))
+        return found
+
+    def make_directory(self, name: str, mode: int = 0o777) -> None:
+        parent, last = self._parent(name, creates=True)
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(last, mode & 0o777 | stat.S_IRWXU, dir_fd=parent)
+        os.close(os.open(last, _AS_DIRECTORY | _NO_LINK, dir_fd=parent))
 
     def write(self, name: str, blocks: Iterable[memoryview], mode: int, modified: int, *, replaces: str | None) -> str:
         """Store a file in place of the one with a stamp, or under a free name, and return its stamp."""
@@ -285,7 +307,7 @@ def _machine() -> str:
 
 def _remove_if_abandoned(name: str, parent: int) -> None:
     """Remove the temporary file of a process that was killed. The other side still has the original."""
-    if (found := _PARTIAL.fullmatch(name)) and found[1] == _machine():
+    if (found := PARTIAL.fullmatch(name)) and found[1] == _machine():
         with contextlib.suppress(OSError):
             try:
                 os.kill(int(found[2]), 0)

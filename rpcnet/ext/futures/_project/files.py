@@ -102,7 +102,7 @@ class ProjectFiles:
 
     def raise_unseen(self) -> None:
         errors, self._errors = self._unseen(), []
-        _raise(list(dict.fromkeys(map(str, errors))))
+        _raise(list(dict.fromkeys(map(str, errors))) + ([] if self.mirror is None else self.mirror.late_writes()))
 
 
 def _mirror_of(project: Project, *, idempotent: bool) -> Mirror:

@@ -50,7 +50,9 @@ class Strays:
 
     def _problem(self, host: str, access: Access) -> str:
         if access.is_in_mirror:
-            is_outdated = self._mirror is not None and self._mirror.is_outdated(host, access.name)
+            is_outdated = self._mirror is not None and (
+                self._mirror.has_new_files if access.use is Use.LIST else self._mirror.is_outdated
+            )(host, access.name)
             return "which has changed on the script's machine since the files went out" * is_outdated
         if access.use is Use.WRITE:
             is_harmless = access.found in (None, "no file") or self._project.excludes(access.name)

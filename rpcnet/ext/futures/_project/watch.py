@@ -165,7 +165,7 @@ class FileWatch:
         return FileReport(self._host.host, self._examined(accesses), missing)
 
     def _examined(self, accesses: list[Access]) -> list[Access]:
-        mirrored = [each for each in accesses if each.is_in_mirror and each.use is Use.READ]
+        mirrored = [each for each in accesses if each.is_in_mirror and each.use is not Use.WRITE]
         others = [each for each in accesses if not each.is_in_mirror and len(self._reported) < _MAX_REPORTED]
         self._reported.update(others)
         self._written.update(each.path for each in others if each.use is Use.WRITE)

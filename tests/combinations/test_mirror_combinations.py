@@ -1,0 +1,76 @@
+"""With every form of a batch and every option of the executor, a stage sees all files of the one before."""
+
+import asyncio
+import os
+import sys
+from pathlib import Path
+
+import cloudpickle
+import joblib
+import pytest
+
+from rpcnet.ext.futures import ClusterExecutor
+from rpcnet.ext.sync import Host
+
+pytestmark = [
+    pytest.mark.skipif(sys.platform == "win32", reason="Windows has no worker processes"),
+    pytest.mark.slow,
+    pytest.mark.untraced,
+]
+COUNT = 5
+
+
+def initialize(path):
+    os.environ["UNIT"] = path.read_text()
+
+
+def work(target):
+    assert ".rpcnet-mirrors" in target.parts
+    inputs = list(target.parent.glob(f"{int(target.stem) - 1}.*"))
+    target.write_text(f"{len(inputs)} {os.environ['UNIT']}")
+    return target
+
+
+def by_asyncio(pool, items):
+    async def main():
+        return await asyncio.gather(*(asyncio.get_running_loop().run_in_executor(pool, work, each) for each in items))
+
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        return runner.run(main())
+
+
+FORMS = {
+    "submit": lambda pool, items: [future.result() for future in [pool.submit(work, each) for each in items]],
+    "map": lambda pool, items: pool.map(work, items),
+    "chunks": lambda pool, items: pool.map(work, items, chunksize=2),
+    "buffer": lambda pool, items: pool.map(work, items, buffersize=2),
+    "joblib": lambda pool, items: joblib.Parallel(-1, pool.joblib_backend())(map(joblib.delayed(work), items)),
+    "asyncio": by_asyncio,
+}
+ALL_OPTIONS = {"idempotent": True, "keep_globals": True, "max_tasks_per_child": 20}
+
+
+@pytest.fixture(scope="module", params=[{}, pytest.param(ALL_OPTIONS, marks=pytest.mark.release)], ids=["plain", "all"])
+def mirrored(request, tmp_path_factory):
+    project, far = tmp_path_factory.mktemp("project").resolve(), tmp_path_factory.mktemp("far")
+    (project / "unit").write_text("kg")
+    options = {"initializer": initialize, "initargs": [project / "unit"], **request.param}
+    cloudpickle.register_pickle_by_value(sys.modules[__name__])
+    request.addfinalizer(lambda: cloudpickle.unregister_pickle_by_value(sys.modules[__name__]))  # noqa: PT021
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(project)
+        patch.setenv("XDG_CACHE_HOME", str(far))
+        hosts = [Host(name, command=["env"], directory=far) for name in "ab"]
+        pool = ClusterExecutor(1, hosts=hosts, mirror=[Path()], **options)
+    with pool:
+        yield pool, project
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_the_second_stage_sees_the_files_of_the_first(mirrored, form):
+    pool, project = mirrored
+    (project / form).mkdir()
+    for stage in range(2):
+        targets = [project / form / f"{stage}.{number}" for number in range(COUNT)]
+        assert list(FORMS[form](pool, targets)) == targets
+        assert [each.read_text() for each in targets] == [f"{stage * COUNT} kg"] * COUNT
