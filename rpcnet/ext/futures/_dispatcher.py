@@ -336,13 +336,13 @@ class Dispatcher:
         return UnaryCall(bridge, remote, request, NEVER, self._mailbox)
 
     def _function_parts(self, chunk: _Chunk) -> list[memoryview]:
-        pickles, size, digest = chunk.function
+        pickles, size, digest, independent = chunk.function
         if self.uses_files or size < SHARED_BYTES:  # this costs less than a call that a worker returns
-            return pack(pickles)
+            return pack(pickles, independent)
         is_needed = self._options.counts_calls or chunk.tasks[0].needs_function
         if digest is not None and not is_needed and self._loaded.get(digest):
             return []
-        return pack([each.for_sending(in_files=False) for each in pickles])
+        return pack([each.for_sending(in_files=False) for each in pickles], independent)
 
     def _method(self, node: str | None, *, is_idempotent: bool) -> Method:
         if (node, is_idempotent) not in self._methods:
@@ -389,6 +389,8 @@ class Dispatcher:
         group, function = chunk.group, chunk.function
         if reply.failed is not None and reply.failed[0] is Stage.FINDING_FUNCTION:
             return
+        if reply.failed is not None and reply.failed[0] is Stage.LOADING_FUNCTION:
+            self.remembered.clear()  # the cause may be a supplement that later tasks do not need
         self._are_calls_short = reply.seconds < _SHORT_CALL
         if reply.is_journal_full:  # as with `ulimit -f`; each further call might run only one task of its chunk
             log.debug("the executor uses no files from now on, because a worker cannot write to one")
@@ -400,7 +402,7 @@ class Dispatcher:
         copying, group.pickling_seconds = reply.copy_seconds + group.pickling_seconds, 0
         sizes = function.size, chunk.tasks[0].arguments.size
         self.advisor.note_costs(group.contents, sizes, copying, reply.run_seconds)
-        self.advisor.note_reports(reply.reports, self.workers)
+        self.advisor.note_reports(reply.reports, group.contents, self.workers)
         self.advisor.check_files([*function.pickles, chunk.tasks[-1].arguments])
 
     def _lose(self, group: Group, tasks: list[Task], error: RpcNetError, suspects: int = 1) -> dict[int, Outcome]:

@@ -167,7 +167,7 @@ class ClusterExecutor(Executor):
         dispatcher, repeats = self._dispatcher, None
         if (previous := self._latest_long_task()) is not None:
             repeats, previous.repeats = previous.repeats, None
-        task = [args, kwargs] if dispatcher.keeps_globals else (fn, args, kwargs)
+        task = [None, args, kwargs] if dispatcher.keeps_globals else (fn, args, kwargs)
         ordered = task if repeats is None else repeats.put_first(task)
         if dispatcher.keeps_globals:
             pickler, pickled = dispatcher.remembered.pickled(

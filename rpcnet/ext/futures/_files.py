@@ -157,19 +157,20 @@ class FileRange:
 class Original:
     """In a worker: a buffer of which several tasks need private copies. Creating it may raise ``OSError``."""
 
-    def __init__(self, place: bytes | memoryview | FileAddress) -> None:
+    def __init__(self, place: bytes | memoryview | FileAddress, *, maps: bool = True) -> None:
         self._memory: bytes | memoryview | None = None
         self._file: tuple[int, int, int] | None = None
         """The descriptor, the offset and the size."""
         if not isinstance(place, FileAddress):
-            self._memory, self._part = place, part_behind(memoryview(place))
+            self._memory, self._part = place, part_behind(memoryview(place)) if maps else None
             self._file = None if self._part is None else (self._part.descriptor, 0, len(place))
         elif place.span is None and not has_spare_descriptors():
             self._memory = place.mapped()
         else:
             weakref.finalize(self, os.close, descriptor := place.open(os.O_RDONLY))
             self._file = descriptor, *(place.span or (0, os.fstat(descriptor).st_size))
-        self.copied_bytes = len(self._memory or b"") if self._file is None else 0
+        self.size = len(self._memory or b"") if self._file is None else self._file[2]
+        self.copied_bytes = self.size if self._file is None else 0
 
     def private(self, *, is_last: bool) -> bytes | memoryview:
         """Return the content, in memory that no other task has."""

@@ -48,7 +48,7 @@ class Task(NamedTuple):
 
     position: int
     arguments: Pickle
-    """A tuple; or a list of that and the keywords."""
+    """A tuple; or a list of its own function or None, that tuple, and the keywords."""
     refused_by: frozenset[str] = frozenset()
     """The nodes that cannot load it."""
     is_alone: bool = False

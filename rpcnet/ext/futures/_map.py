@@ -48,9 +48,8 @@ class Map(Group):
     ) -> None:
         contents, begun = Contents(), time.perf_counter()
         try:
-            pickler = FunctionPickler(
-                function, contents, in_files=dispatcher.uses_files, is_kept=dispatcher.keeps_globals
-            )
+            make = dispatcher.remembered.pickler if dispatcher.keeps_globals else FunctionPickler
+            pickler = make(function, contents, in_files=dispatcher.uses_files)
         except Exception as error:
             explain_pickling(error, contents)
             raise

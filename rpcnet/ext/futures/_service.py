@@ -22,6 +22,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
+from functools import partial
 from typing import Any, NamedTuple
 
 import attrs
@@ -35,7 +36,7 @@ from ._journal import append
 from ._nested import keep_joblib_in_threads
 from ._pickles import Pickle, pack, unpack
 from ._script import scopes
-from ._script.caches import CacheUse
+from ._script.cache_checks import CacheUse
 from ._script.initializers import Initializer
 from ._script.loading import Copies, KeptFunction, KeptFunctions
 from ._script.picklers import ResultPickler
@@ -197,14 +198,16 @@ class _RunningChunk:
         function = source.load(is_last=task is self._tasks[-1])
         self.stage = Stage.LOADING_ARGUMENTS
         args = task.load()
+        if type(args) is not tuple:
+            function, args = partial(function if args[0] is None else args[0], **args[2]), args[1]
         loaded = time.perf_counter()
         if len(sys.modules) == modules:
             self._copy_seconds += loaded - begun
         self.stage = Stage.RUNNING
         watch = Watch(self.limits.settings) if len(self._results) < WATCHED_TASKS else None
-        caches = CacheUse() if scopes.current.caches else None
+        caches = CacheUse(function, args) if scopes.current.caches else None
         try:
-            value = function(*args) if type(args) is tuple else function(*args[0], **args[1])
+            value = function(*args)
         finally:
             self._run_seconds += time.perf_counter() - loaded
             dropped = () if caches is None else caches.end()

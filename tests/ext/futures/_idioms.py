@@ -118,23 +118,46 @@ for rate in 2, 3, 2:
 
 add("cached_loader")("""
 import functools, os
+OPTIONS = {"size": 8}
+class Model:
+    def __init__(self, options):
+        self.options, self.weights = options, os.urandom(options["size"])
 @functools.lru_cache(1)
 def model():
-    return os.urandom(8)
+    return Model(OPTIONS)
 def predict(_):
-    return model()
+    return model().weights
 print(len(set(run(predict, range(20)))) <= 2)
+""")
+
+add("cached_lookups_and_factories", remedy=KEEP, is_right=True)("""
+from functools import cache
+class Node: ...
+NODES, scale = [Node(), Node()], 0
+GOALS = {NODES[1]}
+@cache
+def find(n):
+    return NODES[n]
+@cache
+def reader():
+    return lambda: scale
+def work(n):
+    global scale
+    scale = n
+    return find(1) in GOALS, reader()()
+print(run(work, [0, 0, 0, 0, 1, 2]))
 """)
 
 add("cached_setup_with_side_effects", remedy=KEEP, is_right=True)("""
 from functools import cache
-TABLE = {}
+import numpy as np
+TABLE = np.zeros(3)
 @cache
 def setup():
-    TABLE.update(a=1)
+    TABLE[:] = 7
 def work(n):
     setup()
-    return TABLE.get("a", 0) + n
+    return int(TABLE[0]) + n
 print(run(work, range(20)))
 """)
 

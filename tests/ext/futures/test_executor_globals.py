@@ -120,16 +120,61 @@ def test_map_and_joblib_see_a_change_in_place_and_submit_does_afterwards(keeping
 
 
 def test_closures_and_fixed_arguments_are_kept_and_items_are_copies(keeping):
-    seen, large = [], np.zeros(50_000)
+    seen, fixed, large = [], [], np.zeros(50_000)
 
     def note(fixed, item):
         for each in seen, fixed, item:
             each.append(0)
         return len(seen), len(fixed), len(item), large[0]
 
-    assert [keeping.submit(partial(note, []), item=[]).result() for _ in range(2)] == [(1, 1, 1, 0), (2, 2, 1, 0)]
+    assert [keeping.submit(partial(note, fixed), item=[]).result() for _ in range(2)] == [(1, 1, 1, 0), (2, 2, 1, 0)]
     large = np.ones(50_000)
-    assert keeping.submit(partial(note, []), []).result() == (1, 1, 1, 1)
+    assert keeping.submit(partial(note, fixed), []).result() == (1, 1, 1, 1)
+
+
+def test_equal_objects_do_not_share_their_state(keeping):
+    class Account:
+        total = 0
+
+        def add(self, amount):
+            self.total += amount
+            return self.total
+
+    assert [keeping.submit(Account().add, 10).result() for _ in range(3)] == [10] * 3
+    assert joblib.Parallel(-1, keeping.joblib_backend())(joblib.delayed(Account().add)(1) for _ in range(9)) == [1] * 9
+
+
+def test_submit_recovers_from_a_missing_global_and_from_an_argument_that_cannot_be_loaded(keeping, script):
+    script.run("""
+def late(*_):
+    return len(words) * factor + getattr(Item, "extra", 0)
+class Import:
+    def __reduce__(self):
+        return __import__, ("no_such_module",)
+class Unloadable:
+    needs = Import()
+""")
+    assert type(keeping.submit(script.late).exception()) is NameError
+    script.factor = 0
+    assert keeping.submit(script.late).result() == 0
+    script.Item.extra = 1
+    assert keeping.submit(script.late).result() == 1
+    assert type(keeping.submit(script.late, script.Unloadable).exception()) is ModuleNotFoundError
+    assert keeping.submit(script.late).result() == 1
+
+
+def test_by_default_a_function_in_an_item_has_the_globals_of_that_moment(pool, script):
+    script.run("""
+options = {}
+nested = [options]
+def job():
+    nested[0]["done"] = True
+    return nested[0]["rate"]
+def apply(job):
+    return job(), len(options)
+""")
+    jobs = (script.options.update(rate=n) or script.job for n in range(3))
+    assert list(pool.map(script.apply, jobs)) == [(0, 2), (1, 2), (2, 2)]
 
 
 def test_the_class_of_an_item_has_the_globals_of_whichever_function_gets_it(keeping, script):

@@ -4,23 +4,20 @@ The rules of this file:
 
 * A cache has a version: the digest of its function with the globals that it uses. Another version replaces it.
 * Only the entries last. After a miss, it calls the function of the current task, which has that task's globals.
-* If a task adds entries and changes those globals, later tasks get a new cache. Otherwise a cached ``setup()`` that
-  assigns a global would be skipped by all tasks but the first, and they would lack that global.
+* ``cache_checks.py`` finds the caches that must not last.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator
-from itertools import islice
 from typing import Any, NamedTuple
+
+import attrs
 
 from . import scopes
 
 CachedFunction = type(functools.lru_cache(id))
 MAX_CACHES = 64
-_COMPARED_ITEMS, _COMPARED_LEVELS = 32, 2
-"""How much of a global is searched for changes in place, beside its length. Each task pays for it."""
 
 
 class Version(NamedTuple):
@@ -32,14 +29,26 @@ class Version(NamedTuple):
     """Of the globals."""
 
 
-class _Cache(NamedTuple):
+@attrs.define(eq=False)
+class Cache:
+    """One in a worker."""
+
     version: Version
     cached: Any
     target: Any
     """A ``partial``, which can be redirected, and adds no frame to a recursion."""
+    is_lasting: bool
+    fills: int = 0
+    """How many tasks have added entries."""
+    state: bytes | None = None
+    """The digest of its function, before the next of them that is checked."""
+
+    def redirect(self, function: object) -> None:
+        """Set the function that it calls after a miss."""
+        _redirect(self.target, function)
 
 
-_caches: dict[int, _Cache] = {}
+_caches: dict[int, Cache] = {}
 """The least recently used comes first."""
 
 
@@ -53,8 +62,9 @@ def _find(version: Version | None, parameters: dict[str, Any]) -> Any:
     if version is None:
         return functools.lru_cache(**parameters)(functools.partial(id))
     cache = _caches.pop(version.address, None)
-    if cache is None or cache.version != version:
-        cache = _Cache(version, cached := _find(None, parameters), cached.__wrapped__)
+    is_new = cache is None or cache.version != version
+    if cache is None or is_new or not cache.is_lasting:
+        cache = Cache(version, cached := _find(None, parameters), cached.__wrapped__, is_lasting=is_new)
     _caches[version.address] = cache
     if len(_caches) > MAX_CACHES:
         del _caches[next(iter(_caches))]
@@ -74,44 +84,3 @@ def _set_state(cached: Any, state: tuple[Version | None, dict[str, Any]]) -> Non
 
 def _redirect(target: Any, function: object) -> None:
     target.__setstate__((function, (), None, None))
-
-
-class CacheUse:
-    """The caches of the current scope during one task."""
-
-    def __init__(self) -> None:
-        self._globals = scopes.current.namespaces.get(scopes.MAIN, {})
-        self._before: list[tuple[_Cache, int, list[Any]]] = []
-        for cache, function in scopes.current.caches.values():
-            _redirect(cache.target, function)
-            self._before.append((cache, cache.cached.cache_info().misses, self._contents(cache)))
-
-    def end(self) -> list[str]:
-        """Drop the caches that other scopes must not have, and return the names of their functions."""
-        dropped = []
-        for cache, misses, before in self._before:
-            if cache.cached.cache_info().misses != misses and _caches.get(cache.version.address) is cache:
-                after = self._contents(cache)
-                if len(after) != len(before) or not all(map(_is_same, before, after)):
-                    del _caches[cache.version.address]
-                    dropped.append(getattr(cache.cached, "__name__", "a function"))
-        return dropped
-
-    def _contents(self, cache: _Cache) -> list[Any]:
-        return [each for name in cache.version.names for each in _outline(self._globals.get(name), _COMPARED_LEVELS)]
-
-
-def _is_same(one: object, other: object) -> bool:
-    return one is other or (type(one) is type(other) is int and one == other)
-
-
-def _outline(value: Any, levels: int) -> Iterator[object]:
-    """Yield a value, and the lengths and first items of the containers and the script's objects in it."""
-    yield value
-    kind = type(value)
-    if (value if issubclass(kind, type) else kind).__module__ == scopes.MAIN and hasattr(value, "__dict__"):
-        value = dict(vars(value))
-    if levels and issubclass(type(value), (dict, list, set)):
-        yield len(value)
-        for item in islice(value.values() if isinstance(value, dict) else value, _COMPARED_ITEMS):
-            yield from _outline(item, levels - 1)

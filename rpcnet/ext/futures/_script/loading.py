@@ -12,15 +12,18 @@ import gc
 import io
 import pickle
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from rpcnet.ext.futures._files import Original
-from rpcnet.ext.futures._pickles import aligned, unpack
+from rpcnet.ext.futures._pickles import Pickle, aligned, unpack
 
 from . import scopes
 from .kept import Kept
 from .scopes import Scope
 
+_COPIED_BYTES = 2 << 20
+"""A task that writes to all of a mapped array pays six times as much as for a copy. So small ones are copied."""
 _COLLECTED_BYTES = 8 << 20
 """Functions and their globals form cycles, and the garbage collector does not count bytes."""
 
@@ -29,17 +32,21 @@ class Copies:
     """The function of a chunk, from the parts of a message. Creating it may raise ``OSError``."""
 
     def __init__(self, parts: Sequence[memoryview]) -> None:
-        pickles, _ = unpack(parts, buffer_from=Original)
-        self._stream = b"".join([piece for each in pickles for piece in each.pieces])
-        self._originals: list[Original] = [buffer for each in pickles for buffer in each.buffers]
-        self._supplements = len(pickles) - 1
+        pickles, independent = unpack(parts, buffer_from=Original)
+        chained = [each for index, each in enumerate(pickles) if index not in independent]
+        self._stream = b"".join([piece for each in chained for piece in each.pieces])
+        self._originals: list[Original] = [buffer for each in chained for buffer in each.buffers]
+        self._supplements = len(chained) - 1
+        self._classes = {index: partial(_load_class, pickles[index]) for index in independent}
         self.size = sum(each.size for each in pickles)
+        if sum(each.size for each in self._originals) <= _COPIED_BYTES:
+            self._originals = [Original(each.private(is_last=True), maps=False) for each in self._originals]
         self.copied_bytes = sum(each.copied_bytes for each in self._originals)
-        """What each task but the last has to copy, because it cannot be mapped."""
+        """What each task but the last has to copy, because it is not mapped."""
 
     def load(self, *, is_last: bool) -> Callable[..., Any]:
         """Return the function in a new scope, which becomes the current one."""
-        scope = scopes.current = Scope()
+        scope = scopes.current = Scope(self._classes)
         buffers = self._originals and (aligned(each.private(is_last=is_last)) for each in self._originals)
         function: Callable[..., Any]
         if not self._supplements:
@@ -49,6 +56,10 @@ class Copies:
         function = unpickler.load()
         scope.supplements = (unpickler.load() for _ in range(self._supplements))
         return function
+
+
+def _load_class(pickled: Pickle) -> Any:
+    return pickled._replace(buffers=[each.private(is_last=False) for each in pickled.buffers]).load()
 
 
 class KeptFunction:

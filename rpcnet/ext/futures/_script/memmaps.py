@@ -64,7 +64,7 @@ def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRan
     steps = [(length - 1) * stride for length, stride in zip(array.shape, array.strides, strict=True)]
     before, size = -sum(step for step in steps if step < 0), sum(map(abs, steps)) + array.itemsize
     start, buffer = array.ctypes.data - before, None
-    is_dense, is_memmap = size <= array.nbytes, hasattr(array, "mode")
+    is_dense, is_memmap = array.flags.forc, hasattr(array, "mode")
     if len(mapping) > _pickles.MAX_BYTES and (is_dense or array.nbytes > _pickles.MAX_BYTES):
         origin = _origin(array, mapping)
         with suppress(OSError):
@@ -79,7 +79,9 @@ def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRan
 
 
 def _array(cls: type, *layout: object) -> Any:
-    return sys.modules["numpy"].ndarray(*layout).view(cls)
+    array = sys.modules["numpy"].ndarray(*layout).view(cls)
+    array.flags.writeable = array.flags.forc  # otherwise its elements may overlap
+    return array
 
 
 def _origin(array: Any, mapping: mmap.mmap) -> _Origin:

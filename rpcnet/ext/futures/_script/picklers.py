@@ -95,7 +95,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if reduced is NotImplemented or len(reduced) < 6:
             return reduced
         if type(value) is not FunctionType:
-            return self._reduce_class(value, reducers.corrected_class(value, reduced))
+            return self._reduce_class(value, reducers.corrected_class(value, reduced, _can_travel))
         if value.__code__ is reducers.SINGLE_DISPATCH_CODE:
             return reducers.single_dispatch(value)
         return self._reduce_function(value, reduced)
@@ -112,6 +112,13 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def _reduce_value(self, value: Any, kind: type) -> Reduced:
         return reducers.generator_by_name(value) if kind.__name__ in ("Random", "RandomState") else NotImplemented
+
+
+def _can_travel(value: object) -> bool:
+    try:
+        return isinstance(value, (int, float, str)) or bool(DataPickler().pickled(value))
+    except Exception:  # noqa: BLE001 - pickling runs code of the application
+        return False
 
 
 def is_definition(value: Any) -> bool:
@@ -200,7 +207,7 @@ class TaskPickler(Pickler):
         own, state[1]["__globals__"] = self._choose_globals(namespace, variables), {}
         number = self._number(function, function.__closure__ or ())
         # The globals come first, so that closures with the same globals have pickles that begin alike.
-        state = own, set_state, state, number, number is None and len(own) < len(variables)
+        state = own, set_state, state, number
         return make, (code, start, *others), state, None, None, scopes.set_function_state
 
     def _reduce_class(self, cls: type, reduced: ReducedClass) -> Reduced:

@@ -34,7 +34,7 @@ class ReducedClass(NamedTuple):
     state: Any
 
 
-def corrected_class(cls: type, reduced: Reduced) -> ReducedClass:
+def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], bool]) -> ReducedClass:
     """Add slots, and the attributes and aliases of an enum's members, to what cloudpickle has made of a class."""
     make, args, state, _, _, set_state = reduced
     body, key, attributes = args[3], args[-2], state[0]
@@ -45,10 +45,11 @@ def corrected_class(cls: type, reduced: Reduced) -> ReducedClass:
         body.update(_enum_body(cls))
         for name in (*cls.__members__, "_new_member_"):
             attributes.pop(name, None)
-        members = {name: _own_attributes(member) for name, member in cls.__members__.items()}
+        members = {name: _own_attributes(member, can_travel) for name, member in cls.__members__.items()}
         set_state, state = _set_enum_state, (set_state, state, members)
     elif "__slots__" in vars(cls) and not issubclass(cls, tuple):  # NamedTuple makes its own
         made = [name for name, value in vars(cls).items() if type(value) is MemberDescriptorType]
+        made = [name for name in made if vars(cls)[name].__name__ == name]  # the others are aliases
         made += [name for name in ("__dict__", "__weakref__") if name in vars(cls) and name not in body]
         body["__slots__"], attributes["__slots__"] = tuple(made), vars(cls)["__slots__"]
         for name in made:
@@ -78,8 +79,9 @@ def _skip_init(*_: object) -> None:
     pass
 
 
-def _own_attributes(member: enum.Enum) -> dict[str, Any]:
-    return {name: value for name, value in vars(member).items() if name == "__doc__" or name[0] + name[-1] != "__"}
+def _own_attributes(member: enum.Enum, can_travel: Callable[[object], bool]) -> dict[str, Any]:
+    own = {name: value for name, value in vars(member).items() if name == "__doc__" or name[0] + name[-1] != "__"}
+    return {name: value for name, value in own.items() if can_travel(value)}  # a task may not need the others
 
 
 def _set_enum_state(cls: type[enum.Enum], state: tuple[Any, ...]) -> None:

@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from types import FunctionType, ModuleType
+from types import FunctionType, MappingProxyType, ModuleType
 from typing import Any, TypeAlias
 
 MAIN = "__main__"
@@ -27,7 +27,9 @@ NamespaceKey: TypeAlias = str | int
 class Scope:
     """What has been loaded for a task."""
 
-    def __init__(self) -> None:
+    def __init__(self, independent: Mapping[int, Callable[[], Any]] = MappingProxyType({})) -> None:
+        self.independent = independent
+        """Each loads a class of the items that shares nothing with the function."""
         self.namespaces: dict[NamespaceKey, Namespace] = {}
         self.classes: dict[str, type] = {}
         """By their keys. The script keeps these alive until it has loaded the results."""
@@ -75,9 +77,7 @@ def namespace(key: NamespaceKey, start: Namespace) -> Namespace:
 
 def set_function_state(function: FunctionType, state: tuple[Any, ...]) -> None:
     """Complete a function of a task."""
-    variables, set_state, rest, number, needs_supplements = state
-    if needs_supplements:
-        list(current.supplements)
+    variables, set_state, rest, number = state
     set_state(function, rest)
     if function.__globals__ is current.namespaces.get(MAIN):
         current.named[function.__qualname__] = function
@@ -127,6 +127,11 @@ def definition(number: int) -> Any:
     while number not in current.numbered:
         next(current.supplements)
     return current.numbered[number]
+
+
+def independent_class(index: int) -> Any:
+    """Return a class that has a pickle of its own."""
+    return current.independent[index]()
 
 
 def watched(serial: int, make: Callable[..., Any], args: tuple[Any, ...]) -> Any:

@@ -98,12 +98,12 @@ class Advisor:
         text = "copying data for tasks took %.1f s, and running them %.1f s; %s, with %.1f MB; %s"
         self.warn("copies", text, self._copy_seconds, self._run_seconds, cause, size / 1e6, remedy)
 
-    def note_reports(self, reports: Iterable[Report], workers: int) -> None:
+    def note_reports(self, reports: Iterable[Report], contents: Contents, workers: int) -> None:
         """Take what a worker has seen."""
         for report in reports:
             match report:
                 case Advanced():
-                    self._note_generator(report)
+                    self._note_generator(report, contents)
                 case Refilled(what):
                     self._refills[what] += 1
                     if self._refills[what] > max(_LEAST_REFILLS, 2 * workers) and not self._keeps_globals:
@@ -116,7 +116,7 @@ class Advisor:
                     text = "the script has changed %s.%s, but tasks see the value from the module's file; %s"
                     self.warn((module, name), text, module, name, "set it in an initializer, or pass it as an argument")
 
-    def _note_generator(self, report: Advanced) -> None:
+    def _note_generator(self, report: Advanced, contents: Contents) -> None:
         if len(self._advanced) >= _MAX_STATES:
             del self._advanced[next(iter(self._advanced))]
         same = self._advanced.setdefault(report[:2], [])
@@ -124,7 +124,10 @@ class Advisor:
             return
         same.append(report)
         with suppress(Exception):  # loading a generator may run code of the application
-            if same == [report] * WATCHED_TASKS or (len(same) > 1 and sum(map(Advanced.has_drawn, same)) > 1):
+            may_seed = any("seed" in code.co_names for code in contents.code.copy())
+            if (same == [report] * WATCHED_TASKS and not may_seed) or (
+                len(same) > 1 and sum(map(Advanced.has_drawn, same)) > 1
+            ):
                 name = name_of(report.serial)
                 self.warn(
                     Advanced,

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import ast
 import os
+import re
 import sys
 import time
 from collections.abc import Iterable, Iterator
@@ -28,6 +29,8 @@ from rpcnet.ext.futures._script.scopes import MAIN
 from .watches import Setting, has_default
 
 _LIBRARIES = tuple(f"{Path(each.__file__ or '').parent}{os.sep}" for each in (os, rpcnet))
+_CACHE = re.compile("cache|memo", re.IGNORECASE)
+"""A task that finds such a dictionary empty computes the same."""
 _MAX_SEARCHED = 1000
 _MAX_LITERAL_LINES = 100
 _MAX_SOURCE_BYTES = 256 << 10
@@ -136,4 +139,4 @@ def _literals(file: str) -> dict[str, object]:
                     if (line.end_lineno or 0) - line.lineno < _MAX_LITERAL_LINES:
                         value = ast.literal_eval(line.value)
                         found |= {each.id: value for each in targets if isinstance(each, ast.Name)}
-    return found
+    return {name: value for name, value in found.items() if not (value == {} and _CACHE.search(name))}

@@ -1,0 +1,102 @@
+"""Decides whether the entries of a cache may outlast the task that has added them.
+
+Later tasks have other copies of the globals. So each gets a new cache, which is always correct, in two cases:
+
+* The task has changed what the cached function uses. A cached ``setup()`` would otherwise be skipped by all tasks but
+  the first, and they would lack its effect.
+* An entry refers to an object of the task that is only equal to itself, or to a function with the task's globals. As
+  a key it would never be found again, and as a value it would not be the object that a later task has.
+"""
+
+from __future__ import annotations
+
+import enum
+import gc
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+from types import FunctionType, ModuleType
+from typing import Any
+
+from rpcnet.ext.futures._pickles import digest_of
+
+from . import scopes
+from .caches import Cache, CachedFunction
+from .picklers import Pickler
+
+_MAX_ENTRY_OBJECTS = 100_000
+_DEFINITIONS = (type, ModuleType, FunctionType, CachedFunction, enum.Enum)
+_SLOW_TASK = 0.05
+"""Seconds. A new cache for each shorter task is not worth a warning."""
+
+
+class CacheUse:
+    """The caches of the current scope during one task, which has a function and arguments."""
+
+    def __init__(self, *task: object) -> None:
+        self._task, self._globals = task, scopes.current.namespaces.get(scopes.MAIN, {})
+        self._before: list[tuple[Cache, object, int]] = []
+        for cache, function in scopes.current.caches.values():
+            cache.redirect(function)
+            if cache.is_lasting and cache.state is None and (cache.fills + 1).bit_count() == 1:
+                cache.state = _state_of(function)
+            self._before.append((cache, function, cache.cached.cache_info().misses))
+        self._values, self._begun = self._globals.copy(), time.perf_counter()
+
+    def end(self) -> list[str]:
+        """Check the caches with new entries, and return the names of those whose loss may cost much time."""
+        is_slow, lost = time.perf_counter() - self._begun > _SLOW_TASK, []
+        for cache, function, misses in self._before:
+            if cache.cached.cache_info().misses != misses:
+                cache.is_lasting = cache.is_lasting and self._may_last(cache, function)
+                if is_slow and not cache.is_lasting and cache.cached.cache_info().currsize == 1:
+                    lost.append(getattr(function, "__qualname__", ""))
+        return [name for name in lost if name.isidentifier()]  # that of a method belongs to its object anyway
+
+    def _may_last(self, cache: Cache, function: object) -> bool:
+        if any(self._globals.get(name) is not self._values.get(name) for name in cache.version.names):
+            return False
+        cache.fills += 1
+        if cache.fills.bit_count() > 1:  # the rest is slow, and a function rarely changes its ways
+            return True
+        before, cache.state = cache.state, None
+        return _state_of(function) == before and not self._refers_to_task(cache)
+
+    def _refers_to_task(self, cache: Cache) -> bool:
+        own = cache.target, vars(cache.cached)
+        entries = [each for each in gc.get_referents(cache.cached) if not any(each is one for one in own)]
+        unique = set()
+        for value in islice(_reachable(entries), _MAX_ENTRY_OBJECTS):
+            if type(value) is FunctionType and value.__globals__ is self._globals:
+                used = (self._globals[name] for name in value.__code__.co_names if name in self._globals)
+                if not all(isinstance(each, _DEFINITIONS) for each in used):
+                    return True
+            elif _is_only_equal_to_itself(type(value)):
+                unique.add(id(value))
+        initialized = scopes.initialized.get(scopes.MAIN, ())
+        copies = [value for name, value in self._values.items() if name not in initialized and name[:2] != "__"]
+        return bool(unique) and not unique.isdisjoint(map(id, _reachable([*self._task, *copies])))
+
+
+def _is_only_equal_to_itself(kind: Any) -> bool:
+    is_own = kind is object or kind.__module__ == scopes.MAIN
+    return is_own and kind.__eq__ is object.__eq__ and not issubclass(kind, _DEFINITIONS)
+
+
+def _reachable(start: Iterable[object]) -> Iterator[object]:
+    """Yield objects, and all to which they lead without passing through a definition."""
+    seen: set[int] = set()
+    unread = list(start)
+    for value in unread:
+        if type(value) not in (str, int, float) and id(value) not in seen:
+            seen.add(id(value))
+            yield value
+            if not issubclass(type(value), _DEFINITIONS):
+                unread += gc.get_referents(value)
+
+
+def _state_of(function: object) -> bytes:
+    with suppress(Exception):  # the initializer has made a connection, for example
+        return digest_of(Pickler().pickled(function))
+    return b""
