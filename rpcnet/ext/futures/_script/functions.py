@@ -150,11 +150,11 @@ class ItemPickler(TaskPickler):
         """The globals of the present item that may share objects with the function."""
 
     def captured(self, value: object) -> Pickle:
-        self._shared.clear()
         pickled = self.pickled(value)
         if self._shared:
+            self._shared.clear()
             pickled = TaskPickler(self.contents, in_files=self.in_files).pickled([self.function.original, value, {}])
-        return pickled.captured(in_files=self.in_files)
+        return pickled if pickled.size < SHARED_BYTES else pickled.captured(in_files=self.in_files)
 
     def _reduce_definition(self, value: Any) -> Reduced:
         function, key = self.function, id(value)

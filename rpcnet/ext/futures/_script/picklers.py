@@ -71,7 +71,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             self._ranges.clear()
 
     def _forget_values(self) -> None:
-        self.memo = dict[int, Any]()  # `clear_memo` takes as long as the largest value so far
+        self.memo: dict[int, Any] = {}  # `clear_memo` takes as long as the largest value so far
         self.globals_ref.clear()
 
     def _counted_bytes(self, buffer: memoryview | FileRange) -> int:
@@ -81,8 +81,6 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         kind = type(value)
         if kind is FunctionType or kind is CachedFunction or issubclass(kind, type):
             return self._reduce_definition(value)
-        if kind is CodeType:
-            return reducers.code_in_file, (*self.dispatch_table[CodeType](value), value.co_filename)
         if kind in reducers.BY_TYPE:
             return reducers.BY_TYPE[kind](value)
         return self._reduce_value(value, kind)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import enum
 import functools
 import importlib
+import marshal
 import sys
 import typing
 from collections.abc import Callable
@@ -94,9 +95,24 @@ def _set_enum_state(cls: type[enum.Enum], state: tuple[Any, ...]) -> None:
         vars(cls.__members__[name]).update(attributes)
 
 
-def code_in_file(make: Callable[..., CodeType], args: tuple[object, ...], file: str) -> CodeType:
-    """Restore the name of a code object's file, which cloudpickle drops and a traceback needs."""
-    return make(*args).replace(co_filename=paths.on_host(file) if paths.tree else file)
+def _code(code: CodeType) -> Reduced:
+    """Reduce code with the name of its file, which cloudpickle drops and a traceback needs."""
+    try:
+        return _loaded_code, (marshal.dumps(code, 2),)  # later versions depend on reference counts
+    except ValueError:  # a library has put other objects among its constants
+        return NotImplemented
+
+
+@functools.lru_cache(maxsize=1024)
+def _loaded_code(data: bytes) -> CodeType:
+    """Return code that all tasks share, so that each does not have to build and specialize it again."""
+    code: CodeType = marshal.loads(data)  # noqa: S302 - from a pickle, which could run anything
+    return _in_mirror(code) if paths.tree else code
+
+
+def _in_mirror(code: CodeType) -> CodeType:
+    constants = tuple(_in_mirror(each) if type(each) is CodeType else each for each in code.co_consts)
+    return code.replace(co_filename=paths.on_host(code.co_filename), co_consts=constants)
 
 
 def single_dispatch(function: Any) -> Reduced:
@@ -136,6 +152,7 @@ def _new_type(value: Any) -> Reduced:
 
 BY_TYPE: dict[type, Callable[[Any], Reduced]] = {
     PosixPath: paths.reduce_path,
+    CodeType: _code,
     functools.cached_property: _cached_property,
     typing.NewType: _new_type,
 }
