@@ -22,6 +22,7 @@ from rpcnet._core.codec.shared_parts import SHARED_BYTES
 _LEAST_BYTES = 32 << 10
 _JOINED_BYTES = 8 << 20
 """A large stream is sent in parts of this size, so that no second copy of the whole is needed."""
+_FEW_FRAMES = 8
 _SAMPLES = 64
 _MAX_VALUES, _MAX_ITEMS, _MAX_LEVELS = 64, 16, 4
 """How much of a task is searched for repeated values."""
@@ -59,8 +60,9 @@ def shared(pieces: Iterable[bytes]) -> Iterator[bytes | Block]:
 
 
 def joined(pieces: Iterable[Any]) -> Iterator[Any]:
-    """Yield a stream in few pieces. Long ones stay as they are, and so does the last, which differs between tasks."""
-    *others, last = (each.data if isinstance(each, Block) else each for each in pieces)
+    """Yield a stream in few pieces. Long ones stay as they are."""
+    others = [each.data if isinstance(each, Block) else each for each in pieces]
+    last = [others.pop()] if len(others) > _FEW_FRAMES else []  # it differs between tasks, and the rest may not
     run: list[bytes] = []
     size = 0
     for piece in others:
@@ -74,7 +76,7 @@ def joined(pieces: Iterable[Any]) -> Iterator[Any]:
             size += len(piece)
     if run:
         yield b"".join(run)
-    yield last
+    yield from last
 
 
 def one_copy_of(piece: Any) -> Any:
