@@ -1,127 +1,125 @@
-"""The short form of the campaign that compares with a release, and proof that it can fail."""
+"""The fixed farms on the last release and on this checkout, and proof that each check of the comparison can fail."""
+
+import shutil
 
 import attrs
 import pytest
 
-from campaign.compare.callers import Record
+from campaign.compare.callers import Record, right_value
+from campaign.compare.fixed_farms import FARMS
 from campaign.compare.histories import Caller, History, Job, Machine, draw
-from campaign.compare.intended import CHANGES, V0_4, V0_5
-from campaign.compare.verdict import changes_since, compare
+from campaign.compare.verdict import RUNS_OF_A_FARM, Comparison, Totals, check_farm, check_guarantees, compare
 from campaign.compare.versions import RELEASES, ROOT, Outcome, started
-
-HEALTHY, SLOW_LINK, BROKEN, PROCESSES, GATEWAY = (0, 1, 2, 38, 71, 215, 440, 1972), (3, 493), (7, 517), 49, 19
-
-
-@pytest.fixture(scope="module")
-def cache(tmp_path_factory):
-    return tmp_path_factory.mktemp("compare")
+from campaign.mutations.table import MUTATIONS, apply
 
 
 @pytest.fixture(scope="module")
-def release_and_checkout(cache):
-    with started(RELEASES[-1], cache) as release, started(ROOT, cache) as checkout:
-        yield release, checkout
+def release(tmp_path_factory):
+    with started(RELEASES[-1], tmp_path_factory.mktemp("compare")) as version:
+        yield version
+
+
+@pytest.fixture(scope="module")
+def checkout():
+    with started(ROOT) as version:
+        yield version
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [*HEALTHY, *SLOW_LINK, *BROKEN, PROCESSES, GATEWAY])
-def test_no_caller_is_worse_off_than_with_the_last_release(number, release_and_checkout):
-    comparison = compare(draw(number), *release_and_checkout)
-    assert comparison.differences == [], comparison.history
+@pytest.mark.parametrize("farm", FARMS)
+def test_a_fixed_farm_is_no_worse_than_with_the_last_release(farm, release, checkout):
+    assert check_farm(compare(FARMS[farm], release, checkout, RUNS_OF_A_FARM)) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["healthy", "slow-link", "broken", "processes", "gateway"])
+def test_each_kind_of_random_history_keeps_the_guarantees(kind, release, checkout):
+    history = next(each for each in map(draw, range(20, 40)) if each.kind == kind)
+    assert check_guarantees(compare(history, release, checkout)) == []
 
 
 @pytest.mark.release
-def test_the_campaign_finds_that_a_small_machine_delays_failing_inputs_since_0_4_0(cache):
-    with started(V0_4, cache) as release, started(V0_5, cache) as candidate:
-        [difference] = compare(draw(38), release, candidate).differences
-    assert "seconds until the last response" in difference
+@pytest.mark.parametrize(
+    ("harm", "farm", "figure"),
+    [
+        ("a slot is never offered", "unequal machines", "seconds"),
+        ("no prefetching", "short jobs far away", "seconds"),
+        ("proof pauses no node", "a broken node", "runs"),
+        ("two attempts", "passing errors", "lost"),
+    ],
+)
+def test_the_fixed_farms_notice_a_planted_harm(harm, farm, figure, release, tmp_path):
+    shutil.copytree(ROOT / "rpcnet", tmp_path / "rpcnet")
+    apply(next(each for each in MUTATIONS if each.name == harm), tmp_path)
+    with started(tmp_path) as harmed:
+        violations = check_farm(compare(FARMS[farm], release, harmed, RUNS_OF_A_FARM))
+    assert figure in [each.partition(":")[0] for each in violations]
 
 
-def test_an_exception_applies_only_to_the_releases_before_its_change():
-    assert {change.after for change in CHANGES} <= set(RELEASES)
-    assert changes_since(V0_4) == list(CHANGES)
-    assert all(change.after != V0_4 for change in changes_since(V0_5))
-    assert changes_since(None) == []
+@pytest.mark.release
+def test_the_fixed_farms_find_that_0_5_0_queued_failing_inputs_for_a_small_machine(release, tmp_path):
+    with started("90f23570", tmp_path) as earlier:
+        [violation] = check_farm(compare(FARMS["inputs that fail late"], release, earlier))
+    assert violation.startswith("seconds")
 
 
-GOOD = Record(value="1", error=None, answered=10.0, places=[0], finished=10.0)
-LATE, LOST = attrs.evolve(GOOD, answered=20.0), attrs.evolve(GOOD, value=None, error="Unavailable")
+CALLER = Caller(way="one by one", jobs=(Job(0, 1.0, True),), starts_at=0.0)
+ONE_JOB = History(
+    seed=0, kind="healthy", job_seconds=1.0, machines=(Machine(1),), callers=(CALLER,), events=(), is_idempotent=True
+)
+GOOD = Record(value=right_value(CALLER, CALLER.jobs[0]), error=None, answered=10.0, places=[0])
+LOST, TWICE = attrs.evolve(GOOD, value=None, error="Unavailable"), attrs.evolve(GOOD, places=[0, 1])
 
 
-@attrs.frozen
-class Scripted:
-    """A version whose runs of a history with one job have these outcomes in turn."""
+def after(seconds):
+    return attrs.evolve(GOOD, answered=seconds)
 
-    records: list[Record]
-    commit = None
-    is_native = True
 
-    def play(self, history, run, engine):
-        return Outcome([self.records[run % len(self.records)]], None, 0.0)
+def comparison(released, candidate, **changes):
+    runs = [[Outcome([each], None, 0.0) for each in side] for side in (released, candidate)]
+    return Comparison(attrs.evolve(ONE_JOB, **changes), *runs)
+
+
+@pytest.mark.parametrize(
+    ("record", "is_idempotent", "expected"),
+    [
+        (attrs.evolve(GOOD, value="2"), True, "wrong value"),
+        (TWICE, False, "runs 2 times"),
+        (attrs.evolve(GOOD, places=[0] * 4), True, "runs 4 times"),
+        (Record(), True, "no response"),
+    ],
+)
+def test_a_broken_guarantee_counts_in_any_run_even_if_the_release_breaks_it_too(record, is_idempotent, expected):
+    [violation] = check_guarantees(comparison([GOOD, record], [GOOD, record], is_idempotent=is_idempotent))
+    assert expected in violation
+
+
+def test_a_crash_fails_a_farm():
+    crashed = attrs.evolve(comparison([GOOD], []), candidate=[Outcome([], "a traceback", 0.0)])
+    assert check_farm(crashed) == ["the candidate crashes:\na traceback"]
 
 
 @pytest.mark.parametrize(
     ("released", "candidate", "expected"),
     [
-        ([GOOD], [attrs.evolve(GOOD, value="2"), GOOD], "another value"),
-        ([GOOD], [attrs.evolve(GOOD, places=[0, 1]), GOOD], "runs 2 times"),
-        ([GOOD], [Record()], "no response"),
-        ([GOOD], [LOST], "good calls that fail"),
-        ([GOOD], [LOST, LOST, LOST, GOOD], "good calls that fail"),
-        ([GOOD], [LATE], "mean seconds"),
-        ([GOOD], [attrs.evolve(GOOD, answered=11.0)], None),
-        ([GOOD, LATE], [LATE, GOOD], None),
-        ([GOOD], [LOST] + [GOOD] * 15, None),
-        ([LATE], [GOOD], None),
+        ([GOOD, GOOD], [LOST, LOST], ["lost"]),
+        ([GOOD, LOST], [LOST, LOST], []),
+        ([GOOD], [after(12.1)], ["seconds"]),
+        ([GOOD], [after(11.9)], []),
+        ([GOOD], [TWICE], ["runs"]),
     ],
 )
-def test_a_difference_counts_if_it_is_certain_or_clear_and_repeatable(released, candidate, expected):
-    history = History(
-        seed=0,
-        kind="healthy",
-        job_seconds=1.0,
-        machines=(Machine(1),),
-        callers=(Caller(way="one by one", jobs=(Job(0, 1.0, True),), starts_at=0.0),),
-        events=(),
-        is_idempotent=False,
-    )
-    differences = compare(history, Scripted(released), Scripted(candidate)).differences
-    assert expected in differences[0] if expected else differences == []
-
-
-@attrs.frozen
-class Shared:
-    """A version in which the outcome of a good job depends on whether the input of another caller is valid."""
-
-    beside_invalid: Record
-    beside_valid: Record
-    commit: str | None = None
-    is_native = True
-
-    def play(self, history, run, engine):
-        return Outcome([self.beside_valid, GOOD] if history.jobs[1].is_valid else [self.beside_invalid, LOST], None, 0)
+def test_a_farm_may_differ_by_the_spread_of_its_losses_and_a_fifth_of_its_costs(released, candidate, expected):
+    assert [each.partition(":")[0] for each in check_farm(comparison(released, candidate))] == expected
 
 
 @pytest.mark.parametrize(
-    ("commit", "control", "candidate", "is_explained"),
+    ("pairs", "passes"),
     [
-        (V0_5, LATE, LATE, True),
-        (V0_5, GOOD, LATE, False),
-        (V0_5, LATE, LOST, False),
-        (V0_5, LATE, attrs.evolve(GOOD, answered=30.0), False),
-        (V0_5, attrs.evolve(GOOD, places=[0, 0]), attrs.evolve(GOOD, places=[0, 0]), False),
-        ("0123abcd", LATE, LATE, False),
+        ([(GOOD, after(30)), (after(30), GOOD), (GOOD, LOST), (LOST, GOOD)], True),
+        ([(GOOD, after(11.1))] * 3, False),
+        ([(LOST, LOST)] * 9 + [(GOOD, LOST)], False),
     ],
 )
-def test_a_control_only_excuses_what_it_costs_the_release(commit, control, candidate, is_explained):
-    history = History(
-        seed=0,
-        kind="healthy",
-        job_seconds=1.0,
-        machines=(Machine(1),),
-        callers=tuple(Caller(way="one by one", jobs=(Job(n, 1.0, n == 0),), starts_at=0.0) for n in range(2)),
-        events=(),
-        is_idempotent=True,
-    )
-    comparison = compare(history, Shared(GOOD, control, commit), Shared(candidate, candidate))
-    assert (bool(comparison.explained), bool(comparison.differences)) == (is_explained, not is_explained)
+def test_random_histories_only_count_together(pairs, passes):
+    assert Totals.of([comparison([old], [new]) for old, new in pairs]).are_acceptable == passes

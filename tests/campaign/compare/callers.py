@@ -38,8 +38,6 @@ class Record:
     answered: float = 0.0
     places: list[int] = attrs.Factory(list)
     """The machine of each run."""
-    finished: float | None = None
-    """When a run first succeeded."""
 
 
 class Callers:
@@ -134,7 +132,16 @@ class Callers:
         if isinstance(result, Exception):
             record.error = type(result).__name__
         else:
-            record.value, record.error = f"{result[0]} {result[1]} {zlib.crc32(result[2])}", None
+            record.value, record.error = _summary(result), None
+
+
+def right_value(caller: Caller, job: Job) -> str | None:
+    """Return the ``Record.value`` of a job that is not lost."""
+    return _summary(respond(_request(caller, job))) if job.is_valid else None
+
+
+def _summary(response: Response) -> str:
+    return f"{response[0]} {response[1]} {zlib.crc32(response[2])}"
 
 
 def _request(caller: Caller, job: Job) -> Request:

@@ -6,7 +6,7 @@ The rules of this file:
 * Harm often needs four or five features together, which even odds would join once in a thousand histories. So a
   history has a focus that shifts the odds, as in swarm testing.
 * All durations are multiples of the usual length of a job, which ranges from milliseconds to 20 seconds.
-* A history is small, because it is played up to twenty times.
+* A history is small, so that hundreds can be played. ``fixed_farms.py`` has large ones.
 """
 
 from __future__ import annotations
@@ -45,6 +45,8 @@ class Job:
     is_valid: bool
     due: float = 0.0
     """Seconds after the start of its caller, if that calls on schedule."""
+    passing_errors: int = 0
+    """How many of its first runs fail, on any machine."""
 
 
 @attrs.frozen(kw_only=True)
@@ -69,6 +71,8 @@ class Machine:
 
     slots: int
     slowness: float = 1.0
+    bits_per_second: float | None = None
+    """Of its own link to the callers."""
 
 
 @attrs.frozen
@@ -145,9 +149,16 @@ def _describe_jobs(jobs: tuple[Job, ...]) -> str:
     for name, is_valid in (("good", True), ("invalid", False)):
         if seconds := [job.seconds for job in jobs if job.is_valid == is_valid]:
             parts.append(f"{name} ones take {min(seconds):.3g} to {max(seconds):.3g} s")
+    if unlucky := sum(job.passing_errors > 0 for job in jobs):
+        parts.append(f"{unlucky} have passing errors")
     if jobs[-1].due:
         parts.append(f"due at {len({job.due for job in jobs})} moments within {jobs[-1].due:.3g} s")
     return "; ".join(parts)
+
+
+def passing_errors(rng: Random, rate: float) -> int:
+    """Draw how many runs of a job fail before one works."""
+    return next(errors for errors in count() if rng.random() >= rate)
 
 
 def kind_of(seed: int) -> Kind:
@@ -277,6 +288,8 @@ class _Drawing:
             longest=min(40 * unit, 200) if has_long_job else None,
             invalid="only" if not is_first and self.chance(0.3) else invalid,
         )
+        if self.chance(0.15):
+            jobs = [attrs.evolve(job, passing_errors=passing_errors(self.rng, 0.1)) for job in jobs]
         way: Way = "one by one" if shape == "one by one" else "on schedule"
         if shape == "batch":
             way = self.rng.choice(("scatter", "scatter", "ordered scatter", "scatter of a function"))

@@ -18,7 +18,6 @@ from campaign.compare import pools, simulated
 from campaign.compare.callers import Record
 from campaign.compare.histories import History
 from rpcnet._net.quic.engines import native_codec
-from rpcnet.testing import SimulatedCluster
 
 
 def _play(history: History, run_number: int) -> dict[int, Record]:
@@ -35,8 +34,7 @@ def main() -> None:
     logging.disable(logging.CRITICAL)
     gc.freeze()
     gc.set_threshold(50_000)  # collections would take much of the time
-    abilities = {"is_native": native_codec() is not None, "has_slow_links": hasattr(SimulatedCluster, "set_bandwidth")}
-    print(json.dumps({"package": rpcnet.__file__, **abilities}), file=responses)
+    print(json.dumps({"package": rpcnet.__file__, "is_native": native_codec() is not None}), file=responses)
     for line in sys.stdin:
         history, run_number, os.environ["RPCNET_ENGINE"] = pickle.loads(bytes.fromhex(line))
         began = time.process_time()

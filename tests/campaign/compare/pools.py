@@ -41,7 +41,7 @@ def service(directory: str, *, is_idempotent: bool, batch: int = 0) -> type[Any]
 
     def note(what: str, number: int) -> None:
         with Path(directory, "journal").open("a") as journal:
-            journal.write(f"{what} {number} {os.environ['RPCNET_WORKER_INDEX']} {time.time()}\n")
+            journal.write(f"{what} {number} {os.environ['RPCNET_WORKER_INDEX']}\n")
 
     @rpcnet.service
     class Worker:
@@ -98,10 +98,7 @@ def play(history: History) -> dict[int, Record]:
     with tempfile.TemporaryDirectory() as directory, mock.patch.object(sys, "path", [directory, *sys.path]):
         callers = trio.run(_scenario, history, Path(directory))
         journal = Path(directory, "journal").read_text()
-    for what, number, process, moment in map(str.split, journal.splitlines()):
-        if record := callers.records.get(int(number)):
-            if what == "start":
-                record.places.append(int(process))
-            elif record.finished is None:
-                record.finished = float(moment) - callers.began
+    for what, number, process in map(str.split, journal.splitlines()):
+        if what == "start" and (record := callers.records.get(int(number))):
+            record.places.append(int(process))
     return callers.records

@@ -21,7 +21,7 @@ class Simulation:
     clock: trio.abc.Clock
 
     def __init__(self, history: History) -> None:
-        self.history = history
+        self.history, self.jobs = history, history.jobs
         self.callers = Callers(history, lambda: self.clock.current_time())  # noqa: PLW0108 - set later
         self.nodes: dict[int, SimulatedNode] = {}
         # During long jobs, the default probes would take most of the CPU time.
@@ -42,20 +42,20 @@ class Simulation:
         """Record a run. Return its seconds, and whether the machine lets it work."""
         if request[0] == WARM_UP:
             return request[1], True
-        self.callers.records[request[0]].places.append(machine)
+        places = self.callers.records[request[0]].places
+        places.append(machine)
         if self.suffers(machine, "hangs"):
             return max(caller.timeout or 0 for caller in self.history.callers) + 1, False
         if self.suffers(machine, "raises", "outage"):
             return TO_NOTICE, False
+        if len(places) <= self.jobs[request[0]].passing_errors:
+            return request[1] / 2, False
         return request[1] * self.history.machines[machine].slowness, True
 
     def end(self, request: Request, works: bool) -> Response:
         if not works:
             raise OSError("the machine or its database is broken")
-        response = respond(request)
-        if (record := self.callers.records.get(request[0])) and record.finished is None:
-            record.finished = self.callers.now()
-        return response
+        return respond(request)
 
     def service(self, machine: int) -> type[Any]:
         simulation, history = self, self.history
@@ -123,6 +123,9 @@ class Simulation:
         host = await cluster.spawn(self.call, address, cluster.security, done)
         if history.bits_per_second is not None:
             cluster.set_bandwidth(host, None, history.bits_per_second, both_ways=True)
+        for node, each in zip(self.nodes.values(), history.machines, strict=True):
+            if each.bits_per_second is not None:
+                cluster.set_bandwidth(host, node, each.bits_per_second, both_ways=True)
         await self.callers.started.wait()
         for event in departures:
             await self.disturb(cluster, event)

@@ -1,185 +1,154 @@
-"""Decide whether the candidate is worse than the release in a history.
+"""The three checks by which a candidate is compared with a release. None has exceptions.
 
-The rules of this file:
+1. No run has a wrong value, a forbidden repetition, a call without a response, or a crash.
+2. A fixed farm loses no more jobs than on the release, beyond the spread of that, and takes at most a fifth more time
+   and runs.
+3. All random histories together lose at most a tenth more calls, and take at most a tenth more time.
 
-* Another value, a second run of a job that is not idempotent, and a crash count the first time.
-* Placement is random, so any other difference is only a suspicion, and the history is repeated with other simulation
-  seeds. The suspicion ends as soon as the means are close.
-* It is confirmed if each of the first runs of the candidate is clearly worse than each of the release, or if the
-  Mann-Whitney test rules out chance. It also ends if that test shows no trend.
-* A caller that loses clearly fewer good calls may wait longer, and its jobs may run more often. No other caller may.
-* A suspicion that has outlasted the first runs also ends if the release is as bad in a control; see ``controls.py``.
-  That excuses no repeated runs, and nothing with real processes, which are too noisy.
+Placement is random, so a release is worse than itself in some small histories. A single one therefore proves nothing.
 """
 
 from __future__ import annotations
 
-import math
 import os
-from collections.abc import Callable
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from statistics import fmean
+from statistics import fmean, geometric_mean
+from typing import NamedTuple
 
 import attrs
 
-from campaign.compare.controls import CONTROLS
-from campaign.compare.histories import History
-from campaign.compare.intended import CHANGES, Change
-from campaign.compare.measures import TIMES, Measure, measure, tolerated
-from campaign.compare.versions import RELEASES, Outcome, Version
+from campaign.compare.callers import Record, right_value
+from campaign.compare.histories import Caller, History
+from campaign.compare.versions import Outcome, Version
 
-FIRST_RUNS, MOST_RUNS = 5, 16
-TREND, PROOF = 1.0, 3.2
-"""In standard deviations. Chance exceeds the second once in 1,500 tests."""
-REAL_RUNS = 3
-"""For real processes, which take seconds. Only a clear difference in all of them counts."""
+RUNS_OF_A_FARM = 3
+FARM_LIMIT, TOTAL_LIMIT = 1.2, 1.1
+LEAST_SPREAD = 0.9
+"""A few runs may agree by chance. One more lost job in each run still counts."""
+DEFAULT_ATTEMPTS = 3
+SHORTEST = 0.001
+"""Seconds to which times are rounded up, so that they have a ratio. The histories of a gateway measure none."""
+
+
+class Figures(NamedTuple):
+    """The cost of a history. Less is better."""
+
+    lost: float
+    """The valid jobs that have failed."""
+    seconds: float
+    """The geometric mean of the callers."""
+    runs: float
+
+    @classmethod
+    def of(cls, history: History, outcomes: Sequence[Outcome]) -> Figures:
+        """Return the means of some runs."""
+        runs = [each.records for each in outcomes]
+        return cls(
+            fmean(sum(job.is_valid and run[job.number].error is not None for job in history.jobs) for run in runs),
+            geometric_mean(max(_seconds(caller, run), SHORTEST) for run in runs for caller in history.callers),
+            fmean(sum(len(each.places) for each in run) for run in runs),
+        )
+
+
+def _seconds(caller: Caller, records: list[Record]) -> float:
+    """Return the length of a batch. A schedule fixes that, so its mean response time counts instead."""
+    own = [records[job.number] for job in caller.jobs]
+    if caller.way == "on schedule":
+        return fmean(each.answered - each.due for each in own)
+    return max(each.answered for each in own) - min(each.due for each in own)
 
 
 @attrs.frozen
-class Figures:
-    """One measure of one caller, in each run."""
-
-    caller: int
-    what: Measure
-    released: list[float]
-    candidate: list[float]
-    expected: list[float]
-    """The values of the release after the most costly intended change."""
-
-    def __str__(self) -> str:
-        """Return the means, and the ranges if the runs differ."""
-        intended = f" (intended: {fmean(self.expected):.3g})" if self.expected != self.released else ""
-        return f"caller {self.caller}, {self.what.value}: {_span(self.released)}{intended} -> {_span(self.candidate)}"
-
-    @property
-    def evidence(self) -> float:
-        """By how many standard deviations the ranks of the candidate's runs are too high."""
-        values, runs = self.candidate + self.expected, len(self.candidate)
-        ranks = [sum((value > other) - (value < other) for other in values) for value in values]
-        deviation = math.sqrt(fmean(rank**2 for rank in ranks) * runs**2 / (2 * runs - 1))
-        return sum(ranks[:runs]) / deviation if deviation else 0.0
-
-
-def _span(values: list[float]) -> str:
-    return f"{fmean(values):.3g}" + f" [{min(values):.3g} to {max(values):.3g}]" * (min(values) != max(values))
-
-
-@attrs.define
 class Comparison:
-    """The runs of one history on both versions."""
+    """The runs of one history on both versions. It has no figures if one has crashed."""
 
     history: History
-    changes: list[Change]
-    released: list[Outcome] = attrs.Factory(list)
-    candidate: list[Outcome] = attrs.Factory(list)
-    differences: list[str] = attrs.Factory(list)
-    explained: dict[tuple[int, Measure], str] = attrs.Factory(dict)
-    """The differences that a control accounts for, by caller and measure."""
+    released: list[Outcome]
+    candidate: list[Outcome]
 
-    def figures(self) -> list[Figures]:
-        found = []
-        for index, caller in enumerate(self.history.callers):
-            old = [measure(self.history, caller, each.records) for each in self.released]
-            new = [measure(self.history, caller, each.records) for each in self.candidate]
-            for what in old[0]:
-                expected = released = [each[what] for each in old]
-                for change in self.changes:
-                    if what in change.measures:
-                        raised = [change.expected(self.history, caller, each) for each in released]
-                        expected = [max(pair) for pair in zip(expected, raised, strict=True)]
-                found.append(Figures(index, what, released, [each[what] for each in new], expected))
-        return found
+    @property
+    def before(self) -> Figures:
+        return Figures.of(self.history, self.released)
 
-    def suspicions(self) -> list[Figures]:
-        figures = self.figures()
-        failures = [each for each in figures if each.what is Measure.FAILED]
-        served = {each.caller for each in failures if fmean(each.released) - fmean(each.candidate) >= 2}
-        excused = {(caller, what) for caller in served for what in (*TIMES, Measure.GOOD_RERUNS)}
-        # A call that fails in the release too is not worse for failing before its run.
-        failing = {each.caller for each in failures if self._is_worse(each)}
-        return [
-            each
-            for each in figures
-            if self._is_worse(each) and (each.caller, each.what) not in excused
-            if each.what is not Measure.NEVER_RAN or each.caller in failing
-        ]
+    @property
+    def after(self) -> Figures:
+        return Figures.of(self.history, self.candidate)
 
-    def _is_worse(self, figures: Figures) -> bool:
-        return fmean(figures.candidate) > self._limit(figures, fmean)
+    @property
+    def slowdown(self) -> float:
+        return self.after.seconds / self.before.seconds
 
-    def is_always_worse(self, figures: Figures) -> bool:
-        return min(figures.candidate) > self._limit(figures, max)
-
-    def _limit(self, figures: Figures, summary: Callable[[list[float]], float]) -> float:
-        released = summary(figures.released)
-        return tolerated(self.history, figures.what, released) + summary(figures.expected) - released
-
-    def is_explained(self, figures: Figures, release: Version, engine: str) -> bool:
-        """Return whether the release is about as slow, or loses as much, in a control."""
-        history, what, runs = self.history, figures.what, range(len(self.candidate))
-        if history.kind == "processes" or what in {Measure.GOOD_RERUNS, Measure.INVALID_RERUNS}:
-            return False
-        if what is Measure.NEVER_RAN and (figures.caller, Measure.FAILED) in self.explained:
-            return True
-        for control in [each for each in CONTROLS if each.after in _releases_from(release.commit)]:
-            altered = control.alter(history, history.callers[figures.caller])
-            if altered == history:
-                continue
-            outcomes = [release.play(altered, run, engine) for run in runs]
-            if any(each.crash for each in outcomes):
-                continue
-            values = [measure(altered, altered.callers[figures.caller], each.records)[what] for each in outcomes]
-            has_cost = fmean(values) > tolerated(history, what, fmean(figures.released))
-            if has_cost and fmean(figures.candidate) <= tolerated(history, what, fmean(values)):
-                self.explained[figures.caller, what] = f"{figures}; {_span(values)} in a control. {control.reason}"
-                return True
-        return False
-
-    def certain_differences(self) -> list[str]:
-        """Return what needs no repetition, of the latest run."""
-        old, new = self.released[-1], self.candidate[-1]
-        if old.crash or new.crash:
-            return [f"the {'candidate' if new.crash else 'release'} crashes:\n{new.crash or old.crash}"]
-        found = []
-        for job in self.history.jobs:
-            before, now = old.records[job.number], new.records[job.number]
-            if now.value not in {None, before.value} and (before.value is not None or not job.is_valid):
-                found.append(f"job {job.number} has another value: {before.value or before.error} -> {now.value}")
-            if not self.history.is_idempotent and len(now.places) > max(len(before.places), 1):
-                found.append(f"job {job.number} is not idempotent, and runs {len(now.places)} times")
-            if now.error == "no response" != before.error:
-                found.append(f"job {job.number} gets no response")
-        return found[:3]
+    def __str__(self) -> str:
+        """Return the figures of the release and of the candidate."""
+        figures = zip(Figures._fields, self.before, self.after, strict=True)
+        return ", ".join(f"{name} {before:.4g} -> {after:.4g}" for name, before, after in figures)
 
 
-def _releases_from(commit: str | None) -> tuple[str, ...]:
-    index = next((index for index, each in enumerate(RELEASES) if commit and commit.startswith(each)), len(RELEASES))
-    return RELEASES[index:]
-
-
-def changes_since(commit: str | None) -> list[Change]:
-    """Return the intended changes that a commit does not have; none unless it is a release."""
-    return [change for change in CHANGES if change.after in _releases_from(commit)]
-
-
-def compare(history: History, release: Version, candidate: Version) -> Comparison:
+def compare(history: History, release: Version, candidate: Version, runs: int = 1) -> Comparison:
+    """Play a history on both versions concurrently, so that real processes meet the same load."""
     engine = os.environ.get("RPCNET_ENGINE") or ("native" if release.is_native and candidate.is_native else "aioquic")
-    comparison = Comparison(history, [change for change in changes_since(release.commit) if change.applies(history)])
-    first, most = (REAL_RUNS, REAL_RUNS) if history.kind == "processes" else (FIRST_RUNS, MOST_RUNS)
-    for run in range(most):
-        with ThreadPoolExecutor(1) as thread:
-            released = thread.submit(release.play, history, run, engine)
-            comparison.candidate.append(candidate.play(history, run, engine))
-            comparison.released.append(released.result())
-        comparison.differences = comparison.certain_differences()
-        if comparison.differences:
-            break
-        suspicions, comparison.explained = comparison.suspicions(), {}
-        if run + 1 >= first:
-            suspicions = [each for each in suspicions if each.evidence >= TREND]
-            suspicions = [each for each in suspicions if not comparison.is_explained(each, release, engine)]
-            proved = [each for each in suspicions if comparison.is_always_worse(each) or each.evidence >= PROOF]
-            comparison.differences = [str(each) for each in proved]
-        if comparison.differences or not suspicions:
-            break
-    return comparison
+
+    def play(version: Version) -> list[Outcome]:
+        return [version.play(history, run, engine) for run in range(runs)]
+
+    with ThreadPoolExecutor(1) as thread:
+        released = thread.submit(play, release)
+        return Comparison(history, candidate=play(candidate), released=released.result())
+
+
+def check_guarantees(comparison: Comparison) -> list[str]:
+    """Return the first violations of the first check."""
+    pairs = zip(comparison.released, comparison.candidate, strict=True)
+    return [text for pair in pairs for text in _violations(comparison.history, *pair)][:3]
+
+
+def _violations(history: History, released: Outcome, candidate: Outcome) -> Iterator[str]:
+    if released.crash or candidate.crash:
+        yield f"the {'candidate' if candidate.crash else 'release'} crashes:\n{candidate.crash or released.crash}"
+        return
+    attempts = (history.max_attempts or DEFAULT_ATTEMPTS) if history.is_idempotent else 1
+    for caller in history.callers:
+        for job in caller.jobs:
+            before, record = released.records[job.number], candidate.records[job.number]
+            if history.kind == "gateway":  # nothing is random there
+                values, most_runs = {before.value}, max(len(before.places), 1)
+            else:
+                values, most_runs = {None, right_value(caller, job)}, attempts
+            if record.value not in values:
+                yield f"job {job.number} has a wrong value: {record.value or record.error}"
+            if len(record.places) > most_runs:
+                yield f"job {job.number} runs {len(record.places)} times"
+            if record.error == "no response":
+                yield f"job {job.number} gets no response"
+
+
+def check_farm(comparison: Comparison) -> list[str]:
+    """Return the violations of the first check, or else of the second."""
+    if violations := check_guarantees(comparison):
+        return violations
+    before, losses = comparison.before, [Figures.of(comparison.history, [each]).lost for each in comparison.released]
+    spread = max(max(losses) - min(losses), LEAST_SPREAD)
+    limits = Figures(before.lost + spread, FARM_LIMIT * before.seconds, FARM_LIMIT * before.runs)
+    figures = zip(Figures._fields, comparison.after, limits, strict=True)
+    return [f"{name}: {value:.4g} is more than {limit:.4g}" for name, value, limit in figures if value > limit]
+
+
+class Totals(NamedTuple):
+    """The figures of the third check."""
+
+    lost_before: float
+    lost_after: float
+    slowdown: float
+
+    @classmethod
+    def of(cls, comparisons: Sequence[Comparison]) -> Totals:
+        return cls(
+            sum(each.before.lost for each in comparisons),
+            sum(each.after.lost for each in comparisons),
+            geometric_mean([each.slowdown for each in comparisons if each.history.kind != "gateway"] or [1]),
+        )
+
+    @property
+    def are_acceptable(self) -> bool:
+        return self.lost_after <= TOTAL_LIMIT * self.lost_before and self.slowdown <= TOTAL_LIMIT

@@ -12,13 +12,13 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import attrs
 
 from campaign.compare.callers import Record
-from campaign.compare.histories import History, draw
+from campaign.compare.histories import History
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
@@ -48,16 +48,13 @@ class Version:
     process: subprocess.Popen[str]
     cache: Path
     is_native: bool
-    has_slow_links: bool
-    """Whether its simulator can limit the bandwidth."""
     first_run: int = 0
     """Added to the number of each run, for other simulation seeds."""
 
     def play(self, history: History, run: int, engine: str) -> Outcome:
-        # A difference between real processes is confirmed side by side, under the same load.
-        is_cached = self.commit is not None and not (history.kind == "processes" and run)
-        variant = "" if history == draw(history.seed) else "-" + hashlib.sha256(repr(history).encode()).hexdigest()[:12]
-        file = self.cache / f"{self.commit}-{engine}" / f"{history.seed}{variant}-{self.first_run + run}.json"
+        is_cached = self.commit is not None and history.kind != "processes"  # whose times depend on the machine's load
+        name = hashlib.sha256(repr(history).encode()).hexdigest()[:16]
+        file = self.cache / f"{self.commit}-{engine}" / f"{name}-{self.first_run + run}.json"
         if is_cached and file.exists():
             return _parse(file.read_text())
         assert self.process.stdin is not None
@@ -93,7 +90,7 @@ def _unpacked(name: str, cache: Path) -> tuple[str, Path]:
         for engine in (ROOT / "rpcnet/_net/quic").glob("_native*"):
             if engine.suffix in {".so", ".pyd"}:
                 shutil.copy(engine, fresh / "rpcnet/_net/quic")
-        if not (cache / commit).exists():  # an earlier copy has its bytecode
+        with suppress(OSError):  # an earlier copy has its bytecode, and another process may be using it
             fresh.rename(cache / commit)
     return commit, cache / commit
 

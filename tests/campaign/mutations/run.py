@@ -45,6 +45,7 @@ def hunt(mutation: Mutation) -> Outcome:
     with tempfile.TemporaryDirectory(prefix="rpcnet-mutation-") as folder:
         root = Path(folder)
         shutil.copy(_ROOT / "pyproject.toml", root)
+        (root / ".git").symlink_to(_ROOT / ".git")  # the farms unpack a release
         for name in _COPIED:
             shutil.copytree(_ROOT / name, root / name)
         try:
