@@ -1,14 +1,18 @@
 """Decides which columns stay in the memory of the message in which they arrived.
 
 That saves a copy, but a column that the program keeps then keeps the whole message. So a column only stays if it is a
-large part of it.
+large part of it. The mapped memory of a repeated argument always stays, because worker processes share it.
 """
 
 from __future__ import annotations
 
+import mmap
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
+
+from rpcnet._util.mappings import file_of, side_by_side
 
 _MOST_KEPT = 8
 """A column keeps at most this many times its own size."""
@@ -27,13 +31,15 @@ def detached(array: Any) -> Any:
 
 
 def memory_bytes(buffer: Any) -> int:
-    """Return the size of the memory that an array or a memoryview keeps."""
+    """Return the size of the unshared memory that an array or a memoryview keeps."""
     owner = _owner(buffer)
+    if isinstance(owner, mmap.mmap):
+        return 0
     return int(owner.nbytes if isinstance(owner, np.ndarray) else memoryview(owner).nbytes)
 
 
 def stacked(arrays: list[Any]) -> Any:
-    """Return arrays of one length and dtype as the rows of one. It is a view if they are evenly spaced in a message."""
+    """Return new arrays of one length and dtype as the rows of one; without a copy if evenly spaced, or mapped."""
     first = arrays[0]
     if len(arrays) == 1:
         return detached(first)[None]
@@ -44,9 +50,23 @@ def stacked(arrays: list[Any]) -> Any:
         starts = [_address(one) - base for one in arrays]
         step = starts[1] - starts[0]
         if step >= first.nbytes > 0 and starts == list(range(starts[0], starts[-1] + 1, step)):
-            shape, strides = (len(arrays), len(first)), (step, first.itemsize)
-            return detached(np.ndarray(shape, first.dtype, memory, starts[0], strides))
+            return detached(_rows(arrays, memory, starts[0], step))
+    files = [file_of(_owner(one), one.nbytes) for one in arrays]
+    if any(files):
+        with suppress(OSError, ImportError):
+            mapping = side_by_side(files, first.nbytes)
+            rows = _rows(arrays, np.frombuffer(mapping, np.uint8), 0, len(mapping) // len(arrays))
+            for row, array, file in zip(rows, arrays, files, strict=True):
+                if file is None:
+                    row[:] = array
+            return rows
     return np.array(arrays, first.dtype)
+
+
+def _rows(arrays: list[Any], memory: Any, start: int, step: int) -> Any:
+    """Return a view of some memory with a row for each array."""
+    first = arrays[0]
+    return np.ndarray((len(arrays), len(first)), first.dtype, memory, start, (step, first.itemsize))
 
 
 def _address(array: Any) -> int:

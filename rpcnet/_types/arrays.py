@@ -322,8 +322,8 @@ def _from_memory(numpy: Any, typed: TypedArray) -> Any:
     found = numpy.frombuffer(typed.data, dtype) if len(typed.data) else numpy.empty(0, dtype)
     if not found.flags.writeable or not found.flags.aligned:
         found = found.copy()
-    if typed.element == "bool":  # a peer may send other numbers than 0 and 1
-        numpy.not_equal(found.view(numpy.uint8), 0, out=found)
+    if typed.element == "bool" and found.view(numpy.uint8).max(initial=0) > 1:  # a peer may send any number
+        found = found.view(numpy.uint8) != 0  # not in place: a frame may map the bytes of the message again
     if name == "str" and found.view(f"{order}u4").max(initial=0) > sys.maxunicode:
         raise ValueError("its text is not Unicode")
     return found
