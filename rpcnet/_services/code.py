@@ -2,8 +2,9 @@
 
 The rules of this file:
 
-* The application's own modules are those outside of the standard library, ``site-packages`` and rpcnet. An installed
-  package also counts if it has the class of a service.
+* The application's own modules are those that are not installed, and not part of the standard library or rpcnet. An
+  installed package also counts if it has the class of a service.
+* A file is installed if it is in ``site-packages``, also through a link, or if a ``RECORD`` on the path lists it.
 * Machines must agree about equal code. So a file is named by its module and not by its path, and line endings do not
   count. Neither does the block below ``if __name__ == "__main__":``, which a caller edits and workers do not run.
 * A file is read once for each import, because a later edit does not change what the process runs.
@@ -20,6 +21,7 @@ import re
 import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -34,6 +36,7 @@ _BEGAN_AT = time.time_ns()
 _MAIN = ("__main__", "__mp_main__")
 _FOREIGN = frozenset({"rpcnet", "sitecustomize", "usercustomize"})
 _INSTALLED = re.compile(r"[/\\](site|dist)-packages([/\\]|$)")
+_RECORDED_MODULE = re.compile(r"^([^,\n]+\.py),", re.MULTILINE)
 _STANDARD_LIBRARY = f"{Path(re.__file__).parents[1]}{os.sep}"
 _MAIN_BLOCK = re.compile(rb"""^if __name__ == ["']__main__["']:.*\n(?:[ \t#].*\n|\n)*""", re.MULTILINE)
 _MAY_BE_SECRET = re.compile(
@@ -119,7 +122,7 @@ def imported_class(place: str) -> type | None:
 def stamps() -> Stamps:
     """Return what :func:`has_changed` needs, for the files that :func:`code_of` has read and the places around them."""
     places = [each for each in map(str, sys.path) if _INSTALLED.search(each)]  # pip changes their times
-    found = {os.fsencode(path): _stamp(path) for path in places}
+    found = {os.fsencode(path): _stamp(path) for path in (*places, *map(str, _records()))}
     if link := os.environ.get("PWD"):  # it may lead to the next release; its time only shows that jobs write files
         found[os.fsencode(link)] = _stamp(link)[:1]
     return found | {os.fsencode(source_of(each.path)): each.stamp or (-1,) for each in _sources.values()}
@@ -140,16 +143,40 @@ def _stamp(path: str | bytes) -> tuple[int, ...]:
 
 def _own_modules(packages: set[str]) -> list[str]:
     """Return the names of the application's modules. Those in the packages of its services come first."""
+    recorded = _recorded_files()
+
+    def is_library(package: str, path: str) -> bool:
+        if package in _FOREIGN or path.startswith(_STANDARD_LIBRARY) or _INSTALLED.search(path):
+            return True
+        return os.path.normpath(path) in recorded or _INSTALLED.search(os.path.realpath(path)) is not None
 
     def names() -> Iterator[tuple[bool, str]]:
         for name in list(sys.modules):
             if isinstance(path := _variables(name).get("__file__"), str):
                 package = _imported_as(name).partition(".")[0]
-                is_library = _INSTALLED.search(path) or path.startswith(_STANDARD_LIBRARY) or package in _FOREIGN
-                if (is_served := name.partition(".")[0] in packages) or not is_library:
+                if (is_served := name.partition(".")[0] in packages) or not is_library(package, path):
                     yield not is_served, name
 
     return [name for _, name in sorted(names())[:MAX_FILES]]
+
+
+def _records() -> list[Path]:
+    """Return the lists of the files that were installed outside of ``site-packages``, as by ``pip --target``."""
+    found: list[Path] = []
+    for entry in map(str, sys.path):
+        if not _INSTALLED.search(entry):
+            with suppress(OSError, ValueError):
+                found += Path(entry).absolute().glob("*.dist-info/RECORD")
+    return found
+
+
+def _recorded_files() -> set[str]:
+    found: set[str] = set()
+    for record in _records():
+        with suppress(OSError):
+            root, files = record.parents[1], _RECORDED_MODULE.findall(record.read_text("utf-8", "replace"))
+            found.update(os.path.normpath(f"{root}/{file}") for file in files)
+    return found
 
 
 def _variables(module: str) -> Mapping[str, Any]:

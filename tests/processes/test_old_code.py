@@ -195,6 +195,20 @@ def test_an_installed_package_counts_if_it_has_the_service(load, tmp_path):
     assert ("shop_prices.py" in files, "shop_rates.py" in files) == (True, False)
 
 
+@pytest.mark.parametrize("listed", ["shop_rates.py", "other.py"])
+def test_a_library_that_pip_has_put_beside_the_application_does_not_count(listed, load, tmp_path):
+    (record := tmp_path / "rates-1.dist-info/RECORD").parent.mkdir()
+    record.write_bytes(b"\xff,,\r\n%s,sha256=x,9\r\nshop_prices.py,,\r\n" % listed.encode())
+    files = code.code_of([load(write(tmp_path, 1))()]).files
+    assert ("shop_prices.py" in files, "shop_rates.py" in files) == (True, listed == "other.py")
+    assert os.fsencode(record) in code.stamps()
+
+
+def test_a_link_to_an_installed_library_does_not_count(load, tmp_path):
+    (tmp_path / "vendor").symlink_to(write(tmp_path / "site-packages", 1))
+    assert "shop_rates.py" not in code.code_of([load(tmp_path / "vendor")()]).files
+
+
 def test_a_file_that_is_saved_while_a_worker_starts_is_a_version_of_its_own(load, tmp_path):
     service = load(write(tmp_path, 1))()
     assert (
