@@ -138,7 +138,7 @@ class WorkerProcessAssembly:
         claims: ClaimHolder,
         homes: Homes,
     ) -> None:
-        self._services, self._socket = services, sock
+        self._services, self._socket, self._homes = services, sock, homes
         self._name = settings["name"]
         self._node_compares_seeds = settings["version"] >= _COMPARES_SEEDS_SINCE
         self._exit_timeout: float = settings["drain_timeout"]
@@ -169,7 +169,9 @@ class WorkerProcessAssembly:
         own_node.set(self._node)
         lifetimes = ServiceLifetimes(self._services, self._table)
         entered = lifetimes.entered(self._on_crash, lambda: self._exit_timeout, trio.sleep_forever)
+        self._homes.widen_main_stack()
         async with self._open_client() as client, entered:
+            self._homes.widen_main_stack()  # `__enter__` may have needed the size, or may have chosen it
             offer_own_log(self._socket)
             if self._node_compares_seeds:
                 self._socket.tell(Message.RANDOM_STATES, random_states(self._services))

@@ -6,6 +6,7 @@ The rules of this file:
 * It has what a child of ``multiprocessing``'s ``spawn`` gets. A script can also pass its warning filters.
 * The start method and the filters are set after the application's import. The program has usually set them after its
   own imports too, and a script that chooses the start method at its top level could not do so a second time.
+* A service may choose the inherited start method again, since it cannot know that its script has done so.
 * A filter names its category, so that no worker process imports a library only to ignore its warnings.
 """
 
@@ -120,6 +121,8 @@ class Inheritance:
             import multiprocessing  # noqa: PLC0415 - only if the program has imported it
 
             multiprocessing.current_process().authkey = self.authkey
+        if self.start_method is not None:
+            _allow_repetition(self.start_method)
         before = _current_filters()
         yield
         if self.start_method is not None and _chosen_start_method() is None:
@@ -131,6 +134,18 @@ class Inheritance:
             only_here = [each for each in of_imports if each not in self.warning_filters]
             for each in reversed([*only_here, *self.warning_filters]):
                 each.install()
+
+
+def _allow_repetition(inherited: str) -> None:
+    """Let ``set_start_method`` confirm a method. This precedes the imports, which may copy the function."""
+    import multiprocessing  # noqa: PLC0415 - only if the program has imported it
+
+    original = multiprocessing.set_start_method
+
+    def set_start_method(method: str | None, force: bool = False) -> None:  # noqa: FBT001, FBT002 - as the original
+        original(method, force or method == inherited == _chosen_start_method())
+
+    multiprocessing.set_start_method = set_start_method
 
 
 def _chosen_start_method() -> str | None:

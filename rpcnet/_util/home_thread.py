@@ -27,7 +27,8 @@ T = TypeVar("T")
 class HomeThread:
     """The queue of the thread that calls :meth:`serve`. All other methods are for the thread of the event loop."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_main: bool = False) -> None:
+        self.is_main = is_main
         self._queue: SimpleQueue[tuple[Callable[[], object], Callable[[], object]] | None] = SimpleQueue()
         self._submitted = self._finished = 0
         """Each is only written by one thread."""

@@ -162,6 +162,95 @@ def test_a_script_may_choose_the_start_method_at_its_top_level():
     assert run(f"import multiprocessing\nmultiprocessing.set_start_method('spawn')\n{SQUARES}", ONE_CALL) == ("9\n", "")
 
 
+@pytest.mark.slow
+def test_a_service_may_repeat_the_start_method_of_its_script():
+    top = """
+    from contextlib import suppress
+    from multiprocessing import get_start_method, set_start_method
+
+    @rpcnet.service(concurrency=1)
+    class Jobs:
+        def __init__(self):
+            self.inherited = get_start_method(allow_none=True)
+            set_start_method("spawn")
+
+        @rpcnet.rpc
+        def square(self, x: int) -> str:
+            set_start_method("spawn")
+            with suppress(RuntimeError):
+                set_start_method("fork")
+            return f"{self.inherited} {get_start_method()}"
+    """
+    assert run(top, f"set_start_method('spawn')\n{ONE_CALL}") == ("spawn spawn\n", "")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="the stack of the main thread cannot grow")
+def test_the_stack_size_of_threads_applies_to_jobs_in_the_main_thread():
+    top = """
+    import functools, resource, threading
+
+    @functools.cache
+    def depth(n):
+        return n and depth(n - 1) + 1
+
+    @rpcnet.service(concurrency=1)
+    class Jobs:
+        def __init__(self):
+            sys.setrecursionlimit(100_000)
+            threading.stack_size(8 << 20)
+
+        @rpcnet.rpc
+        def square(self, x: int) -> tuple[str, int, int]:
+            depth(8000 if sys.version_info < (3, 12) else 100)  # later versions have a limit of their own
+            limit = resource.getrlimit(resource.RLIMIT_STACK)[0]
+            return threading.current_thread().name, limit >> 20, threading.stack_size() >> 20
+    """
+    limit = "resource.setrlimit(resource.RLIMIT_STACK, (1 << 20, 8 << 20))"
+    assert run(top, f"{limit}\n{ONE_CALL}") == ("('MainThread', 8, 8)\n", "")
+
+
+@pytest.mark.slow
+def test_validators_and_handlers_share_the_database_of_their_module():
+    top = """
+    import dataclasses, sqlite3, time
+    from collections.abc import Iterator
+    from concurrent.futures import ThreadPoolExecutor
+
+    DATABASE = sqlite3.connect(":memory:")
+
+    @dataclasses.dataclass
+    class Order:
+        count: int
+
+        def __post_init__(self):
+            if DATABASE.execute("select ? < 0", [self.count]).fetchone()[0]:
+                raise ValueError("negative")
+
+    @rpcnet.service(concurrency=1)
+    class Shop:
+        @rpcnet.rpc
+        def ship(self, order: Order) -> int:
+            time.sleep(0.002)
+            return DATABASE.execute("select ?", [order.count]).fetchone()[0]
+
+        @rpcnet.rpc(timeout=60)
+        def each(self, orders: list[Order]) -> Iterator[int]:
+            yield from map(self.ship, orders)
+    """
+    main = """
+    with start_workers(Shop, workers=1) as cluster, ThreadPoolExecutor(4) as threads:
+        orders = [Order(count) for count in range(50)]
+        with cluster.stub(Shop).each(orders) as counts:
+            print(sum(counts))
+        for key in (None, "a"):
+            print(sum(threads.map(cluster.stub(Shop, key=key).ship, orders)))
+        orders[0].count = -1
+        print(type(threads.submit(cluster.stub(Shop).ship, orders[0]).exception()).__name__)
+    """
+    assert run(top, main)[0].split() == ["1225", "1225", "1225", "InvalidArgument"]
+
+
 def test_the_default_start_method_stays_open_for_a_handler_to_choose(monkeypatch):
     import multiprocessing  # noqa: PLC0415
 

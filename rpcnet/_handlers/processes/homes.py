@@ -9,6 +9,7 @@ The rules of this file:
 * The event loop keeps the main thread if it runs code of the application, which may need signals too, or an object of
   the start that belongs to its thread. Otherwise the first home is the main thread, and the loop runs in another one.
 * What a factory returns is unknown until the loop runs, so all services that have been declared count.
+* The main thread gets the stack that the application has chosen for threads, because it runs handlers in their place.
 * A thread is a daemon if the one that creates it is. Handlers run in daemons everywhere else, so the main thread
   pretends to be one for them. Otherwise an endless thread of a job would keep the process from exiting.
 """
@@ -16,9 +17,10 @@ The rules of this file:
 from __future__ import annotations
 
 import inspect
+import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, contextmanager
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from contextvars import copy_context
 from typing import TypeVar
 
@@ -48,7 +50,7 @@ class Homes:
             run_loop: runs the event loop.
             on_stuck: gets its outcome, in its thread, if it has abandoned a handler that keeps this one from returning.
         """
-        main = self._main = HomeThread()
+        main = self._main = HomeThread(is_main=True)
         outcomes: list[Outcome[T]] = []
 
         def run() -> None:
@@ -65,6 +67,18 @@ class Homes:
     def in_main_thread(self, function: Callable[[], T]) -> T:
         """Call a function of the application's start."""
         return function() if self._main is None else self._main.call_blocking(_main_thread_as(daemon=False)(function))
+
+    def widen_main_stack(self) -> None:
+        """Apply ``threading.stack_size`` to the main thread if that is a home. Linux lets its stack grow on demand."""
+        if sys.platform == "linux" and self._main is not None:
+            import resource  # noqa: PLC0415 - not on Windows
+
+            threading.stack_size(size := threading.stack_size())  # reading it resets it
+            soft, hard = resource.getrlimit(resource.RLIMIT_STACK)
+            if soft != resource.RLIM_INFINITY and soft < size:
+                allowed = size if hard == resource.RLIM_INFINITY else min(size, hard)
+                with suppress(OSError, ValueError):  # a sandbox may forbid it
+                    resource.setrlimit(resource.RLIMIT_STACK, (allowed, hard))
 
     def home_of(self, service: object) -> HomeThread | None:
         """Return the home of a service object; None if it needs none."""
