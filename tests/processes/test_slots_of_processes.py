@@ -287,9 +287,10 @@ trio.run(main)
 """
 
 
-async def test_large_jobs_pass_between_the_last_release_and_a_worker_process(tmp_path_factory, monkeypatch):
+@pytest.mark.parametrize("commit", ["90f23570", RELEASES[-1]], ids=["without tentative calls", "last"])
+async def test_large_jobs_pass_between_a_release_and_a_worker_process(commit, tmp_path_factory, monkeypatch):
     monkeypatch.setenv("RPCNET_SECRET", "a secret for one test only, long enough")
-    unpack_release(RELEASES[-1], release := tmp_path_factory.mktemp("release"))
+    unpack_release(commit, release := tmp_path_factory.mktemp("release"))
     letters, env = [os.urandom(200_000) for _ in range(12)], {**os.environ, "RPCNET_ENGINE": "aioquic"}
     async with (
         serving(rpcnet.ProcessPool(f"{__name__}:Letters", workers=1)) as (node, _),
