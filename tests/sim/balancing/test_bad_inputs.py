@@ -9,6 +9,7 @@ import trio
 
 import rpcnet
 from campaign.farms import SELDOM_PROBES
+from rpcnet._clients.job_places import JobPlaces
 from rpcnet.testing import run
 
 
@@ -242,18 +243,22 @@ def test_retries_in_a_cooldown_run_on_the_node_that_replaces_all_others():
     run(scenario, limit=10_000, allow_errors=(OSError,))
 
 
-def test_a_backoff_ends_with_its_client():
+def test_a_backoff_ends_with_its_client(monkeypatch):
+    async def without_jitter(places, request, _, back_off=JobPlaces.back_off):
+        await back_off(places, request, 60)
+
     async def call(stub):
         with pytest.raises(rpcnet.Unavailable, match="has stopped"):
             await stub.fit((0, 0, False))
 
     async def scenario(cluster):
-        policy = rpcnet.RetryPolicy(initial_backoff=60, max_backoff=60)
-        async with trio.open_nursery() as nursery, site.stub(cluster, retry=policy) as stub:
+        async with trio.open_nursery() as nursery, site.stub(cluster) as stub:
             nursery.start_soon(call, stub)
-            await trio.sleep(1)
+            while "backoff" not in site.client.statistics().waiting_reasons:  # noqa: ASYNC110 - there is no event
+                await trio.sleep(0.001)
         assert trio.current_time() - site.began < 2
 
+    monkeypatch.setattr(JobPlaces, "back_off", without_jitter)
     site = Site(1, 1)
     run(scenario, limit=10_000, allow_errors=(OSError,))
 
