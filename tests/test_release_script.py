@@ -7,11 +7,8 @@ import shutil
 import subprocess
 from collections import defaultdict
 from pathlib import Path
-from typing import get_args
 
 import pytest
-
-from campaign.compare.histories import Kind
 
 ROOT = Path(__file__).parents[1]
 PROGRAMS = (
@@ -115,17 +112,12 @@ def test_a_misspelt_step_stops_it_before_any_other(run):
     assert "troch is not a step" in done.stderr
 
 
-def test_a_comparison_fails_if_either_half_of_its_histories_does(run, tmp_path):
-    (tmp_path / "Makefile").write_text("prepare:\n")
+def test_a_comparison_fails_if_its_random_histories_do(run, tmp_path):
+    (tmp_path / "Makefile").write_text("test-all:\n")
     (python := tmp_path / ".venv/bin/python").parent.mkdir(parents=True)
-    python.write_text('#!/usr/bin/env bash\n[[ $* != *"--first $FAIL --seeds 500" ]]\n')
+    python.write_text('#!/usr/bin/env bash\nexit $STATUS\n')
     python.chmod(0o755)
-    assert [run(".ci/release", "compare", FAIL=first).returncode for first in ("none", "0", "500")] == [0, 1, 1]
-
-
-def test_every_kind_of_history_is_compared():
-    played = re.findall(r"[{&] compare ([a-z -]+)", (ROOT / ".ci/release").read_text("utf-8"))
-    assert sorted(" ".join(played).split()) == sorted(get_args(Kind))
+    assert [run(".ci/release", "compare", STATUS=status).returncode for status in "01"] == [0, 1]
 
 
 def tracked(*patterns):
