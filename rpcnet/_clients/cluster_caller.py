@@ -48,14 +48,14 @@ from rpcnet._tasks.channels.subscriptions import Listeners
 from rpcnet._util.checks import policy_or_none
 from rpcnet._util.context import served_call
 from rpcnet._util.middleware import Middleware
-from rpcnet.errors import ConfigError, Internal, NoWorkers, ResourceExhausted, StatusError, Unavailable
+from rpcnet.errors import ConfigError, NoWorkers, ResourceExhausted, StatusError, Unavailable
 from rpcnet.events import NodeInfo
 
 from .attempt import Attempt
 from .contracts import Incompatible, no_compatible_workers
 from .demand import UnseenDemand
 from .hedging import HedgingCaller
-from .job_places import RetryWait, place_of
+from .job_places import place_of
 from .middleware import ClientCall
 from .targets import Request, Target
 from .waiting import WaitingCalls
@@ -469,21 +469,15 @@ class ClusterCaller(HedgingCaller):
             await trio.sleep(seconds)
             return
         places = self.watch.places_of(request.target)
-        with RetryWait(places, self._endpoint, peer, error.message, None):
+        with places.between_attempts(self._endpoint, peer, error.message):
             await places.back_off(request, seconds)
 
     async def _retry_in_turn(self, request: Request, error: StatusError, peer: NodeInfo) -> Attempt[NodeInfo] | None:
         target = request.target
         if not self.is_job(target):
             return None
-        may_give_up = isinstance(error, Internal) and not is_insistent(self._retry)
-        pool_slots = partial(self._slots_of_only_worker, target, peer) if may_give_up else None
-        with RetryWait(self.watch.places_of(target), self._endpoint, peer, error.message, pool_slots):
+        with self.watch.places_of(target).between_attempts(self._endpoint, peer, error.message):
             return await self._start_in_turn(request, None)
-
-    def _slots_of_only_worker(self, target: Target, node: NodeInfo) -> int | None:
-        is_alone = [each.id for each in self.workers_of(target)] == [node.id]
-        return self._places_on(target, node) if is_alone else None
 
     async def _start_in_turn(self, request: Request, preferred: NodeInfo | None) -> Attempt[NodeInfo] | None:
         target, waiting = request.target, self.waiting

@@ -5,15 +5,16 @@ The rules of this file:
 * A node that pauses is in the table of ejections, like any other that is avoided. Its trials are granted here.
 * A place is one process of a node, so a node that restarts begins without failures.
 * A job that would miss its deadline ends the pauses. A cooldown only holds while all retries have plenty of time.
-* If a retry waits, its error is logged. If only unusually long jobs in its own pool keep it waiting, it is given up.
+* If a retry waits, its error is logged.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from functools import partial
 from math import inf
-from types import TracebackType
 
 import trio
 
@@ -24,15 +25,15 @@ from rpcnet._core.scheduling.backlog import REVIEW_INTERVAL
 from rpcnet._core.scheduling.messages import PATIENT_AFTER
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.expiries import withdraw
-from rpcnet.errors import ResourceExhausted
 from rpcnet.events import NodeInfo
 
 from .attempt import Attempt
 from .targets import Place, Request
 
 log = logging.getLogger("rpcnet.client")
-_LOG_INTERVAL, _CHECK_INTERVAL = 45.0, 1.0
+_LOG_INTERVAL, _LOG_AFTER = 45.0, 1.0
 _RESERVE_IN_JOBS = 1.5
+"""The time that a job keeps before its deadline. More suits jobs that vary, and sends more to doubtful nodes."""
 
 
 def place_of(node: NodeInfo) -> Place:
@@ -100,7 +101,7 @@ class JobPlaces:
         if before is not None:
             has_earlier_job = any(each.begun < cooldown.failing_since for each in self._running)
             if now >= before or not has_earlier_job or any(map(self.judge.works, places)):
-                cooldown.end(min(now, before))
+                cooldown.end()
         elif (since := self.judge.all_fail_since(places)) is not None:
             cooldown.consider(since, self.retrying + self.count_retries(), self.judge.job_seconds or 0.0, now)
         self._ejections.has_changed |= cooldown.until != before  # which makes the queues look at their workers again
@@ -174,75 +175,29 @@ class JobPlaces:
         """Return the nodes that pause, or keep failing jobs which succeed elsewhere."""
         return [node for place, (node, _) in self._failing.items() if self.judge.is_broken(place)]
 
-    def is_stuck_in_pool(self, node: NodeInfo, slots: int, since: float, now: float) -> bool:
-        """Return whether a retry has waited too long for the only node, whose slots all have long jobs.
-
-        The process in which it has failed has one of those, so that process is not broken.
-        """
-        patience = self.judge.patience_in_pool([place_of(node)], now)
-        if now < since + patience:
-            return False
-        lasting = [each for each in self._running if each.begun < now - patience / 2 and not _is_retry(each)]
-        return len(lasting) >= slots
-
     def cannot_wait(self, waited: float, time_left: float) -> bool:
         """Return whether a job must start now to meet its deadline."""
         usual = self.judge.job_seconds
         return time_left < (waited if usual is None else _RESERVE_IN_JOBS * usual + 2 * REVIEW_INTERVAL)
 
-    def report_wait(self, node: NodeInfo, error: str, now: float) -> None:
+    @contextmanager
+    def between_attempts(self, endpoint: Endpoint, node: NodeInfo, error: str) -> Iterator[None]:
+        """Count a job that has failed on a node as retrying, and log its error if the block lasts."""
+        report_at = trio.current_time() + _LOG_AFTER
+        timer = endpoint.expiries.add(report_at, partial(self._report_wait, node, error, report_at))
+        self.retrying += 1
+        try:
+            yield
+        finally:
+            self.retrying -= 1
+            withdraw(timer)
+
+    def _report_wait(self, node: NodeInfo, error: str, now: float) -> None:
         """Log the error of a job whose retry waits, because its caller only gets that much later."""
         if now >= self._report_at:
             self._report_at = now + _LOG_INTERVAL
             text = "a job of %s has failed on %s, and waits for its next attempt: %s"
             log.warning(text, self._method, node.name, error, extra={"peer": node.name, "method": self._method})
-
-
-class RetryWait:
-    """The block in which a failed job waits for its next attempt. A timer logs its error, and may end the wait.
-
-    Args:
-        places: those of its method.
-        endpoint: has the timers.
-        node: where the job has failed.
-        error: its message.
-        pool_slots: returns the slots of that node if there is no other; None if the retry is never given up.
-
-    Raises:
-        ResourceExhausted: the retry is given up.
-    """
-
-    def __init__(
-        self,
-        places: JobPlaces,
-        endpoint: Endpoint,
-        node: NodeInfo,
-        error: str,
-        pool_slots: Callable[[], int | None] | None,
-    ) -> None:
-        self._places, self._node, self._error, self._pool_slots = places, node, error, pool_slots
-        self._add_timer, self._now = endpoint.expiries.add, endpoint.pump.clock.current_time
-        self._scope, self._since = trio.CancelScope(), self._now()
-
-    def __enter__(self) -> None:
-        self._scope.__enter__()
-        self._places.retrying += 1
-        self._timer = self._add_timer(self._since + _CHECK_INTERVAL, self._check)
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        withdraw(self._timer)
-        self._places.retrying -= 1
-        self._scope.__exit__(kind, error, at)
-        if self._scope.cancelled_caught:
-            raise ResourceExhausted("all worker processes have unusually long jobs", never_ran=True) from None
-
-    def _check(self) -> None:
-        now = self._now()
-        self._places.report_wait(self._node, self._error, now)
-        if self._pool_slots is not None and (slots := self._pool_slots()) is not None:
-            self._timer = self._add_timer(now + _CHECK_INTERVAL, self._check)
-            if self._places.is_stuck_in_pool(self._node, slots, self._since, now):
-                self._scope.cancel()
 
 
 def _is_retry(attempt: Attempt[NodeInfo]) -> bool:

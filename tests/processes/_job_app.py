@@ -63,6 +63,8 @@ class Lab:
 
     @rpcnet.rpc(idempotent=True)
     def predict(self, item: int) -> int:
+        if item > 1000:
+            return self.hold(str(item))
         if self.is_broken:
             raise RuntimeError("no device")
         time.sleep(0.03)

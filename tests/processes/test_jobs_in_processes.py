@@ -165,16 +165,25 @@ async def test_a_caller_with_only_bad_requests_pauses_no_process_for_another():
 
 
 @pytest.mark.parametrize("is_full", [False, True])
-async def test_the_error_of_a_job_does_not_wait_for_unusually_long_jobs(is_full):
+async def test_a_retry_outlasts_long_jobs_after_a_quick_one(is_full):
+    async def predict():
+        results.append(await stub.predict(0))
+
+    results = []
     async with lab(2) as (node, _), trio.open_nursery() as nursery:
-        stub = rpcnet.ClusterClient(node, retry=rpcnet.RetryPolicy(initial_backoff=1 if is_full else 0)).stub(Lab)
-        await stub.check(0)
-        nursery.start_soon(stub.check, 1001)
+        stub = node.stub(Lab)
+        await stub.predict(0)
+        nursery.start_soon(stub.predict, 1001)
         await sign("1001")
-        async with rpcnet.scatter(stub.check, [-1, 1002][: 1 + is_full], return_errors=True) as results:
-            with trio.fail_after(PATIENCE):
-                assert isinstance(await anext(results), rpcnet.Internal)
-            (folder() / "go").touch()
+        broken = await stub.lose_device()
+        nursery.start_soon(predict)
+        if is_full:
+            await trio.lowlevel.checkpoint()
+            nursery.start_soon(stub.predict, 1002)
+        await trio.sleep(5)  # far longer than the jobs have taken so far; nothing must happen
+        (folder() / "go").touch()
+    assert len(results) == 1
+    assert broken not in results
 
 
 async def test_a_stream_that_has_failed_does_not_wait_for_the_end_of_another():

@@ -10,8 +10,8 @@ The rules of this file:
 * It only holds retries. New jobs go on, and the first result of one ends it. That a job lasts proves nothing,
   because it may be waiting inside a pool.
 * It also ends with the jobs that were running before, because until then the batch could not have ended anyway.
-* It delays the errors of bad inputs, so it is short, happens once for the same failures, and is followed by a gap
-  nine times as long. A ``RetryPolicy`` with more attempts is the remedy for longer outages.
+* It delays the errors of bad inputs, so it is short, and happens once for the same failures. A ``RetryPolicy`` with
+  more attempts is the remedy for longer outages.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from __future__ import annotations
 from math import inf
 
 _MIN_RETRIES = 4
+"""With fewer, a single caller with bad requests would wait. With more, an outage loses more jobs before it."""
 _MAX_JOBS, _MAX_SECONDS = 3, 5.0
-_MAX_SHARE = 0.1
+"""A longer one outlasts more outages, and delays the errors of bad inputs."""
 
 
 class Cooldown:
@@ -31,14 +32,14 @@ class Cooldown:
         """When it ends at the latest; None if retries do not wait."""
         self.failing_since: float = -inf
         """When the failures began that have caused the latest one."""
-        self._begun = self._allowed_at = -inf
+        self._begun = -inf
 
     def consider(self, failing_since: float, retries: int, job_seconds: float, now: float) -> None:
         """Begin it if the rules allow that, given how many jobs are being retried, and their usual length."""
-        if failing_since > self._begun and retries >= _MIN_RETRIES and now >= self._allowed_at:
+        if failing_since > self._begun and retries >= _MIN_RETRIES:
             self.failing_since, self._begun = failing_since, now
             self.until = now + min(_MAX_JOBS * job_seconds, _MAX_SECONDS)
 
-    def end(self, at: float) -> None:
+    def end(self) -> None:
         """Let retries go on."""
-        self.until, self._allowed_at = None, self._begun + (at - self._begun) / _MAX_SHARE
+        self.until = None

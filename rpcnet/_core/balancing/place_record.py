@@ -32,8 +32,6 @@ class FailureRun:
     """The fewest seconds that one of them has taken."""
     pause: float = 0.0
     resumes_at: float = -inf
-    excused: int = 0
-    """Its length when another place has last recovered from a similar run."""
     lacks_proof: bool = False
     """Whether its jobs are repeated, and none has succeeded elsewhere since the latest bad input."""
 
@@ -76,9 +74,7 @@ class PlaceRecord:
         return self.blamed_at > self.run.since
 
     def deserves_trial(self, now: float) -> bool:
-        """Return whether it may have recovered like another, or may only have had bad inputs and its pause is over."""
-        if self.run.excused == self.run.length > 0:
-            return True
+        """Return whether it may only have had bad inputs and its pause is over."""
         may_work = self.worked > -inf or self.run.length <= FEW_FAILURES
         return may_work and now >= self.run.resumes_at and not (self.hangs or self.is_proven_broken)
 

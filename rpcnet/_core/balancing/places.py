@@ -11,8 +11,7 @@ The rules of this file:
   twice as long as failures take counts as a success.
 * A place that fails jobs in a row pauses before each new job, while another one does better. The pause doubles.
 * Blame needs proof. If the failed jobs are repeated, the place only pauses once one of them has succeeded elsewhere.
-* When a place recovers, its failures had another cause. So the others get a trial at once: a new job or, if they
-  have not failed far more often, a retry.
+* When a place recovers, its failures had another cause. So the others get a trial at once.
 * The place that does best may break too. While it keeps failing, those that have failed less get extra trials.
 * A retry waits for a sound place that it has not tried. If there is none, it takes the one that has worked last.
 * After the time of a job, it takes more places. With an attempt to spare, it tries an idle or a repaired one.
@@ -36,7 +35,7 @@ from rpcnet._core.calls.durations import Durations
 from rpcnet._util.bounded_dict import BoundedDict
 
 from .ejections import MAX_PAUSE
-from .place_record import BAD_INPUTS_FOR_TRUST, FEW_FAILURES, PROOF_LIFETIME, FailureRun, PlaceRecord, safest
+from .place_record import BAD_INPUTS_FOR_TRUST, FEW_FAILURES, FailureRun, PlaceRecord, safest
 
 K = TypeVar("K", bound=Hashable)
 _JITTER = 0.05
@@ -45,7 +44,6 @@ _PAUSE_PER_JOB = 0.2
 """The first pause is at least this share of a job, or of a second. That costs little, and saves several trials."""
 _FORGET_AFTER = 3 * MAX_PAUSE
 _PATIENCE_IN_JOBS, _MIN_PATIENCE, _UNKNOWN_PATIENCE, _HUNG_PATIENCE = 10, 60.0, 600.0, 2.0
-_POOL_PATIENCE_IN_JOBS, _MIN_POOL_PATIENCE = 3, 3.0
 _NEGLIGIBLE_SHARE = 1 / 6
 _STEADY_WEIGHT = 10
 """No later job moves the average by more than a tenth of its difference, so that pauses and patience are steady."""
@@ -70,7 +68,7 @@ class Places(Generic[K]):
     def __init__(self, *, share_one_machine: bool = False) -> None:
         self._share_one_machine = share_one_machine
         self._places: BoundedDict[K, PlaceRecord] = BoundedDict(_MAX_PLACES)
-        self._fails_after, self._helped_at = 0.0, -inf
+        self._fails_after = 0.0
         self.failing: dict[K, PlaceRecord] = {}
         """The places that have failed recently. Without any, no review is needed."""
         self.paused: dict[K, int] = {}
@@ -96,7 +94,6 @@ class Places(Generic[K]):
         place.succeeded, place.ended_at = max(place.succeeded, begun), now
         self._durations.record(now - begun, now)
         for failure in earlier:
-            self._helped_at = now
             if failure.place != key:
                 other = self._place(failure.place)
                 other.blamed_at = now
@@ -208,8 +205,6 @@ class Places(Generic[K]):
         """Try the other places, because one has recovered from so many failures. Processes may fail as often."""
         for run in [place.run for place in self.failing.values() if not place.run.hangs]:
             run.resumes_at = min(run.resumes_at, now)
-            if length > FEW_FAILURES and run.length <= 2 * length:
-                run.excused = run.length
             if self._share_one_machine and run.length <= length:
                 run.allowed, run.pause = length, 0.0
 
@@ -279,7 +274,7 @@ class Places(Generic[K]):
             for key, each in untried.items()
             if now < max(each.ended_at, waits_since) + self._patience(each) or is_busy(key)
         }
-        if not awaited or (self._share_one_machine and now >= waits_since + self.patience_in_pool(tried, now)):
+        if not awaited:
             return list(places)
         chosen = safest(awaited.values(), [self._place(key) for key in tried])
         if now >= waits_since + max(self.job_seconds or 0.0, self._fails_after):
@@ -352,13 +347,3 @@ class Places(Generic[K]):
         return (
             _UNKNOWN_PATIENCE if self.job_seconds is None else max(_PATIENCE_IN_JOBS * self.job_seconds, _MIN_PATIENCE)
         )
-
-    def patience_in_pool(self, tried: Iterable[K], now: float) -> float:
-        """Return for how long a retry waits behind unusually long jobs, in the pool in which it has failed.
-
-        That has no limit if the usual length is not known, if retries have helped, or if a place keeps failing.
-        """
-        keeps_failing = any(each.run.length > 1 and not each.is_sound for each in map(self._place, tried))
-        if self.job_seconds is None or keeps_failing or now < self._helped_at + PROOF_LIFETIME:
-            return inf
-        return max(_POOL_PATIENCE_IN_JOBS * self.job_seconds, _MIN_POOL_PATIENCE)

@@ -18,9 +18,9 @@ def test_several_retries_wait_for_a_few_jobs_or_seconds(failing_since, retries, 
     assert until(Cooldown(), 10, failing_since, retries, job_seconds) == expected
 
 
-@pytest.mark.parametrize(("now", "failing_since", "expected"), [(1000, 0, None), (19, 18, None), (20, 18, 23)])
-def test_the_next_one_needs_new_failures_and_a_long_gap(now, failing_since, expected):
+@pytest.mark.parametrize(("now", "failing_since", "expected"), [(1000, 0, None), (4, 3, 7)])
+def test_the_next_one_needs_new_failures(now, failing_since, expected):
     cooldown = Cooldown()
     until(cooldown, 0, 0)
-    cooldown.end(2)
+    cooldown.end()
     assert until(cooldown, now, failing_since) == expected

@@ -353,14 +353,10 @@ def test_a_retry_stops_waiting_for_a_place_without_progress(farm):
     assert farm.retry("abc", 13) == "abcd"
 
 
-@pytest.mark.parametrize("why", [None, "unknown length", "keeps failing", "retries help"])
-def test_a_retry_in_a_pool_waits_only_briefly_for_unusually_long_jobs(pool, why):
-    if why == "retries help":
-        pool.fail_one_job("a", -5, then_succeed_on="a")
-    if why != "unknown length":
-        pool.succeed("a", -1)
-    pool.fail("aa" if why == "keeps failing" else "a", 0)
-    assert [pool.retry("a", now, busy="bcd") for now in (2.9, 3)] == ["bcd", "bcd" if why else "abcd"]
+def test_a_retry_in_a_pool_waits_for_an_untried_process_however_long_its_job_takes(pool):
+    pool.succeed("a", -1)
+    pool.fail("a", 0)
+    assert pool.retry("a", 1000, busy="bcd") == "bcd"
 
 
 def run_pool(seed, attempts):
@@ -427,16 +423,6 @@ def fail_first_attempts(farm, name, count, begun, seconds=0.01):
     for _ in range(count):
         farm.fail(name, begun, seconds)
         farm.places.repeats(Failure(name, begun))
-
-
-def test_a_recovery_gives_one_retry_to_each_place_that_has_not_failed_far_more_often(farm):
-    for name, count in zip(ALL, (10, 15, 30, 10), strict=True):
-        fail_first_attempts(farm, name, count, 0)
-    farm.succeed("a", 1)
-    farm.usable(2)
-    assert (farm.retry("d", now=2), farm.retry("cd", now=2)) == ("ab", "a")
-    fail_first_attempts(farm, "b", 1, 2)
-    assert farm.retry("d", now=3) == "a"
 
 
 @pytest.mark.parametrize(("failures", "other_begun", "places"), [(20, 0, "abcd"), (3, 0, "bcd"), (20, 4, "bcd")])
