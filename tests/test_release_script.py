@@ -115,7 +115,7 @@ def test_a_misspelt_step_stops_it_before_any_other(run):
 def test_a_comparison_fails_if_its_random_histories_do(run, tmp_path):
     (tmp_path / "Makefile").write_text("test-all:\n")
     (python := tmp_path / ".venv/bin/python").parent.mkdir(parents=True)
-    python.write_text('#!/usr/bin/env bash\nexit $STATUS\n')
+    python.write_text("#!/usr/bin/env bash\nexit $STATUS\n")
     python.chmod(0o755)
     assert [run(".ci/release", "compare", STATUS=status).returncode for status in "01"] == [0, 1]
 

@@ -1,15 +1,69 @@
-"""What is known about one place that runs jobs. ``places.py`` keeps these records, and has the rules that use them."""
+"""The state of one place that runs jobs, and the evidence behind it.
+
+The rules of this file:
+
+* Only ``TRANSITIONS`` changes a state. A place finds out itself whether it works, and ``places.py`` compares it with
+  the others.
+* A place works unless its latest job has failed. Jobs count in the order of their start, and one that outlasts
+  failures counts as a success while it runs.
+* A place is *proven broken* if a job that has failed there has succeeded elsewhere, since its failures began. A job
+  that fails elsewhere too is a *bad input*.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import enum
 from math import inf
 
 import attrs
 
-PROOF_LIFETIME = 600.0
-BAD_INPUTS_FOR_TRUST, FEW_FAILURES = 3, 4
+FEW_FAILURES = 4
+"""So many in a row may be chance. More would spend attempts on broken places, and fewer would idle unlucky ones."""
+BAD_INPUTS_FOR_TRUST = 3
+"""Fewer would send good jobs back to a flaky place, and more would queue bad inputs for a small one."""
+_PROOF_LIFETIME = 600.0
+"""Seconds for which a proof prevents trust; the same trade."""
 _IDLE_JOBS, _MIN_IDLE = 3, 5.0
+"""The rest before a retry tests a failing place. A shorter one finds a repair sooner, and costs more attempts."""
+
+
+class State(enum.Enum):
+    """Which new jobs a place gets."""
+
+    HEALTHY = enum.auto()
+    """As many as it has slots."""
+    SUSPECT = enum.auto()
+    """The same, because the inputs may be to blame for its failures. But retries avoid it."""
+    PAUSED = enum.auto()
+    """None."""
+    ON_TRIAL = enum.auto()
+    """One at a time."""
+
+
+class Finding(enum.Enum):
+    """What is true of a place now. Each is one of a pair."""
+
+    WORKS = enum.auto()
+    FAILS = enum.auto()
+    TO_BLAME = enum.auto()
+    """It keeps failing while another place does better, and no proof is outstanding."""
+    NOT_TO_BLAME = enum.auto()
+    PAUSE_RUNS = enum.auto()
+    PAUSE_IS_OVER = enum.auto()
+
+
+TRANSITIONS = {
+    (State.HEALTHY, Finding.FAILS): State.SUSPECT,
+    (State.SUSPECT, Finding.WORKS): State.HEALTHY,
+    (State.SUSPECT, Finding.TO_BLAME): State.PAUSED,
+    (State.PAUSED, Finding.WORKS): State.HEALTHY,
+    (State.PAUSED, Finding.NOT_TO_BLAME): State.SUSPECT,
+    (State.PAUSED, Finding.PAUSE_IS_OVER): State.ON_TRIAL,
+    (State.ON_TRIAL, Finding.WORKS): State.HEALTHY,
+    (State.ON_TRIAL, Finding.NOT_TO_BLAME): State.SUSPECT,
+    (State.ON_TRIAL, Finding.PAUSE_RUNS): State.PAUSED,
+}
+"""Any other finding leaves the state as it is."""
 
 
 @attrs.define(eq=False)
@@ -28,16 +82,25 @@ class FailureRun:
     hangs: bool = False
     """Whether the latest one was a timeout."""
     fails_after: float = 0.0
+    """The seconds that the latest one has taken."""
     quickest: float = inf
     """The fewest seconds that one of them has taken."""
     pause: float = 0.0
     resumes_at: float = -inf
+    """These two only hold a place back while it is to blame."""
     lacks_proof: bool = False
     """Whether its jobs are repeated, and none has succeeded elsewhere since the latest bad input."""
+
+    def cancel_pause(self) -> None:
+        """End the pause, and let the next one be a first one."""
+        self.pause, self.resumes_at = 0.0, -inf
 
 
 @attrs.define(eq=False)
 class PlaceRecord:
+    """One place. :meth:`check_health` must follow each change of ``succeeded``, ``lasting`` or ``run``."""
+
+    state: State = State.HEALTHY
     succeeded: float = -inf
     """The start of its latest job that has succeeded."""
     lasting: float = -inf
@@ -52,57 +115,50 @@ class PlaceRecord:
     bad_inputs: int = 0
     """How many have failed elsewhere too."""
 
+    def apply(self, finding: Finding) -> None:
+        self.state = TRANSITIONS.get((self.state, finding), self.state)
+
+    def check_health(self) -> None:
+        if (works := self.worked >= self.run.since) != self.is_healthy:
+            self.apply(Finding.WORKS if works else Finding.FAILS)
+
+    @property
+    def is_healthy(self) -> bool:
+        return self.state is State.HEALTHY
+
     @property
     def worked(self) -> float:
+        """The start of its latest job that counts as a success."""
         return max(self.succeeded, self.lasting)
 
     @property
-    def is_sound(self) -> bool:
-        return self.worked >= self.run.since
+    def has_worked(self) -> bool:
+        return self.worked > -inf
 
     @property
     def hangs(self) -> bool:
-        return self.run.hangs and not self.is_sound
+        return self.run.hangs and not self.is_healthy
 
     @property
     def standing(self) -> float:
-        """The start of its latest job that has not failed; infinity if it is sound."""
-        return inf if self.is_sound else max(self.hopeful, self.worked)
+        """The start of its latest job that has not failed; infinity if it is healthy."""
+        return inf if self.is_healthy else max(self.hopeful, self.worked)
 
     @property
     def is_proven_broken(self) -> bool:
         return self.blamed_at > self.run.since
 
-    def deserves_trial(self, now: float) -> bool:
-        """Return whether it may only have had bad inputs and its pause is over."""
-        may_work = self.worked > -inf or self.run.length <= FEW_FAILURES
-        return may_work and now >= self.run.resumes_at and not (self.hangs or self.is_proven_broken)
-
-    def seems_unlucky(self, job_seconds: float) -> bool:
-        """Return whether it has worked, and has since failed only a few jobs, none of them quickly."""
-        is_mild = self.run.length <= FEW_FAILURES and 4 * self.run.quickest >= job_seconds
-        return is_mild and self.worked > -inf and not (self.hangs or self.is_proven_broken)
+    @property
+    def may_be_innocent(self) -> bool:
+        """Whether bad inputs could explain its failures."""
+        return not (self.hangs or self.is_proven_broken)
 
     def rested_at(self, job_seconds: float, *, is_urgent: bool = False) -> float:
         """Return when its failures will have ended longer ago than they have lasted, and than a few jobs take."""
         idle = job_seconds if is_urgent else max(_IDLE_JOBS * job_seconds, _MIN_IDLE)
         least = max(self.run.tried_at - self.run.since, idle)
-        return inf if self.is_sound or self.hangs else self.run.tried_at + least
-
-    def is_blamed(self, now: float) -> bool:
-        return now < self.blamed_at + PROOF_LIFETIME
+        return inf if self.is_healthy or self.hangs else self.run.tried_at + least
 
     def is_trusted(self, now: float) -> bool:
-        return self.is_sound and self.bad_inputs >= BAD_INPUTS_FOR_TRUST and not self.is_blamed(now)
-
-
-def safest(places: Collection[PlaceRecord], tried: Collection[PlaceRecord]) -> list[PlaceRecord]:
-    """Return the sound places, or else those that have worked last, or have failed little."""
-    sound = [each for each in places if each.is_sound]
-    if len(tried) > 1:  # machines often break together
-        broke = max([each.run.since for each in tried])
-        proven = [each for each in sound if each.worked > -inf]
-        sound = [each for each in proven if each.worked >= broke] or proven or sound
-    ranks = {each: (not each.hangs, each.standing, each.run.length <= FEW_FAILURES) for each in places}
-    best = max(ranks.values())
-    return sound or [each for each, rank in ranks.items() if rank == best]
+        """Return whether it is healthy, and the jobs that it has failed were bad inputs."""
+        return self.is_healthy and self.bad_inputs >= BAD_INPUTS_FOR_TRUST and now >= self.blamed_at + _PROOF_LIFETIME

@@ -74,7 +74,21 @@ def test_the_first_failure_costs_nothing_and_pauses_then_double_until_a_success(
     assert (farm.usable(now + 2), farm.due, farm.places.failing) == ("abcd", math.inf, {})
 
 
-def test_only_a_job_that_began_after_the_failures_makes_a_place_sound(farm):
+def test_a_place_passes_through_all_its_states(farm):
+    def state(now, **running):
+        farm.usable(now, **running)
+        return place.state.name
+
+    fail_first_attempts(farm, "a", 2, 0, seconds=10)
+    place = farm.places.failing["a"]
+    assert state(10) == "SUSPECT"
+    farm.places.succeeded("b", 10, 11, [Failure("a", 0)])
+    assert [state(11), state(20), state(20, a=20)] == ["PAUSED", "ON_TRIAL", "ON_TRIAL"]
+    farm.fail("a", 20)
+    assert [state(21), state(41), state(200), state(203, a=200)] == ["PAUSED", "ON_TRIAL", "SUSPECT", "HEALTHY"]
+
+
+def test_only_a_job_that_began_after_the_failures_makes_a_place_healthy(farm):
     farm.fail("aa", 10)
     farm.succeed("a", 9, seconds=2)
     assert farm.usable(11, a=0) == farm.usable(13, a=12) == "bcd"
@@ -218,7 +232,7 @@ def test_a_job_that_selects_other_nodes_ends_no_pause(farm):
     assert farm.usable(1) == "bcd"
 
 
-def test_a_place_that_fails_far_more_than_the_others_pauses_although_none_is_sound(farm):
+def test_a_place_that_fails_far_more_than_the_others_pauses_although_none_is_healthy(farm):
     farm.fail("bcd" + "a" * 7, 0)
     assert farm.usable(1) == "bcd"
 
@@ -314,7 +328,7 @@ def test_a_job_rests_if_it_has_met_a_broken_place_and_then_one_that_used_to_work
         assert farm.places.delay_after([Failure(name, 2) for name in names]) == delay
 
 
-def test_a_retry_goes_to_an_untried_sound_place_or_else_to_the_latest_success(farm):
+def test_a_retry_goes_to_an_untried_healthy_place_or_else_to_the_latest_success(farm):
     farm.succeed("b", 1)
     farm.succeed("c", 2)
     farm.fail("ab", 3)
