@@ -1,7 +1,7 @@
 """Decides which columns stay in the memory of the message in which they arrived.
 
 That saves a copy, but a column that the program keeps then keeps the whole message. So a column only stays if it is a
-large part of it. The mapped memory of a repeated argument always stays, because worker processes share it.
+large part of it. The mapped memory of a repeated argument does not count, because worker processes share it.
 """
 
 from __future__ import annotations

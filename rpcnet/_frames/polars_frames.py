@@ -153,7 +153,9 @@ def _least_bytes(value: Any) -> int:
 
 
 def _decode(stream: memoryview) -> Any:
-    table, size = decode_table(stream).replace_schema_metadata(), memory_bytes(stream)
+    table = decode_table(stream).replace_schema_metadata()
+    # Of a shared frame, only columns below a quarter of the average are copied: each job would pay for more.
+    size = memory_bytes(stream) or 2 * stream.nbytes // max(table.num_columns, 2)
     if len(set(table.column_names)) < table.num_columns:
         raise ValueError("two columns have the same name")
     return _naming_columns(
