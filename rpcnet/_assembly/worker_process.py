@@ -14,6 +14,7 @@ import trio
 
 from rpcnet._builtin.health import HealthState
 from rpcnet._core.registry.readiness import ALL_SERVICES
+from rpcnet._handlers.arguments import home_of_validators
 from rpcnet._handlers.handler_table import HandlerTable, place_of
 from rpcnet._handlers.handlers import Handler
 from rpcnet._handlers.processes.app_metrics import AppMetrics, Family
@@ -151,7 +152,10 @@ class WorkerProcessAssembly:
         self._services_of_node: list[str] = []
         self._host = host = _ProcessCallHost(self._node, lambda _: None, lambda: self._draining, config)
         middleware = homes.in_main_thread(lambda: import_middleware(settings["middleware"]))
-        self._table = HandlerTable(services, config, host, middleware, is_complete=False, home_of=homes.home_of)
+        validator_home = home_of_validators(services, homes.home_of)
+        self._table = HandlerTable(
+            services, config, host, middleware, is_complete=False, home_of=homes.home_of, validator_home=validator_home
+        )
         self._health.know(self._table.service_names)
         wear = Wear(settings["max_calls"], settings["max_memory_bytes"], lambda *why: sock.tell(Message.WORN_OUT, why))
         self._server = ProcessServer(sock, claims, self._table, config, self._take, wear=wear)

@@ -5,15 +5,16 @@ The rules of this file:
 * Decoding runs the validators of the application. So it comes after all hooks and middleware, which may refuse the
   caller, unless they ask for the arguments themselves.
 * Validators may use what their module has created in the main thread. If the event loop has left that thread to a
-  service, the arguments of that service are decoded there.
+  service, the arguments of that service are decoded there. But validators may also share what one of them has created,
+  so they only move if all of them can.
 * Invalid arguments are reported in the same way wherever they are found.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import trio
 
@@ -25,6 +26,7 @@ from rpcnet._types.annotations import parts
 from rpcnet._types.forms import Form
 from rpcnet._util.home_thread import HomeThread
 from rpcnet.errors import StatusError
+from rpcnet.service import definition_of
 
 from .capture import Captured, in_trio
 from .handlers import Invoke
@@ -39,10 +41,28 @@ def note_undecodable(call: IncomingCall, error: StatusError) -> None:
         error.never_ran, call.final_error = True, error
 
 
+def _may_run_code(annotations: Iterable[Any]) -> bool:
+    return any(part.form in _WITH_CODE for each in annotations for part in parts(each))
+
+
+def home_of_validators(services: Sequence[object], home_of: Callable[[object], HomeThread | None]) -> HomeThread | None:
+    """Return the main thread if it is a home, and no validator has to run while a handler may occupy it."""
+    main = None
+    for service in services:
+        home, methods = home_of(service), definition_of(service).methods.values()
+        elsewhere = [each.requests for each in methods if each.requests is not None]
+        if home is not None and home.is_main:
+            main = home
+        else:
+            elsewhere += [parameter.annotation for each in methods for parameter in each.parameters]
+        if _may_run_code(elsewhere):
+            return None
+    return main
+
+
 def decoder_at_home(codec: MethodCodec, home: HomeThread | None) -> Callable[[bytes], list[object]] | None:
-    """Return a function that decodes arguments in the main thread; None if they do not need one."""
-    forms = (part.form for each in codec.definition.parameters for part in parts(each.annotation))
-    if home is None or not home.is_main or not any(form in _WITH_CODE for form in forms):
+    """Return a function that decodes arguments in the home of validators; None if they do not need one."""
+    if home is None or not _may_run_code(each.annotation for each in codec.definition.parameters):
         return None
 
     def decode(body: bytes) -> list[object]:

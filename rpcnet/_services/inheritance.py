@@ -145,6 +145,7 @@ def _allow_repetition(inherited: str) -> None:
     def set_start_method(method: str | None, force: bool = False) -> None:  # noqa: FBT001, FBT002 - as the original
         original(method, force or method == inherited == _chosen_start_method())
 
+    set_start_method.__module__, set_start_method.__qualname__ = "multiprocessing", "set_start_method"  # for pickle
     multiprocessing.set_start_method = set_start_method
 
 

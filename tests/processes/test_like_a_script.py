@@ -165,6 +165,7 @@ def test_a_script_may_choose_the_start_method_at_its_top_level():
 @pytest.mark.slow
 def test_a_service_may_repeat_the_start_method_of_its_script():
     top = """
+    import pickle
     from contextlib import suppress
     from multiprocessing import get_start_method, set_start_method
 
@@ -176,7 +177,7 @@ def test_a_service_may_repeat_the_start_method_of_its_script():
 
         @rpcnet.rpc
         def square(self, x: int) -> str:
-            set_start_method("spawn")
+            pickle.loads(pickle.dumps(set_start_method))("spawn")
             with suppress(RuntimeError):
                 set_start_method("fork")
             return f"{self.inherited} {get_start_method()}"
@@ -249,6 +250,38 @@ def test_validators_and_handlers_share_the_database_of_their_module():
         print(type(threads.submit(cluster.stub(Shop).ship, orders[0]).exception()).__name__)
     """
     assert run(top, main)[0].split() == ["1225", "1225", "1225", "InvalidArgument"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_all_validators_stay_in_one_thread_if_some_cannot_use_the_main_thread(is_stream):
+    top = f"""
+    import dataclasses, threading
+    from collections.abc import Iterator
+
+    @dataclasses.dataclass
+    class Order:
+        thread: str = ""
+
+        def __post_init__(self):
+            self.thread = threading.current_thread().name
+
+    @rpcnet.service(concurrency=1)
+    class Shop:
+        @rpcnet.rpc
+        def ship(self, order: Order) -> str:
+            return order.thread
+
+        @rpcnet.rpc
+        def many(self, orders: Iterator[{"Order" if is_stream else "int"}]) -> None: ...
+
+    @rpcnet.service(concurrency=1)
+    class Bills:
+        @rpcnet.rpc
+        def bill(self, order: {"int" if is_stream else "Order"}) -> None: ...
+    """
+    main = "with start_workers(Shop, Bills, workers=1) as cluster: print(cluster.call(Shop.ship, Order()))"
+    assert run(top, main) == ("rpcnet event loop\n", "")
 
 
 def test_the_default_start_method_stays_open_for_a_handler_to_choose(monkeypatch):
