@@ -83,10 +83,14 @@ class Agent:
     def serve(self) -> None:
         """Answer until the link is closed."""
         with self._working, contextlib.suppress(LinkClosed):
+            # This overlaps with the start of the workers. After a crash, an old process may still be writing.
+            early: Any = self._answer("changes", None) if self._slot is not None and self._slot.was_released else None
             self.link.write_value(self._greeting)
             self._greeting = {}
             while True:
-                self.link.write_value(self._answer(*self.link.read_value()))
+                request, argument = self.link.read_value()
+                self.link.write_value(early if early and request == "changes" else self._answer(request, argument))
+                early = None
 
     def _answer(self, request: str, argument: Any) -> object:
         if (replica := self._replica) is None:

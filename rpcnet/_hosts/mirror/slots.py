@@ -31,6 +31,8 @@ class Slot(NamedTuple):
 
     directory: Path
     lock: IO[bytes]
+    was_released: bool
+    """Whether its last keeper has ended in order, or there was none."""
 
     def identity(self) -> str:
         """Return a text that differs from that of any other slot, also one with this path on a new machine."""
@@ -64,6 +66,7 @@ def _try_to_take(directory: Path) -> Slot | None:
                 return None
         except OSError:  # without locks, nothing shows that an owner has died
             machine += f" {os.urandom(8).hex()}"
+        was_released = not owner.is_symlink()
         try:
             owner.symlink_to(machine)  # atomic with its content, also on NFS
         except FileExistsError:
@@ -73,7 +76,7 @@ def _try_to_take(directory: Path) -> Slot | None:
             except FileNotFoundError:
                 return None
         stack.pop_all()
-        return Slot(directory, lock)
+        return Slot(directory, lock, was_released)
 
 
 def empty_unused(cache: Path) -> list[str]:

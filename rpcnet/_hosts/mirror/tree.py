@@ -161,7 +161,7 @@ class Tree:
         return found
 
     def _entries(self, directory: str, room: int) -> list[tuple[str, str]]:
-        entries = []
+        entries, has_patterns = [], bool(self._project.exclude)
         try:
             with (
                 contextlib.suppress(FileNotFoundError),
@@ -172,7 +172,9 @@ class Tree:
                         name, stamp = f"{directory}/{entry.name}", stamp_of(entry.stat(follow_symlinks=False))
                     except FileNotFoundError:
                         continue
-                    if self._project.skips(name, is_directory=stamp == DIRECTORY):
+                    if (has_patterns or entry.name[0] in "._") and self._project.skips(
+                        name, is_directory=stamp == DIRECTORY
+                    ):
                         _remove_if_abandoned(entry.name, parent)
                         continue
                     entries.append((name, stamp))
