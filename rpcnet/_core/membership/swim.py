@@ -69,7 +69,7 @@ from .messages import (
 )
 from .metadata import Body, Fetch, MetadataStore
 from .own_record import OwnRecord
-from .probe_responder import ProbeResponder
+from .probe_responder import ProbeQuestions, ProbeResponder
 from .record_intake import RecordIntake
 from .roster import Member, Origin, Origins, Roster
 from .strangers import is_same_cluster, without_stray_news
@@ -177,6 +177,8 @@ class SwimMachine:
             now=now,
         )
         self._responder = ProbeResponder(self.roster, self._builder, self._own.refute)
+        self.questions: ProbeQuestions | None = None
+        """Supplies what probes carry for partition detection."""
         self._checks = UnverifiedRecords()
         self._healing = Healing(seeds, config.heal_interval, rng, now)
         self._syncs = SyncSchedule(self.roster, config.sync_interval, rng, now)
@@ -286,10 +288,13 @@ class SwimMachine:
             self._known.remember(update)
         for refresh in datagram.refreshes:
             effects += self._intake.receive_refresh(refresh, now)
-        if datagram.user:
-            effects.append(Deliver(datagram.user, source))
+        strings, reply = datagram.user, None
+        if strings and self.questions is not None and isinstance(datagram.head, ShortPing):
+            reply = self.questions.answer_to(strings[0], now)
+        if strings := strings[1:] if reply else strings:
+            effects.append(Deliver(strings, source))
         if datagram.head is not None:
-            effects += self._handle_head(datagram, source, now)
+            effects += self._handle_head(datagram, reply, source, now)
         return effects + self._responder.check_reachability(datagram.head, now)
 
     def _sender_of(self, head: Head | None) -> str | None:
@@ -305,7 +310,7 @@ class SwimMachine:
             case _:
                 return head.sender
 
-    def _handle_head(self, datagram: Datagram, source: str, now: float) -> list[Effect]:
+    def _handle_head(self, datagram: Datagram, reply: bytes | None, source: str, now: float) -> list[Effect]:
         head = datagram.head
         if isinstance(head, (ShortPing, Ping, PingReq)):
             member = self.roster.get(self._sender_of(head) or "")
@@ -317,7 +322,7 @@ class SwimMachine:
             case Ping() if head.sender != self.local.id:
                 return self._responder.answer(head, source, now)
             case ShortPing():
-                return self._responder.answer_short(head, source, now)
+                return self._responder.answer_short(head, reply, source, now)
             case ShortAck():
                 return self._handle_short_ack(head, now)
             case PingReq() if head.sender != self.local.id:
@@ -457,7 +462,8 @@ class SwimMachine:
 
     def probe_due(self, due: ProbeDue, now: float) -> list[Effect]:
         """Send the pings that the failure detector requests; ``due.seq`` is below ``FIRST_RELAY_SEQ``."""
-        return [] if self.has_lost_name else self._responder.probe(due, now)
+        question = None if self.questions is None else self.questions.question_for(due.node_id, now)
+        return [] if self.has_lost_name else self._responder.probe(due, question, now)
 
     def refused(self, address: str, now: float) -> list[Effect]:
         """Handle a host's report that the port at ``address`` is closed."""

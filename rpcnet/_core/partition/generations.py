@@ -71,14 +71,6 @@ class Generations:
     def has_vote(self, node_id: str) -> bool:
         return any(node_id in generation.boots for generation in self.live)
 
-    def has_quorum(self, strategy: QuorumStrategy | None, lost: Iterable[str], nodes: Mapping[str, NodeInfo]) -> bool:
-        """Return whether a side may continue without the ``lost`` ones of ``nodes``."""
-        missing = list(lost)
-        if not any(map(self.has_vote, missing)):
-            return True
-        missing += _ended(self.away, nodes)
-        return all(generation.has_quorum(strategy, missing) for generation in self.live)
-
     def followed_by(self, boots: Mapping[str, int], now: float) -> Generations:
         if boots == self.newest:
             return self
@@ -94,7 +86,7 @@ class Generations:
         until = -math.inf
         for old, new in pairwise(self.live):
             silent = dict(process for process in old.boots.items() if answers.get(process, -math.inf) < new.since)
-            if len(_ended(silent, nodes)) < len(silent) and not old.has_quorum(strategy, silent):
+            if len(ended_among(silent, nodes)) < len(silent) and not old.has_quorum(strategy, silent):
                 break
             until = new.since
         return until
@@ -130,6 +122,6 @@ class Generations:
         return attrs.evolve(self, live=tuple(live))
 
 
-def _ended(boots: Mapping[str, int], nodes: Mapping[str, NodeInfo]) -> list[str]:
+def ended_among(boots: Mapping[str, int], nodes: Mapping[str, NodeInfo]) -> list[str]:
     """Return the ids of the processes that have left, died or restarted."""
     return [node_id for node_id, boot in boots.items() if node_id not in nodes or nodes[node_id].boot_id != boot]

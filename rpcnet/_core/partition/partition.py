@@ -78,7 +78,7 @@ from .generations import Generations
 from .halt_follower import HaltFollower, Trust
 from .renewal import Renewal
 from .sides import Side, decide
-from .standings import AskStanding, Standing
+from .standings import AskStanding, Standing, encode_standing, question_in
 from .voters import Voters
 
 _LAN_PAUSE = 5.0
@@ -268,6 +268,16 @@ class PartitionMachine:
         messages, self._renewal.outbox = self._renewal.outbox, []
         return messages
 
+    def question_for(self, node_id: str, now: float) -> bytes | None:
+        """Return the question to piggyback on a probe of a member, if there is one."""
+        is_wanted = self._renewal.confirmations.is_wanted(node_id)
+        return encode_standing(AskStanding(self._voters.local_id, now)) if is_wanted else None
+
+    def answer_to(self, text: bytes, now: float) -> bytes | None:
+        """Return the answer to piggyback on an ack; None if the string from the ping is not a question."""
+        question = question_in(text)
+        return None if question is None else encode_standing(self._renewal.standing(question, now))
+
     @property
     def wants_lease(self) -> bool:
         """Whether :meth:`lease` should be called, now and regularly, with whether this side holds the lease."""
@@ -367,7 +377,7 @@ class PartitionMachine:
             self._renewal.answer(message, now, is_writable=self._is_writable())
             return []
         if self._is_writable():
-            self._renewal.note_answer(message, now)
+            self._renewal.confirmations.note(message, now)
         elif self._renewal.take(message, now):
             self._is_held_back = False
             self._postpone(now)
@@ -510,7 +520,7 @@ class PartitionMachine:
     def _quorum(self, lost: Mapping[str, float]) -> bool | None:
         if self._has_generations:
             voters, strategy = self._voters, self._config.strategy
-            return not voters.follower.is_outdated and voters.generations.has_quorum(strategy, lost, voters.nodes)
+            return not voters.follower.is_outdated and voters.has_quorum(strategy, lost)
         side = Side(self._voters.boots, lost, self._voters.n_matching(lost), self._lease)
         return decide(self._config.strategy, side)
 

@@ -6,7 +6,8 @@ The rules of this file:
   then the next loss may not be far.
 * A node is sure after it has been writable for one overlap. A node that was paused is not.
 * A node is blind once its short stalls add up to a pause or slow its probes, and until it has caught up and is sure.
-  It may miss a cut, so it asks its voters to confirm each generation. That replaces the minute after a large loss.
+  It may miss a cut, so its voters must confirm each generation (``confirmations.py``). That replaces the minute after a
+  large loss.
 * During a mass join the detector suspects nobody. Until one overlap after it, no node becomes sure, and only confirmed
   generations expire. No voter is away, because a scale-in with one vanished host would then halt the cluster.
 * A new node also starts blind if members stall: what they have told it may be stale, and they report a halt late.
@@ -24,9 +25,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 
+import attrs
+
 from rpcnet.events import NodeInfo
 from rpcnet.quorum import QuorumStrategy
 
+from .confirmations import Confirmations
 from .generations import Generations
 from .halt_follower import Trust
 from .standings import AskStanding, Standing, hash_of
@@ -74,7 +78,7 @@ class Renewal:
         self._mass_join_at = -math.inf
         self._lag = 0.0  # the delays of late steps, less the time that punctual ones cover
         self._seen_halted: dict[str, float] = {}
-        self._answers: dict[tuple[str, int], float] = {}  # see Generations.confirmed_until
+        self.confirmations = Confirmations(voters, strategy)
         self._confirmed_until = -math.inf
         self._turn = int.from_bytes(hash_of([voters.local_id]))  # so that nodes do not all ask the same one
 
@@ -136,7 +140,7 @@ class Renewal:
         """Do what is due; unless the cluster is being resized, generations overlap for at least ``hold`` seconds."""
         voters, overlap = self._voters, self._overlap
         if self._has_news:
-            self.is_active = all(map(self._renews, voters.nodes))
+            self.is_active = voters.all_renew(self._renews)
         self._notice_stalls(now)
         lately = {node_id: at for node_id, at in self._seen_halted.items() if at > now - overlap}
         self._seen_halted = lately | dict.fromkeys(voters.halted, now)
@@ -175,22 +179,21 @@ class Renewal:
         voters.follower = voters.follower.sure(is_lagging=self._lag > 0)
         generations, before = voters.generations, now - overlap
         if self._needs_confirmation:
-            until = generations.confirmed_until(self._strategy, self._answers, voters.nodes)
-            self._confirmed_until = until = max(until, self._confirmed_until)
+            self._confirmed_until = until = max(self.confirmations.until(), self._confirmed_until)
             generations, before = generations.reunited(voters.nodes, until), min(before, until)
         else:
-            generations = generations.reunited(voters.nodes)
+            voters.generations = generations = generations.reunited(voters.nodes)
             if len(generations.live) > 1 and self.resized_at < generations.live[1].since - 2 * overlap:
                 before = min(before, now - hold)
             if self._is_after_mass_join(now):
-                before = min(before, generations.confirmed_until(self._strategy, self._answers, voters.nodes))
+                before = min(before, self.confirmations.until())
         missing = voters.lost | voters.suspected | self._seen_halted
         voters.generations = generations.expired(self._strategy, missing, before)
 
     def _is_unchallenged(self) -> bool:
         """Return whether this side keeps its quorum even if no suspect refutes."""
         voters = self._voters
-        return voters.generations.has_quorum(self._strategy, voters.lost | voters.suspected, voters.nodes)
+        return voters.has_quorum(self._strategy, voters.lost | voters.suspected)
 
     # --- standings
 
@@ -206,35 +209,31 @@ class Renewal:
         voters, live = self._voters, self._voters.generations.live
         is_sure = voters.follower.trust is Trust.SURE
         needs_answers = self._needs_confirmation or (is_sure and self._is_after_mass_join(now))
-        if not (is_writable and len(live) > 1 and needs_answers):
-            self._answers.clear()
-            return
-        self._answers = {process: at for process, at in self._answers.items() if at >= live[1].since}
-        self._answers[voters.local_id, voters.nodes[voters.local_id].boot_id] = now
-        fresh = {process for process, at in self._answers.items() if at >= live[-1].since}
-        self._turn += 1
-        self._ask_some([node for node in voters.alive() if (node.id, node.boot_id) not in fresh], _MOST_QUESTIONS, now)
+        if is_writable and len(live) > 1 and needs_answers:
+            self._turn += 1
+            self._ask_some(self.confirmations.collect(now), _MOST_QUESTIONS, now)
+        else:
+            self.confirmations.stop()
 
     def _ask_some(self, nodes: list[NodeInfo], most: int, now: float) -> None:
         for place in range(min(most, len(nodes))):
             node = nodes[(self._turn * most + place) % len(nodes)]
             self.outbox.append((node.id, AskStanding(self._voters.local_id, now)))
 
-    def note_answer(self, standing: Standing, now: float) -> None:
-        """Process an answer to this writable node. A member confirms nothing that began after it was last sure."""
-        if (node := self._voters.nodes.get(standing.sender)) and standing.asked_at <= now:
-            sure_at = now if math.isinf(standing.age) else now - standing.age  # a new node has no other voters
-            self._answers[node.id, node.boot_id] = min(standing.asked_at, sure_at)
+    def standing(self, question: AskStanding, now: float) -> Standing:
+        """Return an answer that does not vouch for the asker."""
+        return Standing(self._voters.local_id, question.asked_at, max(0.0, now - self._voters.follower.sure_at))
 
     def answer(self, question: AskStanding, now: float, *, is_writable: bool) -> None:
         voters, asker = self._voters, question.sender
-        fields = voters.local_id, question.asked_at, max(0.0, now - voters.follower.sure_at)
+        standing = self.standing(question, now)
         is_voter = all(asker in generation.boots for generation in voters.generations.live)
         # A blind node that has heard of the asker's halt is writable only if it need not follow the asker.
         is_informed = not voters.follower.is_blind or (asker in voters.halted and asker not in voters.lost)
         is_sure = voters.follower.trust is Trust.SURE
         vouches = is_voter and is_writable and is_sure and is_informed and self._is_unchallenged()
-        standing = Standing(*fields, hash_of(voters.generations.newest)) if vouches else Standing(*fields)
+        if vouches:
+            standing = attrs.evolve(standing, voters=hash_of(voters.generations.newest))
         self.outbox.append((asker, standing))
 
     def take(self, standing: Standing, now: float) -> bool:
