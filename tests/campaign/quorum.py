@@ -5,6 +5,8 @@ The rules of this file:
 * It runs the state machines of membership without tasks and QUIC, because a history takes many minutes.
 * Nodes join, leave, restart, are killed, and vanish with their hosts. Fewer than half vanish within three minutes,
   except in the history that replaces a host every ten seconds, and in the power cut.
+* With ``--stall``, the event loops of most nodes are blocked for that long, again and again. A cut may then stay
+  unnoticed for six times as long.
 * Safety: from the detection time after a cut, at most one side has a writable node. This is checked every second.
 * Liveness: without partitions, all nodes are writable in the end. After partitions, they agree, and are writable unless
   half of the processes that were writable in the last minute of any side have ended.
@@ -17,6 +19,7 @@ import random
 import sys
 from collections import Counter, deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from rpcnet._core.partition.departure import CHECK_INTERVAL, Departure
@@ -33,10 +36,10 @@ class Violation(AssertionError):
 class Pool:
     """Nodes on the sides of a network, and what happens to them."""
 
-    def __init__(self, seed: int, size: int, **settings: Any) -> None:
+    def __init__(self, seed: int, size: int, stall: float = 0.0, **settings: Any) -> None:
         self.rng, self.size = random.Random(seed), size
         self.world = World(seed, size + _MOST_STARTS, **settings)
-        self.detection_time = 20.0 if size <= 15 else 35.0
+        self.detection_time = (20.0 if size <= 15 else 35.0) * (6 if stall else 1)
         self.sides: dict[int, int] = {}
         """The side of every host, even if its node has ended."""
         self.running: list[int] = []
@@ -47,6 +50,16 @@ class Pool:
             self.start()
             self.world.run(0.1)
         self.run(60)
+        if stall:
+            self._keep_stalling(stall, random.Random(seed), share=(1.0, 1.0, 0.7)[seed % 3])
+            self.run(20)
+
+    def _keep_stalling(self, seconds: float, rng: random.Random, share: float) -> None:
+        world = self.world
+        for number in self.running:
+            if number * 7 % 10 < 10 * share:
+                world.at(world.now + rng.uniform(0, seconds / 4), partial(world.pause, number, seconds))
+        world.at(world.now + 1.3 * seconds, partial(self._keep_stalling, seconds, rng, share))
 
     def members(self, side: int | None = None) -> list[int]:
         """Return the nodes that run and have found the cluster."""
@@ -221,7 +234,7 @@ OPERATIONS: dict[Callable[[Pool], None], tuple[int, ...]] = {rollout: (3, 3, 4, 
 """The other histories, with the sizes of their pools."""
 
 
-def play(seed: int, size: int | None = None, history: Callable[[Pool], None] | None = None) -> str:
+def play(seed: int, size: int | None = None, history: Callable[[Pool], None] | None = None, stall: float = 0.0) -> str:
     """Run the history of a seed, and return how it ended.
 
     Raises:
@@ -229,7 +242,7 @@ def play(seed: int, size: int | None = None, history: Callable[[Pool], None] | N
     """
     history = history or HISTORIES[seed % len(HISTORIES)]
     sizes = OPERATIONS.get(history, SIZES)
-    pool = Pool(seed, size or sizes[seed % len(sizes)], loss=0.02 * (seed % 2))
+    pool = Pool(seed, size or sizes[seed % len(sizes)], stall, loss=0.02 * (seed % 2))
     history(pool)
     pool.run(40)
     for _ in range(20):
@@ -251,10 +264,11 @@ def main() -> int:
     parser.add_argument("--nodes", type=int, help="the size of the pool; by default 5 to 15")
     histories = {history.__name__: history for history in (*HISTORIES, *OPERATIONS)}
     parser.add_argument("--history", choices=histories, help="run only this kind of history")
+    parser.add_argument("--stall", type=float, default=0.0, help="seconds for which event loops keep stalling")
     options, outcomes = parser.parse_args(), Counter[str]()
     for seed in range(options.first, options.first + options.seeds):
         try:
-            outcome = play(seed, options.nodes, histories.get(options.history))
+            outcome = play(seed, options.nodes, histories.get(options.history), options.stall)
         except Violation as violation:
             outcome = "violations"
             print(f"seed {seed}:", ": ".join(violation.args), flush=True)

@@ -11,8 +11,9 @@ The rules of this file:
 * A verdict requires evidence from several accusers, and enough time for the suspect to refute (``suspicion.py``).
 * A node that is cut off itself makes no accusations (``evidence.py``).
 * A node whose event loop lags suspends its verdicts. When its own timer fires more than T/4 late, the clocks of the
-  current cycles and of all suspicions pause for as long as the node did. After more than ``pause_tolerance``, those of
-  suspicions restart. A late timer never leads to a verdict directly: the node first reads what waits in its socket.
+  current cycles and of all suspicions pause, within the limits of ``prober.py`` and ``suspicion.py``. After more than
+  ``pause_tolerance``, those of suspicions restart. A late timer never leads to a verdict directly: the node first reads
+  what waits in its socket.
 * Such a stall causes no additional pings: on an overloaded machine, they would keep it overloaded. Instead, it
   lengthens the next periods, up to fourfold. Each period without a stall halves them again.
 * On an overloaded machine, suspects have more time (``overload.py``), unless their port is closed, which no overload
@@ -437,13 +438,13 @@ class DetectorMachine:
             suspicion.is_rechecked = True
             self._suspicions.reschedule(node_id, suspicion.verdict_at)
             return self._probe(node_id, now) if self._local_id in suspicion.accusers else []
-        if self._isolation.is_on or now - suspicion.missed_at > _FRESH_PERIODS * self._period:
+        if self._isolation.is_on or now - suspicion.missed_at > _FRESH_PERIODS * self._period * self._prober.slowdown:
             return self._check_first(node_id, suspicion, now)
         self._suspicions.reschedule(node_id, now + self._period)
         reason = (
             f"no answer to {len(suspicion.accusers)} accusers "
             f"(evidence {suspicion.evidence:.1f} of {suspicion.need:.1f}), "
-            f"and no refutation for {now - suspicion.started_at:.1f} s"
+            f"and no refutation for {now - suspicion.started_at + suspicion.paused:.1f} s"
         )
         return [_verdict(node_id, suspicion, reason, now)]
 

@@ -18,7 +18,9 @@ The rules of this file:
   overloaded.
 * After a ping that is sent late, the remaining steps move by as much. Otherwise all overdue pings and requests to
   helpers would leave at once, before the first answer can be read.
-* Neither of these delays applies once the port is reported as closed, because no late answer is expected then.
+* A stall pauses a cycle, but short ones only once between two of its steps. The socket has been read since then, and a
+  node that is late in every turn would otherwise never finish a cycle.
+* Neither the longer cycles nor the moved steps apply once the port is reported as closed: no late answer is expected.
 * A sequence number belongs to one ping of one cycle. It is remembered for four periods, so that late answers still
   count as signs of life and measurements. An answer that waited while this node was stalled measures nothing.
 * A helper that reports no answer is itself alive. Such reports are accepted only from helpers that were asked.
@@ -100,6 +102,8 @@ class Cycle:
     """Whether a helper got an answer."""
     is_postponed: bool = False
     """Whether its end was postponed because this node was late."""
+    paused_step: int = -1
+    """How many pings had been sent when a stall last paused it."""
 
     @property
     def next_at(self) -> float:
@@ -302,6 +306,10 @@ class Prober:
         """
         self._measured_from = now
         for node_id, cycle in self.cycles.items():
+            if cycle.paused_step == len(cycle.seqs) and lag <= self._config.pause_tolerance:
+                self.timers.set(node_id, max(cycle.next_at, now))
+                continue
+            cycle.paused_step = len(cycle.seqs)
             pause = min(lag, max(now - cycle.started_at, 0.0))
             cycle.started_at += pause
             cycle.trials = [attrs.evolve(trial, at=min(trial.at + pause, now)) for trial in cycle.trials]
@@ -311,7 +319,7 @@ class Prober:
         """Drop pings that are too old to measure anything; the dict is sorted by time."""
         while self._sent:
             seq = next(iter(self._sent))
-            if self._sent[seq][1] > now - _LATE_ANSWERS * self._period:
+            if self._sent[seq][1] > now - _LATE_ANSWERS * self._period * self.slowdown:
                 break
             del self._sent[seq]
 

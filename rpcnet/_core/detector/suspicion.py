@@ -12,6 +12,9 @@ The rules of this file:
   spreads, not for a possible pause. It takes two such accusers, because what the network reports is easily forged. In a
   cluster of two, where no other node can be asked, one is enough: the suspect has also left all pings of a cycle
   unanswered, and any answer within that time ends the suspicion.
+* Stalls of this node pause the clock, but that does not multiply with the time for overload or weak evidence. Together
+  they give a suspect four times the minimum timeout, or once for a closed port. Four of the longest stall are added,
+  because a refutation takes that many turns of equally late event loops.
 * No node convicts on reports alone: to give a verdict, it must have failed to reach the suspect itself in the last two
   periods, and not have heard it since. Accusers probe the suspect again shortly before the verdict is due. Other nodes
   first wait for the accusers, for three times the time in which their verdict spreads, and only then probe. That is
@@ -31,7 +34,7 @@ import attrs
 
 from rpcnet._core.timers import Timers
 
-from .phi import conviction_phi, conviction_time, joint_phi, needed_evidence
+from .phi import MOST_TIMEOUTS, conviction_phi, conviction_time, joint_phi, needed_evidence
 
 CONFIRMERS = 5
 """How many nodes, on average, check a suspicion immediately."""
@@ -41,6 +44,7 @@ REFUSED_PHI = 3.0
 
 _HASH_BITS = 64
 _LEAST_REFUSERS = 2
+_TURNS_TO_REFUTE = 4
 
 
 @attrs.define(eq=False)
@@ -61,6 +65,9 @@ class OpenSuspicion:
     """Whether there are other nodes that can be asked."""
     slowness: float = 1.0
     """How much longer the suspect has because this node is overloaded."""
+    paused: float = 0.0
+    """Seconds by which stalls of this node have moved ``started_at``."""
+    longest_pause: float = 0.0
     evidence: float = 0.0
     """E: the sum of the accusers' evidence."""
     accusers: dict[str, float] = attrs.field(factory=dict)
@@ -101,7 +108,21 @@ class OpenSuspicion:
     def verdict_at(self) -> float:
         """When the verdict is due if no more evidence arrives."""
         seconds = conviction_time(self.conviction, self.evidence, self.need, self.min_timeout, self.slowness)
+        if self.paused:
+            most = seconds if self.is_refused() else MOST_TIMEOUTS * self.min_timeout
+            seconds = min(seconds, most + _TURNS_TO_REFUTE * self.longest_pause - self.paused)
         return self.started_at + seconds
+
+    def pause(self, lag: float, now: float) -> None:
+        seconds = min(lag, now - self.started_at)
+        self.started_at += seconds
+        self.paused += seconds
+        self.longest_pause = max(self.longest_pause, seconds)
+        self.waits_until += lag
+
+    def restart(self, now: float) -> None:
+        self.started_at, self.is_rechecked, self.waits_until = now, False, -math.inf
+        self.paused = self.longest_pause = 0.0
 
 
 def open_suspicion(
@@ -193,13 +214,13 @@ class SuspicionTable:
         """Pause all clocks for ``lag`` seconds, or restart them after a long stall."""
         for node_id, suspicion in self._suspicions.items():
             if is_long:
-                suspicion.started_at, suspicion.is_rechecked, suspicion.waits_until = now, False, -math.inf
+                suspicion.restart(now)
             else:
-                suspicion.started_at, suspicion.waits_until = (
-                    min(suspicion.started_at + lag, now),
-                    suspicion.waits_until + lag,
-                )
-            self._timers.set(node_id, max(self._due(suspicion), judge_from))
+                suspicion.pause(lag, now)
+            # What was overdue before this stall has been postponed once, and the socket has been read since.
+            due = self._due(suspicion)
+            self._timers.set(node_id, max(due, now if suspicion.is_postponed else judge_from))
+            suspicion.is_postponed = due <= now
 
     def next_timer(self) -> float | None:
         """Return when the first suspicion is due."""
