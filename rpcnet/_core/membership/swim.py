@@ -226,10 +226,10 @@ class SwimMachine:
 
     def heard_age(self, node_id: str, now: float) -> float:
         """Return the seconds since a node was known to be alive: 0 for this node, ``MAX_AGE`` for an unknown one."""
-        if node_id == self.local.id:
-            return 0.0
         member = self.roster.get(node_id)
-        return MAX_AGE if member is None else max(now - member.heard_at, 0.0)
+        if member is None:
+            return 0.0 if node_id == self.local.id else MAX_AGE
+        return max(now - member.heard_at, 0.0)
 
     @property
     def queue(self) -> GossipQueue:
@@ -439,6 +439,7 @@ class SwimMachine:
 
     def receive(self, heard: Sequence[ReceivedRecord], now: float, address: str = "") -> list[Effect]:
         """Apply records received in an exchange, with the node at ``address`` if this one asked."""
+        self._syncs.answered(address, now)
         is_spread = self._syncs.is_with_seed(address, now)
         return [] if self.has_lost_name else self._intake.receive_exchange(heard, now, is_spread=is_spread)
 

@@ -8,11 +8,11 @@ The rules of this file:
 
 * Nothing here decides what counts as confirmed. Asking less can only delay that.
 * Questions are piggybacked on probes, and their answers on acks, which costs no datagram.
-* A node sends further questions only while its oldest unconfirmed generation has fewer answers than its changes pay
-  for: four for each voter that is gone, and one for two that have joined. So a majority has answered when an eighth of
-  the voters are gone, or their number has doubled, and a change costs the same in a cluster of any size.
-* Any change pays for eight answers, which is a majority of up to 15 voters.
-* There is no such limit while a halted member waits for the generation to expire, so that it can be vouched for.
+* Further questions are sent only if the members change faster than that. When a tenth of the voters of the oldest
+  unconfirmed generation are gone, each further loss requires ten answers, so a majority has answered at 15 %. Ten
+  joins count as one loss. A change therefore costs the same in a cluster of any size.
+* A generation of up to 16 voters is confirmed immediately: its majority takes fewer questions than gossip sends.
+* So is one whose expiry a halted member awaits, because no node vouches for that member before.
 * With ``KeepOldest``, the oldest voter decides, so only that one is asked. If it is gone, all others must answer.
 """
 
@@ -21,7 +21,7 @@ from __future__ import annotations
 import math
 from itertools import pairwise
 
-from rpcnet.events import NodeInfo, NodeState
+from rpcnet.events import NodeInfo
 from rpcnet.quorum import KeepOldest, QuorumStrategy
 
 from .generations import Generation
@@ -29,9 +29,8 @@ from .sides import oldest_of
 from .standings import Standing
 from .voters import Voters
 
-_LEAST_ANSWERS = 8
-_ANSWERS_PER_LOSS = 4
-_JOINS_PER_ANSWER = 2
+FEW_VOTERS = 16
+_ANSWERS_PER_LOSS = 10
 
 
 class Confirmations:
@@ -40,6 +39,7 @@ class Confirmations:
     def __init__(self, voters: Voters, strategy: QuorumStrategy | None) -> None:
         self._voters, self._strategy = voters, strategy
         self._answers: dict[tuple[str, int], float] = {}  # see Generations.confirmed_until
+        self._compared: tuple[object, object, int] = None, None, 0  # a cache: two generations, and their common voters
         self._wanted_since = -math.inf
 
     def until(self) -> float:
@@ -75,25 +75,21 @@ class Confirmations:
         return []
 
     def _overdue(self, old: Generation, replaced_at: float) -> list[NodeInfo]:
-        answered = {
-            node_id
-            for (node_id, boot), at in self._answers.items()
-            if at >= replaced_at and old.boots.get(node_id) == boot
-        }
-        is_by_age = isinstance(self._strategy, KeepOldest)
-        is_awaited = any(self._is_alive(node_id) and node_id not in old.boots for node_id in self._voters.halted)
-        if not (is_by_age or is_awaited) and len(answered) >= self._paid_for(old):
+        answered = old.answered(self._answers, replaced_at)
+        if len(answered) >= self._n_required(old):
             return []
         alive = self._voters.alive()
         silent = [node for node in alive if old.boots.get(node.id) == node.boot_id and node.id not in answered]
-        oldest = oldest_of(old.boots) if is_by_age else None
+        oldest = oldest_of(old.boots) if isinstance(self._strategy, KeepOldest) else None
         return [node for node in silent if node.id == oldest and not node.is_halted] or silent
 
-    def _is_alive(self, node_id: str) -> bool:
-        return self._voters.nodes[node_id].state is NodeState.ALIVE
-
-    def _paid_for(self, old: Generation) -> int:
-        newest = self._voters.generations.newest
-        n_kept = len(old.boots.items() & newest.items())
-        n_gone, n_joined = len(old.boots) - n_kept, len(newest) - n_kept
-        return max(_LEAST_ANSWERS, _ANSWERS_PER_LOSS * n_gone + n_joined // _JOINS_PER_ANSWER)
+    def _n_required(self, old: Generation) -> int:
+        """Return how many voters of an unconfirmed generation should have answered by now."""
+        voters, newest, size = self._voters, self._voters.generations.newest, len(old.boots)
+        is_awaited = any(node_id in newest and node_id not in old.boots for node_id in voters.halted)
+        if size <= FEW_VOTERS or is_awaited or isinstance(self._strategy, KeepOldest):
+            return size
+        if self._compared[0] is not old.boots or self._compared[1] is not newest:
+            self._compared = old.boots, newest, len(old.boots.items() & newest.items())
+        n_gone, n_joined = size - self._compared[2], len(newest) - self._compared[2]
+        return _ANSWERS_PER_LOSS * n_gone + n_joined - size

@@ -315,9 +315,10 @@ class PartitionMachine:
     def handle(self, event: ClusterEvent, now: float) -> list[ClusterEvent]:
         """Process an event about a node, or that this one is cut off or slow; return the resulting partition events."""
         self._notice_pause(now)
-        self._renewal.hasten(now)
         if isinstance(event, ProbesSlowed):
             self._renewal.notice_slow_probes(now, by_mass_join=event.by_mass_join)
+            return []
+        self._renewal.hasten(now)
         if isinstance(event, SelfIsolated):
             self._isolated_until = now + _SUSPICIONS_OF_ISOLATED * self._suspicion_time()
             self._become_unsure()

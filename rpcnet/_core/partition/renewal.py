@@ -30,7 +30,7 @@ import attrs
 from rpcnet.events import NodeInfo
 from rpcnet.quorum import QuorumStrategy
 
-from .confirmations import Confirmations
+from .confirmations import FEW_VOTERS, Confirmations
 from .generations import Generations
 from .halt_follower import Trust
 from .standings import AskStanding, Standing, hash_of
@@ -109,6 +109,9 @@ class Renewal:
 
     def notice_slow_probes(self, now: float, *, by_mass_join: bool) -> None:
         """Note a mass join, or be blind for long enough that the detector can report its next slow period."""
+        is_known = self._is_after_mass_join(now) if by_mass_join else self._voters.follower.is_blind
+        if not is_known or len(self._voters.boots) <= FEW_VOTERS:  # in a large cluster, further steps only cost time
+            self.hasten(now)
         if by_mass_join:
             self._mass_join_at = now
         else:

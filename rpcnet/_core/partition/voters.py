@@ -22,7 +22,7 @@ from rpcnet.events import NodeEvent, NodeFailed, NodeInfo, NodeLeft, NodeReaped,
 from rpcnet.quorum import QuorumStrategy
 from rpcnet.selectors import Selector
 
-from .generations import Generations, ended_among
+from .generations import Generations, has_ended
 from .halt_follower import HaltCounts, HaltFollower, Trust
 
 
@@ -88,7 +88,8 @@ class Voters:
         if not any(map(generations.has_vote, missing)):
             return True
         if self._ended is None or self._ended[0] is not generations.away:
-            self._ended = generations.away, ended_among(generations.away, self.nodes)
+            away = generations.away
+            self._ended = away, [node_id for node_id, boot in away.items() if has_ended(node_id, boot, self.nodes)]
         missing += self._ended[1]
         return all(generation.has_quorum(strategy, missing) for generation in generations.live)
 
