@@ -32,6 +32,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from functools import partial
 from typing import TYPE_CHECKING
 
 import attrs
@@ -525,12 +526,18 @@ class DetectorMachine:
         is_long = lag > self._config.pause_tolerance
         self._judge_from = now + self._period / 4
         self._tick_at = math.inf
-        self._prober.delay(lag, now, resume_at=self._judge_from)
+        longest = partial(self._longest_stall, lag)
+        self._prober.delay(lag, now, resume_at=self._judge_from, longest_stall=longest)
         self._prober.slowdown = min(self._prober.slowdown + 1, _MAX_SLOWDOWN)
         self._period_at = max(self._period_at, now)
-        self._suspicions.delay(lag, now, judge_from=self._judge_from, is_long=is_long)
+        self._suspicions.delay(lag, now, judge_from=self._judge_from, is_long=is_long, longest_stall=longest)
         self._isolation.delay(lag, now, judge_from=self._judge_from, is_long=is_long)
         self._links.delay(lag)
+
+    def _longest_stall(self, lag: float, node_id: str) -> float:
+        """Return the longest recent stall of this node, or that of a member that has announced longer ones."""
+        own, announced = max(lag, self._overload.stalls.longest), self._peers[node_id].stall
+        return own if announced <= own else longest_of_class(announced)
 
 
 def _verdict(

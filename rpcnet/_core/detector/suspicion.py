@@ -13,8 +13,8 @@ The rules of this file:
   cluster of two, where no other node can be asked, one is enough: the suspect has also left all pings of a cycle
   unanswered, and any answer within that time ends the suspicion.
 * Stalls of this node pause the clock, but that does not multiply with the time for overload or weak evidence. Together
-  they give a suspect four times the minimum timeout, or once for a closed port. Four of the longest stall are added,
-  because a refutation takes that many turns of equally late event loops.
+  they give a suspect four times the minimum timeout, or once for a closed port. A refutation takes several turns of
+  late event loops, so that limit is at least 20 of the longest recent stalls of either node, or 4 for a closed port.
 * No node convicts on reports alone: to give a verdict, it must have failed to reach the suspect itself in the last two
   periods, and not have heard it since. Accusers probe the suspect again shortly before the verdict is due. Other nodes
   first wait for the accusers, for three times the time in which their verdict spreads, and only then probe. That is
@@ -28,7 +28,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import attrs
 
@@ -44,7 +44,7 @@ REFUSED_PHI = 3.0
 
 _HASH_BITS = 64
 _LEAST_REFUSERS = 2
-_TURNS_TO_REFUTE = 4
+_LEAST_STALLS, _LEAST_STALLS_IF_REFUSED = 20, 4
 
 
 @attrs.define(eq=False)
@@ -67,7 +67,8 @@ class OpenSuspicion:
     """How much longer the suspect has because this node is overloaded."""
     paused: float = 0.0
     """Seconds by which stalls of this node have moved ``started_at``."""
-    longest_pause: float = 0.0
+    longest_stall: float = 0.0
+    """The longest recent stall of this node or of the suspect, in seconds."""
     evidence: float = 0.0
     """E: the sum of the accusers' evidence."""
     accusers: dict[str, float] = attrs.field(factory=dict)
@@ -108,21 +109,22 @@ class OpenSuspicion:
     def verdict_at(self) -> float:
         """When the verdict is due if no more evidence arrives."""
         seconds = conviction_time(self.conviction, self.evidence, self.need, self.min_timeout, self.slowness)
-        if self.paused:
-            most = seconds if self.is_refused() else MOST_TIMEOUTS * self.min_timeout
-            seconds = min(seconds, most + _TURNS_TO_REFUTE * self.longest_pause - self.paused)
-        return self.started_at + seconds
+        if self.is_refused():
+            limit = max(seconds, _LEAST_STALLS_IF_REFUSED * self.longest_stall)
+        else:
+            limit = max(MOST_TIMEOUTS * self.min_timeout, _LEAST_STALLS * self.longest_stall)
+        return self.started_at + min(seconds, limit - self.paused)
 
-    def pause(self, lag: float, now: float) -> None:
+    def pause(self, lag: float, longest: float, now: float) -> None:
         seconds = min(lag, now - self.started_at)
         self.started_at += seconds
         self.paused += seconds
-        self.longest_pause = max(self.longest_pause, seconds)
+        self.longest_stall = max(self.longest_stall, longest, lag)
         self.waits_until += lag
 
     def restart(self, now: float) -> None:
         self.started_at, self.is_rechecked, self.waits_until = now, False, -math.inf
-        self.paused = self.longest_pause = 0.0
+        self.paused = 0.0
 
 
 def open_suspicion(
@@ -210,13 +212,21 @@ class SuspicionTable:
         suspicion = self._suspicions.get(node_id)
         return suspicion is not None and any(accuser != local_id for accuser in suspicion.accusers)
 
-    def delay(self, lag: float, now: float, *, judge_from: float, is_long: bool) -> None:
+    def delay(
+        self,
+        lag: float,
+        now: float,
+        *,
+        judge_from: float,
+        is_long: bool,
+        longest_stall: Callable[[str], float] = lambda _: 0.0,
+    ) -> None:
         """Pause all clocks for ``lag`` seconds, or restart them after a long stall."""
         for node_id, suspicion in self._suspicions.items():
             if is_long:
                 suspicion.restart(now)
             else:
-                suspicion.pause(lag, now)
+                suspicion.pause(lag, longest_stall(node_id), now)
             # What was overdue before this stall has been postponed once, and the socket has been read since.
             due = self._due(suspicion)
             self._timers.set(node_id, max(due, now if suspicion.is_postponed else judge_from))
