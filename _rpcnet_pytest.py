@@ -201,6 +201,8 @@ def _simulated(test: Callable[..., Any]) -> Callable[..., None]:
             once()
 
     simulated.runs_simulated = True  # type: ignore[attr-defined]
+    # A marker of pytest-trio may belong to a class or module, so it cannot be removed. This disables its runner.
+    simulated._trio_test_runner_wrapped = True  # type: ignore[attr-defined] # noqa: SLF001
     return simulated
 
 

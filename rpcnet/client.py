@@ -99,6 +99,7 @@ class ClusterClient:
 
     Raises:
         ConfigError: a policy has the wrong type.
+        TypeError: ``node`` is not a node.
     """
 
     def __init__(
@@ -112,6 +113,11 @@ class ClusterClient:
         limit: LoadLimit | None = None,
         middleware: Iterable[Middleware[ClientCall]] = (),
     ) -> None:
+        if not hasattr(node, "_client_host"):
+            raise TypeError(
+                f"ClusterClient takes a Node, not {type(node).__name__}: use ClusterClient(node, balancing=strategy), "
+                "or connect_cluster(seeds) in a program that is not a node"
+            )
         self._host = host = node._client_host()  # noqa: SLF001 - a client and its node are one component
         middleware = (*host.hooks, *check_middleware(middleware))
         self._caller = ClusterCaller(

@@ -297,7 +297,7 @@ class ServerAssembly:
                     nursery.start_soon(self._watch_expiry, self._security, name="rpcnet certificate expiry")
                 await nursery.start(self.endpoint.run)
                 for name, make in self._tasks().items():
-                    await nursery.start(self._supervise, name, make, on_crash)
+                    await nursery.start(self._supervise, name, make, on_crash, name=f"rpcnet {name}")
                 if self._processes is not None:
                     await self._processes.begin(self._for_processes())
                 await self._start_more(nursery)

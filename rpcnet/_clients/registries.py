@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from functools import partial
-from typing import get_args
+from functools import partial, wraps
+from typing import ParamSpec, get_args
 
 import trio
 
@@ -20,10 +20,28 @@ from rpcnet.errors import ConfigError, NoWorkers
 from rpcnet.events import ClusterEvent, NodeInfo, NodeState
 from rpcnet.selectors import Selector
 
+P = ParamSpec("P")
+
+
+def _internal(n_parts: int, advice: str) -> Callable[[Callable[P, None]], Callable[P, None]]:
+    """Let a constructor that takes internal parts answer other calls with advice, and not with their names."""
+
+    def decorate(init: Callable[P, None]) -> Callable[P, None]:
+        @wraps(init)
+        def checked(*args: P.args, **named: P.kwargs) -> None:
+            if len(args) + len(named) != 1 + n_parts:
+                raise TypeError(f"a {type(args[0]).__name__} is not created directly: {advice}")
+            init(*args, **named)
+
+        return checked
+
+    return decorate
+
 
 class NodeRegistry:
-    """Every node with its state and metadata."""
+    """Every node with its state and metadata. Get it from ``node.registry`` or ``client.registry``."""
 
+    @_internal(2, "use node.registry or client.registry")
     def __init__(self, bus: Bus, hub: SubscriptionHub) -> None:
         self._latest = bus.latest
         self._peek: Callable[[], RegistrySnapshot | None] = partial(bus.latest, RegistrySnapshot)
@@ -114,8 +132,12 @@ class NodeRegistry:
 
 
 class WorkerRegistry:
-    """The nodes that serve something, and how many calls of a client are in flight on each."""
+    """The nodes that serve something, and how many calls of a client are in flight on each.
 
+    Get it from ``node.workers`` or ``client.workers``. Each ``node_id`` may also be the name of a node.
+    """
+
+    @_internal(3, "use node.workers, or ClusterClient(node, balancing=strategy).workers")
     def __init__(
         self,
         registry: NodeRegistry,
@@ -147,7 +169,7 @@ class WorkerRegistry:
 
     def active_calls(self, node_id: str) -> int:
         """Return how many calls of the client are in flight on a worker."""
-        return self._view(()).active_calls(node_id)
+        return self._view(()).active_calls(self._id_of(node_id))
 
     def load(self, node_id: str) -> int:
         """Return an estimate of the calls in flight on a worker, from this client and all others.
@@ -155,8 +177,12 @@ class WorkerRegistry:
         It is based on the answers of the last second and, for overloaded workers, on the load that they report by
         gossip.
         """
-        return self._view(()).load(node_id)
+        return self._view(()).load(self._id_of(node_id))
 
     def latency(self, node_id: str) -> float | None:
         """Return how many seconds calls to a worker take, as measured by this client; None without recent calls."""
-        return self._view(()).latency(node_id)
+        return self._view(()).latency(self._id_of(node_id))
+
+    def _id_of(self, id_or_name: str) -> str:
+        node = self._registry.get(id_or_name)
+        return id_or_name if node is None else node.id

@@ -37,7 +37,7 @@ from rpcnet._util.checks import check_number, check_whole
 from rpcnet._util.middleware import sole_error
 from rpcnet._util.threads import set_portal_runner
 from rpcnet._util.trio_internals import seeded_scheduler
-from rpcnet.errors import ConfigError, NodeCrashed
+from rpcnet.errors import ConfigError, NodeCrashed, RpcNetError
 
 from ._cluster import SimulatedCluster
 from ._determinism import FinishedRun, compare, is_check_wanted
@@ -235,7 +235,17 @@ def _run_once(scenario: ScenarioFunction, seed: int, bounds: _Bounds, recorder: 
         if watchdog.error is None and not isinstance(other, Exception):
             raise
         error = other
+    if error is not None and not bounds.is_strict:
+        _hint_at_security(sole_error(error))
     return supervision.failure or watchdog.error or error
+
+
+def _hint_at_security(error: BaseException) -> None:
+    if isinstance(error, RpcNetError) and re.search("certificate|without a secret", str(error)):
+        error.add_note(
+            "A simulated cluster has its own secret. Pass security=cluster.security to the nodes and clients that "
+            "the test opens itself, or run it with strict=True."
+        )
 
 
 async def _live(

@@ -11,11 +11,12 @@ from pathlib import Path
 import hypothesis
 import pytest
 
+import rpcnet
 from rpcnet._simulator.traces.spans import call_spans, cuts
 from rpcnet._simulator.traces.summary import MAX_LINES, summary
 from rpcnet._simulator.traces.timeline import Timeline
 from rpcnet._simulator.traces.timeline_drawing import draw_timeline
-from rpcnet.testing import FaultSchedule, Partition, TraceEntry
+from rpcnet.testing import FaultSchedule, Partition, SimulatedCluster, TraceEntry, run
 from rpcnet.testing.strategies import fault_schedules
 
 RETRIED = [
@@ -118,3 +119,19 @@ def test_pytest_reports_the_shrunk_faults_and_the_log(tmp_path: Path) -> None:
     assert report.count("Fault: ") == 1
     for words in ("starts again", "WARNING has started", "raises AssertionError", "PYTHONHASHSEED is not set"):
         assert words in report
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "opening",
+    [lambda seed: rpcnet.Node(seeds=[seed]), lambda seed: rpcnet.connect_cluster([seed]), rpcnet.connect],
+    ids=["node", "client", "connection"],
+)
+def test_a_certificate_error_points_to_the_security_of_the_cluster(opening) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        (seed,) = await cluster.start(1)
+        async with opening(seed.address):
+            pass
+
+    with pytest.raises(rpcnet.RpcNetError, match=r"security=cluster\.security"):
+        run(scenario)

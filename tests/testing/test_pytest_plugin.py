@@ -93,6 +93,36 @@ def test_an_async_test_runs_in_a_cluster_beside_other_fixtures_and_parameters(ru
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("way", ["function", "module", "conftest", "mode and function"])
+def test_a_cluster_works_with_every_way_to_enable_pytest_trio(run_pytest: Run, pytester, way: str) -> None:
+    if way == "conftest":
+        pytester.makeconftest("from pytest_trio.enable_trio_mode import *")
+    mark = "@pytest.mark.trio" if "function" in way else ""
+    result = run_pytest(
+        f"""
+        {"pytestmark = pytest.mark.trio" if way == "module" else ""}
+
+        {mark}
+        async def test_body_runs(simulated_cluster):
+            await trio.sleep(1000)
+            pytest.skip()
+
+        {mark}
+        class TestClass:
+            @settings(max_examples=2, deadline=None, database=None)
+            @given(count=st.integers(1, 2))
+            async def test_examples(self, simulated_cluster, count):
+                await simulated_cluster.start(count)
+
+            async def test_of_trio(self, nursery):
+                await trio.sleep(0)
+        """,
+        mode="mode" in way,
+    )
+    result.assert_outcomes(passed=2, skipped=1)
+
+
+@pytest.mark.slow
 def test_outcomes_raised_inside_a_cluster_reach_pytest(run_pytest: Run) -> None:
     result = run_pytest(
         """

@@ -188,3 +188,49 @@ def test_names_of_tags_and_kinds_of_events_may_come_in_collections() -> None:
                 node.events(wrong)
 
     run(scenario)
+
+
+def test_wrong_constructor_calls_name_the_working_form() -> None:
+    node = rpcnet.Node("a")
+    with pytest.raises(TypeError, match=r"use node\.registry"):
+        rpcnet.NodeRegistry(node)
+    with pytest.raises(TypeError, match=r"ClusterClient\(node, balancing=strategy\)\.workers"):
+        rpcnet.WorkerRegistry(node, strategy=rpcnet.RoundRobin())
+    with pytest.raises(TypeError, match=r"not NodeRegistry: use ClusterClient\(node"):
+        rpcnet.ClusterClient(node.registry)
+
+
+@rpcnet.service
+class Sleeper:
+    @rpcnet.rpc
+    async def sleep(self) -> None:
+        await trio.sleep(1)
+
+
+def test_the_figures_of_a_worker_are_found_by_its_name() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        caller, worker = await cluster.start(2, services=lambda _: [Sleeper()])
+        await cluster.converged()
+        client = rpcnet.ClusterClient(caller.node, balancing=rpcnet.LatencyAware())
+        sleeper, workers = client.stub(Sleeper, node=worker.name), client.workers
+        await sleeper.sleep()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(sleeper.sleep)
+            await trio.sleep(0.5)
+            for figure in (workers.active_calls, workers.load, workers.latency):
+                assert figure(worker.name) == figure(worker.node.id) > 0
+            assert workers.active_calls("unknown") == 0
+
+    run(scenario)
+
+
+def test_the_four_tasks_have_their_own_names() -> None:
+    def names(task: trio.lowlevel.Task) -> set[str]:
+        return {task.name}.union(*(names(child) for each in task.child_nurseries for child in each.child_tasks))
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.start(1)
+        four = {"rpcnet membership", "rpcnet failure detector", "rpcnet registry", "rpcnet RPC server"}
+        assert four <= names(trio.lowlevel.current_root_task())
+
+    run(scenario)
