@@ -544,7 +544,8 @@ class PartitionWatch:
         pending, self._pending = self._pending, []
         found: list[ClusterEvent] = []
         for event in events:
-            found += self.machine.handle(event, now)
+            if isinstance(event, _RELEVANT):
+                found += self.machine.handle(event, now)
         while self._heard:
             found += self.machine.hear(self._heard.pop(0), now)
         return pending + self._post(found, now)

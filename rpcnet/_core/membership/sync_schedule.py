@@ -18,7 +18,7 @@ The rules of this file:
   nodes are still joining, neither an equal table nor an exchange without news proves that nothing is missing.
 * After many changes, an exchange lists nearly the whole table, which can overload the seed or a shared machine. So with
   more than a hundred members, a new node pauses eight times as long as it has waited for an answer, at most ten
-  seconds. While that slows it and members keep changing, it stays new, for at most five minutes: gossip costs more.
+  seconds.
 """
 
 from __future__ import annotations
@@ -46,7 +46,6 @@ _DIFFERS_FOR = 10.0
 _BACKOFF_FROM = 100
 _BACKOFF_FACTOR = 8.0
 _LONGEST_BACKOFF = 10.0
-_LONGEST_NEW = 300.0
 
 
 class SyncSchedule:
@@ -62,7 +61,7 @@ class SyncSchedule:
         self._rng = rng
         self._turnover = 0
         self._joined_through = ""
-        self._new_until = self._joined_at = self._changed_at = now
+        self._new_until = self._changed_at = now
         self._asked: tuple[str | None, float] = None, now
         self._backoff = 0.0
         self._compared: tuple[str, bool] | None = None
@@ -96,10 +95,10 @@ class SyncSchedule:
     def joined(self, address: str, now: float) -> None:
         """Record that this node has just joined through the one at ``address``."""
         self._joined_through, self._new_until = address, now + _NEW_FOR
-        self._joined_at = self._changed_at = now
+        self._changed_at = now
 
     def is_new(self, now: float) -> bool:
-        """Return whether this node has joined recently."""
+        """Return whether this node joined less than half a minute ago."""
         return now < self._new_until
 
     def is_with_seed(self, address: str, now: float) -> bool:
@@ -136,8 +135,6 @@ class SyncSchedule:
         if self._turnover >= max(_LITTLE_TURNOVER, 0.0 if is_new else _MUCH_TURNOVER * self._roster.n_present):
             self._turnover = 0
             self._changed_at = now
-            if is_new and self._backoff > _SOON:
-                self._new_until = min(now + _NEW_FOR, self._joined_at + _LONGEST_NEW)
             self._schedule_within(_AFTER_TURNOVER_IF_NEW if is_new else _AFTER_TURNOVER, now)
 
     def _schedule_within(self, seconds: float, now: float) -> None:

@@ -90,6 +90,6 @@ class Confirmations:
         if size <= FEW_VOTERS or is_awaited or isinstance(self._strategy, KeepOldest):
             return size
         if self._compared[0] is not old.boots or self._compared[1] is not newest:
-            self._compared = old.boots, newest, len(old.boots.items() & newest.items())
+            self._compared = old.boots, newest, sum(map(newest.items().__contains__, old.boots.items()))
         n_gone, n_joined = size - self._compared[2], len(newest) - self._compared[2]
         return _ANSWERS_PER_LOSS * n_gone + n_joined - size
