@@ -14,6 +14,7 @@ nav:
       - install.md
       - start.md
       - concepts.md
+      - The core: trio.md
       - comparison.md
       - Examples: source/examples/README.md
   - Use cases:
@@ -41,7 +42,6 @@ nav:
   - Call services:
       - calls.md
       - asyncio.md
-      - trio.md
       - blocking.md
       - gateway.md
       - relay.md
