@@ -12,8 +12,8 @@ The rules of this file:
 * A node that is cut off itself makes no accusations (``evidence.py``).
 * A node whose event loop lags suspends its verdicts. When its own timer fires more than T/4 late, the clocks of the
   current cycles and of all suspicions pause, within the limits of ``prober.py`` and ``suspicion.py``. After more than
-  ``pause_tolerance``, those of suspicions restart. A late timer never leads to a verdict directly: the node first reads
-  what waits in its socket.
+  ``pause_tolerance``, those of suspicions restart. Before a verdict, a late node reads what has reached its socket
+  within the suspect's time.
 * Such a stall causes no additional pings: on an overloaded machine, they would keep it overloaded. Instead, it
   lengthens the next periods, up to fourfold. Each period without a stall halves them again.
 * On an overloaded machine, suspects have more time (``overload.py``), unless their port is closed, which no overload

@@ -69,6 +69,8 @@ class OpenSuspicion:
     """Seconds by which stalls of this node have moved ``started_at``."""
     longest_stall: float = 0.0
     """The longest recent stall of this node or of the suspect, in seconds."""
+    stalled_at: float = -math.inf
+    """When the last stall of this node ended."""
     evidence: float = 0.0
     """E: the sum of the accusers' evidence."""
     accusers: dict[str, float] = attrs.field(factory=dict)
@@ -109,11 +111,16 @@ class OpenSuspicion:
     def verdict_at(self) -> float:
         """When the verdict is due if no more evidence arrives."""
         seconds = conviction_time(self.conviction, self.evidence, self.need, self.min_timeout, self.slowness)
+        return min(self.started_at + seconds, self.latest_at)
+
+    @property
+    def latest_at(self) -> float:
+        """Beyond which time stalls do not postpone the verdict."""
         if self.is_refused():
-            limit = max(seconds, _LEAST_STALLS_IF_REFUSED * self.longest_stall)
+            limit = max(self.min_timeout, _LEAST_STALLS_IF_REFUSED * self.longest_stall)
         else:
             limit = max(MOST_TIMEOUTS * self.min_timeout, _LEAST_STALLS * self.longest_stall)
-        return self.started_at + min(seconds, limit - self.paused)
+        return self.started_at - self.paused + limit
 
     def pause(self, lag: float, longest: float, now: float) -> None:
         seconds = min(lag, now - self.started_at)
@@ -227,10 +234,10 @@ class SuspicionTable:
                 suspicion.restart(now)
             else:
                 suspicion.pause(lag, longest_stall(node_id), now)
-            # What was overdue before this stall has been postponed once, and the socket has been read since.
-            due = self._due(suspicion)
-            self._timers.set(node_id, max(due, now if suspicion.is_postponed else judge_from))
-            suspicion.is_postponed = due <= now
+            # If the limit had passed at the previous stall, the socket has been read since then.
+            has_read = suspicion.latest_at <= suspicion.stalled_at
+            suspicion.stalled_at = now
+            self._timers.set(node_id, max(self._due(suspicion), now if has_read else judge_from))
 
     def next_timer(self) -> float | None:
         """Return when the first suspicion is due."""

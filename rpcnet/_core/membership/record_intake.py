@@ -12,8 +12,7 @@ The rules of this file:
   joined anyway, and when hundreds of nodes start at once on a busy machine, most news is old when it arrives.
 * News is passed on with the age at which it arrived. Records from an exchange are passed on as new, because the node
   that lists them vouches for them, unless their lease has expired.
-* While much news waits, reports of stalls are not passed on. In a large cluster, neither does a node that stalls itself
-  pass on that another one has become slower. If a shared machine is overloaded, each would repeat the reports of all.
+* While much news waits, reports of stalls are not passed on.
 * In a large cluster, a new node passes on neither these nor gossip about others that have joined. When hundreds of
   nodes start at once, each would repeat the news of all, although they compare their tables anyway. It also drops
   what it queued about them before it knew that the cluster is large.
@@ -138,12 +137,7 @@ class RecordIntake:
         """Return whether news need not be passed on, because there is so much of it."""
         if self._roster.n_present > MUCH_NEWS and self._syncs.is_new(now):
             return is_gossiped_arrival or self._is_minor(record, old)
-        is_shared = old is not None and self._is_shared_stall(record.vitals, old.vitals)
-        return (is_shared or len(self._queue) > MUCH_NEWS) and self._is_minor(record, old)
-
-    def _is_shared_stall(self, new: Vitals, old: Vitals) -> bool:
-        """Return whether a member of a large cluster reports longer stalls, and this node has nearly as long ones."""
-        return self._roster.n_present > MUCH_NEWS and old.stall < new.stall <= 4 * self._roster.local.vitals.stall
+        return len(self._queue) > MUCH_NEWS and self._is_minor(record, old)
 
     def _is_minor(self, record: MemberRecord, old: MemberRecord | None) -> bool:
         """Return whether a record reports at most a stall."""
@@ -179,12 +173,10 @@ class RecordIntake:
         origin = self._origins(now, refresh.age)
         halt = (refresh.is_halted, refresh.is_following)
         vitals = Vitals(refresh.epoch, refresh.stall, refresh.coordinates, *halt)
-        is_shared = self._is_shared_stall(vitals, member.record.vitals)
         events = self._roster.refresh(member, vitals, origin)
         if events is None:
             return []
-        if not is_shared:
-            self._refreshes.put(member.record.id, encode_refresh(member.record), origin.published_at)
+        self._refreshes.put(member.record.id, encode_refresh(member.record), origin.published_at)
         return [Emit(event) for event in events]
 
     def receive_exchange(self, heard: Sequence[ReceivedRecord], now: float, *, is_spread: bool = False) -> list[Effect]:

@@ -8,12 +8,13 @@ The rules of this file:
 
 * Nothing here decides what counts as confirmed. Asking less can only delay that.
 * Questions are piggybacked on probes, and their answers on acks, which costs no datagram.
-* Further questions are sent only if the members change faster than that. When a tenth of the voters of the oldest
-  unconfirmed generation are gone, each further loss requires ten answers, so a majority has answered at 15 %. Ten
-  joins count as one loss. A change therefore costs the same in a cluster of any size.
+* Until then, a voter that is gone counts against the quorum. So each one is worth ten answers, about what the gossip of
+  its end costs. They are requested one per step, like the probes that a late node omits, and after open suspicions.
+* The node hurries if the members change faster than that. When a tenth of the voters are gone, each further loss
+  requires ten answers immediately, so a majority has answered at 15 %. Ten joins count as one such loss.
 * A generation of up to 16 voters is confirmed immediately: its majority takes fewer questions than gossip sends.
 * So is one whose expiry a halted member awaits, because no node vouches for that member before.
-* With ``KeepOldest``, the oldest voter decides, so only that one is asked. If it is gone, all others must answer.
+* With ``KeepOldest``, the oldest voter decides, so it is asked first. Without it, all others must answer.
 """
 
 from __future__ import annotations
@@ -30,6 +31,9 @@ from .standings import Standing
 from .voters import Voters
 
 FEW_VOTERS = 16
+MOST_QUESTIONS = 4
+"""Per step of a node."""
+_OLDEST_TIMEOUT = 10.0
 _ANSWERS_PER_LOSS = 10
 
 
@@ -61,8 +65,8 @@ class Confirmations:
         self._answers.clear()
         self._wanted_since = -math.inf
 
-    def collect(self, now: float) -> list[NodeInfo]:
-        """Begin or continue to collect answers; return the voters whose answers cannot wait for a probe."""
+    def collect(self, now: float) -> tuple[list[NodeInfo], int]:
+        """Begin or continue to collect answers; return the voters to choose from, and how many to ask now."""
         voters, live = self._voters, self._voters.generations.live
         self._answers = {process: at for process, at in self._answers.items() if at >= live[1].since}
         self._answers[voters.local_id, voters.nodes[voters.local_id].boot_id] = now
@@ -70,26 +74,28 @@ class Confirmations:
         for old, new in pairwise(live):
             if new.since > until:
                 self._wanted_since = live[-1].since
-                return self._overdue(old, new.since)
+                answered = old.answered(self._answers, new.since)
+                n_questions = self._n_questions(old, len(answered))
+                return self._silent(old, answered, now - new.since) if n_questions else [], n_questions
         self._wanted_since = -math.inf
-        return []
+        return [], 0
 
-    def _overdue(self, old: Generation, replaced_at: float) -> list[NodeInfo]:
-        answered = old.answered(self._answers, replaced_at)
-        if len(answered) >= self._n_required(old):
-            return []
+    def _silent(self, old: Generation, answered: set[str], waited: float) -> list[NodeInfo]:
         alive = self._voters.alive()
         silent = [node for node in alive if old.boots.get(node.id) == node.boot_id and node.id not in answered]
-        oldest = oldest_of(old.boots) if isinstance(self._strategy, KeepOldest) else None
+        oldest = oldest_of(old.boots) if isinstance(self._strategy, KeepOldest) and waited < _OLDEST_TIMEOUT else None
         return [node for node in silent if node.id == oldest and not node.is_halted] or silent
 
-    def _n_required(self, old: Generation) -> int:
-        """Return how many voters of an unconfirmed generation should have answered by now."""
+    def _n_questions(self, old: Generation, n_answers: int) -> int:
+        """Return how many voters of the oldest unconfirmed generation to ask in this step."""
         voters, newest, size = self._voters, self._voters.generations.newest, len(old.boots)
         is_awaited = any(node_id in newest and node_id not in old.boots for node_id in voters.halted)
         if size <= FEW_VOTERS or is_awaited or isinstance(self._strategy, KeepOldest):
-            return size
+            return MOST_QUESTIONS
         if self._compared[0] is not old.boots or self._compared[1] is not newest:
             self._compared = old.boots, newest, sum(map(newest.items().__contains__, old.boots.items()))
         n_gone, n_joined = size - self._compared[2], len(newest) - self._compared[2]
-        return _ANSWERS_PER_LOSS * n_gone + n_joined - size
+        if n_answers < _ANSWERS_PER_LOSS * n_gone + n_joined - size:
+            return MOST_QUESTIONS
+        has_suspects = voters.suspected or len(voters.lost) > len(voters.failed())
+        return int(n_answers < _ANSWERS_PER_LOSS * n_gone and not has_suspects)

@@ -30,7 +30,7 @@ import attrs
 from rpcnet.events import NodeInfo
 from rpcnet.quorum import QuorumStrategy
 
-from .confirmations import FEW_VOTERS, Confirmations
+from .confirmations import FEW_VOTERS, MOST_QUESTIONS, Confirmations
 from .generations import Generations
 from .halt_follower import Trust
 from .standings import AskStanding, Standing, hash_of
@@ -38,7 +38,6 @@ from .voters import Voters
 
 _PROMPTLY = 0.25
 _STEPS_PER_OVERLAP = 14
-_MOST_QUESTIONS = 4
 _OVERLAPS_TO_OUTDATE = 3
 _FEW = 3
 
@@ -205,7 +204,7 @@ class Renewal:
         others = [node for node in voters.alive() if node.id != voters.local_id and self._renews(node.id)]
         halted = [node for node in others if node.is_halted and not node.is_following and node.id not in voters.sure_at]
         self._turn += 1
-        self._ask_some(halted, _MOST_QUESTIONS, now)
+        self._ask_some(halted, MOST_QUESTIONS, now)
         self._ask_some([node for node in others if not node.is_halted], 1, now)
 
     def _ask_to_confirm(self, now: float, *, is_writable: bool) -> None:
@@ -214,7 +213,7 @@ class Renewal:
         needs_answers = self._needs_confirmation or (is_sure and self._is_after_mass_join(now))
         if is_writable and len(live) > 1 and needs_answers:
             self._turn += 1
-            self._ask_some(self.confirmations.collect(now), _MOST_QUESTIONS, now)
+            self._ask_some(*self.confirmations.collect(now), now)
         else:
             self.confirmations.stop()
 

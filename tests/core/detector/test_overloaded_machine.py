@@ -125,6 +125,14 @@ def test_a_closed_port_ends_a_slowed_probe_within_one_period(*, refused: bool) -
     assert bool(suspicions(bench.run(1.0))) is refused
 
 
+def test_a_stall_after_a_late_timer_leads_to_no_verdict_before_the_socket_is_read() -> None:
+    bench = Bench(names(4))
+    bench.miss("n00", "n01", "n02")
+    due = bench.case("n00").verdict_at
+    bench.run(due - 0.001 - bench.now)
+    assert [len(of(Verdict, bench.machine.on_timer(due + late))) for late in (0.06, 2.0, 2.25)] == [0, 0, 1]
+
+
 def seconds_until(kind: type, bench: Bench, lag: float) -> float:
     """Fire every timer late, until the detector sends an event of this kind."""
     began = bench.now
@@ -138,7 +146,7 @@ def seconds_until(kind: type, bench: Bench, lag: float) -> float:
 
 @pytest.mark.parametrize(
     ("lag", "announced", "refused", "least", "most"),
-    [(0.6, 0, False, 22, 40), (0.6, 0, True, 2, 15), (3.0, 0, False, 60, 130), (0.6, 8, False, 100, 400)],
+    [(0.6, 0, False, 22, 40), (0.6, 0, True, 2, 15), (3.0, 0, False, 60, 130), (0.6, 8, False, 320, 450)],
 )
 def test_the_time_of_a_suspect_is_limited_by_the_length_of_the_stalls(lag, announced, refused, least, most) -> None:
     bench = Bench(names(4))

@@ -388,18 +388,3 @@ def test_an_outdated_status_in_a_ping_is_outbid_in_the_answer() -> None:
     ack = sent(swim.handle_datagram(datagram(ping_from(B, believed)), "b:1", 3.0))["b:1"].head
     assert getattr(ack, "status", None) == Status.of(swim.local)
     assert swim.local.incarnation == 4
-
-
-@pytest.mark.parametrize(
-    ("size", "own", "before", "is_passed_on"),
-    [(40, 0.5, 0.0, False), (40, 0.25, 0.0, True), (20, 0.5, 0.0, True), (40, 0.5, 4.0, True)],
-)
-def test_a_late_node_of_a_large_cluster_does_not_repeat_that_others_are_late_too(size, own, before, is_passed_on):
-    swim = in_cluster_of(size)
-    tell(swim, placed(B, 1, stall=before), placed(C, 1, stall=before))
-    swim.own_vitals(OwnVitals(coordinates=None, stall=own, at=1.0), 1.0)
-    quiet(swim)
-    tell(swim, placed(B, 2, stall=2.0), now=40.0)  # it is no longer new
-    swim.handle_datagram(datagram(None, refreshes=[(placed(C, 2, stall=2.0), 0.0)]), "x:1", 3.0)
-    assert swim.roster[B.id].record.vitals.stall == swim.roster[C.id].record.vitals.stall == 2.0
-    assert (B.id in swim._queue, C.id in swim._refreshes._waiting) == (is_passed_on, is_passed_on)

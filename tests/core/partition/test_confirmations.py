@@ -40,10 +40,10 @@ def is_renewed(node):
     return len(node.machine.snapshot().generations.live) == 1
 
 
-def test_a_small_change_waits_for_a_majority_of_answers_to_probes():
+def test_a_join_waits_for_a_majority_of_answers_to_probes():
     node = slow_node(41)
     assert node.machine.question_for(IDS[1], node.now) is None
-    node.hears_goodbye(IDS[0])
+    node.joined(info(IDS[41]))
     assert asked(node, 60) == []
     for name in IDS[1:21]:
         assert not is_renewed(node)
@@ -64,6 +64,21 @@ def test_a_rollout_with_a_silent_host_takes_few_questions_for_each_change_and_no
         n_questions += len(asked(node, 3))
         assert node.writable
     assert n_questions < 10 * size
+
+
+@pytest.mark.parametrize("size", [40, 400])
+def test_a_departure_takes_the_same_number_of_questions_in_any_cluster(size):
+    node = slow_node(size)
+    node.hears_goodbye(IDS[0])
+    assert len(asked(node, 60)) == 9
+
+
+def test_a_narrow_majority_continues_half_a_minute_after_some_have_left():
+    node = slow_node(40)
+    node.hears_goodbye(*IDS[:4])
+    asked(node, 30)
+    node.loses(IDS[4:21])
+    assert node.writable
 
 
 def test_a_cluster_that_has_tripled_does_not_depend_on_its_first_nodes():
@@ -92,7 +107,7 @@ def test_only_the_oldest_voter_is_asked_if_it_decides():
 
 def test_a_ping_carries_the_question_and_its_ack_the_answer():
     node = slow_node(20)
-    node.hears_goodbye(IDS[0])
+    node.joined(info(IDS[20]))
     asked(node, 2)
     a, b = record("a", id=IDS[19], vitals=FIRST_VITALS), record("b", id=IDS[2], vitals=FIRST_VITALS)
     asker, target = machine(a, b), machine(b, a)
