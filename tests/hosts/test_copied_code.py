@@ -41,6 +41,7 @@ def install(site, name, *, requires=(), origin=None, module=None):
     metadata = "".join(f"Requires-Dist: {each}\n" for each in requires)
     write(site, f"{name}-1.0.dist-info/METADATA", text=f"Name: {name}\nVersion: 1.0\n{metadata}")
     write(site, f"{name}-1.0.dist-info/top_level.txt", text=module or name)
+    write(site, f"{name}-1.0.dist-info/INSTALLER", text="pip")
     if origin is not None:
         write(site, f"{name}-1.0.dist-info/direct_url.json", text=json.dumps(origin))
 
@@ -193,7 +194,7 @@ def test_only_copies_whose_keeper_has_died_on_this_machine_are_abandoned(used_co
 @pytest.fixture
 def environment(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    return Environment(Installation([], "", ""))
+    return Environment(Installation([], [], [], [], "", ("", "")))
 
 
 def test_an_environment_of_another_user_is_refused(tmp_path, environment, monkeypatch):
@@ -228,12 +229,13 @@ def test_a_host_installs_what_the_script_uses_and_nothing_under_a_name_that_is_n
     monkeypatch.setattr(packages, "imported_names", lambda: {"loaded", "private", "forked"})
     monkeypatch.setattr(packages, "_rpcnet_files", dict)
     importlib.import_module("importlib.metadata")
-    monkeypatch.setattr(sys, "path", [str(tmp_path), str(Path(os.__file__).parent)])
+    importlib.import_module("rpcnet._hosts.requirements")
+    monkeypatch.setattr(sys, "path", [str(tmp_path / "project"), str(tmp_path), str(Path(os.__file__).parent)])
     assert packages.installation([tmp_path / "jobs.py"]).requirements == [
         "base==1.0",
         "forked @ git+https://git.example/f@ab",
         "late==1.0",
         "loaded==1.0",
-        "mac==1.0 ; sys_platform == 'darwin'",
+        'mac==1.0 ; sys_platform == "darwin"',
     ]
     assert "the hosts do not get private, which was installed from file:///wheels/private.whl" in caplog.text

@@ -20,7 +20,7 @@ import shutil
 import sys
 import sysconfig
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -28,6 +28,7 @@ from .copies import StartFailure, try_lock, unpack
 
 _UNUSED_SECONDS = 30 * 86400
 _SHOWN_LINES = 15
+_NOT_INSTALLED = "cannot install packages; make them available to its pip, or install them and omit install=:"
 _METADATA = re.compile(r"([^-]+)-([^-]+)(-.*)?\.(dist|egg)-info")
 Run = Callable[[Sequence[str], IO[bytes]], tuple[int, str]]
 """Runs a command that inherits a file, and returns its exit code and its output."""
@@ -37,9 +38,21 @@ class Installation(NamedTuple):
     """What an environment is to contain."""
 
     requirements: list[str]
+    """Exact and complete, so pip follows none of their own."""
+    added: list[str]
+    """Those of ``install=[...]`` that pip resolves."""
+    foreign: list[str]
+    """Those that only another platform than the script's may need."""
+    private: list[tuple[str, str, str]]
+    """The name, the version and perhaps the URL of each distribution that must not come from an index."""
     rpcnet_digest: str
-    platform: str
+    platform: tuple[str, str]
     """That of the script, and so of its native engine."""
+
+
+def this_platform() -> tuple[str, str]:
+    """Return the system with its architecture, and the version of Python."""
+    return sysconfig.get_platform(), sys.version
 
 
 def canonical(name: str) -> str:
@@ -126,9 +139,9 @@ class Environment:
             step(no_venv, sys.executable, "-P", "-m", "venv", *["--without-pip"] * bool(pip), str(self.directory))
             program = ["-m", "pip"] if pip is None else [str(pip / "pip" if pip.is_file() else pip)]
             options = ["--quiet", "--no-input", "--disable-pip-version-check", "--no-user"]
-            problem = "cannot install packages; make them available to its pip, or install them and omit install=:"
-            step(problem, self.python, "-I", *program, "install", *options, "--", *self._installation.requirements)
-            if self._installation.platform != sysconfig.get_platform():
+            for arguments in _pip_arguments(self._installation, sent):
+                step(_NOT_INSTALLED, self.python, "-I", *program, "install", *options, *arguments)
+            if self._installation.platform[0] != sysconfig.get_platform():
                 for engine in list((sent / "rpcnet").rglob("_native*.so")):
                     engine.unlink()
             [packages] = self.directory.glob("lib/*/site-packages")
@@ -139,3 +152,27 @@ class Environment:
         except BaseException:
             shutil.rmtree(self.directory, ignore_errors=True)
             raise
+
+
+def _pip_arguments(installation: Installation, scratch: Path) -> Iterator[list[str]]:
+    """Yield the arguments of each ``pip install``."""
+    yield ["--no-deps", "--", *installation.requirements]
+    if unresolved := installation.added + installation.foreign * (installation.platform != this_platform()):
+        # pip asks no index for a name that a constraint ties to a URL.
+        lines = [
+            f"{name} @ {url or _empty_wheel(name, version, scratch)}" for name, version, url in installation.private
+        ]
+        (constraints := scratch / "constraints.txt").write_text("\n".join(lines), encoding="utf-8")
+        yield ["--constraint", str(constraints), "--", *unresolved]
+
+
+def _empty_wheel(name: str, version: str, directory: Path) -> str:
+    """Write a wheel without modules, and return its URL."""
+    import zipfile  # noqa: PLC0415 - it would slow down every start
+
+    stem = f"{name.replace('-', '_')}-{version}"
+    with zipfile.ZipFile(path := directory / f"{stem}-py3-none-any.whl", "w") as wheel:
+        wheel.writestr(f"{stem}.dist-info/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n")
+        wheel.writestr(f"{stem}.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr(f"{stem}.dist-info/RECORD", "")
+    return path.as_uri()

@@ -1,0 +1,129 @@
+"""The distributions that the script has, and where each came from.
+
+Anyone can publish a package under the name of a private project (dependency confusion). So the rules of this file:
+
+* A distribution counts as published only if an installer has recorded it without a URL (PEP 610), or if it belongs to
+  the operating system or to conda. An ``.egg-info`` alone proves nothing, because any ``setup.py`` writes one.
+* A project can have several sets of metadata. If one of them shows that it is copied, it is.
+* Only the names of directories are read at first, because reading the metadata of all distributions is slow.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import functools
+import json
+import os
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from .keeper.environments import canonical
+
+_SYSTEM = ("/usr/lib/", "/usr/lib64/")
+
+
+class Source(enum.Enum):
+    """Where a distribution came from."""
+
+    INDEX = enum.auto()
+    URL = enum.auto()
+    COPIED = enum.auto()
+    """An editable install, or other code of the program's own."""
+    LOCAL = enum.auto()
+    """A file of this machine, or an unknown place."""
+
+
+class Distribution:
+    """One ``.dist-info`` or ``.egg-info``."""
+
+    def __init__(self, path: Path, *, is_in_environment: bool) -> None:
+        self.path, self._is_in_environment = path, is_in_environment
+        self.name = canonical((path.parent if path.name == "EGG-INFO" else path).stem.partition("-")[0])
+
+    def _read(self, name: str) -> str:
+        with contextlib.suppress(OSError):
+            return (self.path / name).read_text(encoding="utf-8", errors="replace")
+        return ""
+
+    @functools.cached_property
+    def version(self) -> str:
+        text = self._read("METADATA") or self._read("PKG-INFO") or self._read("")
+        return found[1] if (found := re.search(r"^Version: (\S+)", text, re.MULTILINE)) else ""
+
+    @functools.cached_property
+    def requirements(self) -> list[str]:
+        from importlib.metadata import PathDistribution  # noqa: PLC0415 - most runs do without it
+
+        return (PathDistribution(self.path).requires or []) if self.version else []
+
+    @property
+    def modules(self) -> set[str]:
+        """Its top-level modules."""
+        names = re.findall(r"^(\w+)(?:/[^,\n]*|\.[^,/\n]*)?\.(?:py|so),", self._read("RECORD"), re.MULTILINE)
+        return set(names or self._read("top_level.txt").split())
+
+    @functools.cached_property
+    def _origin(self) -> dict[str, Any]:
+        with contextlib.suppress(ValueError, TypeError):
+            return dict(json.loads(self._read("direct_url.json")))
+        return {}
+
+    @property
+    def url(self) -> str:
+        """Where pip can fetch it again; empty if that is unknown."""
+        origin = self._origin
+        url = str(origin.get("url", ""))
+        if "vcs_info" in origin:
+            url = f"{origin['vcs_info']['vcs']}+{url}@{origin['vcs_info']['commit_id']}"
+        return url + (f"#subdirectory={origin['subdirectory']}" if "subdirectory" in origin else "")
+
+    @property
+    def is_copied(self) -> bool:
+        if not self._is_in_environment or self._origin.get("dir_info", {}).get("editable"):
+            return True
+        # Older versions of Poetry and Flit record no origin for an editable install, only this file.
+        return self._read(f"../{self.path.name.partition('-')[0]}.pth").startswith("/") and not self.modules
+
+    @functools.cached_property
+    def source(self) -> Source:
+        if self.is_copied:
+            return Source.COPIED
+        installer = self._read("INSTALLER").strip()
+        if installer != "conda" and (self.path / "direct_url.json").exists():  # conda's names the place of its build
+            return Source.LOCAL if self._origin.get("url", "file:").startswith("file:") else Source.URL
+        is_recorded = self.path.suffix == ".dist-info" and (installer or (self.path / "RECORD").exists())
+        is_published = is_recorded or str(self.path).startswith(_SYSTEM) or self._belongs_to_conda()
+        return Source.INDEX if is_published and self.version else Source.LOCAL
+
+    def _belongs_to_conda(self) -> bool:
+        records = Path(sys.base_prefix, "conda-meta").glob(f"*-{self.version}-*.json")
+        with contextlib.suppress(OSError):
+            return any(os.fsencode(f"/{self.path.name}") in record.read_bytes() for record in records)
+        return False
+
+
+def distributions() -> dict[str, Distribution]:
+    """Return all distributions by their canonical names."""
+    found: dict[str, Distribution] = {}
+    for each in _on_path():
+        first = found.setdefault(each.name, each)
+        if first is not each and not first.is_copied and (each.is_copied or not first.version):
+            found[each.name] = each
+    return found
+
+
+def _on_path() -> Iterator[Distribution]:
+    for index, entry in enumerate(Path(str(each)).absolute() for each in sys.path):
+        with contextlib.suppress(OSError):
+            paths = [path for path in entry.iterdir() if path.name.endswith((".dist-info", ".egg-info", "EGG-INFO"))]
+            is_in_environment = holds_packages(entry, index)
+            yield from (Distribution(path, is_in_environment=is_in_environment) for path in sorted(paths))
+
+
+def holds_packages(entry: Path, index: int) -> bool:
+    """Return whether an entry of ``sys.path`` has installed packages, rather than code that is copied."""
+    return bool({"site-packages", "dist-packages"} & set(entry.parts)) or (index > 0 and any(entry.glob("*.dist-info")))

@@ -1,0 +1,149 @@
+"""Turns the distributions that a script uses into requirements for a host's pip.
+
+The rules of this file:
+
+* The script's environment is reproduced as it is, even if ``pip check`` would object. So the requirements are followed
+  here, with their extras, and pip follows none of them.
+* Only a distribution from an index is requested by its name.
+* Environment markers are left to the host, which may have another platform.
+* pip must resolve what the script lacks: the entries of ``install=[...]``, and the requirements of other platforms. It
+  then gets a placeholder for each private name, so that no requirement leads it to an index for one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import re
+from collections.abc import Iterable, Iterator, Mapping
+
+from packaging.requirements import InvalidRequirement, Requirement
+from packaging.version import InvalidVersion, Version
+
+from rpcnet._version import __version__
+from rpcnet.errors import ConfigError
+
+from .distributions import Distribution, Source
+from .keeper.environments import canonical
+
+log = logging.getLogger("rpcnet.client")
+_SENT = ("rpcnet", "pip")
+_EXTRA = re.compile(r'(?:^| and )extra == "([^"]*)"$|^extra == "([^"]*)" and ')
+_Markers = frozenset[str]
+"""All of them must hold."""
+
+
+class Closure:
+    """Some distributions and all that they require.
+
+    Raises:
+        ConfigError: an entry of ``added`` is not a requirement, or names something that is copied.
+    """
+
+    def __init__(self, installed: Mapping[str, Distribution], used: Iterable[str], added: Iterable[str]) -> None:
+        self._installed = installed
+        self._reached: dict[tuple[str, str], set[_Markers]] = {}
+        """By name and extra, the alternative conditions under which it is needed."""
+        self.added: list[str] = []
+        self.replaced: set[str] = set()
+        self.foreign: set[str] = set()
+        """What only other platforms require."""
+        wanted = list(map(_parsed, added))
+        for requirement in filter(self._needs_resolving, wanted):
+            self.added.append(str(requirement))
+            self.replaced.add(canonical(requirement.name))
+        for name in [*used, *(canonical(each.name) for each in wanted)]:
+            if name in installed:
+                self._reach(name, "", frozenset())
+
+    def _needs_resolving(self, requirement: Requirement) -> bool:
+        """Return False for the bare name of a distribution that the script has, which means that version."""
+        name = canonical(requirement.name)
+        source = self._installed[name].source if name in self._installed else None
+        if name == "rpcnet" or source is Source.COPIED:
+            raise ConfigError(f"install: the hosts get a copy of {name}, so remove it from the list")
+        return source in (None, Source.LOCAL) or name in _SENT or str(requirement) != requirement.name
+
+    def _reach(self, name: str, extra: str, markers: _Markers) -> None:
+        known = self._reached.get((name, extra), set())
+        if any(each <= markers for each in known):
+            return
+        self._reached[name, extra] = {each for each in known if not markers <= each} | {markers}
+        distribution = self._installed[name]
+        for requirement, marker in _required_by(distribution, extra):
+            required, needed = canonical(requirement.name), markers | {marker} - {""}
+            if required in self._installed:
+                for each in ("", *map(canonical, requirement.extras)):
+                    self._reach(required, each, needed)
+            elif distribution.source in (Source.INDEX, Source.URL) and name not in self.replaced and needed:
+                requirement.marker = None
+                line = _with_markers(str(requirement), [needed])
+                if not _applies_here(Requirement(line)):
+                    self.foreign.add(line)
+
+    def pins(self) -> Iterator[str]:
+        """Yield an exact requirement for each distribution that a host can fetch, and warn of the others."""
+        for name in sorted({name for name, _ in self._reached} - {*_SENT, *self.replaced}):
+            each = self._installed[name]
+            if each.source is Source.LOCAL:
+                log.warning(
+                    "the hosts do not get %s, which was installed from %s; install it in editable mode (pip's option "
+                    "-e), so that it is copied, or name it in install=[...] if their index has this very package",
+                    name,
+                    each.url or "an unknown place",
+                )
+            elif each.source is not Source.COPIED:
+                line = f"{name}=={each.version}" if each.source is Source.INDEX else f"{name} @ {each.url}"
+                yield _with_markers(line, self._reached[name, ""])
+
+    def private(self) -> list[tuple[str, str, str]]:
+        """Return the name, the version and perhaps the URL of each distribution that must not come from an index."""
+        return [("rpcnet", __version__, "")] + [
+            (name, _normalized(each.version), each.url if each.source is Source.URL else "")
+            for name, each in sorted(self._installed.items())
+            if each.source is not Source.INDEX and name not in ("rpcnet", *self.replaced)
+            if re.fullmatch(r"[a-z0-9]+(-[a-z0-9]+)*", name)
+        ]
+
+
+def _parsed(text: str) -> Requirement:
+    try:
+        return Requirement(text)
+    except InvalidRequirement:
+        raise ConfigError(f"install: {text!r} is not a requirement, such as 'torch==2.9.0' or 'name @ URL'") from None
+
+
+def _normalized(version: str) -> str:
+    with contextlib.suppress(InvalidVersion):
+        return str(Version(version))
+    return "0"
+
+
+def _required_by(distribution: Distribution, extra: str) -> Iterator[tuple[Requirement, str]]:
+    """Yield the requirements of an extra, or the usual ones for "", each with what its marker says of the platform."""
+    for text in distribution.requirements:
+        try:
+            requirement = Requirement(text)
+        except InvalidRequirement:  # old versions of pip accepted specifiers such as >=1.*
+            try:
+                requirement = Requirement(re.sub(r"^([^;(<>=!~]*)[^;]*", r"\1", text))
+            except InvalidRequirement:
+                continue
+        marker = str(requirement.marker or "")
+        found, rest = _EXTRA.search(marker), _EXTRA.sub("", marker)
+        if re.search(r"\bextra\b", rest):  # too intricate to take apart
+            if _applies_here(requirement, extra):
+                yield requirement, ""
+        elif extra == (canonical(found[1] or found[2] or "") if found else ""):
+            yield requirement, rest
+
+
+def _applies_here(requirement: Requirement, extra: str = "") -> bool:
+    with contextlib.suppress(ValueError):  # it compares something that is not a version
+        return requirement.marker is None or requirement.marker.evaluate({"extra": extra})
+    return True
+
+
+def _with_markers(line: str, alternatives: Iterable[_Markers]) -> str:
+    terms = [" and ".join(f"({each})" if " or " in each else each for each in sorted(one)) for one in alternatives]
+    return f"{line} ; {' or '.join(sorted(terms))}" if all(terms) else line

@@ -1,0 +1,104 @@
+"""What ``install=`` asks an index for, and what it must never ask for."""
+
+from __future__ import annotations
+
+import json
+import sys
+
+import pytest
+from _wheels import command_with_index, files_of, metadata, publish, write
+
+from _scripted_hosts import running_script
+from rpcnet import ConfigError
+from rpcnet._hosts.distributions import distributions
+from rpcnet._hosts.requirements import Closure
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX")
+
+
+def egg(path):
+    return {f"{path}/PKG-INFO": metadata("mine"), f"{path}/top_level.txt": "mine", f"{path}/requires.txt": "base"}
+
+
+def installed(origin=None, modules=None, place="site-packages"):
+    files = files_of("mine", requires=["base"], modules=modules)
+    files |= {} if origin is None else {"mine-1.0.dist-info/direct_url.json": origin}
+    return {f"{place}/{name}": text for name, text in files.items()}
+
+
+EDITABLE = installed(json.dumps({"url": "file:///project", "dir_info": {"editable": True}}), {})
+PRIVATE = {
+    "editable": EDITABLE,
+    "editable, flat": EDITABLE | egg("project/mine.egg-info"),
+    "editable, src": EDITABLE | egg("project/src/mine.egg-info"),
+    "develop, flat": egg("project/mine.egg-info"),
+    "develop, src": egg("project/src/mine.egg-info"),
+    "develop, behind a wheel": installed() | egg("project/src/Mine.egg-info"),
+    "only a .pth": installed(modules={"mine.pth": "/project"}),
+    "beside the script": installed(place="project"),
+    "setup.py install": egg("site-packages/mine-1.0-py3.11.egg-info"),
+    "an egg": egg("site-packages/mine-1.0.egg/EGG-INFO"),
+    "a local wheel": installed('{"url": "file:///mine.whl"}'),
+    "a damaged origin": installed("{"),
+}
+
+
+@pytest.fixture
+def closure(tmp_path):
+    def closure(used, added=()):
+        places = ["project", "site-packages", "site-packages/mine-1.0.egg", "project/src"]
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(sys, "path", [str(tmp_path / each) for each in places])
+            found = distributions()
+        return Closure(found, used, added)
+
+    return closure
+
+
+@pytest.mark.parametrize("form", PRIVATE)
+def test_a_private_project_is_never_requested_but_its_requirements_are(form, tmp_path, closure):
+    write(tmp_path, PRIVATE[form])
+    write(tmp_path / "site-packages", files_of("base") | files_of("plugin", requires=["Mine>=1"]))
+    assert list(closure(["mine"]).pins()) == ["base==1.0"]
+    assert list(closure(["plugin"]).pins()) == ["base==1.0", "plugin==1.0"]
+    assert ("mine", "1.0", "") in closure([]).private()
+
+
+def test_extras_are_followed_and_markers_are_left_to_the_host(tmp_path, closure):
+    other = 'sys_platform == "other"'
+    needs = {
+        "top": [f"both; {other}", "io[Fast_Path]", "old (>=1.*)", f"absent>2; {other}", "removed"],
+        "io": ["both", "codec; extra == 'fast-path'", "docs; extra == 'x'", f"gpu; {other} and extra == 'fast-path'"],
+        "gpu": ["driver", "top"],
+    }
+    for name in ("top", "io", "both", "codec", "docs", "gpu", "driver", "old"):
+        write(tmp_path / "site-packages", files_of(name, requires=needs.get(name, ())))
+    pins = [line.replace("==1.0", "") for line in closure(["top"]).pins()]
+    assert pins == ["both", "codec", f"driver ; {other}", f"gpu ; {other}", "io", "old", "top"]
+    assert closure(["top"]).foreign == {f"absent>2 ; {other}"}
+
+
+def test_listed_requirements_are_added_or_replace_those_of_the_script(tmp_path, closure):
+    write(tmp_path, EDITABLE)
+    write(tmp_path / "site-packages", files_of("torch", "2.9.0+cpu", ["base"]) | files_of("base") | files_of("late"))
+    found = closure(["torch"], ["Torch==2.9.0", "late", "new"])
+    assert (list(found.pins()), found.added) == (["base==1.0", "late==1.0"], ["Torch==2.9.0", "new"])
+    for entry, problem in {"mine==1.0": "a copy of mine", "rpcnet": "a copy", "--pre": "not a requirement"}.items():
+        with pytest.raises(ConfigError, match=problem):
+            closure([], [entry])
+
+
+@pytest.mark.slow
+@pytest.mark.untraced
+def test_pip_reproduces_a_stale_pin_and_installs_no_namesake_of_the_project(tmp_path):
+    write(tmp_path, PRIVATE["editable, flat"] | {"project/mine.py": ""})
+    publish(tmp_path / "index", "mine", modules={"stranger.py": ""})
+    for name, requires in {"base": [], "plugin": ["mine", "base<1"]}.items():
+        write(tmp_path / "site-packages", files_of(name, requires=requires))
+        publish(tmp_path / "index", name, requires=requires)
+    with running_script(tmp_path / "project", PYTHONPATH=str(tmp_path / "site-packages")) as script:
+        script("__import__('mine'), __import__('plugin')")
+        script(f"start(hosts=[Host('new', command={command_with_index(tmp_path)})], install=True)")
+        assert script.on("new", "__import__('plugin').VERSION, __import__('base').VERSION") == ["1.0", "1.0"]
+        assert not list((tmp_path / "cache").rglob("stranger.py"))
+        assert script.end() == 0
