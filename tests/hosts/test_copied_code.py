@@ -209,11 +209,31 @@ def test_an_environment_of_another_user_is_refused(tmp_path, environment, monkey
 
 def test_an_installation_removes_interrupted_ones_but_none_that_is_running_or_recent(environment):
     write(cache := environment.directory.parent, "interrupted/pyvenv.cfg", "running/pyvenv.cfg", "recent/complete")
+    write(cache, "elsewhere/pyvenv.cfg")
+    for name in ("interrupted", "running"):
+        os.utime(cache / name, (0, 0))
     with (cache / "running.lock").open("wb") as lock:
         assert try_lock(lock)
         with pytest.raises(StartFailure, match="cannot create"):
             environment.acquire(lambda *_: (1, ""), lambda: pack({}))
-    assert sorted(path.name for path in cache.iterdir() if path.is_dir()) == ["recent", "running"]
+    assert sorted(path.name for path in cache.iterdir() if path.is_dir()) == ["elsewhere", "recent", "running"]
+
+
+@pytest.mark.parametrize("flock", [lambda *_: None, lambda *_: os.dup(-1)], ids=["local locks", "no locks"])
+def test_machines_that_share_a_cache_but_no_locks_end_with_one_environment(environment, monkeypatch, flock):
+    monkeypatch.setattr("fcntl.flock", flock)
+    other, archive = Environment(environment._installation), pack({"rpcnet/rpcnet/a.py": Path(__file__)})
+
+    def run(command, lock):
+        if "venv" in command:
+            write(Path(command[-1]), "lib/python/site-packages/installed")
+        elif command[0] == environment.python:
+            other.acquire(run, lambda: archive).close()
+        return 0, ""
+
+    environment.acquire(run, lambda: archive).close()
+    assert list(filter(Path.is_dir, other.directory.parent.iterdir())) == [environment.directory] == [other.directory]
+    assert {path.name for path in other.directory.rglob("*") if path.is_file()} == {"a.py", "complete", "installed"}
 
 
 def test_a_host_installs_what_the_script_uses_and_nothing_under_a_name_that_is_not_from_an_index(

@@ -59,12 +59,11 @@ def test_an_installation_is_named_repaired_shared_and_reused(tmp_path):
             one(start)
         for requirement in one(REQUIREMENTS):
             make_wheel(requirement.partition("==")[0], wheels)
-        [lock] = cache.iterdir()
-        environment = lock.with_suffix("")
+        assert [path.suffix for path in cache.iterdir()] == [".lock"]
 
         with running_script(tmp_path / "killed") as killed:
             killed.send(start)
-            eventually((environment / "bin" / "python").exists)
+            eventually(lambda: list(cache.glob("*/bin/python")))
         (unused := cache / "unused").mkdir()
         (unused / "complete").touch()
         os.utime(unused / "complete", (0, 0))
@@ -75,6 +74,7 @@ def test_an_installation_is_named_repaired_shared_and_reused(tmp_path):
         assert one.answer() == two.answer() == {"new": "alive"}
         assert sum("[new] installing packages" in line for line in one.lines + two.lines) == 1
         assert not unused.exists()
+        [environment] = [path.parent for path in cache.glob("*/complete")]
         about = "[sys.prefix, rpcnet.__file__.startswith(sys.prefix), __import__('trio').__version__]"
         assert one.on("new", about) == [str(environment), True, packages.installed_versions()["trio"]]
         assert one.on("new", "import_late()") == "iniconfig"

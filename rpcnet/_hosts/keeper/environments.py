@@ -2,10 +2,12 @@
 
 The rules of this file:
 
-* The name of an environment is a digest of all that goes into it, so a complete one never changes.
-* It is complete once it has the file ``complete``. Any other is removed and created again.
-* A keeper that creates or removes it holds an exclusive lock. pip inherits that, since it may outlive a keeper that was
-  killed. A keeper that uses it holds a shared lock.
+* The name of an environment begins with a digest of all that goes into it. It is complete once it has the file
+  ``complete``, and never changes then.
+* Machines may share a home but no locks, as with NFS and ``nolock``. So each installation has a directory of its own,
+  and an incomplete one is only removed after a day.
+* Locks save work where they exist. A keeper that creates or removes an environment holds an exclusive one. pip inherits
+  that, since it may outlive a keeper that was killed. A keeper that uses it holds a shared one.
 * The cache must belong to the user, because ``XDG_CACHE_HOME`` may be a place where anyone can prepare a program.
 * The script sends its own pip, because Debian's Python has neither pip nor ``ensurepip``.
 """
@@ -26,9 +28,12 @@ from typing import IO, NamedTuple
 
 from .copies import StartFailure, try_lock, unpack
 
-_UNUSED_SECONDS = 30 * 86400
+_UNUSED_SECONDS, _INTERRUPTED_SECONDS = 30 * 86400, 86400
 _SHOWN_LINES = 15
-_NOT_INSTALLED = "cannot install packages; make them available to its pip, or install them and omit install=:"
+_NOT_INSTALLED = (
+    "cannot install packages; make them available to its pip, choose other versions with install=[...], "
+    "or install them and omit install=:"
+)
 _METADATA = re.compile(r"([^-]+)-([^-]+)(-.*)?\.(dist|egg)-info")
 Run = Callable[[Sequence[str], IO[bytes]], tuple[int, str]]
 """Runs a command that inherits a file, and returns its exit code and its output."""
@@ -60,33 +65,50 @@ def canonical(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
-def installed_versions() -> dict[str, str]:
+def installed_versions(directories: Sequence[str] = ()) -> dict[str, str]:
     """Return the versions of all distributions, from the names of their directories; reading them takes far longer."""
     versions: dict[str, str] = {}
-    for entry in sys.path:
+    for entry in directories or sys.path:
         with contextlib.suppress(OSError):
             for found in filter(None, (_METADATA.fullmatch(path.name) for path in Path(entry).iterdir())):
                 versions.setdefault(canonical(found[1]), found[2])
     return versions
 
 
-def _make_private(directory: Path) -> None:
+def cache_directory() -> Path:
+    """Return where rpcnet keeps files for later runs."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "rpcnet").absolute()
+
+
+def make_private(directory: Path) -> bool:
+    """Create a directory unless it exists, and return False if it belongs to another user."""
     if sys.platform == "win32":
         raise NotImplementedError
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if not {directory.lstat().st_uid, directory.stat().st_uid} <= {os.geteuid(), 0}:
-        raise StartFailure(f"cannot install into {directory}, which belongs to another user; set XDG_CACHE_HOME")
+    return {directory.lstat().st_uid, directory.stat().st_uid} <= {os.geteuid(), 0}
+
+
+def _may_proceed(lock: IO[bytes], *, is_shared: bool = False) -> bool:
+    with contextlib.suppress(OSError):  # the file system has no locks
+        return try_lock(lock, is_shared=is_shared)
+    return True
 
 
 class Environment:
     """One environment in the cache of this host."""
 
     def __init__(self, installation: Installation) -> None:
-        self._installation = installation
-        wanted = repr((tuple(installation), sys.version, sys.base_prefix, sysconfig.get_platform()))
-        cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "rpcnet", "environments")
-        self.directory = cache.absolute() / hashlib.sha256(wanted.encode()).hexdigest()[:16]
-        self.python = str(self.directory / "bin" / "python")
+        unresolved = installation.added + installation.foreign * (installation.platform != this_platform())
+        private = installation.private if unresolved else []
+        self._installation = installation._replace(added=unresolved, foreign=[], private=private)
+        wanted = repr((tuple(self._installation), sys.base_prefix, this_platform()))
+        digest = hashlib.sha256(wanted.encode()).hexdigest()[:16]
+        self.directory = cache_directory() / "environments" / f"{digest}.{os.urandom(6).hex()}"
+        """Where it would be created, until it is acquired."""
+
+    @property
+    def python(self) -> str:
+        return str(self.directory / "bin" / "python")
 
     def acquire(self, run: Run, fetch_packages: Callable[[], bytes]) -> IO[bytes]:
         """Create the environment unless it exists, and return the open file that keeps it from being removed.
@@ -96,32 +118,44 @@ class Environment:
             OSError: the cache cannot be written.
         """
         for directory in (self.directory.parents[1], self.directory.parent):
-            _make_private(directory)
-        complete = self.directory / "complete"
+            if not make_private(directory):
+                raise StartFailure(
+                    f"cannot install into {directory}, which belongs to another user; set XDG_CACHE_HOME"
+                )
         while True:
             with contextlib.ExitStack() as stack:
                 lock = stack.enter_context(self.directory.with_suffix(".lock").open("ab+"))
-                if complete.exists():
-                    if try_lock(lock, is_shared=True) and complete.exists():
+                if (complete := self._find_complete()) is not None:
+                    if _may_proceed(lock, is_shared=True) and complete.exists():
                         complete.touch()
+                        self.directory = complete.parent
                         stack.pop_all()
                         return lock
-                elif try_lock(lock) and not complete.exists():
+                elif _may_proceed(lock) and self._find_complete() is None:
                     self._remove_unused()
                     self._create(run, lock, fetch_packages)
-                    complete.touch()
+                    if self._find_complete() is None:
+                        (self.directory / "complete").touch()
+                    else:  # another machine was quicker
+                        shutil.rmtree(self.directory, ignore_errors=True)
                     continue
             time.sleep(0.2)
 
+    def _find_complete(self) -> Path | None:
+        marks = [each / "complete" for each in self.directory.parent.iterdir() if each.stem == self.directory.stem]
+        return min(filter(os.path.exists, marks), default=None)
+
     def _remove_unused(self) -> None:
-        """Remove the other environments that are old, or whose installation was interrupted."""
-        oldest = time.time() - _UNUSED_SECONDS
+        """Remove the environments that are old, or whose installation was interrupted."""
         for directory in filter(Path.is_dir, self.directory.parent.iterdir()):
             complete = directory / "complete"
-            with contextlib.suppress(OSError), directory.with_suffix(".lock").open("ab+") as lock:
-                if directory == self.directory or not try_lock(lock):
+            with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+                if directory.stem != self.directory.stem and not _may_proceed(
+                    stack.enter_context(directory.with_suffix(".lock").open("ab+"))
+                ):
                     continue
-                if not complete.exists() or complete.stat().st_mtime < oldest:
+                dated, kept = (complete, _UNUSED_SECONDS) if complete.exists() else (directory, _INTERRUPTED_SECONDS)
+                if dated.stat().st_mtime < time.time() - kept:
                     complete.unlink(missing_ok=True)
                     shutil.rmtree(directory)
 
@@ -131,7 +165,6 @@ class Environment:
             if code:
                 raise StartFailure("\n".join([problem, *output.strip().splitlines()[-_SHOWN_LINES:]]))
 
-        shutil.rmtree(self.directory, ignore_errors=True)
         sent, no_venv = self.directory / "sent", "cannot create a virtual environment; install Python's module venv:"
         try:
             unpack(fetch_packages(), sent)
@@ -157,13 +190,13 @@ class Environment:
 def _pip_arguments(installation: Installation, scratch: Path) -> Iterator[list[str]]:
     """Yield the arguments of each ``pip install``."""
     yield ["--no-deps", "--", *installation.requirements]
-    if unresolved := installation.added + installation.foreign * (installation.platform != this_platform()):
+    if installation.added:
         # pip asks no index for a name that a constraint ties to a URL.
         lines = [
             f"{name} @ {url or _empty_wheel(name, version, scratch)}" for name, version, url in installation.private
         ]
         (constraints := scratch / "constraints.txt").write_text("\n".join(lines), encoding="utf-8")
-        yield ["--constraint", str(constraints), "--", *unresolved]
+        yield ["--constraint", str(constraints), "--", *installation.added]
 
 
 def _empty_wheel(name: str, version: str, directory: Path) -> str:
