@@ -20,6 +20,7 @@ nav:
       - executor.md
       - pipelines.md
       - hosts.md
+      - project-files.md
       - job-farm.md
       - availability.md
       - autoscaling.md
@@ -74,7 +75,9 @@ nav:
           - reference/asyncio.md
           - reference/blocking.md
           - reference/executor.md
+          - reference/globals.md
           - reference/hosts.md
+          - reference/project-files.md
           - reference/connections.md
           - reference/testing.md
           - reference/balancing.md

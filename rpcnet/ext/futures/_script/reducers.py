@@ -11,8 +11,11 @@ import importlib
 import sys
 import typing
 from collections.abc import Callable
+from pathlib import PosixPath
 from types import CodeType, MemberDescriptorType
 from typing import Any, NamedTuple, TypeAlias
+
+from rpcnet.ext.futures._project import paths
 
 from .scopes import MAIN, make_class
 
@@ -47,10 +50,10 @@ def corrected_class(cls: type, reduced: Reduced) -> ReducedClass:
             attributes.pop(name, None)
         members = {name: _own_attributes(member) for name, member in cls.__members__.items()}
         set_state, state = _set_enum_state, (set_state, state, members)
-    elif isinstance(slots := vars(cls).get("__slots__"), (tuple, list, set, frozenset, dict, str)):
+    elif "__slots__" in vars(cls) and not issubclass(cls, tuple):  # NamedTuple makes its own
         made = [name for name, value in vars(cls).items() if type(value) is MemberDescriptorType]
         made += [name for name in ("__dict__", "__weakref__") if name in vars(cls) and name not in body]
-        body["__slots__"], attributes["__slots__"] = tuple(made), slots
+        body["__slots__"], attributes["__slots__"] = tuple(made), vars(cls)["__slots__"]
         for name in made:
             attributes.pop(name, None)
     return ReducedClass(key, (make_class, (key, make, args)), set_state, state)
@@ -91,7 +94,7 @@ def _set_enum_state(cls: type[enum.Enum], state: tuple[Any, ...]) -> None:
 
 def code_in_file(make: Callable[..., CodeType], args: tuple[object, ...], file: str) -> CodeType:
     """Restore the name of a code object's file, which cloudpickle drops and a traceback needs."""
-    return make(*args).replace(co_filename=file)
+    return make(*args).replace(co_filename=paths.on_host(file) if paths.tree else file)
 
 
 def single_dispatch(function: Any) -> Reduced:
@@ -129,4 +132,8 @@ def _new_type(value: Any) -> Reduced:
     return by_value if value.__module__ == MAIN else NotImplemented
 
 
-BY_TYPE: dict[type, Callable[[Any], Reduced]] = {functools.cached_property: _cached_property, typing.NewType: _new_type}
+BY_TYPE: dict[type, Callable[[Any], Reduced]] = {
+    PosixPath: paths.reduce_path,
+    functools.cached_property: _cached_property,
+    typing.NewType: _new_type,
+}
