@@ -84,6 +84,8 @@ class ProcessPool:
     """A shorter ``kill_after`` that only applies to cancelled handlers."""
     _passes_warning_filters = False
     """Whether the processes get the warning filters of this program, and not only its option ``-W``."""
+    _is_internal = False
+    """Whether it serves a class of rpcnet, whose name would mean nothing in a message."""
     _launcher: Any = None
     """A ``Launcher`` that replaces the usual one."""
 

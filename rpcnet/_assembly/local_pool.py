@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import os
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 import attrs
 
 from rpcnet._net.security.identity import Security
 from rpcnet._services.layout import Layout
+from rpcnet._util.processors import usable_processors
 from rpcnet.config import NodeConfig
 from rpcnet.processes import ProcessPool
 
@@ -25,13 +27,23 @@ class LocalPool(ProcessPool):
     _waits_for_all = True
     _kill_cancelled_after = 1.0
 
-    def __init__(self, app: Any, *, warning_filters: bool = False, **options: Any) -> None:
-        self._passes_warning_filters = warning_filters
+    def __init__(
+        self,
+        app: Any,
+        *,
+        warning_filters: bool = False,
+        is_internal: bool = False,
+        has_journals: bool = False,
+        **options: Any,
+    ) -> None:
+        self._passes_warning_filters, self._is_internal, self._has_journals = warning_filters, is_internal, has_journals
         super().__init__(app, **options)
 
-    def __getstate__(self) -> dict[str, object]:
-        """Return what a host gets. With the key of ``multiprocessing``, it could run code in the script's managers."""
-        return vars(self) | {"_inheritance": attrs.evolve(self._inheritance, authkey=None)}
+    def for_other_machine(self) -> Self:
+        """Leave out the key of ``multiprocessing``, with which a host could run code in the script's managers."""
+        pool = copy.copy(self)
+        pool._inheritance = attrs.evolve(self._inheritance, authkey=None)  # noqa: SLF001 - of this class
+        return pool
 
     def use_copy(self, layout: Layout, workers: int) -> None:
         """Prepare a pool that was sent to a host, which has a copy of the program's files."""
@@ -43,13 +55,27 @@ class LocalPool(ProcessPool):
 
     @asynccontextmanager
     async def served(
-        self, security: Security, config: NodeConfig, name: str = "local", tags: Mapping[str, str] | None = None
+        self,
+        security: Security,
+        config: NodeConfig,
+        name: str = "local",
+        tags: Mapping[str, str] | None = None,
+        *,
+        variables: Callable[[int], Mapping[str, str]],
+        processors: int | None = None,
     ) -> AsyncGenerator[Node, None]:
         """Start the processes and then their node, and yield that."""
         from rpcnet._handlers.processes.launching import EagerLauncher  # noqa: PLC0415 - other clients do not need it
         from rpcnet.node import Node  # noqa: PLC0415 - as above
 
-        self._launcher = EagerLauncher(self.app, self.workers, self._roots)
+        self._launcher = EagerLauncher(
+            self.app,
+            self.workers,
+            self._roots,
+            variables=variables,
+            processors=processors or usable_processors(),
+            has_journals=self._has_journals,
+        )
         async with (
             self._launcher.started(),
             Node(name, services=[self], tags=tags, security=security, config=config) as node,

@@ -201,6 +201,8 @@ class WaitingCalls:
         """How many calls were refused."""
         self.is_exported = False
         """Whether the metrics of a node have the statistics of this client."""
+        self.expects_workers: Callable[[Target], bool] | None = None
+        """Replaces ``OUTAGE_TIMEOUT`` for a client that starts its workers itself, and so knows if they will come."""
         demand.sources.add(self)
 
     def by_service(self, *, reported: bool = False) -> dict[str, int]:
@@ -373,6 +375,8 @@ class WaitingCalls:
     def _expects_workers(self, target: Target, *, is_nested: bool) -> bool:
         if self._endpoint.is_closed or not self.is_job(target):
             return False
+        if self.expects_workers is not None:
+            return self.expects_workers(target)
         method = self.methods[target.name]
         return self._now() < method.reached_at + OUTAGE_TIMEOUT and not (is_nested and method.is_local)
 

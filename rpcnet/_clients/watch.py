@@ -228,12 +228,14 @@ class Watch:
                 if self._due > now + TICK:
                     self._tick_at(now + TICK)
 
-    def end(self, attempt: Attempt[NodeInfo], node: NodeInfo, error: StatusError | None) -> None:
+    def end(self, attempt: Attempt[NodeInfo], node: NodeInfo, error: StatusError | None) -> None:  # noqa: PLR0912 - for speed
         """Judge an attempt by its error, or None for a result."""
         method, now = self._methods.get(attempt.target.name) or self._method(attempt.target), self._now()
         if method.running.pop(attempt, None) is None:
             if error is None and attempt.target.node is None:
                 method.outliers.succeeded_late(node, attempt.begun, now)
+        elif error is None and attempt.target.verdict is not None:
+            attempt.target.verdict.hold(attempt, self._caller.request_of(attempt), partial(self._judge_late, node))
         elif error is None:
             method.outliers.succeeded(node, attempt.begun, now)
             if method.places is not None:
@@ -253,6 +255,10 @@ class Watch:
                 self._capacities.took(node.id, method.name, now - attempt.begun, self._caller.load_of(node), now)
         if self.ejections.has_changed:
             self._tick_if_changed()
+
+    def _judge_late(self, node: NodeInfo, attempt: Attempt[NodeInfo], error: StatusError | None) -> None:
+        self._method(attempt.target).running[attempt] = node
+        self.end(attempt, node, error)
 
     def on_overload(self, target: Target) -> bool:
         """Try the ejected nodes again, because the others have no room; return whether that ends a pause."""

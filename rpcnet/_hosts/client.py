@@ -3,8 +3,10 @@
 The rules of this file:
 
 * Each host is a cluster of one node. The client follows all of them, and keeps their records in one registry.
-* The client opens when every host has started or failed. One that has failed by then is left out for good. One that is
-  lost later is started again, with exponential backoff, for as long as the client is open.
+* The client opens when one host runs, and each with ``wait`` has started or failed. One whose first start fails is left
+  out for good. One that is lost later is started again, with exponential backoff, for as long as the client is open.
+* Jobs wait for a lost host for the longest ``start_timeout``, because it may be back in the queue of a batch system,
+  and at least as long as in a cluster.
 * Only a few connections of ssh are opened concurrently, because an sshd, such as that of a jump host, drops some once
   ten have not logged in yet (``MaxStartups``).
 """
@@ -16,7 +18,7 @@ import logging
 import os
 import sys
 import textwrap
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from random import Random
 from typing import TYPE_CHECKING, NoReturn, cast
@@ -28,6 +30,7 @@ from rpcnet._assembly.client import ClientAssembly
 from rpcnet._assembly.lifetime import serving
 from rpcnet._assembly.local_pool import LocalPool
 from rpcnet._builtin.cluster import Cluster
+from rpcnet._clients import waiting
 from rpcnet._clients.demand import UnseenDemand
 from rpcnet._clients.one_peer import OnePeer, OnePeerCaller
 from rpcnet._clients.registries import NodeRegistry
@@ -35,6 +38,7 @@ from rpcnet._clients.stubs import make_stub
 from rpcnet._clients.targets import Target
 from rpcnet._core.balancing.resilience import RetryPolicy
 from rpcnet._core.registry.following import ClusterReport, FollowedCluster, NodeEntry, ReportKind
+from rpcnet._handlers.processes import open_files
 from rpcnet._handlers.processes.logs import log_levels
 from rpcnet._net.addresses import format_address
 from rpcnet._net.client_ports import ClientPorts
@@ -53,12 +57,15 @@ from rpcnet.selectors import Selector
 from . import packages
 from .code import collect_code, own_module_files
 from .host import Host, hosts_by_name, is_local
+from .keeper.environments import Installation
 from .keeper.main import ABANDONED_AFTER
 from .launcher import uses_ssh
 from .plan import Plan
+from .roster import NAME_TAG, Entry, HostState, Roster
 from .selection import checked_paths, find_project
 from .session import HostLost, Session
 from .tunnel import TunnelPort
+from .variables import Variables, named_in_program
 
 if TYPE_CHECKING:
     from .mirror.rounds import Mirror
@@ -67,8 +74,7 @@ log = logging.getLogger("rpcnet.client")
 _SILENCE_TIMEOUT = 30.0
 """Longer than in a cluster, because TCP survives an outage of seconds, and a lost host loses its running jobs."""
 _CONCURRENT_LOGINS = 8
-_EXECUTOR = "rpcnet.ext.futures."
-"""Its service gets functions as bytecode, which belongs to one minor version of Python."""
+_NAME_AWAITED_AFTER = 5.0
 _FIRST_PAUSE, _LONGEST_PAUSE = 1.0, 30.0
 
 
@@ -79,28 +85,30 @@ def make_plan(
     config: RpcConfig,
     *,
     workers: int | None,
-    install: bool,
+    variables: Variables,
+    install: bool | Sequence[str],
     include: Iterable[str | os.PathLike[str]],
     exclude: Iterable[str] = (),
     mirror: Mirror | None = None,
+    roster: Roster | None = None,
+    needs_same_python: bool = False,
 ) -> Plan:
     """Check the arguments of ``start_workers`` that concern hosts, and read the program's code.
 
     Raises:
         ConfigError: an argument is wrong, there is too much code, or this is Windows.
     """
-    named = hosts_by_name(hosts)
+    named = {name: _with_defaults(host, workers, variables) for name, host in hosts_by_name(hosts).items()}
     paths = checked_paths("include", include, "['settings.toml', 'sql']")
-    if not isinstance(cast("object", install), bool):
-        raise ConfigError(f"install = {install!r}: must be True or False")
     exported = export_security(security)
     if sys.platform == "win32" or exported is None:
         raise ConfigError("hosts: a script on Windows cannot start them; use WSL")
     timeout = _SILENCE_TIMEOUT if config.silence_timeout == RpcConfig().silence_timeout else config.silence_timeout
-    installs = install and not all(map(is_local, named.values()))
+    is_remote = not all(map(is_local, named.values()))
+    installation = _installation(install, is_needed=is_remote)
     project = find_project((), exclude) if mirror is None else mirror.project
     code = collect_code(paths, project)
-    if code.modules_of_home and not project.exclude and not all(map(is_local, named.values())):
+    if code.modules_of_home and not project.exclude and is_remote:
         log.warning(
             "the hosts get the modules of the whole home directory, such as %r (%d in all); give the script a "
             "directory of its own, or leave out other projects with exclude=",
@@ -109,7 +117,7 @@ def make_plan(
         )
     return Plan(
         hosts=named,
-        workers=workers,
+        roster=roster,
         pool=pool,
         security=exported,
         config=attrs.evolve(
@@ -124,10 +132,25 @@ def make_plan(
         code=code,
         project=project,
         mirror=mirror,
-        installation=packages.installation(own_module_files()) if installs else None,
+        installation=installation,
         imported=frozenset(packages.imported_names()),
-        needs_same_python=pool.app.startswith(_EXECUTOR),
+        chosen_packages=packages.names_in(() if installation is None else installation.added),
+        named_variables=named_in_program(own_module_files()) if is_remote else [],
+        needs_same_python=needs_same_python,
     )
+
+
+def _with_defaults(host: Host, workers: int | None, variables: Variables) -> Host:
+    merged = Variables(variables.values, host.env)
+    count = host.workers or Variables(host.env).workers or workers or merged.workers
+    return attrs.evolve(host, workers=count, env=merged.values)
+
+
+def _installation(install: object, *, is_needed: bool) -> Installation | None:
+    added = () if isinstance(install, bool) else install
+    if not (isinstance(added, (list, tuple)) and all(isinstance(each, str) for each in added)):
+        raise ConfigError(f"install = {install!r}: must be True or False, or a list such as ['torch==2.9.0']")
+    return packages.installation(own_module_files(), added) if is_needed and install is not False else None
 
 
 class HostsAssembly(ClientAssembly):
@@ -140,6 +163,7 @@ class HostsAssembly(ClientAssembly):
         Raises:
             NodeCrashed: none has started.
         """
+        open_files.raise_limit(len(plan.hosts))  # a command needs fewer than a worker process
         environment = current_environment()
         self._rng = environment.rng()
         port, supervision = TunnelPort(), SupervisionConfig()
@@ -149,20 +173,29 @@ class HostsAssembly(ClientAssembly):
         self._hub.thread = endpoint.pump.thread
         self.ports = hosts = _Hosts(endpoints=[endpoint], plan=plan, port=port, bus=bus, hub=self._hub, rng=self._rng)
         async with serving(hosts, hosts.enter):
-            yield ClusterClient(self, retry=self._retry, middleware=self._middleware)
+            client = ClusterClient(self, retry=self._retry, middleware=self._middleware)
+            client._caller.waiting.expects_workers = hosts.expects_workers  # noqa: SLF001 - private only for users
+            yield client
 
 
 @attrs.define(eq=False)
-class _HostState:
+class _Record:
     name: str
-    has_settled: trio.Event = attrs.field(factory=trio.Event)
-    """Set when the first start has succeeded or failed."""
+    state: HostState = HostState.STARTING
+    session: Session | None = None
+    """Set while its command runs."""
+    expected_until: float = 0.0
     node: NodeEntry | None = None
     """Its latest record; None if it has never started."""
     problem: str = ""
     """Why it does not run."""
     directory: str | None = None
     versions: dict[str, object] = attrs.field(factory=dict)
+    missing_variables: list[str] = attrs.field(factory=list)
+
+    @property
+    def described(self) -> str:
+        return _indented(f"{self.name} {self.problem}")
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -174,93 +207,142 @@ class _Hosts(ClientPorts):
     bus: Bus
     hub: SubscriptionHub
     rng: Random
-    _states: list[_HostState] = attrs.field(factory=list)
+    _records: list[_Record] = attrs.field(factory=list)
+    _changes: trio.lowlevel.ParkingLot = attrs.field(factory=trio.lowlevel.ParkingLot)
+    _is_open: bool = False
     _followed: FollowedCluster = attrs.field(factory=FollowedCluster)
     _logins: trio.Semaphore = attrs.field(factory=lambda: trio.Semaphore(_CONCURRENT_LOGINS))
 
     def start_more(self, nursery: trio.Nursery) -> None:
         """Start all hosts."""
         self.bus.post(self._followed.snapshot())
-        self._states = [_HostState(name) for name in self.plan.hosts]
-        for state in self._states:
-            nursery.start_soon(self._keep_running, state, name=f"rpcnet host {state.name}")
+        self._records = [_Record(name) for name in self.plan.hosts]
+        for host in self._records:
+            self._move(host, HostState.STARTING)
+            nursery.start_soon(self._keep_running, host, name=f"rpcnet host {host.name}")
 
     async def enter(self) -> None:
-        """Wait until every host has started or failed, and report on them. A checkpoint.
+        """Wait for the hosts that the client needs to open, and report on them.
 
         Raises:
             NodeCrashed: none has started.
         """
-        for state in self._states:
-            await state.has_settled.wait()
-        failed = [f"{state.name} {state.problem}" for state in self._states if state.node is None]
-        if len(failed) == len(self._states):
-            raise NodeCrashed("no host has started:\n" + "\n".join(map(_indented, failed)))
-        for problem in failed:
-            log.warning("a host is left out: %s", _indented(problem))
-        differing = [
-            f"{state.name} has {', '.join(differences)}"
-            for state in self._states
-            if self.plan.installation is None
-            and (differences := packages.differences(state.versions, self.plan.imported))
-        ]
+        with trio.move_on_after(_NAME_AWAITED_AFTER):
+            await self._wait_for_hosts()
+        if unanswered := [
+            _indented(f"{host.name}\n{host.session.last_words()}").strip()
+            for host in self._awaited()
+            if host.session is not None and not host.session.has_greeted
+        ]:
+            can_open = len(self._records) > 1 and any(self.plan.hosts[host.name].wait for host in self._awaited())
+            remedy = "; with Host(wait=False), the others begin without them" * can_open
+            log.warning("waiting for hosts that have not answered yet%s: %s", remedy, "\n".join(unanswered))
+        await self._wait_for_hosts()
+        if all(host.node is None for host in self._records):
+            raise NodeCrashed("no host has started:\n" + "\n".join(host.described for host in self._records))
+        self._is_open = True
+        self._report_starts(self._records)
+
+    async def _wait_for_hosts(self) -> None:
+        while self._awaited():
+            await self._changes.park()
+
+    def _awaited(self) -> list[_Record]:
+        starting = [host for host in self._records if host.state is HostState.STARTING]
+        needed = [host for host in starting if self.plan.hosts[host.name].wait]
+        return needed if needed or any(host.node is not None for host in self._records) else starting
+
+    def _report_starts(self, hosts: list[_Record]) -> None:
+        """Warn of the hosts that have failed to start, or that differ from the script's machine."""
+        plan, differing, lacking = self.plan, [], []
+        for host in hosts:
+            if host.state is HostState.LEFT_OUT:
+                log.warning("a host is left out: %s", host.described)
+            elif host.state is not HostState.STARTING:
+                versions = {name: each for name, each in host.versions.items() if name not in plan.chosen_packages}
+                if differences := packages.differences(versions, plan.imported):
+                    differing.append(f"{host.name} has {', '.join(differences)}")
+                if host.missing_variables:
+                    lacking.append(f"{host.name} lacks {', '.join(host.missing_variables)}")
         if differing:
             remedy = "install=True gives the hosts the script's versions"
+            remedy = remedy if plan.installation is None else "choose the versions with install=[...]"
             log.warning("results may differ between machines, because %s; %s", "; ".join(differing), remedy)
+        if lacking:
+            text = "the program names environment variables that the script has, but %s; if jobs need them, pass env="
+            log.warning(text, "; ".join(lacking))
+
+    def expects_workers(self, target: Target) -> bool:
+        """Return whether a host that matches a call runs, or is worth waiting for."""
+        return any(host.state.is_expected and target.where.matches(self._tags_of(host)) for host in self._records)
+
+    def _tags_of(self, host: _Record) -> dict[str, str]:
+        tags = self.plan.hosts[host.name].tags if host.node is None else host.node.tags
+        return dict(tags) if self.plan.roster is None else {**tags, NAME_TAG: host.name}
+
+    def _move(self, host: _Record, state: HostState) -> None:
+        before, host.state = host.state, state
+        if self.plan.roster is not None:
+            self.plan.roster.update(host.name, Entry(state, None if host.node is None else host.node.boot_id))
+        if state is not before:
+            log.debug("%s is %s", host.name, state)
+            self._changes.unpark_all()
+            if before is HostState.STARTING and self._is_open:
+                self._report_starts([host])
 
     def close(self) -> None:
         """Close the port and end all subscriptions."""
         super().close()
         self.hub.close()
 
-    async def _keep_running(self, state: _HostState) -> None:
+    async def _keep_running(self, host: _Record) -> None:
         pause = _FIRST_PAUSE
         while True:
             began = trio.current_time()
-            await self._run_once(state)
-            if state.node is None:
+            await self._run_once(host)
+            self._check_patience(host)
+            if host.node is None:
                 return
             pause = _FIRST_PAUSE if trio.current_time() > began + 2 * _LONGEST_PAUSE else pause
             await trio.sleep(pause * self.rng.uniform(0.5, 1))
             pause = min(2 * pause, _LONGEST_PAUSE)
 
-    async def _run_once(self, state: _HostState) -> None:
-        session, is_open = Session(self.plan, state.name, self.port, state.directory), False
+    async def _run_once(self, host: _Record) -> None:
+        session = Session(self.plan, host.name, self.port, host.directory)
         try:
             with ExitStack() as login:
-                if uses_ssh(self.plan.hosts[state.name]):
+                if uses_ssh(self.plan.hosts[host.name]):
                     await self._logins.acquire()
                     login.callback(self._logins.release)
                 await session.open()
-                is_open = True
+                host.session = session
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._follow, state, session)
+                    nursery.start_soon(self._follow, host, session)
                     await session.run(login.close)
         except* HostLost as group:
-            self._lose(state, str(_first(group)))
+            self._lose(host, str(_first(group)))
         finally:
-            if is_open:
+            if host.session is not None:
+                host.session = None
                 await session.close()
-            state.directory = session.directory
+            host.directory = session.directory
 
-    async def _follow(self, state: _HostState, session: Session) -> NoReturn:
+    async def _follow(self, host: _Record, session: Session) -> NoReturn:
         """Keep the record of a host's node up to date."""
         await session.is_ready.wait()
         address = format_address(session.address)
-        caller = OnePeerCaller(
-            self.endpoint, OnePeer(address, state.name), RetryPolicy(max_attempts=1), child(self.rng)
-        )
+        caller = OnePeerCaller(self.endpoint, OnePeer(address, host.name), RetryPolicy(max_attempts=1), child(self.rng))
         target = functools.partial(Target, where=Selector())
         cluster = cast("Cluster", make_stub(caller, Cluster, self.plan.config, target))
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._ping, address, state.name)
+            nursery.start_soon(self._ping, address, host.name)
             problem = "has stopped its node"
             try:
                 async with cluster.watch() as reports:
                     async for report in reports:
                         await session.join_mirror()  # only now, because pings need the connection
-                        for node in (each for each in report.nodes if each.name == state.name):
-                            self._update(state, attrs.evolve(node, address=address), session)
+                        for node in (each for each in report.nodes if each.name == host.name):
+                            self._update(host, attrs.evolve(node, address=address), session)
             except RpcNetError as error:
                 problem = f"has lost its node: {on_one_line(str(error))}"
             await trio.sleep(1)  # the keeper usually knows more
@@ -273,28 +355,41 @@ class _Hosts(ClientPorts):
             if (connection := self.endpoint.session(address, name)) is not None:
                 connection.link.ping()
 
-    def _update(self, state: _HostState, node: NodeEntry, session: Session) -> None:
-        if state.problem and state.node is not None:
-            log.warning("%s has started again", state.name)
+    def _update(self, host: _Record, node: NodeEntry, session: Session) -> None:
+        if host.problem and host.node is not None:
+            log.warning("%s has started again", host.name)
             # The clock of the host may have gone back, and with it the boot id.
-            self._apply(ClusterReport(ReportKind.CHANGE, [], forgotten=[state.node.id]), state)
-        state.node, state.problem, state.versions = node, "", session.versions
-        self._apply(ClusterReport(ReportKind.CHANGE, [node]), state)
-        state.has_settled.set()
+            self._apply(ClusterReport(ReportKind.CHANGE, [], forgotten=[host.node.id]), host)
+        host.node, host.problem = node, ""
+        host.versions, host.missing_variables = session.versions, session.missing_variables
+        host.node = attrs.evolve(node, tags=self._tags_of(host))
+        self._apply(ClusterReport(ReportKind.CHANGE, [host.node]), host)
+        self._move(host, HostState.RUNNING)
 
-    def _lose(self, state: _HostState, problem: str) -> None:
-        before, state.problem = state.problem, problem
-        state.has_settled.set()
-        if state.node is None or problem == before:
+    def _check_patience(self, host: _Record) -> None:
+        """Stop expecting a host whose time is over, unless it has answered and is being set up."""
+        has_answered = host.session is not None and host.session.has_greeted
+        if host.state is HostState.RESTARTING and trio.current_time() >= host.expected_until and not has_answered:
+            self._move(host, HostState.LOST)
+
+    def _lose(self, host: _Record, problem: str) -> None:
+        before, host.problem = host.problem, problem
+        if host.node is None:
+            self._move(host, HostState.LEFT_OUT)
             return
-        log.warning("a host is lost, and will be started again: %s", _indented(f"{state.name} {problem}"))
-        if not before:
-            failed = attrs.evolve(state.node, state=NodeState.FAILED)
-            self._apply(ClusterReport(ReportKind.CHANGE, [failed], reason=problem), state)
-            self.endpoint.cut(state.name, failed.boot_id, f"{state.name} {problem.splitlines()[0].rstrip(':')}")
+        if problem != before:
+            log.warning("a host is lost, and will be started again: %s", host.described)
+        if host.state is HostState.RUNNING:
+            patience = max(waiting.OUTAGE_TIMEOUT, *(each.start_timeout for each in self.plan.hosts.values()))
+            host.expected_until = trio.current_time() + patience
+            self.endpoint.expiries.add(host.expected_until, functools.partial(self._check_patience, host))
+            self._move(host, HostState.RESTARTING)
+            failed = attrs.evolve(host.node, state=NodeState.FAILED)
+            self._apply(ClusterReport(ReportKind.CHANGE, [failed], reason=problem), host)
+            self.endpoint.cut(host.name, failed.boot_id, f"{host.name} {problem.splitlines()[0].rstrip(':')}")
 
-    def _apply(self, report: ClusterReport, state: _HostState) -> None:
-        events = self._followed.take(report, state.name, trio.current_time())
+    def _apply(self, report: ClusterReport, host: _Record) -> None:
+        events = self._followed.take(report, host.name, trio.current_time())
         self.bus.post(self._followed.snapshot())
         for event in events:
             self.hub.publish(event)

@@ -29,6 +29,7 @@ import attrs
 from rpcnet._services.scripts import running_script
 from rpcnet.errors import ConfigError
 
+from .distributions import distributions, holds_packages
 from .keeper.copies import pack
 from .packages import editable_modules
 from .project import Project, is_within
@@ -39,6 +40,8 @@ _NOT_CODE = ("__pycache__", "node_modules", "site-packages", "dist-packages")
 _RPCNET = Path(__file__).parents[1]
 _LOOSE = "/_modules"
 """The root for a package whose directory has another name, as some editable installs arrange."""
+_METADATA = "/_metadata"
+"""The root for the metadata of the projects that are copied, in which they look up their versions and plugins."""
 
 
 @attrs.frozen
@@ -78,11 +81,21 @@ def collect_code(include: Iterable[str | os.PathLike[str]], project: Project | N
         files.add(path, str(path))
     for path in _included(include):
         files.add(path, str(path))
+    metadata = dict(_metadata_files())
+    later += [Path(_METADATA)] if metadata else []
     try:
-        archive = pack(files.paths)
+        archive = pack(files.paths | metadata)
     except OSError as error:
         raise ConfigError(f"cannot copy {error.filename} to the hosts: {error.strerror}") from None
     return Code(archive, list(map(str, first)), list(map(str, dict.fromkeys(later))), renamed, of_home)
+
+
+def _metadata_files() -> Iterator[tuple[str, Path]]:
+    for each in distributions().values():
+        if each.name != "rpcnet" and each.is_copied:
+            for name in ("METADATA", "PKG-INFO", "entry_points.txt", "top_level.txt", "requires.txt"):
+                if os.access(each.path / name, os.R_OK):
+                    yield f"{_METADATA[1:]}/{each.path.name}/{name}", each.path / name
 
 
 def _modules_of_home(found: Iterable[Path], roots: list[Path]) -> list[str]:
@@ -178,7 +191,7 @@ def _environment() -> tuple[str, ...]:
     places = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "scripts")]
     places += [str(Path(os.__file__).parent), str(_RPCNET)]
     for index, entry in enumerate(_absolute(str(each)) for each in sys.path):
-        if {"site-packages", "dist-packages"} & set(entry.parts) or (index > 0 and any(entry.glob("*.dist-info"))):
+        if holds_packages(entry, index):
             places.append(str(entry))
     return tuple(f"{place}{os.sep}" for place in places)
 

@@ -14,6 +14,8 @@ from rpcnet._util.checks import is_number, is_whole_number
 from rpcnet.errors import ConfigError
 from rpcnet.processes import MAX_WORKERS
 
+from .variables import Env, Variables
+
 LOCALHOST = "localhost"
 _MAX_NAME_CHARS = 100
 _MAX_HOSTS = 256
@@ -63,6 +65,10 @@ class Host:
     """Seconds for the command to start Python on the host."""
     setup_timeout: float | None = attrs.field(default=None, kw_only=True)
     """Seconds from then until its workers are ready; by default 300, or 1,800 with ``install=True``."""
+    wait: bool = attrs.field(default=True, kw_only=True)
+    """Whether the client waits for this host before it opens. Otherwise the host joins when it is ready."""
+    env: Env | None = attrs.field(default=None, kw_only=True, hash=False, repr=False)
+    """Environment variables for its workers, over those of the client. A list has one value for each worker."""
 
     def __attrs_post_init__(self) -> None:
         """Check the fields."""
@@ -76,6 +82,7 @@ class Host:
             )
         for field, rule in self._broken_rules():
             raise ConfigError(f"Host({name!r}, {field}={getattr(self, field)!r}): must be {rule}")
+        Variables(self.env).check_workers(self.workers)
 
     def _broken_rules(self) -> Iterable[tuple[str, str]]:
         tags: object = self.tags
@@ -86,6 +93,8 @@ class Host:
                 yield field, "a path"
         if not (isinstance(tags, Mapping) and all(isinstance(each, str) for pair in tags.items() for each in pair)):
             yield "tags", "a dict[str, str]"
+        if self.wait not in (True, False):
+            yield "wait", "True or False"
         command = self.command
         if command is not None and not (isinstance(command, tuple) and command and all(map(_is_text, command))):
             yield "command", "a list of strings, such as ['srun', '--ntasks=1']"

@@ -7,6 +7,7 @@ The rules of this file:
 * The command has a session of its own. So it has no terminal on which it could prompt, and neither Ctrl-C nor Ctrl-Z
   reaches it.
 * ssh gets no option that concerns host keys or authentication, except that it must not ask.
+* ssh uses a master connection that exists, but never becomes one: the script's end would cut off the other sessions.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import os
 import re
 import shlex
 import sys
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from .host import Host, is_local
@@ -25,7 +27,8 @@ GREETING = re.compile(rb"\nrpcnet-keeper (\d+)\.(\d+)\n")
 """Python's first output, with its version. Whatever precedes it is from a login script."""
 _GREET_AND_LOAD = (  # any Python can greet, so that an old one is reported as such
     'import os,sys;sys.path[:]=filter(None,sys.path);os.write(1,("\\nrpcnet-keeper %d.%d\\n"%sys.version_info[:2])'
-    ".encode());exec(sys.stdin.buffer.read(int(sys.stdin.buffer.readline())))"
+    ".encode());os.set_blocking(0,True);os.set_blocking(1,True);"
+    "exec(sys.stdin.buffer.read(int(sys.stdin.buffer.readline())))"
 )
 _LOADER = """
 import sys, types
@@ -56,15 +59,25 @@ def uses_ssh(host: Host) -> bool:
 def command_of(host: Host) -> list[str]:
     """Return the command that starts a shell on a host."""
     if not uses_ssh(host):
-        return [*(host.command or ()), "sh"]
+        return [*_unbuffered(host.command or ()), "sh"]
     options = {
         "BatchMode": "yes",
         "RemoteCommand": "none",
+        "ControlMaster": "no",
+        "ExitOnForwardFailure": "no",  # another session of the user may have the port
         # With these, ssh ends by itself if the script is killed while the host does not answer.
         "ConnectTimeout": math.ceil(min(host.start_timeout, 3600)),
         "ServerAliveInterval": 30,
     }
     return ["ssh", "-T", *(f"-o{name}={value}" for name, value in options.items()), "--", host.name, "sh"]
+
+
+def _unbuffered(command: Sequence[str]) -> Iterator[str]:
+    """Add the option without which ``srun`` passes on only whole lines."""
+    for word in command:
+        yield word
+        if re.fullmatch(r"(/\S*/)?srun", word) and "--unbuffered" not in command:
+            yield "--unbuffered"
 
 
 def environment_of(host: Host) -> dict[str, str]:

@@ -36,7 +36,9 @@ from .plan import NodeSettings
 if TYPE_CHECKING:
     from rpcnet._net.udp.udp import UdpPort
 
-_MISSING_MODULE = "install the package on the host, or pass install=True; add a module of your own with include="
+_MISSING_MODULE = (
+    "install the package on the host, or pass install=True or install=[...]; add a module of your own with include="
+)
 
 
 def main(directory: Path, report: socket.socket) -> None:
@@ -88,7 +90,13 @@ def _use_copy(settings: NodeSettings, layout: Layout) -> None:
     later = next(installed, len(sys.path))
     sys.path[later:later] = map(entry, settings.later_roots)
     sys.path[:0] = map(entry, settings.first_roots)
-    settings.pool.use_copy(layout, settings.workers or min(usable_processors(), MAX_WORKERS))
+    settings.pool.use_copy(layout, settings.workers or min(_processors(settings), MAX_WORKERS))
+
+
+def _processors(settings: NodeSettings) -> int:
+    """Return how many this host may use. Slurm need not bind a job to those that it has granted."""
+    granted = "" if settings.is_local else os.environ.get("SLURM_CPUS_PER_TASK", "")
+    return min(usable_processors(), max(int(granted), 1)) if granted.isdecimal() else usable_processors()
 
 
 async def _serve(settings: NodeSettings, report: socket.socket) -> None:
@@ -103,7 +111,14 @@ async def _serve(settings: NodeSettings, report: socket.socket) -> None:
 
     trio.lowlevel.spawn_system_task(stop_with_input)  # a nursery would put errors into a group
     with trio.CancelScope() as scope:
-        async with settings.pool.served(security, config, settings.name, settings.tags) as node:
+        async with settings.pool.served(
+            security,
+            config,
+            settings.name,
+            settings.tags,
+            variables=settings.variables.of_worker,
+            processors=_processors(settings),
+        ) as node:
             gc.freeze()
             gc.enable()
             endpoint = node._running.endpoint  # noqa: SLF001 - private only for users

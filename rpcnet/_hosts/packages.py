@@ -16,6 +16,7 @@ import functools
 import hashlib
 import importlib.util
 import json
+import re
 import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
@@ -24,7 +25,7 @@ from rpcnet._util.log_text import on_one_line
 
 from .distributions import distributions
 from .keeper.copies import pack
-from .keeper.environments import Installation, installed_versions, this_platform
+from .keeper.environments import Installation, canonical, installed_versions, this_platform
 
 _RPCNET = Path(__file__).parents[1]
 
@@ -83,6 +84,11 @@ def installation(own_files: Iterable[Path], added: Iterable[str] = ()) -> Instal
         rpcnet_digest=digest.hexdigest(),
         platform=this_platform(),
     )
+
+
+def names_in(requirements: Iterable[str]) -> frozenset[str]:
+    """Return the canonical names of valid requirements."""
+    return frozenset(canonical(re.split(r"[^\w.-]", each)[0]) for each in requirements)
 
 
 @functools.cache

@@ -14,11 +14,13 @@ from rpcnet._assembly.local_pool import LocalPool
 from rpcnet._util.hidden import Hidden
 from rpcnet.config import RpcConfig
 
+from .host import Host, is_local
 from .project import Project
+from .roster import Roster
+from .variables import Variables
 
 if TYPE_CHECKING:
     from .code import Code
-    from .host import Host
     from .keeper.environments import Installation
     from .mirror.rounds import Mirror
 
@@ -39,6 +41,8 @@ class NodeSettings:
     renamed: Mapping[str, str]
     project: Project
     has_chosen_directory: bool
+    variables: Variables
+    is_local: bool
 
 
 @attrs.frozen(kw_only=True)
@@ -46,8 +50,8 @@ class Plan:
     """The hosts of a client, and what they run."""
 
     hosts: Mapping[str, Host]
-    """By the names of their nodes."""
-    workers: int | None
+    """By the names of their nodes. Each has the ``workers`` and the ``env`` that apply to it."""
+    roster: Roster | None
     pool: LocalPool
     security: Hidden[Mapping[str, Any]]
     config: RpcConfig
@@ -59,7 +63,12 @@ class Plan:
     installation: Installation | None
     imported: frozenset[str]
     """The top-level modules that the script has imported."""
+    chosen_packages: frozenset[str]
+    """Those whose versions ``install=[...]`` has set."""
+    named_variables: list[str]
+    """The environment variables of the script that its code names."""
     needs_same_python: bool
+    """Whether the hosts get bytecode, which belongs to one minor version."""
 
     def places_of_data(self) -> list[str]:
         """Return the directories that a host must share to need no mirror. Any of them may be a mount point."""
@@ -78,8 +87,8 @@ class Plan:
         settings = NodeSettings(
             name=name,
             tags=dict(host.tags),
-            workers=host.workers or self.workers,
-            pool=self.pool,
+            workers=host.workers,
+            pool=self.pool if is_local(host) else self.pool.for_other_machine(),
             security=self.security,
             # A tunnel loses nothing, so CUBIC would queue megabytes of results in ssh, before the node's offers.
             config=attrs.evolve(self.config, congestion_control="bbr"),
@@ -89,5 +98,7 @@ class Plan:
             renamed=code.renamed,
             project=self.project,
             has_chosen_directory=host.directory is not None,
+            variables=Variables(host.env),
+            is_local=is_local(host),
         )
         return Hidden(pickle.dumps(settings))

@@ -15,10 +15,12 @@ The rules of this file:
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import logging
 import os
 import pickle
+import shlex
 import signal
 import socket
 import sys
@@ -50,6 +52,8 @@ _KEPT_BYTES, _SHOWN_LINES = 8192, 20
 _OLDEST_PYTHON = (3, 11)
 _EXIT_TIMEOUT = 1.0
 _SETUP_TIMEOUT, _INSTALLING_SETUP_TIMEOUT, _NOTICE_AFTER = 300.0, 1800.0, 60.0
+_BUFFERED = "check the network, and that its command does not buffer output, as srun does without --unbuffered"
+_MISSED_HEARTBEATS = 4
 
 
 class HostLost(Exception):
@@ -76,10 +80,10 @@ class Session:
         self._plan, self._name, self._host, self._port = plan, name, plan.hosts[name], port
         self._reader = FrameReader(_MAX_FRAME_BYTES)
         self._outputs = {Kind.STDOUT: Output(name, "stdout"), Kind.STDERR: Output(name, "stderr")}
-        self._said = b""
-        """The end of what the command itself has written: messages of ssh, and of a login script."""
+        self._noise = self._said = b""
+        """The end of what the command itself has written to each stream: messages of ssh, and of a login script."""
         self._has_said_all = trio.Event()
-        self._silent_ticks = 0
+        self._tick, self._silent_ticks = min(HEARTBEAT_INTERVAL, plan.silence_timeout / 8), 0
         self._step = Step.RECEIVE
         self._installation = None if is_local(self._host) else plan.installation
         self._expects_farewell = False
@@ -91,6 +95,8 @@ class Session:
         self.is_ready = trio.Event()
         self.versions: dict[str, object] = {}
         """Those of the host's packages, once it is ready."""
+        self.missing_variables: list[str] = []
+        self.has_greeted = False
 
     async def open(self) -> None:
         """Start the command. :meth:`close` must follow unless this raises.
@@ -99,6 +105,9 @@ class Session:
             HostLost: it cannot be started.
         """
         command = launcher.command_of(self._host)
+        # The user's own command may set a credential.
+        shown = shlex.join(command) if self._host.command is None else f"{command[0]} ..."
+        log.debug("%s is starting with `%s`", self._name, shown)
         with contextlib.ExitStack() as theirs, contextlib.ExitStack() as ours:
             try:
                 pipes = []
@@ -110,6 +119,7 @@ class Session:
                 self._process = await spawn(command, env=launcher.environment_of(self._host), **streams)
             except OSError as error:
                 remedy = "install OpenSSH's client" if launcher.uses_ssh(self._host) else "check Host(command=...)"
+                remedy = "raise the limit of open files (`ulimit -n`)" if error.errno == errno.EMFILE else remedy
                 raise HostLost(f"needs {command[0]}, which cannot be run: {error.strerror}; {remedy}") from None
             ours.pop_all()
         self._input, self._frames, self._errors = pipes
@@ -127,7 +137,9 @@ class Session:
             nursery.start_soon(self._input.keep_writing)
             nursery.start_soon(self._read_errors)
             rest = await self._greeting()
+            self.has_greeted = True
             on_greeting()
+            self._begin(Step.RECEIVE)
             self._send_settings()
             self._expects_farewell = True
             nursery.start_soon(self._count_silence)
@@ -185,27 +197,30 @@ class Session:
 
     async def _greeting(self) -> bytes:
         """Wait until Python runs on the host, and return what has followed its greeting."""
-        plan, host, noise = self._plan, self._host, b""
+        plan, host = self._plan, self._host
         prefers_same = plan.needs_same_python or plan.installation is not None
         self._input.write(launcher.shell_input(host, prefers_same_version=prefers_same))
         with trio.move_on_after(host.start_timeout):
-            while (found := launcher.GREETING.search(noise)) is None:
+            while (found := launcher.GREETING.search(self._noise)) is None:
                 if not (data := await self._frames.read()):
-                    self._said = noise[-_KEPT_BYTES:] + self._said
                     problem = f"has not started, because {await self._exit_status()}"
-                    raise HostLost(launcher.with_remedy(host, problem, self._last_words()))
-                noise = noise[-_KEPT_BYTES:] + data
+                    raise HostLost(launcher.with_remedy(host, problem, self.last_words()))
+                self._noise = self._noise[-_KEPT_BYTES:] + data
             self._check_python((int(found[1]), int(found[2])))
-            self._said = b""
-            return noise[found.end() :]
-        self._said = noise[-_KEPT_BYTES:] + self._said
+            self._noise = self._said = b""
+            return found.string[found.end() :]
         problem = f"has not answered within start_timeout, {host.start_timeout:g} s"
-        raise HostLost(launcher.with_remedy(host, problem, self._last_words()))
+        raise HostLost(launcher.with_remedy(host, problem, self.last_words()))
+
+    def _begin(self, step: Step) -> None:
+        self._step = step
+        log.debug("%s is %s", self._name, step.value[0])
 
     def _check_python(self, version: tuple[int, int]) -> None:
-        has, remedy = "has Python {}.{}".format(*version), "choose another with Host(python=...)"
+        has, ours = "has Python {}.{}".format(*version), "{}.{}".format(*sys.version_info)
+        remedy = f"choose another with Host(python=...), which `uv python install {ours}` can install there"
+        log.debug("%s %s", self._name, has)
         if self._plan.needs_same_python and version != sys.version_info[:2]:
-            ours = "{}.{}".format(*sys.version_info)
             raise HostLost(f"{has}, which cannot run the functions of a script on Python {ours}; {remedy}")
         if version < _OLDEST_PYTHON:
             raise HostLost(f"{has}, but rpcnet needs 3.11 or newer; {remedy}")
@@ -227,6 +242,7 @@ class Session:
             predecessor=self.directory,
             places=list(self._touched),
             mirror=mirror,
+            variables=plan.named_variables,
         )
         self._input.write(launcher.keeper_source() + encode_frame(Kind.START, pickle.dumps(tuple(settings))))
 
@@ -237,11 +253,16 @@ class Session:
             with trio.move_on_after(_NOTICE_AFTER):
                 await self.is_ready.wait()
             if not self.is_ready.is_set():
-                log.warning("%s is still %s; its setup_timeout is %g s", self._name, self._step.value[0], timeout)
+                log.warning("%s is still %s; its setup_timeout is %g s", self._name, self._delay()[0], timeout)
             await self.is_ready.wait()
             return
-        activity, remedy = self._step.value
+        activity, remedy = self._delay()
         raise HostLost(f"is still {activity} after {timeout:g} s; {remedy}, or raise Host(setup_timeout=...)")
+
+    def _delay(self) -> tuple[str, str]:
+        """Return what holds up the start, and the remedy. Without heartbeats, the latest step is old news."""
+        is_silent = self._silent_ticks * self._tick >= _MISSED_HEARTBEATS * HEARTBEAT_INTERVAL
+        return ("silent", _BUFFERED) if is_silent else self._step.value
 
     async def join_mirror(self) -> None:
         """Give the host the mirrored files, unless it has them. That has no time limit.
@@ -291,7 +312,7 @@ class Session:
         if kind is Kind.NOTICE:
             log.warning("%s: %s", self._name, on_one_line(text))
         elif kind is Kind.STEP:
-            self._step = Step.__members__.get(text, self._step)
+            self._begin(Step.__members__.get(text, self._step))
         elif kind is Kind.DIRECTORY:
             self.directory = os.fsdecode(content)
         elif kind is Kind.PACKAGES and self._installation is not None and not self._input.is_full:
@@ -303,17 +324,19 @@ class Session:
             self._input.write(encode_frame(Kind.SHARING, json.dumps(shared).encode()))
         elif kind is Kind.READY:
             with contextlib.suppress(ValueError, TypeError, RecursionError):
-                self.versions = dict(json.loads(text))
+                versions, missing = json.loads(text)
+                self.versions, missing = dict(versions), set(missing).difference(self._host.env or ())
+                self.missing_variables = [name for name in self._plan.named_variables if name in missing]
             self.is_ready.set()
 
     async def _count_silence(self) -> None:
-        timeout = self._plan.silence_timeout
-        tick = min(HEARTBEAT_INTERVAL, timeout / 8)
+        timeout, tick = self._plan.silence_timeout, self._tick
         while self._silent_ticks * tick < (timeout if self.is_ready.is_set() else timeout + self._host.start_timeout):
             self._input.write(encode_frame(Kind.HEARTBEAT))
             await trio.sleep(tick)
             self._silent_ticks += 1
-        raise HostLost(f"has been silent for silence_timeout, {timeout:g} s; check the machine and the network")
+        remedy = "check the machine and the network" if self.is_ready.is_set() else _BUFFERED
+        raise HostLost(f"has been silent for silence_timeout, {timeout:g} s; {remedy}")
 
     async def _read_errors(self) -> None:
         while data := await self._errors.read():
@@ -321,7 +344,7 @@ class Session:
         self._has_said_all.set()
 
     async def _why_ended(self) -> str:
-        status, words = await self._exit_status(), self._last_words()
+        status, words = await self._exit_status(), self.last_words()
         return f"is cut off, because {status}; check the machine and the network" + (f":\n{words}" if words else "")
 
     async def _exit_status(self) -> str:
@@ -333,8 +356,9 @@ class Session:
             return f"{program} has closed its output"
         return f"{program} has ended with {'exit code' if code >= 0 else 'signal'} {abs(code)}"
 
-    def _last_words(self) -> str:
-        lines = self._said.decode(errors="replace").strip().splitlines()
+    def last_words(self) -> str:
+        """Return the last lines that the command itself has written."""
+        lines = (self._noise[-_KEPT_BYTES:] + self._said).decode(errors="replace").strip().splitlines()
         return _printable("\n".join(lines[-_SHOWN_LINES:]))
 
 

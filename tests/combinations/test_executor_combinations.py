@@ -188,8 +188,8 @@ def check_failures(case, outcomes):
         assert (failures, len(outcomes)) == ({}, COUNT)
     elif case.form in ("submit", "asyncio"):
         assert (failures, len(outcomes)) == ({FAILING: expected}, COUNT)
-    else:  # joblib does not wait for earlier jobs, and a chunk without a journal fails as a whole
-        is_exact = case.form == "map" and (expected is KeyError or (sys.platform == "linux" and not case.has_hosts))
+    else:  # joblib does not wait for earlier jobs
+        is_exact = case.form == "map"
         assert failures in [{number: expected} for number in range(FAILING if is_exact else 0, FAILING + 1)]
 
 

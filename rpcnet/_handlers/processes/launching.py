@@ -15,7 +15,7 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +26,7 @@ from rpcnet._util.instruments import auto_instrumentation_path
 from rpcnet._util.processors import usable_processors
 from rpcnet.errors import ConfigError
 
-from . import open_files
+from . import journals, open_files
 from .claims import ClaimIssuer
 
 _MAIN = "rpcnet._assembly.run_worker"
@@ -49,17 +49,19 @@ class Launch:
     """Its ``sys.path``."""
     child: Child | None = None
     """The process, if it runs already."""
+    has_journal: bool = False
 
 
 class Child:
     """A worker process that may not run yet, with the node's ends of its descriptors."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_journal: bool = False) -> None:
         self.process: trio.Process | None = None
         with contextlib.ExitStack() as stack:
             pairs = [[stack.enter_context(end) for end in socket.socketpair()] for _ in range(4)]
             (self.calls, self.log, self.inspection, self.parts), self._theirs = zip(*pairs, strict=True)
             self.claims = stack.enter_context(contextlib.closing(ClaimIssuer()))
+            self.journal = stack.enter_context(journals.create()) if has_journal else None
             self.close = stack.pop_all().close
 
     async def spawn(self, launch: Launch) -> trio.Process:
@@ -67,9 +69,12 @@ class Child:
         if self.process is None:
             descriptors = [end.fileno() for end in self._theirs]
             descriptors.insert(2, self.claims.pipe)
-            command = [*launch.command, *map(str, descriptors)]
+            command, environment = [*launch.command, *map(str, descriptors)], launch.environment
+            if self.journal is not None:
+                descriptors.append(self.journal.fileno())
+                environment = environment | {journals.VARIABLE: str(descriptors[-1])}
             self.process = await spawn(
-                command, stdin=subprocess.DEVNULL, env=launch.environment, cwd=launch.directory, pass_fds=descriptors
+                command, stdin=subprocess.DEVNULL, env=environment, cwd=launch.directory, pass_fds=descriptors
             )
             for end in self._theirs:
                 end.close()
@@ -106,7 +111,10 @@ class Launcher:
 
     def launch(self, index: int) -> Launch:
         """Return how to start the worker process with a number now."""
-        environment = {**os.environ, "RPCNET_WORKER_INDEX": str(index)}
+        return self._launch(index, {})
+
+    def _launch(self, index: int, variables: Mapping[str, str]) -> Launch:
+        environment = {**os.environ, **variables, "RPCNET_WORKER_INDEX": str(index)}
         environment.pop("NOTIFY_SOCKET", None)  # only the node talks to systemd
         if self._threads < (os.cpu_count() or 1):
             if not any(map(environment.get, _THREAD_VARIABLES)):
@@ -121,7 +129,8 @@ class Launcher:
             options = [option for option in options if option not in ("-E", "-I")]  # they would ignore that
         if (instrumenting := auto_instrumentation_path()) is not None:  # older versions remove it from the variable
             environment["PYTHONPATH"] = os.pathsep.join(filter(None, (instrumenting, environment.get("PYTHONPATH"))))
-        directory, path = None, [*self._roots, *map(str, sys.path)]
+        added = filter(None, variables.get("PYTHONPATH", "").split(os.pathsep))
+        directory, path = None, [*self._roots, *added, *map(str, sys.path)]
         if self._link is not None:
             directory = Path(os.path.realpath(self._link[0]))
             path = [_moved(entry, self._link, directory) for entry in path]
@@ -133,12 +142,30 @@ class EagerLauncher(Launcher):
 
     A replacement gets what the first process got. Otherwise a relative path would mean different files in different
     processes, once the program has changed its directory.
+
+    Args:
+        variables: returns further environment variables for the process with a number.
+        processors: how many the processes share.
+        has_journals: see ``journals.py``.
     """
 
-    def __init__(self, app: str, n_processes: int, roots: Sequence[str]) -> None:
+    def __init__(
+        self,
+        app: str,
+        n_processes: int,
+        roots: Sequence[str],
+        *,
+        variables: Callable[[int], Mapping[str, str]],
+        processors: int,
+        has_journals: bool,
+    ) -> None:
         super().__init__(app, n_processes, roots)
-        open_files.check_limit(n_processes)
-        self._launches = list(map(super().launch, range(n_processes)))
+        open_files.check_limit(n_processes, further=n_processes * has_journals)
+        self._threads = max(1, processors // n_processes)
+        self._launches = [
+            attrs.evolve(self._launch(index, variables(index)), has_journal=has_journals)
+            for index in range(n_processes)
+        ]
         self._children: dict[int, Child] = {}
         self._directory: Path | None = None
         with contextlib.suppress(OSError):  # it was deleted
@@ -155,7 +182,7 @@ class EagerLauncher(Launcher):
         try:
             with contextlib.suppress(OSError):  # the node tries again, and reports it
                 for index, launch in enumerate(self._launches if sys.platform != "win32" else ()):
-                    child = self._children[index] = Child()
+                    child = self._children[index] = Child(has_journal=launch.has_journal)
                     await child.spawn(launch)
             yield
         finally:

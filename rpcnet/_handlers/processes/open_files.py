@@ -30,10 +30,10 @@ def raise_limit(n_processes: int) -> None:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (wanted if hard < 0 else min(wanted, hard), hard))
 
 
-def check_limit(n_processes: int) -> None:
+def check_limit(n_processes: int, further: int = 0) -> None:
     """Raise ConfigError if the limit is too low for worker processes that are about to start one after another."""
     if sys.platform != "win32":  # pragma: no branch: for mypy
-        limit, needed = os.sysconf("SC_OPEN_MAX"), _count_open() + _WHILE_RUNNING * n_processes + _FOR_NODE
+        limit, needed = os.sysconf("SC_OPEN_MAX"), _count_open() + _WHILE_RUNNING * n_processes + further + _FOR_NODE
         if 0 <= limit < needed:
             raise ConfigError(f"{n_processes} workers need {needed} open files, but {limit} are allowed: {ADVICE}")
 

@@ -14,7 +14,7 @@ The rules of this file:
 * The command line has only the name of the application and descriptors. Settings and secrets go through the socket.
 * A call counts until the worker process has answered it, even if it was cancelled.
 * When a worker process ends, its answers are read first. Calls that it has not started end with :class:`NotStarted`,
-  and the others with ``Unavailable``.
+  and the others with ``Unavailable``, or with their journal (``journals.py``).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 import trio
 
@@ -45,7 +45,7 @@ from rpcnet._services.loaded import LoadedStatistics
 from rpcnet.errors import ProtocolError, RpcNetError, StatusError, Unavailable
 from rpcnet.service import MethodDefinition
 
-from . import open_files
+from . import journals, open_files
 from .app_metrics import Family
 from .claims import ClaimIssuer
 from .counters import Batches, ClientCounts, Loaded, read_batches
@@ -143,6 +143,7 @@ class WorkerProcess:
         self._process: trio.Process | None = None
         self._socket: ProcessSocket
         self._claims: ClaimIssuer
+        self._journal: IO[bytes] | None = None
         self._n_taken_back = self._last_keyed = self._plain_calls = self._without_thread = self._version = 0
         self._progress = (0, False)
         """At the last check: how many calls it had started, and whether others waited."""
@@ -187,7 +188,8 @@ class WorkerProcess:
 
     def __str__(self) -> str:
         """Return its name for the log and for errors."""
-        return f"worker process {self.index} of {self.app}" + ("" if self.pid is None else f" (pid {self.pid})")
+        app = self.app and f" of {self.app}"
+        return f"worker process {self.index}{app}" + ("" if self.pid is None else f" (pid {self.pid})")
 
     @property
     def pid(self) -> int | None:
@@ -309,7 +311,8 @@ class WorkerProcess:
                 self._end(code, settings["name"])
 
     async def _spawn(self, launch: Launch, stack: contextlib.ExitStack) -> tuple[trio.Process, ProcessSocket]:
-        child = stack.enter_context(contextlib.closing(launch.child or Child()))
+        child = stack.enter_context(contextlib.closing(launch.child or Child(has_journal=launch.has_journal)))
+        self._journal = child.journal
         self._socket, self._claims = ProcessSocket(child.calls, waits=False), child.claims
         self.inspector.open(child.inspection, stack)
         child.parts.settimeout(0)
@@ -350,7 +353,11 @@ class WorkerProcess:
         self.lost = [sent.route for sent in self.calls.values()]
         for call_id in list(self.calls):
             error = Unavailable(f"{self} {cause} (on {node})")
-            self._end_call(call_id, error).fail(error)
+            journal = self._journal if len(self.lost) == 1 else None
+            if journal is not None and (result := journals.as_result(journal, error.message)):
+                self._end_call(call_id, error).succeed(result)
+            else:
+                self._end_call(call_id, error).fail(error)
 
     async def fetch_metrics(self) -> None:
         """Ask for :attr:`metrics`, unless that has been done, and wait for the answer. A checkpoint."""
@@ -577,6 +584,7 @@ def _cause_of_exit(code: int) -> str:
     if code >= 0:
         return f"exited with code {code}"
     try:
-        return f"was killed by {signal.Signals(-code).name}"
+        name = signal.Signals(-code).name
     except ValueError:  # most real-time signals have no name
         return f"was killed by signal {-code}"
+    return f"was killed by {name}" + ", perhaps for lack of memory" * (name == "SIGKILL")

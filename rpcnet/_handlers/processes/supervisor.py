@@ -153,6 +153,7 @@ class PoolSupervisor:
         self._on_described, self._set_ready = on_described, set_ready
         self._is_ready_elsewhere = is_ready_elsewhere
         self._slots = [_Slot(index) for index in range(settings.workers)]
+        self._shown_app = "" if settings._is_internal else settings.app  # noqa: SLF001 - they are one component
         self._failing: set[_Slot] = set()
         """Those whose last start has failed, or whose start in progress has taken so long that it may hang."""
         self._placement = Placement(settings.workers)
@@ -345,7 +346,7 @@ class PoolSupervisor:
             slot.starts += 1
             slot.restarts += slot.starts > 1 and not (slot.is_serving or slot.was_recycled)
             process = WorkerProcess(
-                self.settings.app,
+                self._shown_app,
                 slot.index,
                 self.config.rpc.stream_window_bytes,
                 on_message=self._take,
@@ -432,7 +433,9 @@ class PoolSupervisor:
         if process.ready_since is not None and not process.has_stopped_on_request:
             self._logged_failure = ""
             methods = ", ".join(sorted({route.method.full_name for route in process.lost}))
-            log.error("%s %s%s", process, process.failure, methods and f"; it was running {methods}")
+            log.error(
+                "%s %s%s", process, process.failure, self._shown_app and methods and f"; it was running {methods}"
+            )
 
     def _take(self, process: WorkerProcess, message: Message, argument: Any) -> None:
         if process.failure:
@@ -666,7 +669,8 @@ class PoolSupervisor:
                 return process
             state = "free" if self._takers.of(route).processes else "running"
             if timeout is not None or self._draining.is_set() or state != "free":
-                raise Unavailable(f"no worker process of {self.settings.app} is {state}", never_ran=True)
+                app = self._shown_app and f" of {self._shown_app}"
+                raise Unavailable(f"no worker process{app} is {state}", never_ran=True)
 
     def _must_wait(self, route: Route, retry: Retry | None) -> bool:
         return self._jobs.least_busy(route, retry) is None and not self._draining.is_set()

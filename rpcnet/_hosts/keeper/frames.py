@@ -36,7 +36,7 @@ class Kind(enum.IntEnum):
     DIRECTORY = 0xF9
     """From the keeper: the path of its temporary directory."""
     READY = 0xFA
-    """From the keeper: its node takes calls. The versions of the installed packages, as JSON."""
+    """From the keeper: its node takes calls. The versions of its packages and the missing variables, as JSON."""
     FAILED = 0xFB
     """From the keeper: why it ends."""
     NOTICE = 0xFC

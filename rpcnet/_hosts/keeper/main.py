@@ -79,6 +79,8 @@ class Settings(NamedTuple):
     places: list[str]
     """The directories of the script that the host may share."""
     mirror: tuple[Any, ...] | None
+    variables: list[str]
+    """The names of environment variables whose absence the script wants to know."""
 
 
 class MirrorSettings(NamedTuple):
@@ -205,6 +207,7 @@ class Keeper:
         self._send(Kind.STEP, Step.CLEAN.name)
         self._clean(settings.predecessor)
         python = sys.executable if settings.installation is None else self._install(settings.installation)
+        _add_programs(python)
         self._send(Kind.STEP, Step.STORE.name)
         if settings.installation is None:
             _check_rpcnet(settings.version)
@@ -212,11 +215,12 @@ class Keeper:
         tree = "" if settings.mirror is None else self._open_mirror(settings, shared, python, directory)
         self._send(Kind.STEP, Step.START.name)
         node, report = self._start_node(python, directory, settings.node + pickle.dumps((shared, tree)))
+        versions = installed_versions([] if settings.installation is None else _packages_of(python))
+        missing = [name for name in settings.variables if name not in os.environ]
         del settings
-        versions = installed_versions()
         self._socket.connect(_socket_of(node, report))
         self._start(self._send_datagrams)
-        self._send(Kind.READY, json.dumps(versions))
+        self._send(Kind.READY, json.dumps([versions, missing]))
         self._end(f"has lost its node ({_status(node.wait())})")
 
     def _find_shared(self, places: list[str]) -> list[str]:
@@ -230,7 +234,7 @@ class Keeper:
         self._send(Kind.STEP, Step.MIRROR.name)
         mirror, notices = MirrorSettings(*settings.mirror or ()), []
         if settings.installation is not None:  # the environment was made from this Python
-            sys.path[:0] = map(str, Path(python).parents[1].glob("lib/*/site-packages"))
+            sys.path[:0] = _packages_of(python)
         try:
             module = importlib.import_module("rpcnet._hosts.mirror.agent")
             self._mirror = module.Agent(mirror.project, directory / RUNNING, functools.partial(self._send, Kind.FILES))
@@ -291,7 +295,6 @@ class Keeper:
         except OSError as error:
             problem = f"cannot install into {environment.directory}: {error.strerror}"
             raise StartFailure(f"{problem}; make room, or set XDG_CACHE_HOME") from None
-        os.environ["PATH"] = os.pathsep.join((str(environment.directory / "bin"), *os.get_exec_path()))
         os.environ.pop("PYTHONPATH", None)  # it would hide the packages of the environment
         return environment.python
 
@@ -317,6 +320,16 @@ class Keeper:
                 command, bufsize=0, stdout=subprocess.PIPE, pass_fds=[inherited], start_new_session=True, **streams
             )
             return self._child
+
+
+def _packages_of(python: str) -> list[str]:
+    return list(map(str, Path(python).parents[1].glob("lib/*/site-packages")))
+
+
+def _add_programs(python: str) -> None:
+    """Let jobs find the programs of their environment, which a login through ssh has not activated."""
+    if (programs := str(Path(python).parent)) not in os.get_exec_path():
+        os.environ["PATH"] = os.pathsep.join((programs, *os.get_exec_path()))
 
 
 def _socket_of(node: subprocess.Popen[bytes], report: socket.socket) -> socket.socket:
@@ -347,7 +360,8 @@ def _stop(child: subprocess.Popen[bytes]) -> None:
 
 
 def _status(code: int) -> str:
-    return f"exit code {code}" if code >= 0 else f"signal {-code}, {signal.strsignal(-code)}"
+    hint = ", perhaps for lack of memory" * (code == -9)
+    return f"exit code {code}" if code >= 0 else f"signal {-code}, {signal.strsignal(-code)}{hint}"
 
 
 def _enter_directory(settings: Settings) -> None:

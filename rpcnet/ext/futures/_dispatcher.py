@@ -15,6 +15,9 @@ The rules of this file:
   if the executor is idempotent.
 * The journal of a lost chunk tells which task was running; without one, any may have. If the executor is idempotent,
   those tasks are sent one by one, and the farm retries them. So only a task that crashes fails.
+* If it is idempotent, a task whose error may be that of its host gets a second run elsewhere. The farm's judge learns
+  of both, and ``_unequal_hosts.py`` says which hosts to avoid. Second runs wait for particular hosts, so some of them
+  come on top of the other calls; or a healthy host would idle after a few bad inputs.
 * A large function that a worker has kept is left out of further calls. A worker that lacks it returns its chunk.
 * With a mirror, this thread also moves the files: before the first chunk of an idle executor, and before it passes on
   the outcomes of the last one.
@@ -27,37 +30,44 @@ import heapq
 import logging
 import math
 import os
-import re
 import socket
 import threading
-from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import BrokenExecutor
 from contextlib import closing, suppress
 from contextvars import Context
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import rpcnet
 from rpcnet._clients.captured import prepare_call
 from rpcnet._clients.scatter_farm import Farm
+from rpcnet._clients.stubs import RemoteMethod
+from rpcnet._clients.verdicts import Verdict
 from rpcnet._core.codec.shared_parts import SHARED_BYTES, expect_repeats
+from rpcnet._core.scheduling.backlog import RemoteSlots
+from rpcnet._hosts.roster import Roster
 from rpcnet.errors import NoWorkers, RpcNetError, StatusError
+from rpcnet.events import NodeInfo
 from rpcnet.ext.sync import ClusterClient
 from rpcnet.ext.sync._calls import UnaryCall
 from rpcnet.ext.sync._clients import Method
 from rpcnet.ext.sync._jobs import NEVER, BridgedTask, Job, Mailbox
 
-from ._errors import Failure, WorkerLost, summary_of
-from ._groups import Group, Outcome, Task
-from ._journal import Journal
+from ._errors import Failure, WorkerLost, summary_of, timeout_error
+from ._groups import FirstRun, Group, Outcome, Task
+from ._journal import Remains
 from ._pickles import Pickle, pack, unpack
 from ._project.files import ProjectFiles
+from ._project.watch import FileReport
 from ._script.functions import FunctionPickles, RememberedFunctions
 from ._script.kept import Kept
 from ._script.picklers import Contents
-from ._service import LOADING, Reply, Stage, Tasks
+from ._service import INSTALL, LOADING, Reply, Stage, Tasks
+from ._statistics import ExecutorStatistics
+from ._unequal_hosts import UnequalHosts, all_but
 from ._warnings.advisor import Advisor
 from ._warnings.unread import UnreadFailures
 
@@ -68,16 +78,19 @@ _LARGE_CALL = 1 << 20
 """Bytes. Such a task should travel while another one runs."""
 POLL_INTERVAL = 0.1
 """A signal that another thread receives does not end a wait of the main thread."""
-_OWN_NAMES = re.compile(r" of rpcnet\.ext\.futures\S+|; it was running ExecutorTasks\.\w+")
+_EXTRA_SECOND_RUNS = 64
+_INITIALIZER = (Stage.LOADING_INITIALIZER, Stage.INITIALIZING)
+_Sorted = tuple[dict[int, Outcome], list[Task]]
+"""The outcomes of a chunk by position, and its tasks that are sent again."""
 
 
 class _Chunk(NamedTuple):
     group: Group
     tasks: list[Task]
     function: FunctionPickles
-    node: str | None
-    """Where it must run, if some nodes cannot load it."""
-    journal: Journal | None = None
+    avoided: frozenset[str] = frozenset()
+    verdict: Verdict | None = None
+    """Set if there are several hosts."""
 
 
 class Options(NamedTuple):
@@ -86,6 +99,7 @@ class Options(NamedTuple):
     workers: int
     """How many there are at least."""
     idempotent: bool
+    task_timeout: float | None
     keeps_globals: bool
     uses_files: bool
     """Whether the workers can open files of the script, because all are on this machine."""
@@ -98,23 +112,28 @@ class Options(NamedTuple):
 class Dispatcher:
     """Runs groups of tasks on the workers of a client from ``start_workers``, and closes the client at the end."""
 
-    def __init__(self, cluster: ClusterClient, options: Options, files: ProjectFiles) -> None:
+    def __init__(self, cluster: ClusterClient, options: Options, files: ProjectFiles, roster: Roster) -> None:
         self.uses_files, self.keeps_globals = options.uses_files, options.keeps_globals
         self.advisor = Advisor(keeps_globals=options.keeps_globals)
         self.remembered = RememberedFunctions()
         self.workers = options.workers
         """The most slots that the farm has had."""
+        self.on_more_workers: dict[Callable[[], object], None] = {}
+        """Functions that must not block."""
         self.broken: Callable[[], BaseException] | None = None
         """Makes the error of all further tasks."""
         self._cluster, self._options, self._idempotent = cluster, options, options.idempotent
-        self._files = files
+        self._files, self._roster = files, roster
+        self._hosts = UnequalHosts(roster, self.advisor.warn, idempotent=options.idempotent)
         self._pid = os.getpid()
         self._lock = threading.RLock()  # the garbage collector may close a map in any thread
         self._mailbox: Mailbox = SimpleQueue()
         self._queue: deque[Group] = deque()
         self._calls: dict[Job, _Chunk] = {}
         self._ended: deque[Job] = deque()
-        self._methods: dict[tuple[str | None, bool], Method] = {}
+        self._second_runs: set[Job] = set()
+        self._method: Method = getattr(cluster.stub(Tasks), "run_idempotent" if options.idempotent else "run")
+        self._finished = self._failed = 0
         self._unread = UnreadFailures()
         self._loaded = Kept[int]()
         """The functions that some worker has kept."""
@@ -127,11 +146,16 @@ class Dispatcher:
 
     def start(self) -> None:
         """Count the workers, and start the thread."""
-        _, remote, _ = self._method(None, is_idempotent=False).bind()
+        self._bridge, remote, _ = self._method.bind()
+        self._roster.on_change = partial(self._mailbox.put, None)
 
         async def follow_slots(client: rpcnet.ClusterClient) -> None:
             async with client.keep_warm(Tasks):  # a node announces its slots to those that connect
                 self._farm.note(remote.caller, remote.target, math.inf)
+                caller = client._caller  # noqa: SLF001 - as below
+                for node in caller.workers_of(remote.target) if self._roster.hosts else ():
+                    if isinstance(slots := caller.waiting.reach(remote.target, node), RemoteSlots):
+                        caller.waiting.learn(remote.target, slots.rule)  # so that even the first call waits for hosts
 
         self._cluster._run("connecting to the workers", follow_slots)  # noqa: SLF001 - private only for users
         self._thread.start()
@@ -153,6 +177,26 @@ class Dispatcher:
     def note_failure(self, group: Group, summary: str, node: str = "local", count: int = 1) -> None:
         """Count failed tasks, in case that nobody reads their results."""
         self._unread.add(group.failures, _machine(node), summary, count)
+        self._count(failed=count)
+
+    def _count(self, *, finished: int = 0, failed: int = 0) -> None:
+        with self._lock:
+            self._finished += finished
+            self._failed += failed
+
+    def statistics(self) -> ExecutorStatistics:
+        """Return the numbers of tasks, and the states of the hosts."""
+        if self.is_inherited:  # the lock may be held forever
+            self.check_open()
+        hosts, is_over = self._roster.hosts.items(), self._over.is_set()
+        with self._lock:
+            return ExecutorStatistics(
+                waiting=sum(group.count_waiting() for group in self._queue),
+                running=sum(len(chunk.tasks) for chunk in self._calls.values()),
+                finished=self._finished,
+                failed=self._failed,
+                hosts={name: "stopped" if is_over and state.is_expected else state.value for name, (state, _) in hosts},
+            )
 
     def add(self, group: Group, tasks: list[Task]) -> None:
         """Add tasks, unless their group was cancelled.
@@ -231,6 +275,8 @@ class Dispatcher:
         if (supply := self._farm.supply) is not None and supply.slots > self.workers:
             self.workers = supply.slots
             self.wake()
+            for function in self.on_more_workers.copy():
+                function()
 
     # --- in its own thread
 
@@ -265,6 +311,8 @@ class Dispatcher:
         while self._ended:
             if (job := self._ended.popleft()) in self._calls:
                 self._receive(job)
+        if self._second_runs and self._hosts.take_news():
+            self._recall_second_runs()
         self._send_chunks()
         if not self._calls and self._files.is_in_round:  # the last tasks were cancelled
             self._files.end_round({})
@@ -272,6 +320,15 @@ class Dispatcher:
     def _send_chunks(self) -> None:
         while (chunk := self._next_chunk()) is not None:
             self._send(chunk)
+
+    def _recall_second_runs(self) -> None:
+        """Take back those that wait for absent hosts, and should not any more."""
+        running = self._hosts.running()
+        for job in list(self._second_runs):
+            group, tasks, _, avoided, _ = self._calls[job]
+            if running <= avoided and not job.is_over and self._hosts.avoided_by(group, tasks[0]) != avoided:
+                job.cancel()
+                self._put_back(job, tasks)
 
     def _end_cancelled(self, groups: list[Group], *, kills: bool) -> None:
         if kills:
@@ -292,12 +349,15 @@ class Dispatcher:
                 group.waiting = []
             self._queue.clear()
             self._calls.clear()
+            self._second_runs.clear()
+            self._count(failed=sum(len(tasks) for _, tasks in lost))
         for group, tasks in lost:
             with suppress(BaseException):
                 group.finish({task.position: error for task in tasks})
 
     def _forget(self, job: Job) -> _Chunk:
         with self._lock:
+            self._second_runs.discard(job)
             return self._calls.pop(job)
 
     def _next_chunk(self) -> _Chunk | None:
@@ -306,30 +366,35 @@ class Dispatcher:
                 group = self._queue[0]
                 if group.waiting and not group.is_cancelled:
                     has_room = self._has_room(group)
-                    return _Chunk(group, group.take(self.workers), group.function, None) if has_room else None
+                    return _Chunk(group, group.take(self.workers), group.function) if has_room else None
                 if group.waiting:  # the message that ends them is on its way
                     return None
                 self._queue.popleft().is_queued = False
         return None
 
     def _has_room(self, group: Group) -> bool:
-        looks_ahead = self._are_calls_short or group.waiting[0].arguments.size >= _LARGE_CALL
-        return len(self._calls) < self.workers * (2 if looks_ahead else 1)
+        is_large = group.waiting[0].arguments.size >= _LARGE_CALL
+        extra = 0 if is_large else min(len(self._second_runs), max(_EXTRA_SECOND_RUNS, self.workers))
+        return len(self._calls) - extra < self.workers * (2 if is_large or self._are_calls_short else 1)
 
     def _send(self, chunk: _Chunk) -> None:
         group, tasks, *_ = chunk
         if not ((self._files.mirror is None or self._begin_round(chunk)) and group.start()):
             return
+        avoided, first = self._hosts.avoided_by(group, tasks[0]), tasks[0].first_run
+        if avoided is None and first is not None:
+            self.note_failure(group, first.summary, first.host)
+            if not (self._calls or any(each.count_waiting() for each in self._queue.copy())):
+                self._files.end_round({})
+            group.finish({tasks[0].position: first.error})
+            return
+        if len(self._roster.hosts) > 1:
+            chunk = chunk._replace(avoided=avoided or frozenset(), verdict=Verdict(first and first.verdict))
         try:
             chunk = chunk._replace(tasks=[task.for_sending(in_files=self.uses_files) for task in tasks])
-            if self.uses_files and len(tasks) > 1:
-                with suppress(OSError):
-                    chunk = chunk._replace(journal=Journal())
-            if refused_by := group.refused_by | tasks[0].refused_by:
-                chunk = chunk._replace(node=self._node_outside(refused_by))
             job = self._call(chunk)
         except RpcNetError as error:
-            group.finish(self._lose(group, tasks, error))
+            group.finish(self._lose(group, tasks, *_cause_of(error)))
             return
         except OSError as error:  # the file of a memmap cannot be read
             self.note_failure(group, summary_of(error), count=len(tasks))
@@ -342,6 +407,8 @@ class Dispatcher:
         job.on_end = partial(self._ended.append, job)
         with self._lock:
             self._calls[job] = chunk
+        if first is not None:
+            self._second_runs.add(job)
         job.bridge.submit(job)
 
     def _begin_round(self, chunk: _Chunk) -> bool:
@@ -356,14 +423,19 @@ class Dispatcher:
                 for group in self._queue:
                     group.waiting = []
             for group, tasks in failed:
+                self._count(failed=len(tasks))
                 group.finish({task.position: error for task in tasks})
         return error is None
 
     def _call(self, chunk: _Chunk) -> Job:
-        group, tasks, function, node, journal = chunk
-        bridge, remote, _ = self._method(node, is_idempotent=self._idempotent and len(tasks) == 1).bind()
-        address = None if journal is None else journal.address
-        limits = group.limits(self.workers)._replace(journal=address, digest=function.digest, settings=group.settings)
+        group, tasks, function, avoided, verdict = chunk
+        bridge, remote, _ = self._method.bind()
+        if verdict is not None:
+            target = remote.target.changed(where=all_but(avoided), verdict=verdict)
+            remote = RemoteMethod.of(remote.caller, target, remote.config)
+        limits = group.limits(self.workers)._replace(
+            digest=function.digest, settings=group.settings, may_repeat=self._may_repeat(chunk)
+        )
         parts = pack([task.arguments for task in tasks], limits)
         request = prepare_call(remote, (self._function_parts(chunk), parts), {})
         if callable(request):
@@ -381,46 +453,26 @@ class Dispatcher:
             return []
         return pack([each.for_sending(in_files=False) for each in pickles])
 
-    def _method(self, node: str | None, *, is_idempotent: bool) -> Method:
-        if (node, is_idempotent) not in self._methods:
-            stub = self._cluster.stub(Tasks, node=node)
-            self._methods[node, is_idempotent] = stub.run_idempotent if is_idempotent else stub.run
-        return self._methods[node, is_idempotent]
-
-    def _node_outside(self, refused_by: frozenset[str]) -> str | None:
-        """Return the least busy node among those that may be able to load a task; None if there is none."""
-        calls = Counter(chunk.node for chunk in self._calls.values())
-        return min([name for name in self._nodes() if name not in refused_by], key=calls.__getitem__, default=None)
-
-    def _nodes(self) -> list[str]:
-        return [node.name for node in self._cluster.nodes() if node.is_usable]
+    def _may_repeat(self, chunk: _Chunk) -> bool:
+        return self._idempotent and chunk.verdict is not None and chunk.tasks[0].first_run is None
 
     def _receive(self, job: Job) -> None:
-        group, tasks, *_ = chunk = self._calls[job]
+        group, *_ = chunk = self._calls[job]
         job.on_end = None  # it refers to the job, which holds the response
         try:
-            results, reply = unpack(job.result())
+            response = job.result()
         except RpcNetError as error:
             outcomes, rest = self._after_loss(chunk, error)
         else:
-            outcomes = {task.position: result for task, result in zip(tasks, results, strict=False)}
-            rest = tasks[len(results) :]
-            self._learn(chunk, reply, results)
-            if reply.failed is not None:
-                peer, (stage, failure) = job.peer if isinstance(job, UnaryCall) else None, reply.failed
-                task, node = tasks[len(results) - 1], "local" if peer is None else peer.name
-                if (again := self._after_failure(group, task, node, stage, failure)) is not None:
-                    rest.append(again)
-                    del outcomes[task.position]
-                elif stage in (Stage.INITIALIZING, Stage.LOADING_INITIALIZER):
-                    self._break_for_initializer(failure, results[-1], node)
-                    return
-                else:
-                    outcomes[task.position] = partial(failure.error, results[-1], _machine(node))
-                    self.note_failure(group, failure.summary, node)
-            if reply.files is not None:
-                self._files.take_report(reply.files, outcomes)
+            node = cast("NodeInfo", cast("UnaryCall", job).peer)
+            if (remains := Remains.of(response)) is not None:
+                outcomes, rest = self._after_crash(chunk, node.name, remains)
+            else:
+                outcomes, rest = self._after_reply(chunk, node, *unpack(response))
+        if self.broken is not None:
+            return
         self._put_back(job, rest)
+        self._count(finished=sum([type(each) is Pickle for each in outcomes.values()]))
         try:
             if not self._calls and self._files.is_in_round:
                 self._send_chunks()  # only this shows whether any task that waits is still wanted
@@ -429,15 +481,51 @@ class Dispatcher:
         finally:
             group.finish(outcomes)
 
+    def _after_reply(self, chunk: _Chunk, node: NodeInfo, results: list[Pickle], reply: Reply) -> _Sorted:
+        self._learn(chunk, reply, results)
+        group, task, rest = chunk.group, chunk.tasks[len(results) - 1], chunk.tasks[len(results) :]
+        if reply.failed is None:
+            self._judge(chunk, has_failed=False)
+            return self._taken(chunk, node.name, results, reply.files), rest
+        stage, failure = reply.failed
+        is_suspect = self._idempotent and stage is Stage.RUNNING and failure.may_be_of_host
+        self._judge(chunk, has_failed=is_suspect if stage is Stage.RUNNING else None)
+        if (again := self._after_refusal(group, task, node, stage, failure)) is not None:
+            return self._taken(chunk, node.name, results[:-1], reply.files), [again, *rest]
+        if stage in _INITIALIZER:
+            self._break_for_initializer(failure, results[-1], node.name)
+            return {}, []
+        error = partial(failure.error, results[-1], _machine(node.name))
+        outcomes = self._taken(chunk, node.name, [*results[:-1], error], reply.files)
+        self._hosts.note_failure(node.name, failure.summary)
+        if is_suspect and self._may_repeat(chunk) and not group.is_cancelled:
+            first = FirstRun(node.name, failure.summary, outcomes.pop(task.position), chunk.verdict)
+            rest.append(task._replace(refused_by=task.refused_by | {node.name}, is_alone=True, first_run=first))
+        else:
+            self.note_failure(group, failure.summary, node.name)
+        return outcomes, rest
+
+    def _taken(
+        self, chunk: _Chunk, host: str, first: Sequence[Outcome], files: FileReport | None
+    ) -> dict[int, Outcome]:
+        """Return the outcomes of the first tasks of a chunk by position, and credit their host."""
+        outcomes = {task.position: outcome for task, outcome in zip(chunk.tasks, first, strict=False)}
+        if first and isinstance(first[0], Pickle):
+            self._hosts.note_result(host, chunk.tasks[0])
+        if files is not None:
+            self._files.take_report(files, outcomes)
+        return outcomes
+
+    def _judge(self, chunk: _Chunk, *, has_failed: bool | None) -> None:
+        if chunk.verdict is not None:
+            self._bridge.run_soon(partial(chunk.verdict.give, has_failed=has_failed))
+
     def _learn(self, chunk: _Chunk, reply: Reply, results: list[Pickle]) -> None:
         """Take all that a reply tells beside its outcomes."""
         group, function = chunk.group, chunk.function
         if reply.failed is not None and reply.failed[0] is Stage.FINDING_FUNCTION:
             return
         self._are_calls_short = reply.seconds < _SHORT_CALL
-        if reply.is_journal_full:  # as with `ulimit -f`; each further call might run only one task of its chunk
-            log.debug("the executor uses no files from now on, because a worker cannot write to one")
-            self.uses_files = False
         if reply.failed is None:
             group.measure(reply, results)
             if function.digest is not None:
@@ -448,30 +536,45 @@ class Dispatcher:
         self.advisor.note_reports(reply.reports, self.workers)
         self.advisor.check_files([*function.pickles, chunk.tasks[-1].arguments])
 
-    def _lose(self, group: Group, tasks: list[Task], error: RpcNetError, suspects: int = 1) -> dict[int, Outcome]:
-        outcome = _lost(error, suspects)
-        node = error.hops[0].node if isinstance(error, StatusError) and error.hops else None
-        self.note_failure(group, summary_of(outcome()), node or "a lost worker", len(tasks))
-        return dict.fromkeys([task.position for task in tasks], outcome)
+    def _after_loss(self, chunk: _Chunk, error: RpcNetError) -> _Sorted:
+        group, tasks, _, avoided, _ = chunk
+        may_run = (
+            self._idempotent or isinstance(error, NoWorkers) or (isinstance(error, StatusError) and error.never_ran)
+        )
+        if may_run and self._hosts.running() <= avoided != self._hosts.avoided_by(group, tasks[0]):
+            return {}, tasks  # the hosts for which it has waited have not come
+        if self._idempotent and len(tasks) > 1 and not isinstance(error, NoWorkers):
+            return {}, [task._replace(is_alone=True) for task in tasks]
+        return self._lose(group, tasks, *_cause_of(error), is_crash=not may_run), []
 
-    def _after_loss(self, chunk: _Chunk, error: RpcNetError) -> tuple[dict[int, Outcome], list[Task]]:
-        """Return the outcomes of a chunk whose call has failed, and the tasks to send again."""
-        never_ran = isinstance(error, NoWorkers) or (isinstance(error, StatusError) and error.never_ran)
-        # A call that names its node gets no other from the farm.
-        if chunk.node is not None and (never_ran or (self._idempotent and chunk.node not in self._nodes())):
-            return {}, [task._replace(refused_by=task.refused_by | {chunk.node}) for task in chunk.tasks]
-        outcomes: dict[int, Outcome] = {}
-        lost, not_started = chunk.tasks, []
-        if chunk.journal is not None and not never_ran:
-            with suppress(OSError):
-                results = chunk.journal.sealed_results()
-                outcomes = {task.position: result for task, result in zip(chunk.tasks, results, strict=False)}
-                lost, not_started = [chunk.tasks[len(results)]], chunk.tasks[len(results) + 1 :]
-        if self._idempotent and len(chunk.tasks) > 1:
-            return outcomes, [task._replace(is_alone=True) for task in lost] + not_started
-        return outcomes | self._lose(chunk.group, lost, error, len(lost)), not_started
+    def _after_crash(self, chunk: _Chunk, host: str, remains: Remains) -> _Sorted:
+        group, tasks, *_ = chunk
+        self._judge(chunk, has_failed=True if remains.hung_at is None else None)
+        outcomes = self._taken(chunk, host, remains.results or (), FileReport(host, [], None))
+        end = len(tasks) if remains.results is None else len(outcomes) + 1
+        suspects, rest = tasks[len(outcomes) : end], tasks[end:]
+        if remains.hung_at is not None and len(suspects) == 1:
+            error = partial(timeout_error, self._options.task_timeout, _machine(host), remains.hung_at)
+            self._hosts.note_failure(host, summary := summary_of(error()))
+            self.note_failure(group, summary, host)
+            return outcomes | {suspects[0].position: error}, rest
+        if self._idempotent and len(tasks) > 1:
+            return outcomes, [task._replace(is_alone=True) for task in suspects] + rest
+        return outcomes | self._lose(group, suspects, host, remains.cause, is_crash=True), rest
 
-    def _after_failure(self, group: Group, task: Task, node: str, stage: Stage, failure: Failure) -> Task | None:
+    def _lose(
+        self, group: Group, tasks: list[Task], host: str | None, cause: str, *, is_crash: bool = False
+    ) -> dict[int, Outcome]:
+        text = cause if host is None else f"on {_machine(host)}: {cause}"
+        if is_crash and len(tasks) > 1:
+            text += (
+                f"; all {len(tasks)} tasks of its chunk fail, and another of them may be the cause. "
+                "With idempotent=True or chunksize=1, only the task that crashes fails"
+            )
+        self.note_failure(group, summary_of(WorkerLost(text)), host or "a lost worker", len(tasks))
+        return dict.fromkeys([task.position for task in tasks], partial(WorkerLost, text))
+
+    def _after_refusal(self, group: Group, task: Task, node: NodeInfo, stage: Stage, failure: Failure) -> Task | None:
         """Return the task to send again, if it has not run and may be loaded on another node, or without files."""
         if stage is Stage.OPENING_FILES:  # a task has changed the worker's user, for example
             log.debug("the executor uses no files from now on, because a worker cannot open one: %s", failure.summary)
@@ -479,14 +582,21 @@ class Dispatcher:
             return task
         if stage is Stage.FINDING_FUNCTION:
             return task._replace(needs_function=True)
-        if stage not in LOADING or self._node_outside(group.refused_by | task.refused_by | {node}) is None:
+        if stage in _INITIALIZER:
+            self._hosts.note_failed_initializer(node.name, node.boot_id)
+            has_chance = self._hosts.expects_other_than(frozenset())
+        else:  # a second run without a host ends with the error of the first
+            avoided = group.refused_by | task.refused_by | {node.name}
+            has_chance = stage in LOADING and (task.first_run is not None or self._hosts.expects_other_than(avoided))
+        if not has_chance:
             return None
         text = "%s cannot load a task, which goes to another host: %s"
-        self.advisor.warn((node, failure.summary), text, _machine(node), failure.summary)
-        if stage is Stage.LOADING_ARGUMENTS:
-            return task._replace(refused_by=task.refused_by | {node})
-        group.refused_by |= {node}
-        return task
+        text = "the initializer has failed on %s, which gets no tasks: %s" if stage is Stage.INITIALIZING else text
+        text += f"; {INSTALL}" * failure.summary.startswith(ModuleNotFoundError.__name__)
+        self.advisor.warn((node.name, failure.summary), text, node.name, failure.summary)
+        if stage is Stage.LOADING_FUNCTION:
+            group.refused_by |= {node.name}
+        return task._replace(refused_by=task.refused_by | {node.name}) if stage is Stage.LOADING_ARGUMENTS else task
 
     def _break_for_initializer(self, failure: Failure, pickled: Pickle, node: str) -> None:
         def error() -> BaseException:
@@ -515,13 +625,8 @@ def _machine(node: str) -> str:
     return socket.gethostname() if node == "local" else node
 
 
-def _lost(error: RpcNetError, count: int = 1) -> Callable[[], BaseException]:
-    text = str(error)
+def _cause_of(error: RpcNetError) -> tuple[str | None, str]:
+    """Return the host on which a call was lost, if any, and why."""
     if isinstance(error, StatusError) and error.hops:
-        text = f"on {_machine(error.hops[0].node)}: {_OWN_NAMES.sub('', error.message)}"
-    if count > 1:
-        text += (
-            f"; all {count} tasks of its chunk fail, and another of them may be the cause. "
-            "With idempotent=True or chunksize=1, only the task that crashes fails"
-        )
-    return partial(WorkerLost, text)
+        return error.hops[0].node, error.message
+    return None, "no host is left, and none has come back in time" if isinstance(error, NoWorkers) else str(error)

@@ -16,6 +16,7 @@ from ._script.picklers import ResultPickler
 from ._warnings.remedies import explain_missing_name
 
 _OWN_FILES = str(Path(__file__).parent) + os.sep
+OF_A_HOST = (OSError, ImportError)
 _MAX_TEXT = 100_000
 _WITHOUT_SOURCE = re.compile(r'^  File "(.+)", line (\d+), in .+\n(?!    )', re.MULTILINE)
 
@@ -40,6 +41,8 @@ class Failure(NamedTuple):
     """Its class and its text."""
     traceback: str
     pid: int
+    may_be_of_host: bool = False
+    """Whether it is an ``OSError`` or an ``ImportError``, which another machine may not raise."""
 
     def error(self, pickled: Pickle, machine: str) -> BaseException:
         """Return the exception in the script."""
@@ -55,6 +58,14 @@ class Failure(NamedTuple):
         return error
 
 
+def timeout_error(seconds: float | None, machine: str, stack: str) -> TimeoutError:
+    """Return the exception of a task that was stopped."""
+    error = TimeoutError(f"the task was stopped on {machine} after task_timeout, {seconds:g} s")
+    if stack:
+        error.__cause__ = RemoteTraceback(f"it was here:\n{_WITHOUT_SOURCE.sub(_with_source, stack).rstrip()}")
+    return error
+
+
 def _with_source(frame: re.Match[str]) -> str:
     """Add a line that only the script has, such as one of a notebook's cell."""
     line = linecache.getline(frame[1], int(frame[2])).strip()
@@ -67,7 +78,7 @@ def failure_of(error: BaseException, pickler: ResultPickler) -> tuple[Failure, P
     while frames is not None and frames.tb_frame.f_code.co_filename.startswith(_OWN_FILES):
         frames = frames.tb_next
     text = "".join(traceback.format_exception(type(error), error, frames)).rstrip()
-    failure = Failure(summary_of(error), text[-_MAX_TEXT:], os.getpid())
+    failure = Failure(summary_of(error), text[-_MAX_TEXT:], os.getpid(), isinstance(error, OF_A_HOST))
     with suppress(Exception):
         copy = (pickled := pickler.pickled(error)).load(copies=True)
         if summary_of(copy) == failure.summary:  # pickle calls the constructor with `args`, which it may not expect

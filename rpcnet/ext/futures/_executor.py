@@ -9,14 +9,16 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Executor, Future
 from types import TracebackType
 from typing import Any, ParamSpec, TypeVar
 
 from rpcnet._hosts.project import Project
+from rpcnet._hosts.roster import Roster
 from rpcnet._hosts.selection import find_project
-from rpcnet._util.checks import is_whole_number
+from rpcnet._hosts.variables import Env
+from rpcnet._util.checks import is_number, is_whole_number
 from rpcnet._util.hidden import Hidden, hides_variables
 from rpcnet.errors import ConfigError
 from rpcnet.ext.sync import Host
@@ -34,10 +36,13 @@ from ._project.files import ProjectFiles
 from ._script.initializers import pickled_initializer
 from ._script.picklers import Contents, TaskPickler
 from ._service import Grant, Tasks
+from ._statistics import ExecutorStatistics
 from ._warnings.remedies import explain_pickling
 from ._warnings.unread import Failures
 
 log = logging.getLogger("rpcnet.client")
+_LONGEST_TIMEOUT = 1e9
+"""Thirty years. The timers of Python overflow not much later."""
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 _dispatchers: weakref.WeakSet[Dispatcher] = weakref.WeakSet()
@@ -55,18 +60,23 @@ class ClusterExecutor(Executor):
         hosts: the machines to use in place of this one: destinations of ssh, ``"localhost"``, or :class:`Host`. Each
             gets a copy of the program's code. One that does not start, or has another minor version of Python, is
             logged and left out.
-        install: whether pip installs rpcnet and the program's packages on the hosts, into cached environments.
+        install: whether pip installs rpcnet and the program's packages on the hosts, into cached environments. A list
+            of requirements, such as ``["torch==2.9.0"]``, also adds or replaces these.
         include: further files, directories and glob patterns to copy to the hosts.
         exclude: patterns as in ``.gitignore``, for files that are neither copied nor mirrored.
         mirror: files and directories of the project that every host gets. What tasks write there comes back before the
             last outstanding result.
-        initializer: runs in each process before its first task. If it raises, all tasks fail with ``BrokenExecutor``.
+        initializer: runs in each process before its first task. A host on which it raises gets no tasks. If none is
+            left, all tasks fail with ``BrokenExecutor``.
         initargs: its arguments.
         max_tasks_per_child: tasks after which a process is replaced. A chunk counts as one, so ``map`` then makes none
             unless it has a ``chunksize``.
         idempotent: whether a task may run again if its process is lost. Otherwise it fails with :class:`WorkerLost`.
+            One that raises ``OSError`` or ``ImportError`` then also runs once more, on another host.
         keep_globals: whether a worker loads each function once, and keeps it with its globals, including what tasks
             change, like a forked pool. By default, each task gets its own copy.
+        task_timeout: seconds from a task's start after which its process is replaced. It fails with ``TimeoutError``.
+        env: further environment variables of the processes. A list has one value for each, and gives their number.
 
     Raises:
         ConfigError: an argument is wrong, or this is Windows. It is a ``ValueError``.
@@ -81,7 +91,7 @@ class ClusterExecutor(Executor):
         max_workers: int | None = None,
         *,
         hosts: Iterable[str | Host] | None = None,
-        install: bool = False,
+        install: bool | Sequence[str] = False,
         include: Iterable[str | os.PathLike[str]] = (),
         exclude: Iterable[str] = (),
         mirror: Iterable[str | os.PathLike[str]] = (),
@@ -90,15 +100,19 @@ class ClusterExecutor(Executor):
         max_tasks_per_child: int | None = None,
         idempotent: bool = False,
         keep_globals: bool = False,
+        task_timeout: float | None = None,
+        env: Env | None = None,
     ) -> None:
         max_workers = _checked_count("max_workers", max_workers, MAX_WORKERS)
         self._max_tasks_per_child = _checked_count("max_tasks_per_child", max_tasks_per_child)
         _check_not_exiting()
-        grant = _grant(initializer, initargs, contents := Contents())
+        task_timeout = _checked_timeout(task_timeout)
+        grant = Grant(_pickled_initializer(initializer, initargs, contents := Contents()), task_timeout)
         self._latest_long_task: Callable[[], Submission | None] = lambda: None
         options = Options(
             workers=max_workers or 1,
             idempotent=idempotent,
+            task_timeout=task_timeout,
             keeps_globals=keep_globals,
             uses_files=hosts is None,
             counts_calls=self._max_tasks_per_child is not None,
@@ -107,11 +121,18 @@ class ClusterExecutor(Executor):
         project = Project("/") if hosts is None else find_project(mirror, exclude)
         files = ProjectFiles(project, idempotent=idempotent)
         pool = {"warning_filters": True, "max_calls": self._max_tasks_per_child, "arguments": {"grant": grant}}
-        sent = {"install": install, "include": include, "exclude": project.exclude, "mirror": files.mirror}
-        cluster = start_pool((Tasks,), max_workers, pool, hosts, sent)
+        sent: dict[str, object] = {
+            "install": install,
+            "include": include,
+            "exclude": project.exclude,
+            "mirror": files.mirror,
+        }
+        pool |= {"is_internal": True, "has_journals": True}
+        sent |= {"needs_same_python": True, "roster": (roster := Roster())}
+        cluster = start_pool((Tasks,), max_workers, pool, hosts, sent, env=env)
         try:
             files.open()
-            self._dispatcher = Dispatcher(cluster, options, files)
+            self._dispatcher = Dispatcher(cluster, options, files, roster)
             self._dispatcher.start()
         except BaseException:
             cluster.close()
@@ -237,6 +258,10 @@ class ClusterExecutor(Executor):
         """
         self._dispatcher.shut_down(waits=wait, cancels=cancel_futures)
 
+    def statistics(self) -> ExecutorStatistics:
+        """Count the tasks that are ``waiting``, ``running``, ``finished`` and ``failed``, and list the ``hosts``."""
+        return self._dispatcher.statistics()
+
     def joblib_backend(self) -> Any:
         """Return a backend for ``joblib.parallel_config(backend=..., n_jobs=-1)`` that runs its jobs in this executor.
 
@@ -261,9 +286,15 @@ def _checked_count(name: str, value: Any, most: float = math.inf) -> int | None:
     return int(count)
 
 
-def _grant(initializer: object, args: Iterable[object], contents: Contents) -> Grant:
+def _checked_timeout(seconds: float | None) -> float | None:
+    if seconds is not None and not (is_number(seconds) and seconds > 0):
+        raise ConfigError(f"task_timeout = {seconds!r}: must be a number of seconds above 0")
+    return None if seconds is None or seconds > _LONGEST_TIMEOUT else float(seconds)
+
+
+def _pickled_initializer(initializer: object, args: Iterable[object], contents: Contents) -> Hidden[list[bytes]]:
     try:
-        return Grant(Hidden(pickled_initializer(initializer, args, contents)))
+        return Hidden(pickled_initializer(initializer, args, contents))
     except Exception as error:
         explain_pickling(error, contents)
         raise

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from typing import Any, NamedTuple, TypeAlias
 
+from rpcnet._clients.verdicts import Verdict
 from rpcnet._core.codec.shared_parts import SHARED_BYTES
 
 from ._blocks import Repeats
@@ -43,6 +44,15 @@ Outcome: TypeAlias = Pickle | Callable[[], BaseException]
 """A result, or a function that makes the exception."""
 
 
+class FirstRun(NamedTuple):
+    """How a task has failed before its second run."""
+
+    host: str
+    summary: str
+    error: Outcome
+    verdict: Verdict | None
+
+
 class Task(NamedTuple):
     """One call of a function."""
 
@@ -50,11 +60,12 @@ class Task(NamedTuple):
     arguments: Pickle
     """A tuple; or a list of that and the keywords."""
     refused_by: frozenset[str] = frozenset()
-    """The nodes that cannot load it."""
+    """The hosts that cannot load it, or have failed it."""
     is_alone: bool = False
-    """Whether its chunk was lost, so that it may be the one that crashes."""
+    """Whether its chunk was lost, so that it may be the one that crashes, or whether this is its second run."""
     needs_function: bool = False
     """Whether it has met a worker that had not kept its function."""
+    first_run: FirstRun | None = None
 
     def for_sending(self, *, in_files: bool) -> Task:
         """Return the task that a call must keep until it ends, because it holds the files."""
@@ -128,6 +139,10 @@ class Group:
         self._task_seconds, self._copied_bytes = max(reply.seconds / len(results), 1e-7), reply.copied_bytes
         self._result_bytes = sum([each.size for each in results]) / len(results)
 
+    def count_waiting(self) -> int:
+        """Return how many tasks are still to be sent."""
+        return 0 if self.is_cancelled else len(self.waiting)
+
     def start(self) -> bool:
         """Note that a chunk is about to be sent, and return whether it is still wanted."""
         return True
@@ -165,6 +180,9 @@ class Submission(Group):
         """How long it has run in the worker; None if it has not, or if sending it may have taken longer."""
         is_small = self.size + self._result_bytes < _CHUNK_BYTES
         return self._task_seconds if is_small and self._task_seconds < math.inf else None
+
+    def count_waiting(self) -> int:
+        return 0 if self._future.cancelled() else super().count_waiting()
 
     def start(self) -> bool:
         return self._future.running() or self._future.set_running_or_notify_cancel()

@@ -4,6 +4,7 @@ The rules of this file:
 
 * Several ``Parallel`` objects may use one backend concurrently. Each gets a copy, so an error in one stops no other.
 * joblib dispatches twice as many batches as ``n_jobs``. If that is below the number of workers, the others wait here.
+* joblib fixes that number at the start of a call. If a host joins later, it is made to dispatch more.
 * joblib takes further jobs from their iterable in the callback of a batch. That iterable may wait for the same
   executor, so the callbacks of each ``Parallel`` have a thread of their own.
 * joblib enlarges its batches until they take 0.2 s from dispatch to result. If the script is the bottleneck, even tiny
@@ -21,6 +22,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from queue import Queue
 from types import MethodType
@@ -48,7 +50,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         super().__init__(nesting_level=nesting_level)
         self.parallel: Any = None
         self._submit, self._dispatcher = submit, dispatcher
-        self._n_jobs = 1
+        self._n_jobs = self._asked_n_jobs = 1
         self._latest_seconds: float | None = None
         self._callbacks = ThreadPoolExecutor(1, "rpcnet joblib")
         self._lock = threading.RLock()
@@ -63,7 +65,9 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         n_jobs = self.default_n_jobs if n_jobs is None else n_jobs
-        return n_jobs if n_jobs > 0 else max(self._dispatcher.workers + 1 + n_jobs, 1)
+        # With 1, joblib would run the jobs in the script. For -1 that is wrong: the only worker may be another machine.
+        least = 2 if n_jobs == -1 and self.parallel is not None else 1
+        return n_jobs if n_jobs > 0 else max(self._dispatcher.workers + 1 + n_jobs, least)
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
         if options.get("initializer") is not None:
@@ -72,9 +76,8 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             own = type(self)(submit=self._submit, dispatcher=self._dispatcher, nesting_level=self.nesting_level)
             own.parallel = parallel
             raise FallbackToBackend(own)
-        self._n_jobs = self.effective_n_jobs(n_jobs)
-        # With 1, joblib would run the jobs in the script. For -1 that is wrong: the only worker may be another machine.
-        return 2 if n_jobs == -1 and self._n_jobs == 1 else self._n_jobs
+        self._n_jobs, self._asked_n_jobs = self.effective_n_jobs(n_jobs), n_jobs
+        return self._n_jobs
 
     def start_call(self) -> None:
         self._dispatcher.remembered.clear()  # like a `map`, each call sees changes in place
@@ -83,6 +86,26 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         stale = getattr(self.parallel, "_ready_batches", None)
         while isinstance(stale, Queue) and not stale.empty():
             stale.get_nowait()
+        self._dispatcher.on_more_workers[self._on_more_workers] = None
+
+    def stop_call(self) -> None:
+        self._dispatcher.on_more_workers.pop(self._on_more_workers, None)
+
+    def _on_more_workers(self) -> None:
+        with suppress(RuntimeError):  # the call or the program is ending
+            self._callbacks.submit(self._use_all_workers)
+
+    def _use_all_workers(self) -> None:
+        if not (self._running and (more := self.effective_n_jobs(self._asked_n_jobs) - self._n_jobs)):
+            return
+        self._n_jobs += more
+        self._start_batches()
+        parallel = self.parallel
+        if "n_jobs" in str(parallel.pre_dispatch) and hasattr(parallel, "_original_iterator"):
+            for _ in range(2 * more):
+                with parallel._lock:  # noqa: SLF001 - as in joblib's own callback
+                    if parallel._original_iterator is not None:  # noqa: SLF001 - as above
+                        parallel.dispatch_next()
 
     def compute_batch_size(self) -> int:
         size: int = super().compute_batch_size()
@@ -116,6 +139,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self._dispatcher.cancel(groups, kills=True)
 
     def terminate(self) -> None:
+        self.stop_call()
         self.reset_batch_stats()
         ended, self._callbacks = self._callbacks, ThreadPoolExecutor(1, "rpcnet joblib")
         ended.shutdown(wait=False)
@@ -134,6 +158,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             self._start_batches()
         if callback is not None:
             callback(future)
+        self._use_all_workers()
 
     def _start_batches(self) -> None:
         while (batch := self._next_batch()) is not None:

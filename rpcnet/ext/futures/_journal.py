@@ -1,50 +1,97 @@
-"""The results of a running chunk, in a file that outlives its worker process. So a crash fails only its own task.
+"""The results of a running chunk, in a file that outlives its worker. So a crash or a timeout fails only its own task.
+
+The node keeps the file, and returns it when the process has ended; see ``_handlers/processes/journals.py``.
 
 The rules of this file:
 
-* A worker starts the next task of a chunk only after it has appended the result of the previous one.
-* When the call is lost, the script seals the file before it reads it, so nothing can be appended even if the worker
-  lives. The first task without a result may have started. The others have not, and never will.
-* It is a file as in ``_files.py``, so chunks on other hosts or systems have none.
+* A worker starts the next task of a chunk only after it has appended the result of the previous one. So the first task
+  without a result may have started. The others have not, and never will.
+* A single task leaves the file empty when it crashes, so that the farm sees an error, and may retry it.
+* A task that hangs may hold the GIL and block signals. The watchdog of ``faulthandler`` needs neither: it appends the
+  stacks to the file, and ends the process.
 """
 
 from __future__ import annotations
 
+import faulthandler
 import io
-import os
 import pickle
-import weakref
+import re
+from collections.abc import Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
-from rpcnet._net.rpc.sealed_parts import create_file, seal
-
-from ._files import FileAddress
 from ._pickles import Pickle
+
+_BEGUN, _TIMED_OUT = b"chunk\n", b"Timeout ("
+_FRAMES_OF_TASK = re.compile(r"^((?:  File .*\n)*?)  File .*_service\.py.* in _run_task$", re.MULTILINE)
 
 
 class Journal:
-    """The script's side. Creating it may raise ``OSError``."""
+    """The worker's side."""
 
-    def __init__(self) -> None:
-        descriptor = create_file()
-        weakref.finalize(self, os.close, descriptor).atexit = False
-        self.address = FileAddress.of(descriptor)
+    def __init__(self, file: io.FileIO, task_timeout: float | None) -> None:
+        self._file, self._task_timeout = file, task_timeout
+        self._has_begun = False
 
-    def sealed_results(self) -> list[Pickle]:
-        """Stop the chunk, and return the results of its first tasks; or raise ``OSError``."""
-        seal(self.address.descriptor)
-        results = []
-        with open(self.address.descriptor, "rb", closefd=False) as file, suppress(EOFError, pickle.UnpicklingError):
-            while True:  # a crash may have cut off the last one
-                results.append(Pickle(*pickle.load(file)))  # noqa: S301 - only the program's own workers write these
-        return results
+    def begin(self) -> None:
+        """Begin a chunk of several tasks. If nothing can be written, as with ``ulimit -f``, it runs all the same."""
+        self._has_begun = self._write(_BEGUN)
+
+    def append(self, result: Pickle) -> bool:
+        """Write a result, and return whether the next task may start."""
+        buffers = [pickle.PickleBuffer(each) for each in result.buffers]
+        return not self._has_begun or self._write(pickle.dumps((result.pieces, buffers, result.size), 5))
+
+    def _write(self, record: bytes) -> bool:
+        try:
+            return self._file.write(record) == len(record)
+        except OSError:
+            return False
+
+    def clear(self) -> None:
+        """End a chunk."""
+        if self._file.tell():
+            self._file.truncate(0)
+            self._file.seek(0)
+
+    def start_clock(self) -> None:
+        if self._task_timeout is not None:
+            faulthandler.dump_traceback_later(self._task_timeout, file=self._file, exit=True)
+
+    def stop_clock(self) -> None:
+        if self._task_timeout is not None:
+            faulthandler.cancel_dump_traceback_later()
 
 
-def append(journal: io.FileIO, result: Pickle) -> bool:
-    """Write a result in a worker, and return whether the next task may start."""
-    buffers = [pickle.PickleBuffer(each) for each in result.buffers]
-    record = pickle.dumps((result.pieces, buffers, result.size), 5)
-    try:
-        return journal.write(record) == len(record)
-    except OSError:
-        return False
+class Remains(NamedTuple):
+    """The script's side: what a worker has left."""
+
+    cause: str
+    """Why it has ended."""
+    results: list[Pickle] | None
+    """Those of the first tasks; None if it has not recorded them."""
+    hung_at: str | None
+    """The stack of the next task, if that has timed out."""
+
+    @classmethod
+    def of(cls, response: Sequence[memoryview]) -> Remains | None:
+        """Return None for the response of a worker that lives."""
+        if len(response[0]):
+            return None
+        content, results, end = bytes(response[2]), None, 0
+        if (file := io.BytesIO(content)).read(len(_BEGUN)) == _BEGUN:
+            results = list[Pickle]()
+            with suppress(EOFError, pickle.UnpicklingError):  # a crash may have cut off the last one
+                while content.startswith(pickle.PROTO, end := file.tell()):
+                    results.append(Pickle(*pickle.load(file)))  # noqa: S301 - from the program's own worker
+        return cls(
+            str(response[1], "utf-8"), results, _stack(content[end:]) if content.startswith(_TIMED_OUT, end) else None
+        )
+
+
+def _stack(dump: bytes) -> str:
+    """Return the frames of the task in the form of a traceback."""
+    found = _FRAMES_OF_TASK.search(dump.decode(errors="replace"))
+    frames = reversed(found[1].splitlines(keepends=True) if found else [])
+    return "".join(", in ".join(frame.rsplit(" in ", 1)) for frame in frames)

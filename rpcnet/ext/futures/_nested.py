@@ -1,10 +1,15 @@
-"""Keeps joblib from starting processes inside a task. Each worker would start one for every core of the machine."""
+"""Tells libraries inside a task that their process is one worker of many.
+
+Otherwise joblib would start a process for every core, and ``multiprocessing`` would delete the script's shared memory.
+"""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from importlib.machinery import ModuleSpec, PathFinder
+from multiprocessing import resource_tracker
 from types import ModuleType
 
 
@@ -34,3 +39,17 @@ def keep_joblib_in_threads() -> None:
         _configure(sys.modules["joblib"])
     else:
         sys.meta_path.insert(0, _AfterImport())
+
+
+def leave_shared_memory_to_script() -> None:
+    """Keep the end of this process from deleting each ``SharedMemory`` that a task has opened.
+
+    The workers of ``multiprocessing`` share the script's resource tracker, but this one would start its own.
+    """
+
+    def unless_shared_memory(track: Callable[[str, str], None], name: str, rtype: str) -> None:
+        if rtype != "shared_memory":
+            track(name, rtype)
+
+    for action in ("register", "unregister"):
+        setattr(resource_tracker, action, partial(unless_shared_memory, getattr(resource_tracker, action)))

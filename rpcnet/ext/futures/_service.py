@@ -14,9 +14,7 @@ The rules of this file:
 from __future__ import annotations
 
 import enum
-import io
 import math
-import os
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -27,12 +25,13 @@ from typing import Any, NamedTuple
 import attrs
 
 import rpcnet
+from rpcnet._handlers.processes import journals
+from rpcnet._services import layout
 from rpcnet._util.hidden import Hidden
 
-from ._errors import Failure, failure_of
-from ._files import FileAddress
-from ._journal import append
-from ._nested import keep_joblib_in_threads
+from ._errors import OF_A_HOST, Failure, failure_of
+from ._journal import Journal
+from ._nested import keep_joblib_in_threads, leave_shared_memory_to_script
 from ._pickles import Pickle, pack, unpack
 from ._project.watch import FileReport, watch_files
 from ._script import scopes
@@ -50,6 +49,7 @@ class Grant:
 
     initializer: Hidden[list[bytes]]
     """The parts of a message with the initializer and its arguments."""
+    task_timeout: float | None = None
 
 
 class Limits(NamedTuple):
@@ -57,11 +57,11 @@ class Limits(NamedTuple):
 
     seconds: float
     result_bytes: int
-    journal: FileAddress | None = None
-    """It starts none if it cannot append to this file."""
     digest: bytes | None = None
     """That of a function which the worker keeps. The call may then come without the function."""
     settings: Sequence[Setting] = ()
+    may_repeat: bool = False
+    """Whether a task that fails may get a second run on another host."""
 
 
 class Stage(enum.Enum):
@@ -77,6 +77,7 @@ class Stage(enum.Enum):
     PICKLING_RESULT = "the task has run, but its result cannot be pickled"
 
 
+INSTALL = "to get a package that a host lacks, name it in install=[...]; install=True misses later imports"
 LOADING = (Stage.LOADING_INITIALIZER, Stage.LOADING_FUNCTION, Stage.LOADING_ARGUMENTS)
 
 
@@ -86,8 +87,6 @@ class Reply(NamedTuple):
     seconds: float
     failed: tuple[Stage, Failure] | None
     """If the last pickle is an exception."""
-    is_journal_full: bool = False
-    """Whether the chunk has ended because nothing could be appended."""
     copy_seconds: float = 0
     """How long it took to load functions and arguments, where that has imported no module."""
     run_seconds: float = 0
@@ -110,6 +109,8 @@ class Tasks:
         self._initialized_variables: dict[ContextVar[Any], object] | None = None
         scopes.stand_in_for_script()
         keep_joblib_in_threads()
+        leave_shared_memory_to_script()
+        self._journal = Journal(journals.inherited(), grant.task_timeout)
         self._files = watch_files()
 
     @rpcnet.rpc
@@ -123,7 +124,7 @@ class Tasks:
         return self._run(function, chunk)
 
     def _run(self, function: list[memoryview], parts: list[memoryview]) -> list[memoryview]:
-        chunk = _RunningChunk(self._pickler)
+        chunk = _RunningChunk(self._pickler, self._journal)
         try:
             chunk.open(parts)
             if self._files is not None:
@@ -133,6 +134,8 @@ class Tasks:
         except BaseException as error:  # noqa: BLE001 - the script gets it
             if self._files is not None:
                 self._files.note_error(error)
+                if chunk.limits.may_repeat and chunk.stage is Stage.RUNNING and isinstance(error, OF_A_HOST):
+                    self._files.note_repetition()
             chunk.fail(error)
         finally:
             chunk.close()
@@ -167,22 +170,21 @@ class Tasks:
 class _RunningChunk:
     """The tasks of one call, and what the script will be told about them."""
 
-    def __init__(self, pickler: ResultPickler) -> None:
+    def __init__(self, pickler: ResultPickler, journal: Journal) -> None:
         self.stage = Stage.OPENING_FILES
         self.limits = Limits(0, 0)
         self._pickler = pickler
         self._tasks: list[Pickle] = []
-        self._journal: io.FileIO | None = None
+        self._journal = journal
         self._results: list[Pickle] = []
         self._failed: tuple[Stage, Failure] | None = None
         self._reports: list[Report] = []
-        self._is_journal_full = False
         self._begun, self._copy_seconds, self._run_seconds, self._copied_bytes = math.inf, 0.0, 0.0, 0
 
     def open(self, parts: list[memoryview]) -> None:
         self._tasks, self.limits = unpack(parts)
-        if self.limits.journal is not None:
-            self._journal = io.FileIO(self.limits.journal.open(os.O_WRONLY), "w")
+        if len(self._tasks) > 1:
+            self._journal.begin()
 
     def run(self, function: Copies | KeptFunction) -> None:
         """Run the first tasks."""
@@ -192,9 +194,8 @@ class _RunningChunk:
             result = copy_context().run(self._run_task, function, task)
             room -= result.size
             is_last = task is self._tasks[-1] or room <= 0 or time.perf_counter() >= until
-            if is_last or (self._journal is not None and not append(self._journal, result)):
+            if is_last or not self._journal.append(result):
                 self._results.append(result)
-                self._is_journal_full = not is_last
                 return
             self._results.append(result.captured())  # the next task may change an array that this one has returned
 
@@ -210,9 +211,11 @@ class _RunningChunk:
         self.stage = Stage.RUNNING
         watch = Watch(self.limits.settings) if len(self._results) < WATCHED_TASKS else None
         caches = CacheUse() if scopes.current.caches else None
+        self._journal.start_clock()
         try:
             value = function(*args) if type(args) is tuple else function(*args[0], **args[1])
         finally:
+            self._journal.stop_clock()
             self._run_seconds += time.perf_counter() - loaded
             dropped = () if caches is None else caches.end()
             if watch is not None:
@@ -226,19 +229,20 @@ class _RunningChunk:
                 error.add_note(self.stage.value)
             if self.stage in LOADING and not isinstance(error, (ImportError, OSError, MemoryError)):
                 error.add_note(MOVE)
+            if isinstance(error, ModuleNotFoundError) and layout.current is not None:
+                error.add_note(INSTALL)
         failure, pickled = failure_of(error, self._pickler)
         self._failed = self.stage, failure
         self._results.append(pickled)
 
     def close(self) -> None:
         scopes.current = scopes.Scope()
-        if self._journal is not None:
-            self._journal.close()
+        self._journal.clear()
 
     def reply(self, files: FileReport | None) -> list[memoryview]:
         seconds = max(time.perf_counter() - self._begun, 0)
         costs = self._copy_seconds, self._run_seconds, self._copied_bytes
-        return pack(self._results, Reply(seconds, self._failed, self._is_journal_full, *costs, self._reports, files))
+        return pack(self._results, Reply(seconds, self._failed, *costs, self._reports, files))
 
 
 def call(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

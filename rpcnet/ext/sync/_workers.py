@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 import secrets
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, NoReturn
 
@@ -26,6 +26,7 @@ from rpcnet import ClientCall, ConfigError, Middleware, NodeConfig, RetryPolicy,
 from rpcnet._assembly.common import checked_config
 from rpcnet._assembly.local_pool import LocalPool
 from rpcnet._hosts.host import Host
+from rpcnet._hosts.variables import Env, Variables
 from rpcnet._net.security.identity import import_security
 from rpcnet._services.application import check_not_importing
 from rpcnet._util.hidden import hides_variables
@@ -94,8 +95,9 @@ def start_workers(
     max_calls: int | None = None,
     max_memory_bytes: int | None = None,
     warning_filters: bool = False,
+    env: Env | None = None,
     hosts: Iterable[str | Host] | None = None,
-    install: bool = False,
+    install: bool | Sequence[str] = False,
     include: Iterable[str | os.PathLike[str]] = (),
     exclude: Iterable[str] = (),
     timeout: float | None = None,
@@ -116,9 +118,11 @@ def start_workers(
         max_calls: calls after which a process is replaced, which fails no call; None for no limit.
         max_memory_bytes: resident memory above which a process is replaced in the same way; None for no limit.
         warning_filters: whether jobs get this program's warning filters, so that ``"error"`` fails them too.
+        env: further environment variables of the processes. A list has one value for each, and gives their number.
         hosts: the machines to use in place of this one: destinations of ssh, ``"localhost"``, or :class:`Host`. Each
             gets a copy of the program's code. One that does not start is logged and left out.
-        install: whether pip installs rpcnet and the program's packages on the hosts, into cached environments.
+        install: whether pip installs rpcnet and the program's packages on the hosts, into cached environments. A list
+            of requirements, such as ``["torch==2.9.0"]``, also adds or replaces these.
         include: further files, directories and glob patterns to copy to the hosts.
         exclude: patterns as in ``.gitignore``, for files that the hosts must not get.
         timeout: seconds that a call may take, unless its stub has another; by default there is no limit.
@@ -139,7 +143,16 @@ def start_workers(
     }
     sent = {"install": install, "include": include, "exclude": exclude}
     return start_pool(
-        services, workers, pool, hosts, sent, timeout=timeout, config=config, retry=retry, middleware=middleware
+        services,
+        workers,
+        pool,
+        hosts,
+        sent,
+        env=env,
+        timeout=timeout,
+        config=config,
+        retry=retry,
+        middleware=middleware,
     )
 
 
@@ -151,6 +164,7 @@ def start_pool(
     hosts: Iterable[str | Host] | None,
     plan_options: Mapping[str, Any],
     *,
+    env: Env | None = None,
     timeout: float | None = None,
     config: RpcConfig | None = None,
     retry: RetryPolicy | None = None,
@@ -158,15 +172,17 @@ def start_pool(
 ) -> ClusterClient:
     """Do the work of :func:`start_workers`, with any options of ``LocalPool`` and ``make_plan``, such as a mirror."""
     _check_start(services)
-    pool = LocalPool(services, workers="auto" if workers is None else workers, **pool_options)
+    variables = Variables(env)
+    pool = LocalPool(services, workers=(variables.workers or "auto") if workers is None else workers, **pool_options)
     config = attrs.evolve(checked_config(config or _DEFAULTS), tracebacks=True)
     security = import_security({"material": secrets.token_bytes(32), "cluster": "local", "loopback_only": True})
     settings: dict[str, Any] = {"retry": retry, "middleware": check_middleware(middleware)}
     if hosts is None:
-        return _start_here(pool, security, config, timeout, settings)
+        variables.check_workers(pool.workers)
+        return _start_here(partial(pool.served, variables=variables.of_worker), security, config, timeout, settings)
     from rpcnet._hosts.client import HostsAssembly, make_plan  # noqa: PLC0415 - other clients do not need it
 
-    plan = make_plan(hosts, pool, security, config, workers=workers, **plan_options)
+    plan = make_plan(hosts, pool, security, config, workers=workers, variables=variables, **plan_options)
     assembly = HostsAssembly(name=None, security=security, config=plan.config, **settings)
     source = _OwnHosts(partial(assembly.start_hosts, plan))
     return _opened(ClusterClient(source, timeout, config), partial(source.opened, NEVER))
@@ -181,11 +197,11 @@ def _check_start(services: tuple[type, ...]) -> None:
 
 
 def _start_here(
-    pool: LocalPool, security: Security, config: RpcConfig, timeout: float | None, settings: Mapping[str, Any]
+    serve: Callable[..., Any], security: Security, config: RpcConfig, timeout: float | None, settings: Mapping[str, Any]
 ) -> ClusterClient:
     connect: Callable[..., Any] = partial(rpcnet.connect_cluster, security=security, config=config, **settings)
     connect(["127.0.0.1:1"])  # checks the arguments, and connects to nothing
-    thread = ClientThread(partial(pool.served, security, NodeConfig(rpc=config)), _PEER, skips_pauses=True)
+    thread = ClientThread(partial(serve, security, NodeConfig(rpc=config)), _PEER, skips_pauses=True)
     source = _OwnWorkers(lambda: connect([thread.opened(NEVER)[1].address]), thread)
     client = ClusterClient(source, timeout, config)
     return _opened(client, thread.start, partial(thread.opened, NEVER), partial(source.opened, NEVER))

@@ -225,7 +225,7 @@ def test_a_result_does_not_overwrite_a_class_of_the_script(pool):
 @pytest.mark.parametrize("form", ["keyword", "item", "bytes"])
 def test_a_repeated_buffer_is_sent_once(pool, form, buffers_travel):
     def sent_bytes():
-        _, remote, _ = pool._dispatcher._method(None, is_idempotent=False).bind()
+        _, remote, _ = pool._dispatcher._method.bind()
         return sum(session.link.acknowledged_bytes for session in remote.caller.connections(remote.target))
 
     data = np.random.default_rng(len(form)).random(400_000)
@@ -442,27 +442,24 @@ def eventful(directory, item):
 @pytest.mark.slow
 @pytest.mark.parametrize("idempotent", [False, True])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in (1, 2, 3))])
-@pytest.mark.parametrize("has_journals", [True, pytest.param(False, marks=pytest.mark.release)])
-def test_each_item_of_a_random_batch_has_its_own_outcome(seed, idempotent, has_journals, tmp_path, chunks):
+@pytest.mark.parametrize("hosts", [None, pytest.param(["localhost"], marks=pytest.mark.release)])
+def test_each_item_of_a_random_batch_has_its_own_outcome(seed, idempotent, hosts, tmp_path):
     kinds = ["quick"] * 600 + ["error", "slow", "lock"] * 6 + ["crash once", "crash"]
     random.Random(seed).shuffle(kinds)
-    with ClusterExecutor(2, idempotent=idempotent) as pool:
-        pool._dispatcher.uses_files = has_journals = has_journals and sys.platform == "linux"
+    with ClusterExecutor(2, idempotent=idempotent, hosts=hosts) as pool:
         outcomes = outcomes_of(pool, partial(eventful, tmp_path), list(enumerate(kinds)))
     runs = Counter(map(int, (tmp_path / "runs").read_text().split()))
     crashing = {number for number, kind in enumerate(kinds) if kind.startswith("crash")}
-    last_chunk = {number: chunk for chunk in chunks for number in chunk}
-    lost = crashing if has_journals else {number for each in crashing for number in last_chunk[each]}
     for number, (kind, outcome) in enumerate(zip(kinds, outcomes, strict=True)):
-        if kind == "crash" or (not idempotent and number in lost):
+        if kind == "crash" or (not idempotent and number in crashing):
             assert type(outcome) is WorkerLost
         elif kind == "error":
             assert (type(outcome), outcome.args) == (KeyError, (number,))
         else:
             assert type(outcome) is TypeError if kind == "lock" else outcome == number
-        assert runs[number] >= 1 or type(outcome) is WorkerLost
+        assert runs[number] >= 1
     assert max(runs.values()) <= (4 if idempotent else 1)
-    assert not has_journals or {number for number, count in runs.items() if count > 1} <= crashing
+    assert {number for number, count in runs.items() if count > 1} <= crashing
 
 
 @pytest.mark.slow

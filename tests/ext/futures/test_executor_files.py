@@ -5,7 +5,6 @@ import io
 import os
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -14,12 +13,11 @@ import numpy as np
 import pytest
 
 from rpcnet._net.rpc import sealed_parts
-from rpcnet.ext.futures import ClusterExecutor, WorkerLost, _files, _journal
+from rpcnet._net.rpc.sealed_parts import create_file
+from rpcnet.ext.futures import ClusterExecutor, WorkerLost, _files
 from rpcnet.ext.futures._files import file_of
-from rpcnet.ext.futures._journal import Journal, append
-from rpcnet.ext.futures._pickles import pack, unpack
+from rpcnet.ext.futures._journal import Journal, Remains
 from rpcnet.ext.futures._script.picklers import TaskPickler
-from rpcnet.ext.futures._service import Limits, Tasks
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has sealed files")
 LENGTH = 20_000
@@ -189,33 +187,14 @@ def test_a_worker_that_has_become_another_user_gets_the_buffers_in_its_calls():
 
 
 def test_a_result_that_was_cut_off_is_not_in_the_journal():
-    record = io.BytesIO()
-    assert append(record, TaskPickler().pickled(np.ones(LENGTH)))
-    whole = record.getvalue()
+    journal = Journal(file := io.BytesIO(), None)
+    journal.begin()
+    start = file.tell()
+    assert journal.append(TaskPickler().pickled(np.ones(LENGTH)))
+    whole = file.getvalue()[start:]
     for end in *range(300), len(whole) // 2, *range(len(whole) - 30, len(whole)):
-        journal = Journal()
-        with io.FileIO(journal.address.open(os.O_WRONLY), "w") as file:
-            file.write(whole + whole[:end])
-        assert [each.load().sum() for each in journal.sealed_results()] == [LENGTH]
-
-
-def test_a_worker_that_lives_starts_no_task_after_its_journal_was_read(pool, tmp_path):
-    def work(number):
-        (tmp_path / str(number)).touch()
-        while number == 1 and not (tmp_path / "go").exists():
-            time.sleep(0.01)
-        return number
-
-    journal, pickler = Journal(), TaskPickler()
-    chunk = pack([pickler.pickled((number,)) for number in range(4)], Limits(999, 999, journal.address))
-    with ThreadPoolExecutor(1) as thread:
-        reply = thread.submit(pool._dispatcher._cluster.stub(Tasks).run, pack([pickler.pickled(work)], []), chunk)
-        until((tmp_path / "1").exists)
-        results = journal.sealed_results()
-        (tmp_path / "go").touch()
-    assert [each.load() for each in results] == [0]
-    assert len(unpack(reply.result())[0]) == 2
-    assert not (tmp_path / "2").exists()
+        remains = Remains.of([b"", b"", file.getvalue() + whole[:end]])
+        assert ([each.load().sum() for each in remains.results], remains.hung_at) == ([LENGTH], None)
 
 
 def test_a_map_yields_all_results_before_the_task_that_crashes(pool, new_files):
@@ -227,13 +206,13 @@ def test_a_map_yields_all_results_before_the_task_that_crashes(pool, new_files):
     until(lambda: not new_files())
 
 
-def test_journals_and_buffers_leave_descriptors_for_the_script():
+def test_files_leave_descriptors_for_the_script():
     kept, most = [], max(map(int, os.listdir("/proc/self/fd"))) + 100  # noqa: PTH208 - only the numbers
     with limited(0, "RLIMIT_NOFILE", most), ExitStack() as stack:
         kept.append(file_of(memoryview(bytearray(200_000))))
         with suppress(OSError):
             while True:
-                kept.append(Journal())
+                kept.append(stack.enter_context(io.FileIO(create_file())))
         assert len(kept) > 30
         assert file_of(memoryview(bytearray(200_000))) is kept[0]
         assert file_of(memoryview(bytearray(300_000))) is None
@@ -243,15 +222,14 @@ def test_journals_and_buffers_leave_descriptors_for_the_script():
 
 def test_chunks_stay_whole_if_a_worker_cannot_write_their_journals(pool, monkeypatch):
     dispatcher, calls = pool._dispatcher, []
-    monkeypatch.setattr(dispatcher, "uses_files", True)  # to restore it
     monkeypatch.setattr(dispatcher, "_send", lambda chunk, send=dispatcher._send: calls.append(1) or send(chunk))
     with limited(pool.submit(os.getpid).result(), "RLIMIT_FSIZE", 0):
         assert list(pool.map(abs, range(50), chunksize=50)) == list(range(50))
     assert len(calls) <= 3
 
 
-def test_a_crash_fails_only_its_chunk_if_the_system_refuses_to_seal_the_journal(pool, monkeypatch):
-    monkeypatch.setattr(_journal, "seal", lambda descriptor: os.dup(-1))
+def test_a_crash_fails_only_its_chunk_if_its_worker_cannot_write_a_journal(pool):
+    pool.submit(lambda: (resource := __import__("resource")).setrlimit(resource.RLIMIT_FSIZE, (0, 0))).result()
     with pytest.raises(WorkerLost, match="all 3 tasks of its chunk"):
         next(pool.map(lambda n: n and os._exit(1), range(3), chunksize=3))
     assert pool.submit(abs, -1).result() == 1

@@ -152,6 +152,12 @@ class FileWatch:
                 given = os.fsdecode(error.filename or max(named, key=len))
                 self._missing = self._access(given, Use.WRITE if (given, Use.WRITE) in self._calls else Use.READ)
 
+    def note_repetition(self) -> None:
+        """Leave a mark like that of a crash, because a failed task may write its files again on another host."""
+        if self._mark:
+            with suppress(OSError):
+                os.replace(self._mark, f"{self._host.running}/failed")
+
     def end(self) -> FileReport | None:
         """End a chunk, and return what the script has to check."""
         self.room = 0

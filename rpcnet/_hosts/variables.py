@@ -1,0 +1,78 @@
+"""Environment variables for worker processes: those of ``env=``, and those that the program's code names.
+
+Their values may be credentials, so no repr and no message has them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import TypeAlias
+
+from rpcnet.errors import ConfigError
+from rpcnet.processes import MAX_WORKERS
+
+Env: TypeAlias = Mapping[str, str | os.PathLike[str] | Sequence[str | os.PathLike[str]]]
+_READ = re.compile(r"""\b(?:environ(?:\.\w+)?|getenv)[\[(]\s*["'](\w+)["']""")
+_TESTED = re.compile(r"""["'](\w+)["'] (?:not )?in (?:os\.)?environ\b""")
+
+
+class Variables:
+    """The checked content of some arguments ``env=``, of which the later ones take precedence.
+
+    Raises:
+        ConfigError: one of them is wrong.
+    """
+
+    def __init__(self, *layers: object) -> None:
+        self.values: dict[str, str | list[str]] = {}
+        for layer in layers:
+            if not (layer is None or isinstance(layer, Mapping)):
+                raise ConfigError("env: must be a dict, as in env={'MODE': 'fast'}")
+            self.values |= {name: _checked(name, value) for name, value in (layer or {}).items()}
+        lengths = {len(each) for each in self.values.values() if isinstance(each, list)}
+        if len(lengths) > 1:
+            raise ConfigError("env: all lists must have the same length, with one value for each worker")
+        self.workers = min(lengths, default=None)
+        """The length of the lists, if there are any."""
+
+    def check_workers(self, workers: int | None) -> None:
+        """Raise ``ConfigError`` if a worker would have no value."""
+        if workers and self.workers and workers > self.workers:
+            raise ConfigError(
+                f"env: {workers} workers need as many values in each list, not {self.workers}; "
+                "repeat the values that workers should share"
+            )
+
+    def of_worker(self, index: int) -> dict[str, str]:
+        return {name: each if isinstance(each, str) else each[index] for name, each in self.values.items()}
+
+
+def _checked(name: object, value: object) -> str | list[str]:
+    if not (isinstance(name, str) and re.fullmatch(r"[^=\0]+", name)):
+        raise ConfigError("env: each name must be a str that is not empty, and has no '='")
+    if isinstance(value, (list, tuple)) and 1 <= len(value) <= MAX_WORKERS:
+        return [_text(name, each) for each in value]
+    return _text(name, value)
+
+
+def _text(name: str, value: object) -> str:
+    with contextlib.suppress(UnicodeError):
+        if isinstance(value, (str, os.PathLike)) and b"\0" not in os.fsencode(name) + os.fsencode(value):
+            return os.fsdecode(os.fsencode(value))  # a host may be unable to load a subclass of str
+    raise ConfigError(f"env[{name!r}]: must be a str or a path, or a list of 1 to {MAX_WORKERS} of those")
+
+
+def named_in_program(own_files: Iterable[Path]) -> list[str]:
+    """Return the variables of this process that some modules, or the cells of a notebook, read or set by name."""
+    cells = getattr(sys.modules.get("__main__"), "_ih", None)  # IPython's history
+    texts = list(map(str, cells)) if isinstance(cells, list) else []
+    for path in own_files:
+        with contextlib.suppress(OSError):
+            texts += [path.read_text(encoding="latin-1")] if path.suffix != ".so" else []
+    code = "\n".join(text for text in texts if "environ" in text or "getenv" in text)
+    return sorted(os.environ.keys() & {*_READ.findall(code), *_TESTED.findall(code)})

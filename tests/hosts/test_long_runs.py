@@ -1,0 +1,334 @@
+"""An executor on hosts that are queued, broken or away, with tasks that hang or crash."""
+
+from __future__ import annotations
+
+import logging
+import multiprocessing
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter
+from concurrent.futures import BrokenExecutor, wait
+from multiprocessing.shared_memory import SharedMemory
+from pathlib import Path
+
+import attrs
+import cloudpickle
+import joblib
+import pytest
+
+import rpcnet
+from _scripted_hosts import PATIENCE, eventually
+from rpcnet._clients import waiting
+from rpcnet._hosts import client
+from rpcnet._hosts.code import Code
+from rpcnet._hosts.keeper.copies import pack
+from rpcnet.ext.futures import ClusterExecutor, WorkerLost
+from rpcnet.ext.sync import Host
+
+pytestmark = [pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX"), pytest.mark.untraced]
+slow = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def like_a_script(tmp_path, monkeypatch):
+    """Let the functions of this file travel by value, in place of a copy of all tests."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(client, "collect_code", lambda *_: Code(pack({}), [], []))
+    cloudpickle.register_pickle_by_value(sys.modules[__name__])
+    yield
+    cloudpickle.unregister_pickle_by_value(sys.modules[__name__])
+
+
+def host(name, *, queued=False, **options):
+    """Return a host that waits for as long as the file ``NAME.queued`` exists."""
+    if queued:
+        Path(f"{name}.queued").touch()
+    queue = 'echo "$0 is queued" >&2; while [ -e "$0.queued" ]; do sleep 0.1; done; echo $$ >"$0.pid"; exec "$@"'
+    return Host(name, command=["sh", "-c", queue, name], **{"start_timeout": PATIENCE, "wait": not queued, **options})
+
+
+def admit(name):
+    Path(f"{name}.queued").unlink()
+
+
+def requeue(pool, name):
+    Path(f"{name}.queued").touch()
+    os.kill(int(Path(f"{name}.pid").read_text()), signal.SIGTERM)
+    eventually(lambda: pool.statistics().hosts[name] != "running")
+
+
+def here(*_):
+    return rpcnet.current_node().name
+
+
+def work(number, broken=(), error=FileNotFoundError, seconds=0.0):
+    with Path("runs").open("a") as file:
+        file.write(f"{number} {here()}\n")
+    if here() in broken:
+        raise error(number)
+    time.sleep(seconds)
+    return number
+
+
+def take_runs():
+    lines = Path("runs").read_text().splitlines()
+    Path("runs").unlink()
+    return [(int(number), name) for number, name in map(str.split, lines)]
+
+
+def results(futures):
+    return [each.exception(PATIENCE) or each.result() for each in futures]
+
+
+def until_exists(name):
+    end = time.monotonic() + PATIENCE
+    while not Path(name).exists():
+        assert time.monotonic() < end
+        time.sleep(0.02)
+
+
+# --- broken hosts
+
+
+@slow
+def test_a_broken_host_loses_no_task_and_bad_inputs_fail_as_themselves(caplog):
+    with ClusterExecutor(1, hosts=map(host, "abc"), idempotent=True, keep_globals=True) as pool:
+        errors = [FileNotFoundError, ImportError, KeyError] * 3
+        outcomes = results([pool.submit(work, n, "abc", error) for n, error in enumerate(errors)])
+        assert [(type(each), each.args) for each in outcomes] == [(error, (n,)) for n, error in enumerate(errors)]
+        assert len(runs := take_runs()) == len(set(runs))
+        assert Counter(number for number, _ in runs) == dict(enumerate([2, 2, 1] * 3))
+        assert "has failed" not in caplog.text
+
+        assert results([pool.submit(work, n, "c", seconds=0.03) for n in range(200)]) == list(range(200))
+        late = [number for number, name in take_runs() if name == "c" and number >= 100]
+        assert len(late) < 15, "the judge has not paused the host"
+        assert caplog.text.count("c has failed") == 1
+        assert list(pool.map(work, range(500), "c" * 500)) == list(range(500))
+    assert attrs.astuple(pool.statistics()) == (0, 0, 700, 9, dict.fromkeys("abc", "stopped"))
+
+
+@slow
+def test_without_idempotent_a_broken_host_is_only_named(caplog):
+    with ClusterExecutor(1, hosts=map(host, "ab")) as pool:
+        futures = [pool.submit(lambda n: (work(n, "b"), until_exists("go")), n) for n in range(30)]
+        eventually(lambda: pool.statistics().failed >= 10)
+        Path("go").touch()
+        results(futures)
+    assert sorted(number for number, _ in take_runs()) == list(range(30))
+    assert len(re.findall(r"b has failed \d+ tasks in a row .*FileNotFoundError.*idempotent=True", caplog.text)) == 1
+
+
+@slow
+def test_a_second_run_waits_for_a_queued_host_only_while_the_first_is_in_doubt(caplog):
+    with ClusterExecutor(1, hosts=[host("a"), host("b", queued=True)], idempotent=True) as pool:
+        early = pool.submit(work, 0, "a")
+        eventually(lambda: "waits for another host to start" in caplog.text)
+        assert not early.done()
+        assert pool.submit(here).result(PATIENCE) == "a"
+        assert list(map(type, results([early, pool.submit(work, 1, "a")]))) == [FileNotFoundError] * 2
+        assert pool.statistics().hosts == {"a": "running", "b": "starting"}
+
+        admit("b")
+        eventually(lambda: results([pool.submit(work, 2, "a")]) and "succeeded on b" in caplog.text)
+        requeue(pool, "b")
+        take_runs()
+        later = [pool.submit(work, n, "a") for n in range(5)]
+        until_exists("runs")
+        admit("b")
+        assert results(later) == list(range(5))
+
+
+@slow
+@pytest.mark.parametrize("broken", ["a", "ab"])
+def test_only_an_initializer_that_fails_everywhere_breaks_the_executor(broken, caplog):
+    with ClusterExecutor(1, hosts=[host("a"), host("b", queued=True)], initializer=work, initargs=(0, broken)) as pool:
+        futures = [pool.submit(here) for _ in range(6)]
+        eventually(lambda: "the initializer has failed on a, which gets no tasks" in caplog.text)
+        admit("b")
+        assert all(each == "b" if broken == "a" else type(each) is BrokenExecutor for each in results(futures))
+
+
+@slow
+def test_a_task_fails_with_its_own_error_if_the_host_that_might_load_it_never_starts(caplog):
+    class Rare:
+        def __reduce__(self):
+            return __import__, ("rare",)
+
+    with ClusterExecutor(1, hosts=[host("a"), host("b", queued=True, python="/missing")]) as pool:
+        future = pool.submit(here, Rare())
+        eventually(lambda: "a cannot load a task" in caplog.text)
+        admit("b")
+        with pytest.raises(ModuleNotFoundError, match=r"install=\[\.\.\.\]"):
+            future.result(PATIENCE)
+        assert pool.statistics().hosts["b"] == "left out"
+    assert "a host is left out: b" in caplog.text
+
+
+@slow
+def test_the_file_of_a_second_run_replaces_what_the_first_has_left_in_a_mirror(tmp_path_factory):
+    def write(number):
+        with Path(f"out/{number}").open("w") as file:
+            if here() == "a":
+                raise OSError("the disk is full")
+            file.write("whole")
+
+    Path("out").mkdir()
+    a, b = (host(name, queued=name == "b", directory=tmp_path_factory.mktemp(name)) for name in "ab")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("cache")))
+        with ClusterExecutor(1, hosts=[a, b], idempotent=True, mirror=["out"]) as pool:
+            done = pool.map(write, range(4), timeout=PATIENCE)
+            eventually(lambda: list(Path(a.directory).rglob("out/0")))
+            admit("b")
+            list(done)
+            assert [each.read_text() for each in Path("out").iterdir()] == ["whole"] * 4
+
+
+# --- hosts that are away
+
+
+@slow
+def test_the_log_names_an_awaited_host_and_each_stage_of_its_start(caplog, monkeypatch):
+    def admit_when_named(record):
+        if "have not answered" in record.getMessage():
+            admit("a")
+        return True
+
+    monkeypatch.setattr(client.log, "filters", [admit_when_named])
+    caplog.set_level(logging.DEBUG, "rpcnet.client")
+    ClusterExecutor(1, hosts=[host("a", queued=True, env={"TOKEN": "swordfish"})]).shutdown()
+    stages = ["starting with `sh", "answered yet: a\n    a is queued", "has Python", "storing the code", "a is running"]
+    assert re.search(".*".join(stages), caplog.text, re.DOTALL)
+    assert "swordfish" not in caplog.text
+
+
+@slow
+def test_tasks_wait_for_their_only_host_until_its_start_timeout(monkeypatch):
+    monkeypatch.setattr(waiting, "OUTAGE_TIMEOUT", 0.01)
+    with ClusterExecutor(1, hosts=[host("a", start_timeout=10)]) as pool:
+        requeue(pool, "a")
+        futures = [pool.submit(here) for _ in range(5)]
+        assert futures.pop().cancel()
+        assert not wait(futures, 1.5).done
+        assert attrs.astuple(pool.statistics()) == (3, 1, 0, 0, {"a": "restarting"})
+        admit("a")
+        assert results(futures) == ["a"] * 4
+        requeue(pool, "a")
+        assert set(map(type, results([pool.submit(here) for _ in range(50)]))) == {WorkerLost}
+        assert pool.statistics().hosts == {"a": "lost"}
+
+
+@slow
+def test_joblib_uses_the_workers_of_a_late_host_before_any_job_has_ended():
+    def meet(number):
+        Path(f"{number}.runs").touch()
+        Path("b.queued").unlink(missing_ok=True)
+        for other in range(3):
+            until_exists(f"{other}.runs")
+        return here()
+
+    with (
+        ClusterExecutor(1, hosts=[host("a"), host("b", queued=True, workers=2)]) as pool,
+        joblib.Parallel(-1, pool.joblib_backend(), pre_dispatch="n_jobs") as parallel,
+    ):
+        assert sorted(parallel(joblib.delayed(meet)(n) for n in range(3))) == ["a", "b", "b"]
+
+
+# --- timeouts, crashes and variables
+
+
+def eventful(number, ending):
+    work(number)
+    if number == 2:
+        os._exit(1) if ending == "crash" else re.match(r"(a+)+b", "a" * 99)  # which holds the GIL
+    return number
+
+
+def test_a_task_that_hangs_is_stopped_and_not_repeated_and_its_successor_has_its_variables():
+    def variables():
+        return os.environ["GPU"], os.environ["OMP_NUM_THREADS"]
+
+    with ClusterExecutor(task_timeout=2, idempotent=True, env={"GPU": ["5"], "OMP_NUM_THREADS": "3"}) as pool:
+        before, hung, after = results(
+            [pool.submit(variables), pool.submit(eventful, 2, "hang"), pool.submit(variables)]
+        )
+    assert before == after == ("5", "3")
+    assert type(hung) is TimeoutError
+    assert "which holds the GIL" in str(hung.__cause__)
+    assert take_runs() == [(2, "local")]
+    assert attrs.astuple(pool.statistics()) == (0, 0, 2, 1, {})
+
+
+@slow
+def test_on_a_host_a_crash_or_a_timeout_fails_only_its_task_of_a_chunk():
+    hosts = [host("a", env={"GPU": ["6", "7"]})]
+    with ClusterExecutor(8, hosts=hosts, task_timeout=3, env={"GPU": "none", "MODE": "a b$"}) as pool:
+        for done, (ending, error) in enumerate({"crash": WorkerLost, "hang": TimeoutError}.items(), 1):
+            outcomes = pool.map(eventful, range(6), [ending] * 6, chunksize=6)
+            eventually(lambda done=done: attrs.astuple(pool.statistics())[:4] == (0, 0, 5 * done, done))
+            assert [next(outcomes), next(outcomes)] == [0, 1]
+            with pytest.raises(error, match="on a"):
+                next(outcomes)
+            assert take_runs() == [(number, "a") for number in range(6)]
+        assert list(pool.map(time.sleep, [0.8] * 5, chunksize=5)) == [None] * 5  # each has its own time
+        seen, about = set(), lambda _: tuple(os.environ[name] for name in ("RPCNET_WORKER_INDEX", "GPU", "MODE"))
+        eventually(lambda: seen.update(pool.map(about, range(8), chunksize=1)) or len(seen) > 1)
+        assert seen == {("0", "6", "a b$"), ("1", "7", "a b$")}
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        *(({"task_timeout": each}, "seconds above 0") for each in (0, "1", True, float("nan"))),
+        *(({"env": {"A": each}}, "must be a str") for each in (1, None, [], ["swordfish", 1], "swordfish\0")),
+        ({"env": ["A=swordfish"]}, "must be a dict"),
+        ({"env": {"A=swordfish": ""}}, "each name"),
+        ({"env": {"A": ["swordfish"], "B": ["1", "2"]}}, "same length"),
+        ({"env": {"A": ["swordfish"]}, "max_workers": 2}, "2 workers need"),
+        ({"env": {"A": ["swordfish"]}, "hosts": [Host("localhost", workers=2)]}, "2 workers need"),
+        ({"install": "torch", "hosts": ["localhost"]}, "or a list"),
+    ],
+)
+def test_wrong_options_are_refused_without_showing_a_value(options, problem):
+    with pytest.raises(rpcnet.ConfigError, match=problem) as caught:
+        ClusterExecutor(**options)
+    assert "swordfish" not in f"{caught.value} {Host('a', env={'A': 'swordfish'})}"
+
+
+@slow
+def test_a_fresh_login_gets_the_programs_of_its_python_and_a_warning_about_variables(monkeypatch, caplog):
+    def look():
+        code = subprocess.call([Path(sys.executable).name, "-c", "import trio"])
+        return code, os.getenv("LAB_THRESHOLD"), os.environ["LAB_GIVEN"]
+
+    for name in ("LAB_THRESHOLD", "LAB_GIVEN", "LAB_UNUSED"):
+        monkeypatch.setenv(name, "swordfish")
+    unblock = "import os, select; select.select([0], [], []); [os.set_blocking(n, False) for n in (0, 1)]; "
+    command = ["env", "-i", f"PATH={os.defpath}", "SLURM_CPUS_PER_TASK=1", sys.executable, "-c"]
+    login = Host("a", command=[*command, f"{unblock}os.execlp('sh', 'sh')"])
+    with ClusterExecutor(hosts=[login], env={"LAB_GIVEN": "1"}) as pool:
+        assert (pool.submit(look).result(), pool._max_workers) == ((0, None, "1"), 1)
+        assert pool.submit(bytes, 5 << 20).result() == bytes(5 << 20)
+    assert re.findall(r"LAB_\w+|swordfish", caplog.text) == ["LAB_THRESHOLD"]
+
+
+@slow
+def test_localhost_shares_the_key_of_managers_and_leaves_shared_memory_alone():
+    def use(name):
+        SharedMemory(name).close()
+        multiprocessing.resource_tracker._resource_tracker._stop()  # as at the end of the process
+        return bytes(multiprocessing.current_process().authkey)
+
+    script = "import sys, multiprocessing.shared_memory as m; s = m.SharedMemory(None, True, 1); print(s.name); "
+    command = [sys.executable, "-u", "-c", f"{script}sys.stdin.read(); s.unlink()"]
+    with (
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as owner,
+        ClusterExecutor(1, hosts=["localhost"]) as pool,
+    ):
+        assert pool.submit(use, owner.stdout.readline().strip()).result() == multiprocessing.current_process().authkey
+    assert owner.returncode == 0
