@@ -58,7 +58,7 @@ class Task(NamedTuple):
 
     position: int
     arguments: Pickle
-    """A tuple; or a list of that and the keywords."""
+    """A tuple; or a list of its own function or None, that tuple, and the keywords."""
     refused_by: frozenset[str] = frozenset()
     """The hosts that cannot load it, or have failed it."""
     is_alone: bool = False
