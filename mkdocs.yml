@@ -21,6 +21,7 @@ nav:
       - pipelines.md
       - hosts.md
       - project-files.md
+      - long-runs.md
       - job-farm.md
       - availability.md
       - autoscaling.md

@@ -174,7 +174,7 @@ def opened():
         ("rpcnet/_frames/__init__.py", "extras frames lowest_jobs"),
         ("rpcnet/_clients/attempt.py", "extras compare jobs"),
         ("rpcnet/_handlers/processes/supervisor.py", "extras executor workers newest_jobs"),
-        ("rpcnet/_hosts/keeper/main.py", "extras executor ssh lowest_jobs newest_jobs"),
+        ("rpcnet/_hosts/keeper/main.py", "extras executor ssh slurm lowest_jobs newest_jobs"),
         ("rpcnet/_core/membership/swim.py", "extras cluster net"),
         ("rpcnet/_dashboard/server.py", "extras dashboard"),
         ("tests/large/test_large_streams.py", "large"),

@@ -42,6 +42,9 @@ class Setup(NamedTuple):
     recycles: bool
     initializes: bool
     has_hosts: bool
+    keeps_globals: bool
+    has_timeout: bool
+    has_env: bool
 
 
 class Case(NamedTuple):
@@ -49,6 +52,9 @@ class Case(NamedTuple):
     recycles: bool
     initializes: bool
     has_hosts: bool
+    keeps_globals: bool
+    has_timeout: bool
+    has_env: bool
     form: str
     pacing: str
     value: str
@@ -56,14 +62,15 @@ class Case(NamedTuple):
 
     @property
     def setup(self):
-        return Setup(*self[:4])
+        return Setup(*self[:-4])
 
     def __str__(self):
-        return "-".join([*self[4:], *(name for name, is_on in self.setup._asdict().items() if is_on)])
+        return "-".join([*self[-4:], *(name for name, is_on in self.setup._asdict().items() if is_on)])
 
 
-SETUPS = [Setup(*map(bool, map(int, digits))) for digits in ("0000", "0111", "1011", "1101", "1110")]
-"""An executor takes seconds to start, and these five have all pairs of its options."""
+_ROWS = ("0000000", "0001111", "0110011", "1010101", "1101010", "1111100")
+SETUPS = [Setup(*map(bool, map(int, digits))) for digits in _ROWS]
+"""An executor takes seconds to start, and these six have all pairs of its options."""
 DIMENSIONS = dict.fromkeys(Setup._fields, (False, True)) | {
     "form": ["submit", "map", "joblib", "asyncio"],
     "pacing": ["default", "chunks", "buffer"],
@@ -104,7 +111,13 @@ def work(directory, ending, shared, item):
         os._exit(1)
     own += 100
     shared += 1
-    return own, shared.sum(), text, state_of_worker().get("unit")
+    return (
+        own,
+        shared.sum(),
+        text,
+        state_of_worker().get("unit"),
+        os.environ.get("DEVICE") == os.environ["RPCNET_WORKER_INDEX"],
+    )
 
 
 # --- in the script. Each form returns the outcomes in order; that of an iterator ends with its first exception.
@@ -173,9 +186,10 @@ def refilled_items(case):
 def check_results(case, outcomes, shared):
     for number, outcome in enumerate(outcomes):
         if not isinstance(outcome, Exception):
-            own, *others = outcome
+            own, total, *others = outcome
+            assert total / len(shared) in (range(1, COUNT + 1) if case.keeps_globals else [1])
             assert set(own) == {number + 100}, "an item has changed after it was taken"
-            assert others == [len(shared), text_of(case, number), "kg" if case.initializes else None]
+            assert others == [text_of(case, number), "kg" if case.initializes else None, case.has_env]
 
 
 def check_failures(case, outcomes):
@@ -216,12 +230,15 @@ def pool_for():
             pools.clear()
             pools[setup] = stack.enter_context(
                 ClusterExecutor(
-                    2,
-                    hosts=["localhost"] if setup.has_hosts else None,
+                    1 if setup.has_hosts else 2,
+                    hosts=["localhost"] * 2 if setup.has_hosts else None,
                     initializer=initialize if setup.initializes else None,
                     initargs=("kg",),
                     max_tasks_per_child=MAX_TASKS if setup.recycles else None,
                     idempotent=setup.idempotent,
+                    keep_globals=setup.keeps_globals,
+                    task_timeout=LIMIT if setup.has_timeout else None,
+                    env={"DEVICE": ["0", "1"]} if setup.has_env else None,
                 )
             )
         return pools[setup]

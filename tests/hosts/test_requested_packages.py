@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import subprocess
 import sys
+import sysconfig
 
 import pytest
 from _wheels import command_with_index, files_of, metadata, publish, write
@@ -96,9 +98,46 @@ def test_pip_reproduces_a_stale_pin_and_installs_no_namesake_of_the_project(tmp_
     for name, requires in {"base": [], "plugin": ["mine", "base<1"]}.items():
         write(tmp_path / "site-packages", files_of(name, requires=requires))
         publish(tmp_path / "index", name, requires=requires)
+    publish(tmp_path / "index", "added", requires=["mine", "loose>1"])
+    publish(tmp_path / "index", "loose", "2.0")
+    publish(tmp_path / "index", "loose")
+    write(tmp_path / "site-packages", files_of("loose"))
     with running_script(tmp_path / "project", PYTHONPATH=str(tmp_path / "site-packages")) as script:
-        script("__import__('mine'), __import__('plugin')")
-        script(f"start(hosts=[Host('new', command={command_with_index(tmp_path)})], install=True)")
+        script("__import__('mine'), __import__('plugin'), __import__('loose')")
+        script(f"start(hosts=[Host('new', command={command_with_index(tmp_path)})], install=['added'])")
+        script.wait_for_line("new has loose 2.0 instead of 1.0; choose the versions with install=[...]")
+        assert script.on("new", "__import__('importlib.metadata').metadata.requires('mine')") == ["base"]
         assert script.on("new", "__import__('plugin').VERSION, __import__('base').VERSION") == ["1.0", "1.0"]
+        assert not list((tmp_path / "cache").rglob("stranger.py"))
+        assert script.end() == 0
+
+
+@pytest.mark.release
+@pytest.mark.untraced
+def test_editable_projects_of_pip_and_uv_are_copied_with_their_versions(tmp_path):
+    uv, python = pytest.importorskip("uv").find_uv_bin(), str(tmp_path / "venv/bin/python")
+    pytest.importorskip("setuptools", "70.1")
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv"], check=True)
+    [site] = tmp_path.glob("venv/lib/*/site-packages")
+    write(site, {"tests.pth": f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})"} | files_of("base"))
+    publish(tmp_path / "index", "base")
+    tools = {"pip": [python, "-m", "pip", "install"], "uv": [uv, "pip", "install", "--no-cache", "--python", python]}
+    module = "from importlib.metadata import version\nVERSIONS = version(__name__), version('base')"
+    names = []
+    for tool, backend in ("pip", "setuptools.build_meta"), ("uv", "setuptools.build_meta"), ("uv", "hatchling.build"):
+        for layout in ("", "src"):
+            names.append(name := f"{tool}_{backend[:5]}_{layout or 'flat'}")
+            project = f"project = {{name = '{name}', version = '0.3', dependencies = ['base']}}\n"
+            project += f"build-system = {{requires = [], build-backend = '{backend}'}}"
+            write(tmp_path / name, {"pyproject.toml": project, f"./{layout}/{name}/__init__.py": module})
+            options = ["--no-index", "--no-deps", "--no-build-isolation"]
+            subprocess.run([*tools[tool], *options, "-e", tmp_path / name], check=True)
+            publish(tmp_path / "index", name, "0.3", modules={"stranger.py": ""})
+    with running_script(tmp_path / names[0], [python, "script.py"]) as script:
+        script(f"__import__({names[0]!r})")
+        script(f"start(hosts=[Host('new', command={command_with_index(tmp_path)})], install=True)")
+        for name in names:
+            next((tmp_path / name).rglob("__init__.py")).unlink()  # the host must use its copy
+            assert script.on("new", f"__import__({name!r}).VERSIONS") == ["0.3", "1.0"]
         assert not list((tmp_path / "cache").rglob("stranger.py"))
         assert script.end() == 0
