@@ -42,17 +42,25 @@ class Distribution:
 
     def __init__(self, path: Path, *, is_in_environment: bool) -> None:
         self.path, self._is_in_environment = path, is_in_environment
-        self.name = canonical((path.parent if path.name == "EGG-INFO" else path).stem.partition("-")[0])
+        self.name = canonical(re.split(r"-(?:py)?\d", (path.parent if path.name == "EGG-INFO" else path).stem)[0])
 
     def _read(self, name: str) -> str:
         with contextlib.suppress(OSError):
             return (self.path / name).read_text(encoding="utf-8", errors="replace")
         return ""
 
+    def _field(self, name: str) -> str:
+        text = self._read("METADATA") or self._read("PKG-INFO") or self._read("")
+        return found[1] if (found := re.search(rf"^{name}: (\S+)", text, re.MULTILINE)) else ""
+
     @functools.cached_property
     def version(self) -> str:
-        text = self._read("METADATA") or self._read("PKG-INFO") or self._read("")
-        return found[1] if (found := re.search(r"^Version: (\S+)", text, re.MULTILINE)) else ""
+        return self._field("Version")
+
+    @property
+    def hides_requirements(self) -> bool:
+        """Whether it is in a form from which Debian removes the requirements that its own packages meet."""
+        return self.path.suffix == ".egg-info" and str(self.path).startswith(_SYSTEM) and self.source is Source.INDEX
 
     @functools.cached_property
     def requirements(self) -> list[str]:
@@ -97,7 +105,8 @@ class Distribution:
             return Source.LOCAL if self._origin.get("url", "file:").startswith("file:") else Source.URL
         is_recorded = self.path.suffix == ".dist-info" and (installer or (self.path / "RECORD").exists())
         is_published = is_recorded or str(self.path).startswith(_SYSTEM) or self._belongs_to_conda()
-        return Source.INDEX if is_published and self.version else Source.LOCAL
+        is_intact = self.version and canonical(self._field("Name")) == self.name
+        return Source.INDEX if is_published and is_intact else Source.LOCAL
 
     def _belongs_to_conda(self) -> bool:
         records = Path(sys.base_prefix, "conda-meta").glob(f"*-{self.version}-*.json")

@@ -6,8 +6,8 @@ The rules of this file:
   here, with their extras, and pip follows none of them.
 * Only a distribution from an index is requested by its name.
 * Environment markers are left to the host, which may have another platform.
-* pip must resolve what the script lacks: the entries of ``install=[...]``, and the requirements of other platforms. It
-  then gets a placeholder for each private name, so that no requirement leads it to an index for one.
+* pip must resolve what the script lacks: the entries of ``install=[...]``, and the requirements of other platforms and
+  of Debian's packages. It then gets a placeholder for each private name, so that it asks no index for one.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ from .distributions import Distribution, Source
 from .keeper.environments import canonical
 
 log = logging.getLogger("rpcnet.client")
-_SENT = ("rpcnet", "pip")
 _EXTRA = re.compile(r'(?:^| and )extra == "([^"]*)"$|^extra == "([^"]*)" and ')
 _Markers = frozenset[str]
 """All of them must hold."""
@@ -48,21 +47,35 @@ class Closure:
         self.replaced: set[str] = set()
         self.foreign: set[str] = set()
         """What only other platforms require."""
-        wanted = list(map(_parsed, added))
-        for requirement in filter(self._needs_resolving, wanted):
-            self.added.append(str(requirement))
-            self.replaced.add(canonical(requirement.name))
-        for name in [*used, *(canonical(each.name) for each in wanted)]:
-            if name in installed:
+        for requirement in map(_parsed, added):
+            self._add(requirement)
+        for name in used:
+            if name in installed and name != "pip":  # which is often imported, and only installed if it is required
                 self._reach(name, "", frozenset())
+        self.added += [
+            _with_markers(_pin(installed[name]), markers)
+            for (name, extra), markers in sorted(self._reached.items())
+            if not extra and name not in ("rpcnet", *self.replaced) and installed[name].hides_requirements
+        ]
 
-    def _needs_resolving(self, requirement: Requirement) -> bool:
-        """Return False for the bare name of a distribution that the script has, which means that version."""
-        name = canonical(requirement.name)
-        source = self._installed[name].source if name in self._installed else None
-        if name == "rpcnet" or source is Source.COPIED:
+    def _add(self, requirement: Requirement) -> None:
+        """Take an entry of ``install=``. What it leaves open, the origin or the version, is that of the script."""
+        own = self._installed.get(name := canonical(requirement.name))
+        if name == "rpcnet" or (own is not None and own.is_copied):
             raise ConfigError(f"install: the hosts get a copy of {name}, so remove it from the list")
-        return source in (None, Source.LOCAL) or name in _SENT or str(requirement) != requirement.name
+        if own is None or own.source is Source.LOCAL or requirement.url:
+            self.replaced.add(name)
+            self.added.append(str(requirement))
+        elif requirement.specifier and own.source is Source.INDEX:
+            self.replaced.update([] if requirement.marker else [name])
+            self.added.append(str(requirement))
+        elif not requirement.specifier.contains(_normalized(own.version), prereleases=True):
+            raise ConfigError(f"install: the script has {name} from a URL, so give another version as '{name} @ URL'")
+        elif requirement.extras:  # the script may lack what these require
+            line = _pin(own, f"[{','.join(sorted(requirement.extras))}]")
+            self.added.append(f"{line} ; {requirement.marker}" if requirement.marker else line)
+        for extra in () if own is None else ("", *map(canonical, requirement.extras)):
+            self._reach(name, extra, frozenset())
 
     def _reach(self, name: str, extra: str, markers: _Markers) -> None:
         known = self._reached.get((name, extra), set())
@@ -75,7 +88,7 @@ class Closure:
             if required in self._installed:
                 for each in ("", *map(canonical, requirement.extras)):
                     self._reach(required, each, needed)
-            elif distribution.source in (Source.INDEX, Source.URL) and name not in self.replaced and needed:
+            elif distribution.source is Source.INDEX and name not in self.replaced and needed:
                 requirement.marker = None
                 line = _with_markers(str(requirement), [needed])
                 if not _applies_here(Requirement(line)):
@@ -83,7 +96,7 @@ class Closure:
 
     def pins(self) -> Iterator[str]:
         """Yield an exact requirement for each distribution that a host can fetch, and warn of the others."""
-        for name in sorted({name for name, _ in self._reached} - {*_SENT, *self.replaced}):
+        for name in sorted({name for name, _ in self._reached} - {"rpcnet", *self.replaced}):
             each = self._installed[name]
             if each.source is Source.LOCAL:
                 log.warning(
@@ -93,8 +106,7 @@ class Closure:
                     each.url or "an unknown place",
                 )
             elif each.source is not Source.COPIED:
-                line = f"{name}=={each.version}" if each.source is Source.INDEX else f"{name} @ {each.url}"
-                yield _with_markers(line, self._reached[name, ""])
+                yield _with_markers(_pin(each), self._reached[name, ""])
 
     def private(self) -> list[tuple[str, str, str]]:
         """Return the name, the version and perhaps the URL of each distribution that must not come from an index."""
@@ -104,6 +116,11 @@ class Closure:
             if each.source is not Source.INDEX and name not in ("rpcnet", *self.replaced)
             if re.fullmatch(r"[a-z0-9]+(-[a-z0-9]+)*", name)
         ]
+
+
+def _pin(distribution: Distribution, extras: str = "") -> str:
+    origin = f"=={distribution.version}" if distribution.source is Source.INDEX else f" @ {distribution.url}"
+    return distribution.name + extras + origin
 
 
 def _parsed(text: str) -> Requirement:

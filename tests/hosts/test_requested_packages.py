@@ -90,6 +90,22 @@ def test_listed_requirements_are_added_or_replace_those_of_the_script(tmp_path, 
             closure([], [entry])
 
 
+def test_an_entry_keeps_the_origin_and_the_version_that_it_does_not_replace(tmp_path, closure):
+    write(tmp_path, installed('{"url": "https://example.org/mine.whl"}'))
+    write(tmp_path / "site-packages", files_of("base"))
+    found = closure([], ["mine[gpu]>=1", "base[x]", "base==2; os_name == 'nt'"])
+    assert list(found.pins()) == ["base==1.0", "mine @ https://example.org/mine.whl"]
+    assert found.added == ["mine[gpu] @ https://example.org/mine.whl", "base[x]==1.0", 'base==2; os_name == "nt"']
+    with pytest.raises(ConfigError, match="mine @ URL"):
+        closure([], ["mine==2"])
+
+
+def test_pip_finds_the_requirements_that_debian_has_removed(tmp_path, closure, monkeypatch):
+    monkeypatch.setattr("rpcnet._hosts.distributions._SYSTEM", (str(tmp_path),))
+    write(tmp_path, {"site-packages/two-words-1.0.egg-info/PKG-INFO": metadata("two-words")})
+    assert closure(["two-words"]).added == ["two-words==1.0"]
+
+
 @pytest.mark.slow
 @pytest.mark.untraced
 def test_pip_reproduces_a_stale_pin_and_installs_no_namesake_of_the_project(tmp_path):
@@ -124,13 +140,14 @@ def test_editable_projects_of_pip_and_uv_are_copied_with_their_versions(tmp_path
     tools = {"pip": [python, "-m", "pip", "install"], "uv": [uv, "pip", "install", "--no-cache", "--python", python]}
     module = "from importlib.metadata import version\nVERSIONS = version(__name__), version('base')"
     names = []
-    for tool, backend in ("pip", "setuptools.build_meta"), ("uv", "setuptools.build_meta"), ("uv", "hatchling.build"):
+    for tool, backend in ("pip", "setuptools.build_meta"), ("uv", "setuptools.build_meta"), ("uv", "uv_build"):
         for layout in ("", "src"):
             names.append(name := f"{tool}_{backend[:5]}_{layout or 'flat'}")
             project = f"project = {{name = '{name}', version = '0.3', dependencies = ['base']}}\n"
-            project += f"build-system = {{requires = [], build-backend = '{backend}'}}"
+            project += f"build-system = {{requires = ['{backend.partition('.')[0]}'], build-backend = '{backend}'}}\n"
+            project += f"tool.uv.build-backend.module-root = '{layout}'"
             write(tmp_path / name, {"pyproject.toml": project, f"./{layout}/{name}/__init__.py": module})
-            options = ["--no-index", "--no-deps", "--no-build-isolation"]
+            options = ["--no-index", "--no-deps", *["--no-build-isolation"] * (backend != "uv_build")]
             subprocess.run([*tools[tool], *options, "-e", tmp_path / name], check=True)
             publish(tmp_path / "index", name, "0.3", modules={"stranger.py": ""})
     with running_script(tmp_path / names[0], [python, "script.py"]) as script:

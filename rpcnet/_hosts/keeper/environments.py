@@ -45,7 +45,7 @@ class Installation(NamedTuple):
     requirements: list[str]
     """Exact and complete, so pip follows none of their own."""
     added: list[str]
-    """Those of ``install=[...]`` that pip resolves."""
+    """Those that pip resolves, as from ``install=[...]``."""
     foreign: list[str]
     """Those that only another platform than the script's may need."""
     private: list[tuple[str, str, str]]
