@@ -273,8 +273,12 @@ class _Hosts(ClientPorts):
             log.warning(text, "; ".join(lacking))
 
     def expects_workers(self, target: Target) -> bool:
-        """Return whether a host that matches a call runs, or is worth waiting for."""
-        return any(host.state.is_expected and target.where.matches(self._tags_of(host)) for host in self._records)
+        """Return whether a call may wait for some host. The owner of a roster waits for absent ones itself."""
+        return any(
+            target.where.matches(self._tags_of(host))
+            for host in self._records
+            if host.state is HostState.RUNNING or (host.state.is_expected and self.plan.roster is None)
+        )
 
     def _tags_of(self, host: _Record) -> dict[str, str]:
         tags = self.plan.hosts[host.name].tags if host.node is None else host.node.tags

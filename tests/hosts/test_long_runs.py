@@ -6,6 +6,7 @@ import logging
 import multiprocessing
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -23,7 +24,7 @@ import pytest
 import rpcnet
 from _scripted_hosts import PATIENCE, eventually
 from rpcnet._clients import waiting
-from rpcnet._hosts import client
+from rpcnet._hosts import client, launcher
 from rpcnet._hosts.code import Code
 from rpcnet._hosts.keeper.copies import pack
 from rpcnet.ext.futures import ClusterExecutor, WorkerLost
@@ -160,11 +161,14 @@ def test_a_task_fails_with_its_own_error_if_the_host_that_might_load_it_never_st
             return __import__, ("rare",)
 
     with ClusterExecutor(1, hosts=[host("a"), host("b", queued=True, python="/missing")]) as pool:
-        future = pool.submit(here, Rare())
-        eventually(lambda: "a cannot load a task" in caplog.text)
+        future, *others = [pool.submit(here, Rare()) for _ in range(5)]
+        assert pool.submit(here).result(PATIENCE) == "a"
+        eventually(lambda: pool.statistics().waiting == 5)
+        assert "a cannot load a task" in caplog.text
         admit("b")
         with pytest.raises(ModuleNotFoundError, match=r"install=\[\.\.\.\]"):
             future.result(PATIENCE)
+        assert set(map(type, results(others))) == {ModuleNotFoundError}
         assert pool.statistics().hosts["b"] == "left out"
     assert "a host is left out: b" in caplog.text
 
@@ -187,6 +191,19 @@ def test_the_file_of_a_second_run_replaces_what_the_first_has_left_in_a_mirror(t
             admit("b")
             list(done)
             assert [each.read_text() for each in Path("out").iterdir()] == ["whole"] * 4
+
+            def append(number):
+                with Path("out/shared").open("a") as file:
+                    file.write(here())
+                (directory / here()).touch()
+                for name in "ab":
+                    until_exists(directory / name)
+                if here() == "a":
+                    raise OSError("this must not hide the conflict")
+
+            directory = tmp_path_factory.mktemp("marks")
+            with pytest.raises(OSError, match="out/shared"):
+                list(pool.map(append, range(2), timeout=PATIENCE))
 
 
 # --- hosts that are away
@@ -215,12 +232,30 @@ def test_tasks_wait_for_their_only_host_until_its_start_timeout(monkeypatch):
         futures = [pool.submit(here) for _ in range(5)]
         assert futures.pop().cancel()
         assert not wait(futures, 1.5).done
-        assert attrs.astuple(pool.statistics()) == (3, 1, 0, 0, {"a": "restarting"})
+        assert attrs.astuple(pool.statistics()) == (4, 0, 0, 0, {"a": "restarting"})
         admit("a")
         assert results(futures) == ["a"] * 4
         requeue(pool, "a")
         assert set(map(type, results([pool.submit(here) for _ in range(50)]))) == {WorkerLost}
         assert pool.statistics().hosts == {"a": "lost"}
+
+
+@slow
+def test_a_task_that_ends_its_only_host_runs_three_times_and_waiting_ones_can_be_cancelled():
+    def end_host():
+        work(0)
+        os.kill(os.getppid(), signal.SIGKILL)
+        time.sleep(PATIENCE)
+
+    with ClusterExecutor(1, hosts=[host("a", start_timeout=3600)], idempotent=True) as pool:
+        lost, after = results([pool.submit(end_host), pool.submit(here)])
+        assert (type(lost), after, len(take_runs())) == (WorkerLost, "a", 3)
+        cut = pool.submit(work, 1, seconds=PATIENCE)
+        until_exists("runs")
+        requeue(pool, "a")
+        waiting_one = pool.submit(here)
+        pool.shutdown(cancel_futures=True)
+    assert (cut.done(), waiting_one.cancelled()) == (True, True)
 
 
 @slow
@@ -332,3 +367,34 @@ def test_localhost_shares_the_key_of_managers_and_leaves_shared_memory_alone():
     ):
         assert pool.submit(use, owner.stdout.readline().strip()).result() == multiprocessing.current_process().authkey
     assert owner.returncode == 0
+
+
+# --- commands
+
+
+@pytest.mark.skipif(not shutil.which("ssh"), reason="needs OpenSSH's client")
+def test_ssh_keeps_the_path_of_a_master_but_does_not_become_one():
+    Path("config").write_text("ControlMaster auto\nControlPath /socket\nExitOnForwardFailure yes\n")
+    command = ["ssh", "-G", "-F", "config", *launcher.command_of(Host("m1"))[1:]]  # -G connects to nothing
+    options = subprocess.check_output(command, text=True).splitlines()
+    assert {"controlmaster false", "controlpath /socket", "exitonforwardfailure no"} <= set(options)
+
+
+@slow
+def test_a_command_that_holds_back_output_is_named_as_the_cause():
+    stuck = Host("a", command=["sh", "-c", "sh | { head -n 2; cat >/dev/null; }"], setup_timeout=8)
+    with pytest.raises(rpcnet.NodeCrashed, match=r"a is still silent after 8 s; .* without --unbuffered"):
+        ClusterExecutor(1, hosts=[stuck])
+
+
+@slow
+def test_a_hundred_commands_start_under_a_low_limit_of_open_files():
+    resource = pytest.importorskip("resource")
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (256, limits[1]))
+    try:
+        with pytest.raises(rpcnet.NodeCrashed) as caught:
+            ClusterExecutor(hosts=[Host("a", command=["sh", "-c", "exit 7"])] * 100)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert str(caught.value).count("has not started, because sh") == 100

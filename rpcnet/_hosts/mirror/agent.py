@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import os
 import socket
 import threading
@@ -95,7 +96,9 @@ class Agent:
             match request:
                 case "changes":
                     try:
-                        return replica.changes(tree, has_lost_a_task=self._has_lost_a_task())
+                        return replica.changes(
+                            tree, has_lost_a_task=self._has_lost_a_task(), unfinished=self._unfinished()
+                        )
                     except OSError as error:
                         return {"problem": reason_of(error)}
                 case "remove":
@@ -116,6 +119,18 @@ class Agent:
         for mark in marks:
             mark.unlink(missing_ok=True)
         return bool(marks)
+
+    def _unfinished(self) -> set[str]:
+        """Return the files that are still as a task has left them which has then failed."""
+        names, notes = set(), Path(f"{self._running}.failed")
+        with contextlib.suppress(OSError), notes.open("rb") as lines:
+            notes.unlink()
+            for line in lines:
+                with contextlib.suppress(OSError, ValueError):
+                    path, modified = json.loads(line)
+                    if os.stat(path).st_mtime_ns == modified:
+                        names.add(self._project.without_alias(path.removeprefix(self.prefix)))
+        return names
 
     def close(self) -> list[str]:
         """Leave the slot after the node has ended, and return notices. If that fails, the next keeper cleans up."""

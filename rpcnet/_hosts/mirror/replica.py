@@ -17,7 +17,7 @@ import os
 import shutil
 import tempfile
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -87,7 +87,7 @@ class Replica:
 
     # --- to the script
 
-    def changes(self, tree: Tree, *, has_lost_a_task: bool) -> dict[str, Any]:
+    def changes(self, tree: Tree, *, has_lost_a_task: bool, unfinished: Container[str] = ()) -> dict[str, Any]:
         """Return the files that differ from their records, the missing ones, and why others cannot come back."""
         self._doubt = max(self._doubt, Origin.INTERRUPTED if has_lost_a_task else Origin.FINISHED)
         stamps, others = tree.scan()
@@ -98,8 +98,9 @@ class Replica:
             try:
                 if stamp == DIRECTORY:
                     modes[name] = tree.mode(name)
+                doubt = max(self._doubt, Origin.INTERRUPTED) if name in unfinished else self._doubt
                 is_known = name in before and before[name].stamp == stamp
-                self._found[name] = before[name] if is_known else _Found(tree.digest(name, stamp), stamp, self._doubt)
+                self._found[name] = before[name] if is_known else _Found(tree.digest(name, stamp), stamp, doubt)
             except OSError as error:
                 failed[name] = reason_of(error)
         for name in others:

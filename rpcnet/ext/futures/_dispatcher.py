@@ -11,8 +11,9 @@ The rules of this file:
 
 * The farm decides where a call runs. It gets a call for each slot, and as many more if calls are short or large. The
   other tasks stay here, where they can be cancelled, and where their chunks are not fixed yet.
-* A task is in one place: waiting in its group, in a call, or finished. It is sent again only if it has not started, or
-  if the executor is idempotent.
+* A task is in one place: waiting in its group, held, in a call, or finished. It is sent again only if it has not
+  started, or if the executor is idempotent.
+* No call waits for a host that does not run. Its tasks are held here, where they can be cancelled and delay no other.
 * The journal of a lost chunk tells which task was running; without one, any may have. If the executor is idempotent,
   those tasks are sent one by one, and the farm retries them. So only a task that crashes fails.
 * If it is idempotent, a task whose error may be that of its host gets a second run elsewhere. The farm's judge learns
@@ -33,7 +34,7 @@ import os
 import socket
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import BrokenExecutor
 from contextlib import closing, suppress
 from contextvars import Context
@@ -48,7 +49,7 @@ from rpcnet._clients.stubs import RemoteMethod
 from rpcnet._clients.verdicts import Verdict
 from rpcnet._core.codec.shared_parts import SHARED_BYTES, expect_repeats
 from rpcnet._core.scheduling.backlog import RemoteSlots
-from rpcnet._hosts.roster import Roster
+from rpcnet._hosts.roster import Entry, Roster
 from rpcnet.errors import NoWorkers, RpcNetError, StatusError
 from rpcnet.events import NodeInfo
 from rpcnet.ext.sync import ClusterClient
@@ -79,6 +80,8 @@ _LARGE_CALL = 1 << 20
 POLL_INTERVAL = 0.1
 """A signal that another thread receives does not end a wait of the main thread."""
 _EXTRA_SECOND_RUNS = 64
+_MAX_CALLS = 3
+"""Of a task whose hosts are lost. It may be the cause, or be longer than their time limit."""
 _INITIALIZER = (Stage.LOADING_INITIALIZER, Stage.INITIALIZING)
 _Sorted = tuple[dict[int, Outcome], list[Task]]
 """The outcomes of a chunk by position, and its tasks that are sent again."""
@@ -91,6 +94,8 @@ class _Chunk(NamedTuple):
     avoided: frozenset[str] = frozenset()
     verdict: Verdict | None = None
     """Set if there are several hosts."""
+    hosts: Mapping[str, Entry] = {}
+    """As they were when it was sent."""
 
 
 class Options(NamedTuple):
@@ -129,6 +134,7 @@ class Dispatcher:
         self._lock = threading.RLock()  # the garbage collector may close a map in any thread
         self._mailbox: Mailbox = SimpleQueue()
         self._queue: deque[Group] = deque()
+        self._held: dict[Group, list[Task]] = {}
         self._calls: dict[Job, _Chunk] = {}
         self._ended: deque[Job] = deque()
         self._second_runs: set[Job] = set()
@@ -155,7 +161,7 @@ class Dispatcher:
                 caller = client._caller  # noqa: SLF001 - as below
                 for node in caller.workers_of(remote.target) if self._roster.hosts else ():
                     if isinstance(slots := caller.waiting.reach(remote.target, node), RemoteSlots):
-                        caller.waiting.learn(remote.target, slots.rule)  # so that even the first call waits for hosts
+                        caller.waiting.learn(remote.target, slots.rule)  # so that even the first call is a job
 
         self._cluster._run("connecting to the workers", follow_slots)  # noqa: SLF001 - private only for users
         self._thread.start()
@@ -191,7 +197,7 @@ class Dispatcher:
         hosts, is_over = self._roster.hosts.items(), self._over.is_set()
         with self._lock:
             return ExecutorStatistics(
-                waiting=sum(group.count_waiting() for group in self._queue),
+                waiting=sum(group.count_waiting() for group in self._queue) + sum(map(len, self._held.values())),
                 running=sum(len(chunk.tasks) for chunk in self._calls.values()),
                 finished=self._finished,
                 failed=self._failed,
@@ -231,7 +237,7 @@ class Dispatcher:
             return
         with self._lock:
             running = [chunk.group for chunk in self._calls.values()]
-            chosen = dict.fromkeys([*running, *self._queue] if groups is None else groups)
+            chosen = dict.fromkeys([*running, *self._held, *self._queue] if groups is None else groups)
             for group in chosen:
                 group.is_cancelled = True
             if groups is None:
@@ -265,7 +271,7 @@ class Dispatcher:
                 pass
         except KeyboardInterrupt:
             self._files.is_shutdown_awaited = False
-            if not self._calls:  # it is the files that take long
+            if self._is_idle():  # it is the files that take long
                 self._files.abandon()
             self.cancel(kills=True)
             raise
@@ -299,7 +305,7 @@ class Dispatcher:
 
     def _is_done(self) -> bool:
         with self._lock:
-            return self._is_closing and not (self._queue or self._calls)
+            return self._is_closing and not (self._queue or self._held or self._calls)
 
     def _step(self) -> None:
         message = self._mailbox.get()
@@ -311,24 +317,23 @@ class Dispatcher:
         while self._ended:
             if (job := self._ended.popleft()) in self._calls:
                 self._receive(job)
-        if self._second_runs and self._hosts.take_news():
-            self._recall_second_runs()
+        if self._hosts.take_news():
+            self._release_held()
         self._send_chunks()
-        if not self._calls and self._files.is_in_round:  # the last tasks were cancelled
+        if self._files.is_in_round and self._is_idle():  # the last tasks were cancelled
             self._files.end_round({})
 
     def _send_chunks(self) -> None:
         while (chunk := self._next_chunk()) is not None:
             self._send(chunk)
 
-    def _recall_second_runs(self) -> None:
-        """Take back those that wait for absent hosts, and should not any more."""
-        running = self._hosts.running()
-        for job in list(self._second_runs):
-            group, tasks, _, avoided, _ = self._calls[job]
-            if running <= avoided and not job.is_over and self._hosts.avoided_by(group, tasks[0]) != avoided:
-                job.cancel()
-                self._put_back(job, tasks)
+    def _is_idle(self) -> bool:
+        return not (self._calls or self._held or (self._queue and self._hosts.are_all_away()))
+
+    def _release_held(self) -> None:
+        with self._lock:
+            while self._held:
+                self._requeue(*self._held.popitem())
 
     def _end_cancelled(self, groups: list[Group], *, kills: bool) -> None:
         if kills:
@@ -338,12 +343,13 @@ class Dispatcher:
                     self._forget(job).group.cancel(chunk.tasks)
         for group in groups:
             with self._lock:
-                tasks, group.waiting = group.waiting, []
+                tasks, group.waiting = group.waiting + self._held.pop(group, []), []
             group.cancel(tasks)
 
     def _break(self, error: Callable[[], BaseException]) -> None:
         with self._lock:
             self.broken, self._is_closing = error, True
+            self._release_held()
             lost = [(group, group.waiting) for group in self._queue] + [chunk[:2] for chunk in self._calls.values()]
             for group in self._queue:
                 group.waiting = []
@@ -373,6 +379,8 @@ class Dispatcher:
         return None
 
     def _has_room(self, group: Group) -> bool:
+        if self._hosts.are_all_away():
+            return not group.count_waiting()  # a cancelled future only has to leave the queue
         is_large = group.waiting[0].arguments.size >= _LARGE_CALL
         extra = 0 if is_large else min(len(self._second_runs), max(_EXTRA_SECOND_RUNS, self.workers))
         return len(self._calls) - extra < self.workers * (2 if is_large or self._are_calls_short else 1)
@@ -381,12 +389,16 @@ class Dispatcher:
         group, tasks, *_ = chunk
         if not ((self._files.mirror is None or self._begin_round(chunk)) and group.start()):
             return
+        chunk = chunk._replace(hosts=self._roster.hosts)
         avoided, first = self._hosts.avoided_by(group, tasks[0]), tasks[0].first_run
         if avoided is None and first is not None:
             self.note_failure(group, first.summary, first.host)
-            if not (self._calls or any(each.count_waiting() for each in self._queue.copy())):
+            if not (self._calls or self._held or any(each.count_waiting() for each in self._queue.copy())):
                 self._files.end_round({})
             group.finish({tasks[0].position: first.error})
+            return
+        if avoided and self._hosts.running() <= avoided:
+            self._hold(group, tasks)
             return
         if len(self._roster.hosts) > 1:
             chunk = chunk._replace(avoided=avoided or frozenset(), verdict=Verdict(first and first.verdict))
@@ -411,6 +423,13 @@ class Dispatcher:
             self._second_runs.add(job)
         job.bridge.submit(job)
 
+    def _hold(self, group: Group, tasks: list[Task]) -> None:
+        with self._lock:
+            if not group.is_cancelled:
+                self._held.setdefault(group, []).extend(tasks)
+                return
+        group.cancel(tasks)
+
     def _begin_round(self, chunk: _Chunk) -> bool:
         """Return whether the hosts have the files for a chunk. Otherwise it fails, with all tasks that wait."""
         error = self._files.begin_round()
@@ -428,7 +447,7 @@ class Dispatcher:
         return error is None
 
     def _call(self, chunk: _Chunk) -> Job:
-        group, tasks, function, avoided, verdict = chunk
+        group, tasks, function, avoided, verdict, _ = chunk
         bridge, remote, _ = self._method.bind()
         if verdict is not None:
             target = remote.target.changed(where=all_but(avoided), verdict=verdict)
@@ -476,7 +495,7 @@ class Dispatcher:
         try:
             if not self._calls and self._files.is_in_round:
                 self._send_chunks()  # only this shows whether any task that waits is still wanted
-                if not self._calls:
+                if self._is_idle():
                     self._files.end_round(outcomes)
         finally:
             group.finish(outcomes)
@@ -539,15 +558,16 @@ class Dispatcher:
         self.advisor.check_files([*function.pickles, chunk.tasks[-1].arguments])
 
     def _after_loss(self, chunk: _Chunk, error: RpcNetError) -> _Sorted:
-        group, tasks, _, avoided, _ = chunk
-        may_run = (
-            self._idempotent or isinstance(error, NoWorkers) or (isinstance(error, StatusError) and error.never_ran)
-        )
-        if may_run and self._hosts.running() <= avoided != self._hosts.avoided_by(group, tasks[0]):
-            return {}, tasks  # the hosts for which it has waited have not come
-        if self._idempotent and len(tasks) > 1 and not isinstance(error, NoWorkers):
-            return {}, [task._replace(is_alone=True) for task in tasks]
-        return self._lose(group, tasks, *_cause_of(error), is_crash=not may_run), []
+        (group, tasks, *_), (host, cause), hosts = chunk, _cause_of(error), self._roster.hosts
+        never_ran = isinstance(error, NoWorkers) or (isinstance(error, StatusError) and error.never_ran)
+        if never_ran and (self._hosts.are_all_away() or self._roster.hosts is not chunk.hosts):
+            return {}, tasks
+        # The farm gives up when no host runs, as when the allocations of a batch system expire together.
+        is_host_lost = host is not None and hosts.get(host) != chunk.hosts.get(host)
+        may_go_on = len(tasks) > 1 or (is_host_lost and tasks[0].lost_calls + 1 < _MAX_CALLS)
+        if self._idempotent and may_go_on and not isinstance(error, NoWorkers):
+            return {}, [task._replace(is_alone=True, lost_calls=task.lost_calls + 1) for task in tasks]
+        return self._lose(group, tasks, host, cause, is_crash=not never_ran), []
 
     def _after_crash(self, chunk: _Chunk, host: str, remains: Remains) -> _Sorted:
         group, tasks, *_ = chunk
@@ -614,13 +634,16 @@ class Dispatcher:
         with self._lock:
             group = self._forget(job).group
             if not group.is_cancelled:
-                for task in tasks:
-                    heapq.heappush(group.waiting, task)
-                if tasks and not group.is_queued:
-                    self._queue.appendleft(group)
-                    group.is_queued = True
+                self._requeue(group, tasks)
                 return
         group.cancel(tasks)
+
+    def _requeue(self, group: Group, tasks: list[Task]) -> None:
+        for task in tasks:
+            heapq.heappush(group.waiting, task)
+        if tasks and not group.is_queued:
+            self._queue.appendleft(group)
+            group.is_queued = True
 
 
 def _machine(node: str) -> str:

@@ -66,6 +66,7 @@ class Task(NamedTuple):
     needs_function: bool = False
     """Whether it has met a worker that had not kept its function."""
     first_run: FirstRun | None = None
+    lost_calls: int = 0
 
     def for_sending(self, *, in_files: bool) -> Task:
         """Return the task that a call must keep until it ends, because it holds the files."""

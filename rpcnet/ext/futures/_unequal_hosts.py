@@ -84,13 +84,20 @@ class UnequalHosts:
     def running(self) -> set[str]:
         return {name for name, each in self._roster.hosts.items() if each.state is HostState.RUNNING}
 
+    def are_all_away(self) -> bool:
+        """Return whether no host runs, but one is expected."""
+        hosts = self._roster.hosts.values()
+        return all(each.state is not HostState.RUNNING for each in hosts) and any(
+            each.state.is_expected for each in hosts
+        )
+
     def take_news(self) -> bool:
-        """Return whether second runs may have lost their reason to wait, since this was last called."""
+        """Return whether held tasks may have lost their reason to wait, since this was last called."""
         before, self._seen = self._seen, self._roster.hosts
         return before is not self._seen
 
     def note_failed_initializer(self, host: str, boot_id: int) -> None:
-        self._uninitialized[host] = boot_id
+        self._uninitialized[host], self._seen = boot_id, None
 
     def note_failure(self, host: str, summary: str) -> None:
         record = self._records[host]

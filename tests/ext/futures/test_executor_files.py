@@ -33,7 +33,7 @@ def files_of(pid="self"):
     found = set()
     for link in Path(f"/proc/{pid}/fd").iterdir():
         with suppress(FileNotFoundError):
-            if "memfd:rpcnet" in str(link.readlink()):
+            if "memfd:rpcnet argument" in str(link.readlink()):
                 found.add(link.stat().st_ino)
     return found
 

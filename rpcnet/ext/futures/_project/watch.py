@@ -14,6 +14,7 @@ import builtins
 import enum
 import functools
 import io
+import json
 import os
 import stat
 import sys
@@ -33,6 +34,8 @@ _CALLS_PER_CHUNK, _USES_PER_CHUNK, _MAX_REPORTED = 4096, 32, 1024
 _COMPARED_BYTES, _COMPARED_NAMES = 64 << 10, 10_000
 _MACHINERY = frozenset({"importlib", "importlib_metadata", "pkg_resources", "pkgutil"})
 """These list the directories of ``sys.path``."""
+begun_files: list[str] = []
+"""Those that the current task has emptied or created. One to which it appends may have the work of others."""
 
 
 class Use(enum.Enum):
@@ -153,10 +156,10 @@ class FileWatch:
                 self._missing = self._access(given, Use.WRITE if (given, Use.WRITE) in self._calls else Use.READ)
 
     def note_repetition(self) -> None:
-        """Leave a mark like that of a crash, because a failed task may write its files again on another host."""
-        if self._mark:
-            with suppress(OSError):
-                os.replace(self._mark, f"{self._host.running}/failed")
+        """Tell the mirror which files a failed task has begun, so that they lose against those of its second run."""
+        for path in begun_files if self._host.tree else ():
+            with suppress(OSError), open(f"{self._host.running}.failed", "a", encoding="ascii") as notes:
+                notes.write(json.dumps([path, os.stat(path).st_mtime_ns]) + "\n")
 
     def end(self) -> FileReport | None:
         """End a chunk, and return what the script has to check."""
@@ -200,6 +203,8 @@ _Describe = Callable[..., tuple[Any, Use]]
 
 def _wrap_functions(watch: FileWatch) -> None:
     def opened(file: Any, mode: str = "r", *_: object, **__: object) -> tuple[Any, Use]:
+        if ("w" in mode or "x" in mode) and type(file) is not int:
+            begun_files.append(os.path.abspath(os.fsdecode(file)))
         return file, Use.WRITE if mode.strip("rbt") else Use.READ
 
     of_os: dict[str, _Describe] = {
