@@ -4,22 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from rpcnet._core.balancing.places import Failure
-from rpcnet.errors import Internal
+from rpcnet.errors import Internal, StatusError
 from rpcnet.events import NodeInfo
 from rpcnet.selectors import Selector
 
-if TYPE_CHECKING:
-    from rpcnet.errors import StatusError
-
-    from .attempt import Attempt
-    from .targets import Place, Request
+from .attempt import Attempt
+from .targets import Place, Request
 
 
 class Verdict:
-    """That on one call, as ``Target.verdict``. Its result counts for nothing until :meth:`give` is called.
+    """That on one call, whose result counts for nothing until :meth:`give` is called.
 
     Args:
         earlier: that on an earlier call for the same job. A success then proves that the earlier place is broken.
@@ -36,11 +32,11 @@ class Verdict:
         request: Request,
         judge: Callable[[Attempt[NodeInfo], StatusError | None], None],
     ) -> None:
-        """Keep an attempt that has a result."""
+        """Keep an attempt that has a result, as ``Target.hold_verdict``."""
         if self._earlier is not None:
             request.failures[:0] = self._earlier._failures  # noqa: SLF001 - of this class
         # Its node is compared with all others, including those that the call has avoided.
-        attempt.target = attempt.target.changed(where=Selector(), verdict=None)
+        attempt.target = attempt.target.changed(where=Selector(), hold_verdict=None)
         self._failures, self._judge = request.failures, partial(judge, attempt)
 
     def give(self, *, has_failed: bool | None) -> None:

@@ -234,8 +234,8 @@ class Watch:
         if method.running.pop(attempt, None) is None:
             if error is None and attempt.target.node is None:
                 method.outliers.succeeded_late(node, attempt.begun, now)
-        elif error is None and attempt.target.verdict is not None:
-            attempt.target.verdict.hold(attempt, self._caller.request_of(attempt), partial(self._judge_late, node))
+        elif error is None and attempt.target.hold_verdict is not None:
+            attempt.target.hold_verdict(attempt, self._caller.request_of(attempt), partial(self._judge_late, node))
         elif error is None:
             method.outliers.succeeded(node, attempt.begun, now)
             if method.places is not None:

@@ -103,6 +103,7 @@ def test_a_broken_host_loses_no_task_and_bad_inputs_fail_as_themselves(caplog):
         assert [(type(each), each.args) for each in outcomes] == [(error, (n,)) for n, error in enumerate(errors)]
         assert len(runs := take_runs()) == len(set(runs))
         assert Counter(number for number, _ in runs) == dict(enumerate([2, 2, 1] * 3))
+        results([pool.submit(work, n, "abc" * (n > 1), seconds=1) for n in range(27)])  # a row of bad inputs
         assert "has failed" not in caplog.text
 
         assert results([pool.submit(work, n, "c", seconds=0.03) for n in range(200)]) == list(range(200))
@@ -110,7 +111,7 @@ def test_a_broken_host_loses_no_task_and_bad_inputs_fail_as_themselves(caplog):
         assert len(late) < 15, "the judge has not paused the host"
         assert caplog.text.count("c has failed") == 1
         assert list(pool.map(work, range(500), "c" * 500)) == list(range(500))
-    assert attrs.astuple(pool.statistics()) == (0, 0, 700, 9, dict.fromkeys("abc", "stopped"))
+    assert attrs.astuple(pool.statistics()) == (0, 0, 702, 34, dict.fromkeys("abc", "stopped"))
 
 
 @slow

@@ -450,7 +450,7 @@ class Dispatcher:
         group, tasks, function, avoided, verdict, _ = chunk
         bridge, remote, _ = self._method.bind()
         if verdict is not None:
-            target = remote.target.changed(where=all_but(avoided), verdict=verdict)
+            target = remote.target.changed(where=all_but(avoided), hold_verdict=verdict.hold)
             remote = RemoteMethod.of(remote.caller, target, remote.config)
         limits = group.limits(self.workers)._replace(
             digest=function.digest, settings=group.settings, may_repeat=self._may_repeat(chunk)
@@ -516,7 +516,7 @@ class Dispatcher:
             return {}, []
         error = partial(failure.error, results[-1], _machine(node.name))
         outcomes = self._taken(chunk, node.name, [*results[:-1], error], reply.files)
-        self._hosts.note_failure(node.name, failure.summary)
+        self._hosts.note_failure(node.name, failure.summary, needs_proof=is_suspect)
         if is_suspect and self._may_repeat(chunk) and not group.is_cancelled:
             first = FirstRun(node.name, failure.summary, outcomes.pop(task.position), chunk.verdict)
             rest.append(task._replace(refused_by=task.refused_by | {node.name}, is_alone=True, first_run=first))

@@ -47,7 +47,9 @@ class UnequalHosts:
 
     def __init__(self, roster: Roster, warn: Callable[..., None], *, idempotent: bool) -> None:
         self._roster, self._warn = roster, warn
-        self._remedy = "repair it, or remove it from hosts=" + _IDEMPOTENT * (not idempotent)
+        self._remedy = "unless those inputs are bad, repair it or remove it from hosts=" + _IDEMPOTENT * (
+            not idempotent
+        )
         self._records = defaultdict[str, _Record](_Record)
         self._suspects: set[str] = set()
         self._uninitialized: dict[str, int] = {}
@@ -99,12 +101,13 @@ class UnequalHosts:
     def note_failed_initializer(self, host: str, boot_id: int) -> None:
         self._uninitialized[host], self._seen = boot_id, None
 
-    def note_failure(self, host: str, summary: str) -> None:
+    def note_failure(self, host: str, summary: str, *, needs_proof: bool = False) -> None:
+        """Count a failed task. If a second run can tell a bad input from a broken host, only that warns."""
         record = self._records[host]
         record.failures, record.failed_at, record.error = record.failures + 1, next(self._serial), summary
         if record.failures == 1:
             record.failing_since = record.failed_at
-        if record.failures >= (_NAMED_AFTER_IF_TRUSTED if record.is_trusted else _NAMED_AFTER):
+        if not needs_proof and record.failures >= (_NAMED_AFTER_IF_TRUSTED if record.is_trusted else _NAMED_AFTER):
             self._suspects.add(host)
 
     def note_result(self, host: str, task: Task) -> None:

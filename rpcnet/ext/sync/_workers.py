@@ -121,8 +121,7 @@ def start_workers(
         env: further environment variables of the processes. A list has one value for each, and gives their number.
         hosts: the machines to use in place of this one: destinations of ssh, ``"localhost"``, or :class:`Host`. Each
             gets a copy of the program's code. One that does not start is logged and left out.
-        install: whether pip installs rpcnet and the program's packages on the hosts, into cached environments. A list
-            of requirements, such as ``["torch==2.9.0"]``, also adds or replaces these.
+        install: whether pip installs the program's packages on the hosts; a list also adds or replaces requirements.
         include: further files, directories and glob patterns to copy to the hosts.
         exclude: patterns as in ``.gitignore``, for files that the hosts must not get.
         timeout: seconds that a call may take, unless its stub has another; by default there is no limit.
@@ -135,25 +134,11 @@ def start_workers(
         ConfigError: an argument is wrong, a class cannot be imported, or this is Windows.
         NodeCrashed: no process or no host could start; the message says why.
     """
-    pool = {
-        "arguments": arguments,
-        "max_calls": max_calls,
-        "max_memory_bytes": max_memory_bytes,
-        "warning_filters": warning_filters,
-    }
+    limits = {"max_calls": max_calls, "max_memory_bytes": max_memory_bytes}
+    pool = {"arguments": arguments, "warning_filters": warning_filters, **limits}
     sent = {"install": install, "include": include, "exclude": exclude}
-    return start_pool(
-        services,
-        workers,
-        pool,
-        hosts,
-        sent,
-        env=env,
-        timeout=timeout,
-        config=config,
-        retry=retry,
-        middleware=middleware,
-    )
+    client: dict[str, Any] = {"timeout": timeout, "config": config, "retry": retry, "middleware": middleware}
+    return start_pool(services, workers, pool, hosts, sent, env=env, **client)
 
 
 @hides_variables
