@@ -2,10 +2,12 @@
 
 The rules of this file:
 
-* The name of an environment is a digest of all that goes into it, so a complete one never changes.
-* It is complete once it has the file ``complete``. Any other is removed and created again.
-* A keeper that creates or removes it holds an exclusive lock. pip inherits that, since it may outlive a keeper that was
-  killed. A keeper that uses it holds a shared lock.
+* The name of an environment begins with a digest of all that goes into it. It is complete once it has the file
+  ``complete``, and never changes then.
+* Machines may share a home but no locks, as with NFS and ``nolock``. So each installation has a directory of its own,
+  and an incomplete one is only removed after a day.
+* Locks save work where they exist. A keeper that creates or removes an environment holds an exclusive one. pip inherits
+  that, since it may outlive a keeper that was killed. A keeper that uses it holds a shared one.
 * The cache must belong to the user, because ``XDG_CACHE_HOME`` may be a place where anyone can prepare a program.
 * The script sends its own pip, because Debian's Python has neither pip nor ``ensurepip``.
 """
@@ -20,14 +22,18 @@ import shutil
 import sys
 import sysconfig
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple
 
 from .copies import StartFailure, try_lock, unpack
 
-_UNUSED_SECONDS = 30 * 86400
+_UNUSED_SECONDS, _INTERRUPTED_SECONDS = 30 * 86400, 86400
 _SHOWN_LINES = 15
+_NOT_INSTALLED = (
+    "cannot install packages; make them available to its pip, choose other versions with install=[...], "
+    "or install them and omit install=:"
+)
 _METADATA = re.compile(r"([^-]+)-([^-]+)(-.*)?\.(dist|egg)-info")
 Run = Callable[[Sequence[str], IO[bytes]], tuple[int, str]]
 """Runs a command that inherits a file, and returns its exit code and its output."""
@@ -37,9 +43,21 @@ class Installation(NamedTuple):
     """What an environment is to contain."""
 
     requirements: list[str]
+    """Exact and complete, so pip follows none of their own."""
+    added: list[str]
+    """Those that pip resolves, as from ``install=[...]``."""
+    foreign: list[str]
+    """Those that only another platform than the script's may need."""
+    private: list[tuple[str, str, str]]
+    """The name, the version and perhaps the URL of each distribution that must not come from an index."""
     rpcnet_digest: str
-    platform: str
+    platform: tuple[str, str]
     """That of the script, and so of its native engine."""
+
+
+def this_platform() -> tuple[str, str]:
+    """Return the system with its architecture, and the version of Python."""
+    return sysconfig.get_platform(), sys.version
 
 
 def canonical(name: str) -> str:
@@ -47,10 +65,10 @@ def canonical(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
-def installed_versions() -> dict[str, str]:
+def installed_versions(directories: Sequence[str] = ()) -> dict[str, str]:
     """Return the versions of all distributions, from the names of their directories; reading them takes far longer."""
     versions: dict[str, str] = {}
-    for entry in sys.path:
+    for entry in directories or sys.path:
         with contextlib.suppress(OSError):
             for found in filter(None, (_METADATA.fullmatch(path.name) for path in Path(entry).iterdir())):
                 versions.setdefault(canonical(found[1]), found[2])
@@ -70,14 +88,27 @@ def make_private(directory: Path) -> bool:
     return {directory.lstat().st_uid, directory.stat().st_uid} <= {os.geteuid(), 0}
 
 
+def _may_proceed(lock: IO[bytes], *, is_shared: bool = False) -> bool:
+    with contextlib.suppress(OSError):  # the file system has no locks
+        return try_lock(lock, is_shared=is_shared)
+    return True
+
+
 class Environment:
     """One environment in the cache of this host."""
 
     def __init__(self, installation: Installation) -> None:
-        self._installation = installation
-        wanted = repr((tuple(installation), sys.version, sys.base_prefix, sysconfig.get_platform()))
-        self.directory = cache_directory() / "environments" / hashlib.sha256(wanted.encode()).hexdigest()[:16]
-        self.python = str(self.directory / "bin" / "python")
+        unresolved = installation.added + installation.foreign * (installation.platform != this_platform())
+        private = installation.private if unresolved else []
+        self._installation = installation._replace(added=unresolved, foreign=[], private=private)
+        wanted = repr((tuple(self._installation), sys.base_prefix, this_platform()))
+        digest = hashlib.sha256(wanted.encode()).hexdigest()[:16]
+        self.directory = cache_directory() / "environments" / f"{digest}.{os.urandom(6).hex()}"
+        """Where it would be created, until it is acquired."""
+
+    @property
+    def python(self) -> str:
+        return str(self.directory / "bin" / "python")
 
     def acquire(self, run: Run, fetch_packages: Callable[[], bytes]) -> IO[bytes]:
         """Create the environment unless it exists, and return the open file that keeps it from being removed.
@@ -91,31 +122,40 @@ class Environment:
                 raise StartFailure(
                     f"cannot install into {directory}, which belongs to another user; set XDG_CACHE_HOME"
                 )
-        complete = self.directory / "complete"
         while True:
             with contextlib.ExitStack() as stack:
                 lock = stack.enter_context(self.directory.with_suffix(".lock").open("ab+"))
-                if complete.exists():
-                    if try_lock(lock, is_shared=True) and complete.exists():
+                if (complete := self._find_complete()) is not None:
+                    if _may_proceed(lock, is_shared=True) and complete.exists():
                         complete.touch()
+                        self.directory = complete.parent
                         stack.pop_all()
                         return lock
-                elif try_lock(lock) and not complete.exists():
+                elif _may_proceed(lock) and self._find_complete() is None:
                     self._remove_unused()
                     self._create(run, lock, fetch_packages)
-                    complete.touch()
+                    if self._find_complete() is None:
+                        (self.directory / "complete").touch()
+                    else:  # another machine was quicker
+                        shutil.rmtree(self.directory, ignore_errors=True)
                     continue
             time.sleep(0.2)
 
+    def _find_complete(self) -> Path | None:
+        marks = [each / "complete" for each in self.directory.parent.iterdir() if each.stem == self.directory.stem]
+        return min(filter(os.path.exists, marks), default=None)
+
     def _remove_unused(self) -> None:
-        """Remove the other environments that are old, or whose installation was interrupted."""
-        oldest = time.time() - _UNUSED_SECONDS
+        """Remove the environments that are old, or whose installation was interrupted."""
         for directory in filter(Path.is_dir, self.directory.parent.iterdir()):
             complete = directory / "complete"
-            with contextlib.suppress(OSError), directory.with_suffix(".lock").open("ab+") as lock:
-                if directory == self.directory or not try_lock(lock):
+            with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+                if directory.stem != self.directory.stem and not _may_proceed(
+                    stack.enter_context(directory.with_suffix(".lock").open("ab+"))
+                ):
                     continue
-                if not complete.exists() or complete.stat().st_mtime < oldest:
+                dated, kept = (complete, _UNUSED_SECONDS) if complete.exists() else (directory, _INTERRUPTED_SECONDS)
+                if dated.stat().st_mtime < time.time() - kept:
                     complete.unlink(missing_ok=True)
                     shutil.rmtree(directory)
 
@@ -125,7 +165,6 @@ class Environment:
             if code:
                 raise StartFailure("\n".join([problem, *output.strip().splitlines()[-_SHOWN_LINES:]]))
 
-        shutil.rmtree(self.directory, ignore_errors=True)
         sent, no_venv = self.directory / "sent", "cannot create a virtual environment; install Python's module venv:"
         try:
             unpack(fetch_packages(), sent)
@@ -133,9 +172,9 @@ class Environment:
             step(no_venv, sys.executable, "-P", "-m", "venv", *["--without-pip"] * bool(pip), str(self.directory))
             program = ["-m", "pip"] if pip is None else [str(pip / "pip" if pip.is_file() else pip)]
             options = ["--quiet", "--no-input", "--disable-pip-version-check", "--no-user"]
-            problem = "cannot install packages; make them available to its pip, or install them and omit install=:"
-            step(problem, self.python, "-I", *program, "install", *options, "--", *self._installation.requirements)
-            if self._installation.platform != sysconfig.get_platform():
+            for arguments in _pip_arguments(self._installation, sent):
+                step(_NOT_INSTALLED, self.python, "-I", *program, "install", *options, *arguments)
+            if self._installation.platform[0] != sysconfig.get_platform():
                 for engine in list((sent / "rpcnet").rglob("_native*.so")):
                     engine.unlink()
             [packages] = self.directory.glob("lib/*/site-packages")
@@ -146,3 +185,27 @@ class Environment:
         except BaseException:
             shutil.rmtree(self.directory, ignore_errors=True)
             raise
+
+
+def _pip_arguments(installation: Installation, scratch: Path) -> Iterator[list[str]]:
+    """Yield the arguments of each ``pip install``."""
+    yield ["--no-deps", "--", *installation.requirements]
+    if installation.added:
+        # pip asks no index for a name that a constraint ties to a URL.
+        lines = [
+            f"{name} @ {url or _empty_wheel(name, version, scratch)}" for name, version, url in installation.private
+        ]
+        (constraints := scratch / "constraints.txt").write_text("\n".join(lines), encoding="utf-8")
+        yield ["--constraint", str(constraints), "--", *installation.added]
+
+
+def _empty_wheel(name: str, version: str, directory: Path) -> str:
+    """Write a wheel without modules, and return its URL."""
+    import zipfile  # noqa: PLC0415 - it would slow down every start
+
+    stem = f"{name.replace('-', '_')}-{version}"
+    with zipfile.ZipFile(path := directory / f"{stem}-py3-none-any.whl", "w") as wheel:
+        wheel.writestr(f"{stem}.dist-info/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n")
+        wheel.writestr(f"{stem}.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr(f"{stem}.dist-info/RECORD", "")
+    return path.as_uri()
