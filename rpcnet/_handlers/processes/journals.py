@@ -1,8 +1,8 @@
 """A file in which a worker process records the progress of its call, and which its node keeps beyond a crash.
 
-Only the pool of an executor has these. Its processes run one call at a time, and empty the file after each. If a
-process ends with something in its file, that is the result of the call, so the caller's farm does not repeat it. The
-node does not look at the content.
+Only the pool of an executor has these. Its processes run one call at a time, and empty the file before they claim the
+next one. If a process ends with something in its file, that is the result of the call, so the caller's farm does not
+repeat it. The node does not look at the content.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from rpcnet._net.rpc.sealed_parts import create_file
 
 VARIABLE = "RPCNET_JOURNAL"
 """Has the descriptor."""
+_own: list[io.FileIO] = []
 
 
 def create() -> IO[bytes]:
@@ -31,7 +32,16 @@ def create() -> IO[bytes]:
 def inherited() -> io.FileIO:
     """Return the file of this worker process, once."""
     os.set_inheritable(descriptor := int(os.environ.pop(VARIABLE)), False)  # noqa: FBT003 - positional only
-    return io.FileIO(descriptor, "w", closefd=False)
+    _own.append(io.FileIO(descriptor, "w", closefd=False))
+    return _own[0]
+
+
+def clear() -> None:
+    """Empty the file of this worker process, if it has one. At the end of a call, its response could still be lost."""
+    for file in _own:
+        if file.tell():
+            file.truncate(0)
+            file.seek(0)
 
 
 def as_result(file: IO[bytes], cause: str) -> bytes | None:

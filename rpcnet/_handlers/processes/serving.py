@@ -39,6 +39,7 @@ from rpcnet.config import RpcConfig
 from rpcnet.errors import CallCancelled, ResourceExhausted, StatusError, Unavailable
 from rpcnet.service import Kind
 
+from . import journals
 from .claims import ClaimHolder
 from .counters import ClientCounts
 from .inspection import answering_in_thread
@@ -262,6 +263,7 @@ class ProcessServer:
         )
 
     def _claim(self, call: IncomingCall, _: Handler | None) -> None:
+        journals.clear()
         if not self._claims.take(header_of(call).claim):
             raise Unavailable("the node has given the call to another worker process")
         if self._unmapped and call in self._unmapped:  # only now, because claims are taken in their order

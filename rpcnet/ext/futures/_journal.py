@@ -49,12 +49,6 @@ class Journal:
         except OSError:
             return False
 
-    def clear(self) -> None:
-        """End a chunk."""
-        if self._file.tell():
-            self._file.truncate(0)
-            self._file.seek(0)
-
     def start_clock(self) -> None:
         if self._task_timeout is not None:
             faulthandler.dump_traceback_later(self._task_timeout, file=self._file, exit=True)

@@ -241,7 +241,6 @@ class _RunningChunk:
 
     def close(self) -> None:
         scopes.current = scopes.Scope()
-        self._journal.clear()
 
     def reply(self, files: FileReport | None) -> list[memoryview]:
         seconds = max(time.perf_counter() - self._begun, 0)

@@ -206,6 +206,19 @@ def test_a_map_yields_all_results_before_the_task_that_crashes(pool, new_files):
     until(lambda: not new_files())
 
 
+@pytest.mark.slow
+def test_a_crash_while_the_reply_is_made_fails_only_the_last_task_of_that_chunk(pool):
+    def work(number):
+        sys.modules["rpcnet.ext.futures._service"].pack = lambda *_: os._exit(1)
+        return number
+
+    assert list(pool.map(abs, range(10, 15), chunksize=5)) == [*range(10, 15)]
+    results = pool.map(work, range(3), chunksize=3)
+    assert [next(results), next(results)] == [0, 1]
+    with pytest.raises(WorkerLost):
+        next(results)
+
+
 def test_files_leave_descriptors_for_the_script():
     kept, most = [], max(map(int, os.listdir("/proc/self/fd"))) + 100  # noqa: PTH208 - only the numbers
     with limited(0, "RLIMIT_NOFILE", most), ExitStack() as stack:
