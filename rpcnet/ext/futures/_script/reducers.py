@@ -16,6 +16,7 @@ from pathlib import PosixPath
 from types import CodeType, MemberDescriptorType
 from typing import Any, NamedTuple, TypeAlias
 
+from rpcnet._services.layout import in_file
 from rpcnet.ext.futures._project import paths
 
 from .scopes import MAIN, make_class
@@ -107,12 +108,7 @@ def _code(code: CodeType) -> Reduced:
 def _loaded_code(data: bytes) -> CodeType:
     """Return code that all tasks share, so that each does not have to build and specialize it again."""
     code: CodeType = marshal.loads(data)  # noqa: S302 - from a pickle, which could run anything
-    return _in_mirror(code) if paths.tree else code
-
-
-def _in_mirror(code: CodeType) -> CodeType:
-    constants = tuple(_in_mirror(each) if type(each) is CodeType else each for each in code.co_consts)
-    return code.replace(co_filename=paths.on_host(code.co_filename), co_consts=constants)
+    return in_file(code, paths.on_host(code.co_filename)) if paths.tree else code
 
 
 def single_dispatch(function: Any) -> Reduced:
