@@ -9,7 +9,8 @@ The rules of this file:
 * Nothing here decides what counts as confirmed. Asking less can only delay that.
 * Questions are piggybacked on probes, and their answers on acks, which costs no datagram.
 * Until then, a voter that is gone counts against the quorum. So each one is worth ten answers, about what the gossip of
-  its end costs. They are requested one per step, like the probes that a late node omits, and after open suspicions.
+  its end costs, and any change is worth twenty. They are requested one per step, like the probes that a late node
+  omits, and after open suspicions.
 * The node hurries if the members change faster than that. When a tenth of the voters are gone, each further loss
   requires ten answers immediately, so a majority has answered at 15 %. Ten joins count as one such loss.
 * A generation of up to 16 voters is confirmed immediately: its majority takes fewer questions than gossip sends.
@@ -35,6 +36,7 @@ MOST_QUESTIONS = 4
 """Per step of a node."""
 _OLDEST_TIMEOUT = 10.0
 _ANSWERS_PER_LOSS = 10
+_LEAST_ANSWERS = 20
 
 
 class Confirmations:
@@ -98,4 +100,4 @@ class Confirmations:
         if n_answers < _ANSWERS_PER_LOSS * n_gone + n_joined - size:
             return MOST_QUESTIONS
         has_suspects = voters.suspected or len(voters.lost) > len(voters.failed())
-        return int(n_answers < _ANSWERS_PER_LOSS * n_gone and not has_suspects)
+        return int(n_answers < max(_LEAST_ANSWERS, _ANSWERS_PER_LOSS * n_gone) and not has_suspects)

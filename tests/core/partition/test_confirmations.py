@@ -41,11 +41,12 @@ def is_renewed(node):
 
 
 def test_a_join_waits_for_a_majority_of_answers_to_probes():
-    node = slow_node(41)
+    node = slow_node(61)
     assert node.machine.question_for(IDS[1], node.now) is None
-    node.joined(info(IDS[41]))
-    assert asked(node, 60) == []
-    for name in IDS[1:21]:
+    node.joined(info(IDS[61]))
+    early = asked(node, 60)
+    assert len(early) == 19
+    for name in [name for name in IDS[:60] if name not in early][:11]:
         assert not is_renewed(node)
         question = decode_standing(node.machine.question_for(name, node.now))
         node.machine.hear(Standing(name, question.asked_at, 0.0), node.now)
@@ -70,7 +71,7 @@ def test_a_rollout_with_a_silent_host_takes_few_questions_for_each_change_and_no
 def test_a_departure_takes_the_same_number_of_questions_in_any_cluster(size):
     node = slow_node(size)
     node.hears_goodbye(IDS[0])
-    assert len(asked(node, 60)) == 9
+    assert len(asked(node, 60)) == 19
 
 
 def test_a_narrow_majority_continues_half_a_minute_after_some_have_left():
@@ -108,7 +109,7 @@ def test_only_the_oldest_voter_is_asked_if_it_decides():
 def test_a_ping_carries_the_question_and_its_ack_the_answer():
     node = slow_node(20)
     node.joined(info(IDS[20]))
-    asked(node, 2)
+    node.passes(2)
     a, b = record("a", id=IDS[19], vitals=FIRST_VITALS), record("b", id=IDS[2], vitals=FIRST_VITALS)
     asker, target = machine(a, b), machine(b, a)
     asker.questions, target.questions = node.machine, slow_node(3).machine
