@@ -121,7 +121,7 @@ import functools, os
 OPTIONS = {"size": 8}
 class Model:
     def __init__(self, options):
-        self.options, self.weights = options, os.urandom(options["size"])
+        self.weights = os.urandom(options["size"])
 @functools.lru_cache(1)
 def model():
     return Model(OPTIONS)
@@ -145,6 +145,18 @@ def work(n):
     global scale
     scale = n
     return find(1) in GOALS, reader()()
+print(run(work, [0, 0, 0, 0, 1, 2]))
+""")
+
+add("cached_part_of_a_global", remedy=KEEP, is_right=True)("""
+from functools import cache
+SETTINGS = {"model": {"rate": 0}}
+@cache
+def section(name):
+    return SETTINGS[name[0:5]]
+def work(n):
+    SETTINGS["model"]["rate"] = n
+    return section("model")["rate"], section.__wrapped__.__code__.co_filename
 print(run(work, [0, 0, 0, 0, 1, 2]))
 """)
 

@@ -177,6 +177,28 @@ def apply(job):
     assert list(pool.map(script.apply, jobs)) == [(0, 2), (1, 2), (2, 2)]
 
 
+def test_a_function_in_an_item_that_shares_nothing_leaves_the_mapped_one_alone(pool, script):
+    script.run("names = ['a']\ndef job(): return names\ndef apply(job): return job(), count()[0]")
+    assert (list(pool.map(script.apply, [script.job] * 3)), script.pickled) == ([(["a"], 1)] * 3, [1])
+
+
+@pytest.mark.slow
+def test_beside_a_connection_of_the_initializer_only_caches_without_effects_last(script):
+    script.run("""
+import functools, sqlite3
+table = {}
+def connect():
+    global database
+    database = sqlite3.connect(":memory:")
+setup = functools.cache(lambda: table.update(database.execute("select 1, 2")))
+draw = functools.cache(lambda: database.execute("select random()").fetchone())
+def work(_):
+    return setup() or table.get(1), draw()
+""")
+    with ClusterExecutor(1, initializer=script.connect) as pool:
+        assert [each[0] for each in set(pool.map(script.work, range(4)))] == [2]
+
+
 def test_the_class_of_an_item_has_the_globals_of_whichever_function_gets_it(keeping, script):
     script.run("def once(item): return count() and item.read()\ndef twice(item): return count() and once(item)")
     results = [keeping.submit(function, script.Item()).result()[0] for function in [script.once, script.twice] * 3]

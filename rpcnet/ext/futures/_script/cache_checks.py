@@ -4,7 +4,7 @@ Later tasks have other copies of the globals. So each gets a new cache, which is
 
 * The task has changed what the cached function uses. A cached ``setup()`` would otherwise be skipped by all tasks but
   the first, and they would lack its effect.
-* An entry refers to an object of the task that is only equal to itself, or to a function with the task's globals. As
+* An entry refers to a mutable object of the task, or to a function with the task's globals. As
   a key it would never be found again, and as a value it would not be the object that a later task has.
 """
 
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import enum
 import gc
+import logging
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -23,10 +24,10 @@ from rpcnet.ext.futures._pickles import digest_of
 
 from . import scopes
 from .caches import Cache, CachedFunction
-from .picklers import Pickler
+from .picklers import Pickler, has_identity
 
 _MAX_ENTRY_OBJECTS = 100_000
-_DEFINITIONS = (type, ModuleType, FunctionType, CachedFunction, enum.Enum)
+_DEFINITIONS = (type, ModuleType, FunctionType, CachedFunction, enum.Enum, logging.Logger)
 _SLOW_TASK = 0.05
 """Seconds. A new cache for each shorter task is not worth a warning."""
 
@@ -61,7 +62,7 @@ class CacheUse:
         if cache.fills.bit_count() > 1:  # the rest is slow, and a function rarely changes its ways
             return True
         before, cache.state = cache.state, None
-        return _state_of(function) == before and not self._refers_to_task(cache)
+        return before is not None and _state_of(function) == before and not self._refers_to_task(cache)
 
     def _refers_to_task(self, cache: Cache) -> bool:
         own = cache.target, vars(cache.cached)
@@ -72,16 +73,11 @@ class CacheUse:
                 used = (self._globals[name] for name in value.__code__.co_names if name in self._globals)
                 if not all(isinstance(each, _DEFINITIONS) for each in used):
                     return True
-            elif _is_only_equal_to_itself(type(value)):
+            elif has_identity(value):
                 unique.add(id(value))
         initialized = scopes.initialized.get(scopes.MAIN, ())
         copies = [value for name, value in self._values.items() if name not in initialized and name[:2] != "__"]
         return bool(unique) and not unique.isdisjoint(map(id, _reachable([*self._task, *copies])))
-
-
-def _is_only_equal_to_itself(kind: Any) -> bool:
-    is_own = kind is object or kind.__module__ == scopes.MAIN
-    return is_own and kind.__eq__ is object.__eq__ and not issubclass(kind, _DEFINITIONS)
 
 
 def _reachable(start: Iterable[object]) -> Iterator[object]:
@@ -96,7 +92,16 @@ def _reachable(start: Iterable[object]) -> Iterator[object]:
                 unread += gc.get_referents(value)
 
 
-def _state_of(function: object) -> bytes:
-    with suppress(Exception):  # the initializer has made a connection, for example
-        return digest_of(Pickler().pickled(function))
-    return b""
+class _StatePickler(Pickler):
+    """Leaves out the globals of the initializer. Changes to them last, and they may hold connections."""
+
+    def _reduce_function(self, function: FunctionType, reduced: Any) -> Any:
+        for name in scopes.initialized.get(scopes.MAIN, ()):
+            reduced[2][1]["__globals__"].pop(name, None)
+        return reduced
+
+
+def _state_of(function: object) -> bytes | None:
+    with suppress(Exception):
+        return digest_of(_StatePickler().pickled(function))
+    return None

@@ -5,8 +5,8 @@ The rules of this file:
 * An item may need a class that the function lacks. Pickling it for each item would take longer than a short task. If it
   uses mutable globals, it becomes a *supplement*: a further pickle by the function's pickler, which refers to the
   objects of the earlier ones. A task loads all supplements before its own, so other classes get *independent* pickles.
-* A function in an item is pickled with that item. If it has mutable globals, and so has the mapped function, they may
-  share objects. The task is then pickled as a whole, as by ``submit``.
+* A function in an item is pickled with that item. If its globals share a mutable object with the mapped function,
+  the task is pickled as a whole, as by ``submit``.
 * With ``keep_globals``, all classes and top-level functions are supplements, so that their globals are kept too.
 * Equal objects must not share what their tasks change. So the digest of a kept function includes whose method it is.
 * With ``keep_globals``, ``submit`` remembers large functions. It misses only what a forked pool misses too: changes in
@@ -19,8 +19,11 @@ import itertools
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from enum import Enum
 from functools import partial
+from logging import Logger
 from pathlib import PurePath
+from re import Pattern
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
@@ -29,13 +32,27 @@ from rpcnet.ext.futures._pickles import Pickle, digest_of
 
 from . import scopes
 from .kept import Kept
-from .picklers import Contents, DataPickler, TaskPickler, is_definition
+from .picklers import Contents, DataPickler, TaskPickler, has_identity, is_definition
 from .reducers import Reduced
 from .scopes import Namespace
 
 _MAX_SUPPLEMENTS = 64
 _MISSING = object()
-_WITHOUT_STATE = (int, float, str, bytes, type(None), PurePath, ModuleType, type, FunctionType, BuiltinMethodType)
+_WITHOUT_STATE = (
+    int,
+    float,
+    str,
+    bytes,
+    type(None),
+    PurePath,
+    ModuleType,
+    type,
+    FunctionType,
+    BuiltinMethodType,
+    Logger,
+    Pattern,
+    Enum,
+)
 
 
 class FunctionPickles(NamedTuple):
@@ -73,6 +90,7 @@ class FunctionPickler(TaskPickler):
         self.lock = threading.RLock()
         self._variables: list[tuple[Callable[[], object], object]] = []
         """How to read each global, class attribute and variable of a closure, and what it was."""
+        self._addresses: set[int] = set()
         self._room = _MAX_SUPPLEMENTS
         self._attributes: list[tuple[object, set[str]]] = []
         self._append(self.pickled(function))
@@ -96,6 +114,11 @@ class FunctionPickler(TaskPickler):
             self.numbers, self.globals = before
             raise
 
+    def addresses(self) -> set[int]:
+        """Return those of all objects that the function and its supplements have."""
+        self._addresses = self._addresses or set(self.memo.copy())
+        return self._addresses
+
     def is_outdated(self) -> bool:
         """Return whether the script has assigned to a variable that was pickled, or has added one."""
         is_assigned = any(read() is not value for read, value in self._variables)
@@ -103,6 +126,7 @@ class FunctionPickler(TaskPickler):
 
     def _append(self, pickled: Pickle) -> None:
         earlier, size, digest, _ = self.result
+        self._addresses.clear()
         digest = None if digest is None else digest_of(pickled, digest)
         pickled = pickled.captured(in_files=self.in_files).for_sending(in_files=self.in_files)
         self.result = FunctionPickles((*earlier, pickled), size + pickled.size, digest, (*self.independent.values(),))
@@ -146,8 +170,8 @@ class ItemPickler(TaskPickler):
         super().__init__(function.contents, in_files=function.in_files)
         self.function = function
         self._is_kept = function.result.digest is not None
-        self._shared: list[str] = []
-        """The globals of the present item that may share objects with the function."""
+        self._shared: list[int] = []
+        """The addresses of an item's mutable globals; once it is pickled, of what it shares with the function."""
 
     def captured(self, value: object) -> Pickle:
         pickled = self.pickled(value)
@@ -180,9 +204,14 @@ class ItemPickler(TaskPickler):
         known = self.function.globals.get(id(namespace), {})
         if self._is_kept:
             return {name: value for name, value in variables.items() if name not in known}
-        if any(map(_is_mutable, known.values())):
-            self._shared += [name for name, value in variables.items() if _is_mutable(value)]
+        self._shared += [id(value) for value in variables.values() if _is_mutable(value)]
         return variables
+
+    def _forget_values(self) -> None:
+        if self._shared:
+            inside = [key for key, (_, value) in self.memo.copy().items() if has_identity(value)]
+            self._shared = [*self.function.addresses().intersection(self._shared + inside)]
+        super()._forget_values()
 
 
 class _NotIndependent(Exception):
@@ -212,7 +241,9 @@ class _IndependentPickler(TaskPickler):
 
 
 def _is_mutable(value: object) -> bool:
-    return any(map(_is_mutable, value)) if type(value) is tuple else not isinstance(value, _WITHOUT_STATE)
+    return (
+        any(map(_is_mutable, value)) if isinstance(value, (tuple, frozenset)) else not isinstance(value, _WITHOUT_STATE)
+    )
 
 
 def _owners(function: Any) -> Iterator[object]:

@@ -10,6 +10,7 @@ A *definition* is a function or a class that cannot be imported, and so travels 
 
 from __future__ import annotations
 
+import enum
 import mmap
 import pickle
 import sys
@@ -117,6 +118,13 @@ def _can_travel(value: object) -> bool:
         return isinstance(value, (int, float, str)) or bool(DataPickler().pickled(value))
     except Exception:  # noqa: BLE001 - pickling runs code of the application
         return False
+
+
+def has_identity(value: object) -> bool:
+    """Return whether a task could tell a value from its copy. Objects of libraries count by their attributes."""
+    kind = type(value)
+    is_own = kind.__module__ == MAIN and not issubclass(kind, (type, enum.Enum, tuple))
+    return is_own or kind is object or kind.__name__ == "ndarray" or issubclass(kind, (dict, list, set, bytearray))
 
 
 def is_definition(value: Any) -> bool:

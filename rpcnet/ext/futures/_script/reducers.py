@@ -100,8 +100,12 @@ def _code(code: CodeType) -> Reduced:
     """Reduce code with the name of its file, which cloudpickle drops and a traceback needs."""
     try:
         return _loaded_code, (marshal.dumps(code, 2),)  # later versions depend on reference counts
-    except ValueError:  # a library has put other objects among its constants
-        return NotImplemented
+    except ValueError:  # that version has no slices, which are constants since Python 3.14
+        return _code_with, (code.replace(co_consts=()), code.co_consts)
+
+
+def _code_with(code: CodeType, constants: tuple[object, ...]) -> CodeType:
+    return code.replace(co_consts=constants)
 
 
 @functools.lru_cache(maxsize=1024)
