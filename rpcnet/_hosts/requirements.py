@@ -63,6 +63,8 @@ class Closure:
         own = self._installed.get(name := canonical(requirement.name))
         if name == "rpcnet" or (own is not None and own.is_copied):
             raise ConfigError(f"install: the hosts get a copy of {name}, so remove it from the list")
+        if own is not None and own.source is not Source.INDEX:
+            _check_private(requirement, own)
         if own is None or own.source is Source.LOCAL or requirement.url:
             self.replaced.add(name)
             self.added.append(str(requirement))
@@ -101,7 +103,7 @@ class Closure:
             if each.source is Source.LOCAL:
                 log.warning(
                     "the hosts do not get %s, which was installed from %s; install it in editable mode (pip's option "
-                    "-e), so that it is copied, or name it in install=[...] if their index has this very package",
+                    "-e), so that it is copied, or pin it in install=[...] if their index has this very package",
                     name,
                     each.url or "an unknown place",
                 )
@@ -116,6 +118,20 @@ class Closure:
             if each.source is not Source.INDEX and name not in ("rpcnet", *self.replaced)
             if re.fullmatch(r"[a-z0-9]+(-[a-z0-9]+)*", name)
         ]
+
+
+def _check_private(requirement: Requirement, own: Distribution) -> None:
+    """Refuse an entry with which a host could ask its index for a private name by accident."""
+    is_local = own.source is Source.LOCAL
+    if is_local and not (requirement.url or requirement.specifier):
+        raise ConfigError(
+            f"install: the script has {own.name} from a path, and an index may have another package of that name; "
+            f"write '{own.name} @ URL', or '{own.name}=={own.version}' if the hosts' index has this very package"
+        )
+    if requirement.marker and (is_local or requirement.url):
+        raise ConfigError(
+            f"install: {own.name} is not from an index, so its entry must hold for all hosts; remove its marker"
+        )
 
 
 def _pin(distribution: Distribution, extras: str = "") -> str:

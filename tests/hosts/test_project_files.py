@@ -168,6 +168,20 @@ def test_without_a_mirror_each_wrong_file_gets_one_warning_and_values_get_none(r
 
 
 @slow
+def test_a_write_at_the_exit_of_a_worker_is_reported_even_if_it_is_the_only_one(run):
+    run("""
+        def append_at_exit():
+            import atexit
+            atexit.register((file := open("data/in", "a")).close)
+            file.write("late")
+
+        with ClusterExecutor(1, hosts=[far("m1")], mirror=["data"]) as pool:
+            pool.submit(append_at_exit).result()
+            assert "'data/in' was still written" in error_of(pool.shutdown)
+    """)
+
+
+@slow
 def test_what_a_mirror_cannot_cover_is_explained(run):
     program = """
         def write_at_exit():

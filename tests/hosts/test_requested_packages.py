@@ -100,6 +100,14 @@ def test_an_entry_keeps_the_origin_and_the_version_that_it_does_not_replace(tmp_
         closure([], ["mine==2"])
 
 
+def test_an_entry_does_not_give_a_private_name_to_an_index_by_accident(tmp_path, closure):
+    write(tmp_path, installed('{"url": "file:///wheels/mine.whl"}'))
+    for entry in "mine", "mine[gpu]", "mine @ https://example.org/mine.whl ; os_name == 'nt'":
+        with pytest.raises(ConfigError, match="an index"):
+            closure([], [entry])
+    assert closure([], ["mine==1.0"]).added == ["mine==1.0"]
+
+
 def test_pip_finds_the_requirements_that_debian_has_removed(tmp_path, closure, monkeypatch):
     monkeypatch.setattr("rpcnet._hosts.distributions._SYSTEM", (str(tmp_path),))
     write(tmp_path, {"site-packages/two-words-1.0.egg-info/PKG-INFO": metadata("two-words")})

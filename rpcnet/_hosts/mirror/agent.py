@@ -146,7 +146,7 @@ class Agent:
             if (replica := self._replica) is not None:
                 replica.sweep()
                 notices = replica.take_notices()
-                if replica.has_had_outputs and (late := replica.unfetched()):  # as from a buffer of a worker process
+                if late := replica.unfetched():  # as from a buffer of a worker process
                     notices.append(f"the next run fetches what has not come back, such as {self.prefix + late[0]!r}")
                     self._tell_script(self._project.shown(late[0]))
         self._slot.release()

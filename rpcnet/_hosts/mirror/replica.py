@@ -58,7 +58,6 @@ class Replica:
         self._doubt = Origin.INHERITED
         self._moved: list[str] = []
         self._kept = ""
-        self.has_had_outputs = False
         Path(self.prefix).mkdir(exist_ok=True)
         with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
             self.records = {
@@ -108,7 +107,6 @@ class Replica:
             with contextlib.suppress(OSError):  # or every later run would fail too
                 failed[name] += f", and was moved to {self._keep(name)!r}"
                 self._moved.pop()
-        self.has_had_outputs |= bool(changed)
         files = {name: (*found, self._is_written(name, found.stamp)) for name, found in self._found.items()}
         missing, origin = list(self.records.keys() - stamps.keys()), self._doubt
         if CHANGED not in failed.values():
