@@ -94,6 +94,7 @@ nav:
           - reference/membership.md
           - reference/failures.md
           - reference/operations.md
+          - reference/upgrades.md
           - reference/observability.md
           - reference/metrics.md
           - reference/statistics.md
