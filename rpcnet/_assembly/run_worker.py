@@ -177,7 +177,7 @@ def _skip_breakpoint(*args: Any, **kwargs: Any) -> None:
     if os.environ.get("PYTHONBREAKPOINT"):
         sys.__breakpointhook__(*args, **kwargs)  # noqa: T100 - the application has called it
     else:
-        advice = "run without --workers" if is_rpcnet_command() else "call the method on an object of your class"
+        advice = "run without --workers" if is_rpcnet_command() else "call the function directly in your script"
         text = "breakpoint() in %s, line %d is skipped: a worker process has no terminal; %s to debug"
         log.warning(text, *traceback.extract_stack(limit=2)[0][:2], advice)
 

@@ -500,4 +500,4 @@ def test_a_breakpoint_advises_what_a_script_can_do(monkeypatch):
     monkeypatch.delenv("PYTHONBREAKPOINT", raising=False)
     output, errors = run(SQUARES.replace("return x", "breakpoint(); return x"), ONE_CALL)
     assert output == "9\n"
-    assert errors.endswith("has no terminal; call the method on an object of your class to debug\n")
+    assert errors.endswith("has no terminal; call the function directly in your script to debug\n")
