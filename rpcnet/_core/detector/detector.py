@@ -93,6 +93,7 @@ _MAX_REPEATS = 2
 _LONGEST_PAUSE = 60.0
 _GIVE_UP_TIMEOUTS = 4.0
 _MAX_SLOWDOWN = 4
+_SEVERE_STALL = 2.0
 
 
 class DetectorMachine:
@@ -439,7 +440,8 @@ class DetectorMachine:
             suspicion.is_rechecked = True
             self._suspicions.reschedule(node_id, suspicion.verdict_at)
             return self._probe(node_id, now) if self._local_id in suspicion.accusers else []
-        if self._isolation.is_on or now - suspicion.missed_at > _FRESH_PERIODS * self._period * self._prober.slowdown:
+        slowdown = self._prober.slowdown if now >= suspicion.latest_at else 1
+        if self._isolation.is_on or now - suspicion.missed_at > _FRESH_PERIODS * self._period * slowdown:
             return self._check_first(node_id, suspicion, now)
         self._suspicions.reschedule(node_id, now + self._period)
         reason = (
@@ -535,9 +537,12 @@ class DetectorMachine:
         self._links.delay(lag)
 
     def _longest_stall(self, lag: float, node_id: str) -> float:
-        """Return the longest recent stall of this node, or that of a member that has announced longer ones."""
-        own, announced = max(lag, self._overload.stalls.longest), self._peers[node_id].stall
-        return own if announced <= own else longest_of_class(announced)
+        """Return the longest recent stall of this node or a member; infinite if that says nothing about its answers.
+
+        A degraded member, or one on a severely overloaded machine, may have minutes of datagrams in its socket.
+        """
+        own, node = max(lag, self._overload.stalls.longest), self._peers[node_id]
+        return math.inf if node.is_degraded or own > _SEVERE_STALL else max(own, longest_of_class(node.stall))
 
 
 def _verdict(
