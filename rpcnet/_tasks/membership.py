@@ -156,7 +156,6 @@ class MembershipTask:
         if (load := bus.latest(LoadChanged)) is not None:
             self._swim.loads.set_own(load.load, now)
         self._watch = PartitionWatch(bus=bus, swim=self._swim, config=config, rearm=self._rearm)
-        self._swim.questions = self._watch.machine
         self._timer = DeadlineTimer(self._next_timer, bus.membership_time.measured(self._on_timer))
         self._receive_measured = bus.membership_time.measured(self._receive)
         self._streams: dict[Hashable, None] = {}
@@ -544,8 +543,7 @@ class PartitionWatch:
         pending, self._pending = self._pending, []
         found: list[ClusterEvent] = []
         for event in events:
-            if isinstance(event, _RELEVANT):
-                found += self.machine.handle(event, now)
+            found += self.machine.handle(event, now)
         while self._heard:
             found += self.machine.hear(self._heard.pop(0), now)
         return pending + self._post(found, now)
@@ -592,7 +590,8 @@ class PartitionWatch:
     def _post(self, found: list[ClusterEvent], now: float) -> list[ClusterEvent]:
         machine = self.machine
         before, snapshot = self._bus.latest(PartitionSnapshot), machine.snapshot()
-        self._bus.post(snapshot)
+        if snapshot != before:
+            self._bus.post(snapshot)
         if before is not None and snapshot.writable != before.writable:
             found = [*found, WritableChanged(writable=snapshot.writable, at=now)]
         if machine.wants_lease:

@@ -7,8 +7,6 @@ The rules of this file:
 * The first ping of a probe is short if both nodes understand this. It contains a hash of the target's record as the
   sender lists it. If the hash is correct, and the target lists the sender as alive, the answer is short, too. All
   further pings of a probe are complete, so that the target can refute what they say, or answer for another id.
-* A short ping may carry a question of partition detection as its first string, and the short answer then carries the
-  reply. Complete messages may have no room for them.
 * A ping for another id means that this node now uses that node's port, and the answer says so.
 * If a host reports a member's port as closed, that is not evidence while the member's pings come from another address:
   its port is not published, or its advertised address is wrong. The member is notified, and datagrams go to the source
@@ -25,7 +23,7 @@ The rules of this file:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 import attrs
 
@@ -157,16 +155,6 @@ _DETOUR = 30.0  # seconds after which an address with a closed port is tried aga
 _MAX_UNPROBED_REFUTATIONS = 3
 
 
-class ProbeQuestions(Protocol):
-    """Short questions and answers that are piggybacked on probes."""
-
-    def question_for(self, node_id: str, now: float) -> bytes | None:
-        """Return the question for a member, if there is one."""
-
-    def answer_to(self, text: bytes, now: float) -> bytes | None:
-        """Return the answer to a string, if it is a question."""
-
-
 class ProbeResponder:
     """Sends pings, answers those of other nodes, and helps other nodes to probe.
 
@@ -183,23 +171,20 @@ class ProbeResponder:
 
     # --- asking
 
-    def probe(self, due: ProbeDue, question: bytes | None, now: float) -> list[Effect]:
+    def probe(self, due: ProbeDue, now: float) -> list[Effect]:
         """Send the pings that the failure detector requests."""
         target = self._roster.get(due.node_id)
         if target is None or not target.record.is_present:
             return []
-        record, own = target.record, self._roster.local.id
-        where = target.reached_at(now)
+        record, known, own = target.record, Status.of(target.record), self._roster.local.id
+        ping: Head = Ping(due.seq, own, record.id, known)
         if due.is_first and record.state is NodeState.ALIVE and self._may_be_short(record):
-            short = ShortPing(due.seq, _key(own), short_check(record))
-            sent = self._builder.send(where, short, now, about=record.id, private=[question] if question else ())
-        else:
-            sent = self._builder.send(where, Ping(due.seq, own, record.id, Status.of(record)), now, about=record.id)
-        effects: list[Effect] = [sent]
+            ping = ShortPing(due.seq, _key(own), short_check(record))
+        effects: list[Effect] = [self._builder.send(target.reached_at(now), ping, now, about=record.id)]
+        request = PingReq(due.seq, own, record.id, known, max(due.remaining, 0.0), record.address)
         for helper_id in due.helpers:
             helper = self._roster.get(helper_id)
             if helper is not None and helper.record.is_present:
-                request = PingReq(due.seq, own, record.id, Status.of(record), max(due.remaining, 0.0), record.address)
                 effects.append(self._builder.send(helper.reached_at(now), request, now, about=helper_id))
         if due.fallback:
             effects.append(AskOverStream(record.id, record.name, record.address))
@@ -237,7 +222,7 @@ class ProbeResponder:
         first = [Update(local)] if is_outdated else []
         return [self._builder.send(source, ack, now, about=ping.sender, first=first)]
 
-    def answer_short(self, ping: ShortPing, reply: bytes | None, source: str, now: float) -> list[Effect]:
+    def answer_short(self, ping: ShortPing, source: str, now: float) -> list[Effect]:
         """Answer a short ping: briefly if both nodes list each other correctly, otherwise with this node's record."""
         local, asker = self._roster.local, self._roster.by_key(ping.key)
         if asker is None:
@@ -246,7 +231,7 @@ class ProbeResponder:
         if ping.check == short_check(local) and listed.state is NodeState.ALIVE:
             table, place = self._roster.summary, local.vitals.coordinates
             short = ShortAck(ping.seq, _key(local.id), local.boot_id & 0xFFFF, table, place)
-            return [self._builder.send(source, short, now, about=about, private=[reply] if reply else ())]
+            return [self._builder.send(source, short, now, about=about)]
         ack = self._ack(ping.seq, you=None if listed.state is NodeState.ALIVE else Status.of(listed))
         return [self._builder.send(source, ack, now, about=about, first=[Update(local)])]
 

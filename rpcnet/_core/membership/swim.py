@@ -69,7 +69,7 @@ from .messages import (
 )
 from .metadata import Body, Fetch, MetadataStore
 from .own_record import OwnRecord
-from .probe_responder import ProbeQuestions, ProbeResponder
+from .probe_responder import ProbeResponder
 from .record_intake import RecordIntake
 from .roster import Member, Origin, Origins, Roster
 from .strangers import is_same_cluster, without_stray_news
@@ -177,8 +177,6 @@ class SwimMachine:
             now=now,
         )
         self._responder = ProbeResponder(self.roster, self._builder, self._own.refute)
-        self.questions: ProbeQuestions | None = None
-        """Supplies what probes carry for partition detection."""
         self._checks = UnverifiedRecords()
         self._healing = Healing(seeds, config.heal_interval, rng, now)
         self._syncs = SyncSchedule(self.roster, config.sync_interval, rng, now)
@@ -226,10 +224,10 @@ class SwimMachine:
 
     def heard_age(self, node_id: str, now: float) -> float:
         """Return the seconds since a node was known to be alive: 0 for this node, ``MAX_AGE`` for an unknown one."""
+        if node_id == self.local.id:
+            return 0.0
         member = self.roster.get(node_id)
-        if member is None:
-            return 0.0 if node_id == self.local.id else MAX_AGE
-        return max(now - member.heard_at, 0.0)
+        return MAX_AGE if member is None else max(now - member.heard_at, 0.0)
 
     @property
     def queue(self) -> GossipQueue:
@@ -288,13 +286,10 @@ class SwimMachine:
             self._known.remember(update)
         for refresh in datagram.refreshes:
             effects += self._intake.receive_refresh(refresh, now)
-        strings, reply = datagram.user, None
-        if strings and self.questions is not None and isinstance(datagram.head, ShortPing):
-            reply = self.questions.answer_to(strings[0], now)
-        if strings := strings[1:] if reply else strings:
-            effects.append(Deliver(strings, source))
+        if datagram.user:
+            effects.append(Deliver(datagram.user, source))
         if datagram.head is not None:
-            effects += self._handle_head(datagram, reply, source, now)
+            effects += self._handle_head(datagram, source, now)
         return effects + self._responder.check_reachability(datagram.head, now)
 
     def _sender_of(self, head: Head | None) -> str | None:
@@ -310,7 +305,7 @@ class SwimMachine:
             case _:
                 return head.sender
 
-    def _handle_head(self, datagram: Datagram, reply: bytes | None, source: str, now: float) -> list[Effect]:
+    def _handle_head(self, datagram: Datagram, source: str, now: float) -> list[Effect]:
         head = datagram.head
         if isinstance(head, (ShortPing, Ping, PingReq)):
             member = self.roster.get(self._sender_of(head) or "")
@@ -322,7 +317,7 @@ class SwimMachine:
             case Ping() if head.sender != self.local.id:
                 return self._responder.answer(head, source, now)
             case ShortPing():
-                return self._responder.answer_short(head, reply, source, now)
+                return self._responder.answer_short(head, source, now)
             case ShortAck():
                 return self._handle_short_ack(head, now)
             case PingReq() if head.sender != self.local.id:
@@ -439,7 +434,6 @@ class SwimMachine:
 
     def receive(self, heard: Sequence[ReceivedRecord], now: float, address: str = "") -> list[Effect]:
         """Apply records received in an exchange, with the node at ``address`` if this one asked."""
-        self._syncs.answered(address, now)
         is_spread = self._syncs.is_with_seed(address, now)
         return [] if self.has_lost_name else self._intake.receive_exchange(heard, now, is_spread=is_spread)
 
@@ -463,8 +457,7 @@ class SwimMachine:
 
     def probe_due(self, due: ProbeDue, now: float) -> list[Effect]:
         """Send the pings that the failure detector requests; ``due.seq`` is below ``FIRST_RELAY_SEQ``."""
-        question = None if self.questions is None else self.questions.question_for(due.node_id, now)
-        return [] if self.has_lost_name else self._responder.probe(due, question, now)
+        return [] if self.has_lost_name else self._responder.probe(due, now)
 
     def refused(self, address: str, now: float) -> list[Effect]:
         """Handle a host's report that the port at ``address`` is closed."""

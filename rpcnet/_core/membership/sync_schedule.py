@@ -16,14 +16,10 @@ The rules of this file:
   continues every two seconds. What that node lists is not passed on, because gossip about it started there.
 * In a large cluster, these exchanges continue until three seconds after the last changes, whatever probes show. While
   nodes are still joining, neither an equal table nor an exchange without news proves that nothing is missing.
-* After many changes, an exchange lists nearly the whole table, which can overload the seed or a shared machine. So with
-  more than a hundred members, a new node pauses eight times as long as it has waited for an answer, at most ten
-  seconds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from rpcnet.events import NodeState
@@ -43,9 +39,6 @@ _AFTER_TURNOVER_IF_NEW = 1.0
 _CATCH_UP_FOR = 3.0
 _SCALE_FROM = 32
 _DIFFERS_FOR = 10.0
-_BACKOFF_FROM = 100
-_BACKOFF_FACTOR = 8.0
-_LONGEST_BACKOFF = 10.0
 
 
 class SyncSchedule:
@@ -62,8 +55,6 @@ class SyncSchedule:
         self._turnover = 0
         self._joined_through = ""
         self._new_until = self._changed_at = now
-        self._asked: tuple[str | None, float] = None, now
-        self._backoff = 0.0
         self._compared: tuple[str, bool] | None = None
         self._equal_at = self._healing_until = now
         self.at = now + rng.random() * self._interval
@@ -80,17 +71,7 @@ class SyncSchedule:
         if self.is_new(now) and self._roster.n_present > _SCALE_FROM and now < self._changed_at + _CATCH_UP_FOR:
             self._schedule_within(_SOON, now)
         (address, is_equal), self._compared = self._compared or (self._choose_alive(now), False), None
-        if is_equal or self._roster.local.state is NodeState.LEFT:
-            return None
-        if address != self._asked[0] or now > self._asked[1] + _LONGEST_BACKOFF:
-            self._asked = address, now
-        return address
-
-    def answered(self, address: str, now: float) -> None:
-        """Record an answer in an exchange with the node at ``address``."""
-        if address == self._asked[0]:
-            waited = now - self._asked[1] if self._roster.n_present > _BACKOFF_FROM else 0.0
-            self._asked, self._backoff = (None, now), min(_BACKOFF_FACTOR * waited, _LONGEST_BACKOFF)
+        return None if is_equal or self._roster.local.state is NodeState.LEFT else address
 
     def joined(self, address: str, now: float) -> None:
         """Record that this node has just joined through the one at ``address``."""
@@ -138,17 +119,15 @@ class SyncSchedule:
             self._schedule_within(_AFTER_TURNOVER_IF_NEW if is_new else _AFTER_TURNOVER, now)
 
     def _schedule_within(self, seconds: float, now: float) -> None:
-        self.at = min(self.at, now + self._jittered(max(seconds, self._backoff) if self.is_new(now) else seconds))
+        self.at = min(self.at, now + self._jittered(seconds))
         self._compared = None
 
     def _choose_alive(self, now: float) -> str | None:
-        if self.is_new(now) and self._joined_through in self._alive():
+        members = (self._roster.get(node_id) for node_id in self._roster.peers())
+        alive = [m.record.address for m in members if m is not None and m.record.state is NodeState.ALIVE]
+        if self.is_new(now) and self._joined_through in alive:
             return self._joined_through
-        alive = list(self._alive())
         return self._rng.choice(alive) if alive else None
-
-    def _alive(self) -> Iterator[str]:
-        return (each.record.address for each in self._roster.members() if each.record.state is NodeState.ALIVE)
 
     def _jittered(self, interval: float) -> float:
         return interval * self._rng.uniform(1 - _JITTER, 1 + _JITTER)

@@ -78,7 +78,7 @@ from .generations import Generations
 from .halt_follower import HaltFollower, Trust
 from .renewal import Renewal
 from .sides import Side, decide
-from .standings import AskStanding, Standing, encode_standing, question_in
+from .standings import AskStanding, Standing
 from .voters import Voters
 
 _LAN_PAUSE = 5.0
@@ -268,16 +268,6 @@ class PartitionMachine:
         messages, self._renewal.outbox = self._renewal.outbox, []
         return messages
 
-    def question_for(self, node_id: str, now: float) -> bytes | None:
-        """Return the question to piggyback on a probe of a member, if there is one."""
-        is_wanted = self._renewal.confirmations.is_wanted(node_id)
-        return encode_standing(AskStanding(self._voters.local_id, now)) if is_wanted else None
-
-    def answer_to(self, text: bytes, now: float) -> bytes | None:
-        """Return the answer to piggyback on an ack; None if the string from the ping is not a question."""
-        question = question_in(text)
-        return None if question is None else encode_standing(self._renewal.standing(question, now))
-
     @property
     def wants_lease(self) -> bool:
         """Whether :meth:`lease` should be called, now and regularly, with whether this side holds the lease."""
@@ -315,10 +305,9 @@ class PartitionMachine:
     def handle(self, event: ClusterEvent, now: float) -> list[ClusterEvent]:
         """Process an event about a node, or that this one is cut off or slow; return the resulting partition events."""
         self._notice_pause(now)
+        self._renewal.hasten(now)
         if isinstance(event, ProbesSlowed):
             self._renewal.notice_slow_probes(now, by_mass_join=event.by_mass_join)
-            return []
-        self._renewal.hasten(now)
         if isinstance(event, SelfIsolated):
             self._isolated_until = now + _SUSPICIONS_OF_ISOLATED * self._suspicion_time()
             self._become_unsure()
@@ -378,7 +367,7 @@ class PartitionMachine:
             self._renewal.answer(message, now, is_writable=self._is_writable())
             return []
         if self._is_writable():
-            self._renewal.confirmations.note(message, now)
+            self._renewal.note_answer(message, now)
         elif self._renewal.take(message, now):
             self._is_held_back = False
             self._postpone(now)
@@ -521,7 +510,7 @@ class PartitionMachine:
     def _quorum(self, lost: Mapping[str, float]) -> bool | None:
         if self._has_generations:
             voters, strategy = self._voters, self._config.strategy
-            return not voters.follower.is_outdated and voters.has_quorum(strategy, lost)
+            return not voters.follower.is_outdated and voters.generations.has_quorum(strategy, lost, voters.nodes)
         side = Side(self._voters.boots, lost, self._voters.n_matching(lost), self._lease)
         return decide(self._config.strategy, side)
 

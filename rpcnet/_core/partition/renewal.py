@@ -6,8 +6,7 @@ The rules of this file:
   then the next loss may not be far.
 * A node is sure after it has been writable for one overlap. A node that was paused is not.
 * A node is blind once its short stalls add up to a pause or slow its probes, and until it has caught up and is sure.
-  It may miss a cut, so its voters must confirm each generation (``confirmations.py``). That replaces the minute after a
-  large loss.
+  It may miss a cut, so it asks its voters to confirm each generation. That replaces the minute after a large loss.
 * During a mass join the detector suspects nobody. Until one overlap after it, no node becomes sure, and only confirmed
   generations expire. No voter is away, because a scale-in with one vanished host would then halt the cluster.
 * A new node also starts blind if members stall: what they have told it may be stale, and they report a halt late.
@@ -25,12 +24,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 
-import attrs
-
 from rpcnet.events import NodeInfo
 from rpcnet.quorum import QuorumStrategy
 
-from .confirmations import FEW_VOTERS, MOST_QUESTIONS, Confirmations
 from .generations import Generations
 from .halt_follower import Trust
 from .standings import AskStanding, Standing, hash_of
@@ -38,6 +34,7 @@ from .voters import Voters
 
 _PROMPTLY = 0.25
 _STEPS_PER_OVERLAP = 14
+_MOST_QUESTIONS = 4
 _OVERLAPS_TO_OUTDATE = 3
 _FEW = 3
 
@@ -77,7 +74,7 @@ class Renewal:
         self._mass_join_at = -math.inf
         self._lag = 0.0  # the delays of late steps, less the time that punctual ones cover
         self._seen_halted: dict[str, float] = {}
-        self.confirmations = Confirmations(voters, strategy)
+        self._answers: dict[tuple[str, int], float] = {}  # see Generations.confirmed_until
         self._confirmed_until = -math.inf
         self._turn = int.from_bytes(hash_of([voters.local_id]))  # so that nodes do not all ask the same one
 
@@ -108,9 +105,6 @@ class Renewal:
 
     def notice_slow_probes(self, now: float, *, by_mass_join: bool) -> None:
         """Note a mass join, or be blind for long enough that the detector can report its next slow period."""
-        is_known = self._is_after_mass_join(now) if by_mass_join else self._voters.follower.is_blind
-        if not is_known or len(self._voters.boots) <= FEW_VOTERS:  # in a large cluster, further steps only cost time
-            self.hasten(now)
         if by_mass_join:
             self._mass_join_at = now
         else:
@@ -142,7 +136,7 @@ class Renewal:
         """Do what is due; unless the cluster is being resized, generations overlap for at least ``hold`` seconds."""
         voters, overlap = self._voters, self._overlap
         if self._has_news:
-            self.is_active = voters.all_renew(self._renews)
+            self.is_active = all(map(self._renews, voters.nodes))
         self._notice_stalls(now)
         lately = {node_id: at for node_id, at in self._seen_halted.items() if at > now - overlap}
         self._seen_halted = lately | dict.fromkeys(voters.halted, now)
@@ -181,21 +175,22 @@ class Renewal:
         voters.follower = voters.follower.sure(is_lagging=self._lag > 0)
         generations, before = voters.generations, now - overlap
         if self._needs_confirmation:
-            self._confirmed_until = until = max(self.confirmations.until(), self._confirmed_until)
+            until = generations.confirmed_until(self._strategy, self._answers, voters.nodes)
+            self._confirmed_until = until = max(until, self._confirmed_until)
             generations, before = generations.reunited(voters.nodes, until), min(before, until)
         else:
-            voters.generations = generations = generations.reunited(voters.nodes)
+            generations = generations.reunited(voters.nodes)
             if len(generations.live) > 1 and self.resized_at < generations.live[1].since - 2 * overlap:
                 before = min(before, now - hold)
             if self._is_after_mass_join(now):
-                before = min(before, self.confirmations.until())
+                before = min(before, generations.confirmed_until(self._strategy, self._answers, voters.nodes))
         missing = voters.lost | voters.suspected | self._seen_halted
         voters.generations = generations.expired(self._strategy, missing, before)
 
     def _is_unchallenged(self) -> bool:
         """Return whether this side keeps its quorum even if no suspect refutes."""
         voters = self._voters
-        return voters.has_quorum(self._strategy, voters.lost | voters.suspected)
+        return voters.generations.has_quorum(self._strategy, voters.lost | voters.suspected, voters.nodes)
 
     # --- standings
 
@@ -204,38 +199,42 @@ class Renewal:
         others = [node for node in voters.alive() if node.id != voters.local_id and self._renews(node.id)]
         halted = [node for node in others if node.is_halted and not node.is_following and node.id not in voters.sure_at]
         self._turn += 1
-        self._ask_some(halted, MOST_QUESTIONS, now)
+        self._ask_some(halted, _MOST_QUESTIONS, now)
         self._ask_some([node for node in others if not node.is_halted], 1, now)
 
     def _ask_to_confirm(self, now: float, *, is_writable: bool) -> None:
         voters, live = self._voters, self._voters.generations.live
         is_sure = voters.follower.trust is Trust.SURE
         needs_answers = self._needs_confirmation or (is_sure and self._is_after_mass_join(now))
-        if is_writable and len(live) > 1 and needs_answers:
-            self._turn += 1
-            self._ask_some(*self.confirmations.collect(now), now)
-        else:
-            self.confirmations.stop()
+        if not (is_writable and len(live) > 1 and needs_answers):
+            self._answers.clear()
+            return
+        self._answers = {process: at for process, at in self._answers.items() if at >= live[1].since}
+        self._answers[voters.local_id, voters.nodes[voters.local_id].boot_id] = now
+        fresh = {process for process, at in self._answers.items() if at >= live[-1].since}
+        self._turn += 1
+        self._ask_some([node for node in voters.alive() if (node.id, node.boot_id) not in fresh], _MOST_QUESTIONS, now)
 
     def _ask_some(self, nodes: list[NodeInfo], most: int, now: float) -> None:
         for place in range(min(most, len(nodes))):
             node = nodes[(self._turn * most + place) % len(nodes)]
             self.outbox.append((node.id, AskStanding(self._voters.local_id, now)))
 
-    def standing(self, question: AskStanding, now: float) -> Standing:
-        """Return an answer that does not vouch for the asker."""
-        return Standing(self._voters.local_id, question.asked_at, max(0.0, now - self._voters.follower.sure_at))
+    def note_answer(self, standing: Standing, now: float) -> None:
+        """Process an answer to this writable node. A member confirms nothing that began after it was last sure."""
+        if (node := self._voters.nodes.get(standing.sender)) and standing.asked_at <= now:
+            sure_at = now if math.isinf(standing.age) else now - standing.age  # a new node has no other voters
+            self._answers[node.id, node.boot_id] = min(standing.asked_at, sure_at)
 
     def answer(self, question: AskStanding, now: float, *, is_writable: bool) -> None:
         voters, asker = self._voters, question.sender
-        standing = self.standing(question, now)
+        fields = voters.local_id, question.asked_at, max(0.0, now - voters.follower.sure_at)
         is_voter = all(asker in generation.boots for generation in voters.generations.live)
         # A blind node that has heard of the asker's halt is writable only if it need not follow the asker.
         is_informed = not voters.follower.is_blind or (asker in voters.halted and asker not in voters.lost)
         is_sure = voters.follower.trust is Trust.SURE
         vouches = is_voter and is_writable and is_sure and is_informed and self._is_unchallenged()
-        if vouches:
-            standing = attrs.evolve(standing, voters=hash_of(voters.generations.newest))
+        standing = Standing(*fields, hash_of(voters.generations.newest)) if vouches else Standing(*fields)
         self.outbox.append((asker, standing))
 
     def take(self, standing: Standing, now: float) -> bool:

@@ -53,10 +53,6 @@ def decide(strategy: QuorumStrategy | None, side: Side) -> bool | None:
             return None if side.n_kept * 2 == len(side.voters) else side.n_kept * 2 > len(side.voters)
 
 
-def oldest_of(voters: Mapping[str, int]) -> str:
-    return min(voters, key=lambda node_id: (voters[node_id], node_id))
-
-
 def _has_majority(side: Side) -> bool:
     if side.n_kept * 2 == len(side.voters):
         return min(side.voters) not in side.lost
@@ -66,7 +62,8 @@ def _has_majority(side: Side) -> bool:
 def _has_oldest(strategy: KeepOldest, side: Side) -> bool:
     if not side.lost:
         return True
+    oldest = min(side.voters, key=lambda node_id: (side.voters[node_id], node_id))
     may_give_way = strategy.down_if_alone and len(side.voters) > 2
-    if oldest_of(side.voters) in side.lost:
+    if oldest in side.lost:
         return may_give_way and len(side.lost) == 1
     return side.n_kept > 1 or not may_give_way

@@ -57,14 +57,6 @@ def encode_standing(message: AskStanding | Standing) -> bytes:
     return _STANDING.pack(_ANSWER, bytes.fromhex(message.sender), message.asked_at, message.age, message.voters)
 
 
-def question_in(text: bytes) -> AskStanding | None:
-    """Decode a question; return None for any other string."""
-    if text[:1] != _ASK or len(text) != _QUESTION.size:
-        return None
-    _, sender, asked_at = _QUESTION.unpack(text)
-    return AskStanding(sender.hex(), asked_at)
-
-
 def decode_standing(text: bytes) -> AskStanding | Standing:
     """Decode a string that begins with one of ``STANDING_KINDS``.
 

@@ -88,7 +88,6 @@ class Machines:
             now=now,
             renews=lambda node_id: renews_voters(self.swim, node_id),
         )
-        self.swim.questions = self.partition
         if nodes:
             self.partition.reset(nodes, now)
         self._routes: dict[type[ClusterEvent], tuple[Listener, ...]] = {}
@@ -187,6 +186,5 @@ class Machines:
         old, rng = self.swim, random.Random(self._rng.random())
         local = attrs.evolve(old.local, incarnation=old.local.incarnation + 1)
         self.swim = SwimMachine(local=local, config=self.config.gossip, rng=rng, now=now, known=old.records())
-        self.swim.questions = self.partition
         self.detector.reset(self.swim.members(), now)
         self._routes.clear()

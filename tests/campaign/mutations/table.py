@@ -237,8 +237,8 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="voters are never adopted",
         file="rpcnet/_core/partition/renewal.py",
-        text="if vouches:",
-        replacement="if False:",
+        text="if vouches else Standing(*fields)",
+        replacement="if False else Standing(*fields)",
         why="nodes stay halted next to writable ones",
         workload="quorum",
     ),

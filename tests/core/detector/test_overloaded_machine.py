@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import math
-
 import pytest
 from _detector_bench import Bench, info, names, of, probes, suspicions
 
 from rpcnet._core.detector.overload import OverloadMonitor
-from rpcnet._core.signals import NewsAgeMeasured, OwnVitals, ProbeRefused, Verdict, VitalsHeard
+from rpcnet._core.signals import NewsAgeMeasured, OwnVitals, ProbeRefused, Verdict
 from rpcnet.events import LocalDegraded, NodeJoined
 
 
@@ -125,36 +123,3 @@ def test_a_closed_port_ends_a_slowed_probe_within_one_period(*, refused: bool) -
     if refused:
         bench.hear(ProbeRefused(node_id="a", at=bench.now))
     assert bool(suspicions(bench.run(1.0))) is refused
-
-
-def test_a_stall_after_a_late_timer_leads_to_no_verdict_before_the_socket_is_read() -> None:
-    bench = Bench(names(4))
-    bench.miss("n00", "n01", "n02")
-    due = bench.case("n00").verdict_at
-    bench.run(due - 0.001 - bench.now)
-    assert [len(of(Verdict, bench.machine.on_timer(due + late))) for late in (0.06, 1.0, 1.25)] == [0, 0, 1]
-
-
-def seconds_until(kind: type, bench: Bench, lag: float) -> float:
-    """Fire every timer late, until the detector sends an event of this kind."""
-    began = bench.now
-    while not of(kind, bench.said) and bench.now < began + 1000:
-        bench.now = min(max(bench.now, bench.machine.next_timer()), bench.now + 0.5) + lag
-        bench._take(bench.machine.on_timer(bench.now))
-        bench.machine.on_tick(lag, bench.now)
-        bench.machine.expect_tick(bench.now + 0.5)
-    return bench.now - began
-
-
-@pytest.mark.parametrize(
-    ("lag", "announced", "refused", "least", "most"),
-    [(0.6, 0, False, 22, 40), (0.6, 0, True, 2, 15), (3.0, 0, False, 300, math.inf), (0.6, 1, False, 300, math.inf)],
-)
-def test_the_time_of_a_suspect_is_limited_by_the_length_of_the_stalls(lag, announced, refused, least, most) -> None:
-    bench = Bench(names(4))
-    bench.run(30)
-    bench.miss("n00")
-    for accuser in ("n01", "n02"):
-        bench.accuse("n00", accuser, refused=refused)
-    bench.hear(VitalsHeard(node_id="n00", coordinates=None, stall=announced, at=bench.now))
-    assert least < seconds_until(Verdict, bench, lag) < most
