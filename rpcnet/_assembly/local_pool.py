@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import copy
 import json
 import os
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
 
 import attrs
 
@@ -39,16 +38,19 @@ class LocalPool(ProcessPool):
         self._passes_warning_filters, self._is_internal, self._has_journals = warning_filters, is_internal, has_journals
         super().__init__(app, **options)
 
-    def for_other_machine(self) -> Self:
-        """Leave out the key of ``multiprocessing``, with which a host could run code in the script's managers."""
-        pool = copy.copy(self)
-        pool._inheritance = attrs.evolve(self._inheritance, authkey=None)  # noqa: SLF001 - of this class
-        return pool
+    def __getstate__(self) -> dict[str, object]:
+        """Return what a host gets. With the key of ``multiprocessing``, it could run code in the script's managers."""
+        return vars(self) | {"_inheritance": attrs.evolve(self._inheritance, authkey=None)}
 
-    def use_copy(self, layout: Layout, workers: int) -> None:
+    @property
+    def authkey(self) -> bytes | None:
+        """That key, which only the script's own machine may get."""
+        return self._inheritance.authkey
+
+    def use_copy(self, layout: Layout, workers: int, authkey: bytes | None) -> None:
         """Prepare a pool that was sent to a host, which has a copy of the program's files."""
         self.workers, self._roots = workers, []  # the host's sys.path leads to all modules
-        self._inheritance = attrs.evolve(self._inheritance, layout=json.dumps(layout))
+        self._inheritance = attrs.evolve(self._inheritance, layout=json.dumps(layout), authkey=authkey)
         if (script := self._inheritance.script) is not None:
             path = os.fsencode(layout.copy) + os.path.normpath(script.path)
             self._inheritance = attrs.evolve(self._inheritance, script=script._replace(path=path))

@@ -90,7 +90,7 @@ def _use_copy(settings: NodeSettings, layout: Layout) -> None:
     later = next(installed, len(sys.path))
     sys.path[later:later] = map(entry, settings.later_roots)
     sys.path[:0] = map(entry, settings.first_roots)
-    settings.pool.use_copy(layout, settings.workers or min(_processors(settings), MAX_WORKERS))
+    settings.pool.use_copy(layout, settings.workers or min(_processors(settings), MAX_WORKERS), settings.authkey)
 
 
 def _processors(settings: NodeSettings) -> int:

@@ -44,6 +44,7 @@ class NodeSettings:
     has_chosen_directory: bool
     variables: Variables
     is_local: bool
+    authkey: bytes | None = attrs.field(repr=False)
 
 
 @attrs.frozen(kw_only=True)
@@ -92,7 +93,8 @@ class Plan:
             name=name,
             tags=dict(host.tags),
             workers=host.workers,
-            pool=self.pool if is_local(host) else self.pool.for_other_machine(),
+            pool=self.pool,
+            authkey=self.pool.authkey if is_local(host) else None,
             security=self.security,
             # A tunnel loses nothing, so CUBIC would queue megabytes of results in ssh, before the node's offers.
             config=attrs.evolve(self.config, congestion_control="bbr"),

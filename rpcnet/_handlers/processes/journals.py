@@ -17,8 +17,8 @@ import cbor2
 
 from rpcnet._net.rpc.sealed_parts import create_file
 
-VARIABLE = "RPCNET_JOURNAL"
-"""Has the descriptor."""
+VARIABLE = "_RPCNET_JOURNAL"
+"""Has the descriptor. It is not a setting, so it lacks the prefix of those."""
 _own: list[io.FileIO] = []
 
 
