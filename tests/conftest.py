@@ -43,7 +43,7 @@ from _left_behind import (  # noqa: F401 - hooks
     pytest_runtest_teardown,
 )
 from _machine import clean_environment
-from _progress import Progress
+from _progress import Progress, cpu_seconds
 from campaign.job_counts import counted_jobs
 from rpcnet._net.quic.engines import engine_name
 
@@ -74,6 +74,7 @@ CORE = Path(__file__).with_name("core")
 SIMULATIONS = Path(__file__).with_name("sim")
 ABOVE_THE_ENGINE = {
     *(Path(__file__).with_name(name) for name in ("services", "simulator", "tasks", "util")),
+    *(CORE / name for name in ("balancing", "broadcast", "detector", "partition", "registry", "scheduling")),
     *(SIMULATIONS / name for name in ("balancing", "handlers", "membership", "nodes", "simulator")),
 }
 """Folders whose subject does not depend on the QUIC engine."""
@@ -83,6 +84,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--short", action="store_true", help="leave out slow tests, and most seeds and examples")
     parser.addoption("--release", action="store_true", help="also run the tests that are marked `release`")
     parser.addoption("--after-short", action="store_true", help="leave out short tests that are not about an engine")
+    parser.addoption("--tiers", action="store_true", help="list the tests whose time does not fit their mark")
     parser.addoption("--native-simulations", action="store_true", help="run tests/sim on the native engine, if built")
 
 
@@ -182,6 +184,15 @@ def job_counts(request: pytest.FixtureRequest) -> Generator[None]:
     """Check the states and the counts of the jobs of every simulation."""
     with counted_jobs() if request.path.is_relative_to(SIMULATIONS) else nullcontext():
         yield
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
+    before, tier = cpu_seconds(), next(filter(item.get_closest_marker, ("release", "slow")), "no mark")
+    try:
+        return (yield)
+    finally:
+        item.user_properties.append(("cost", (tier, cpu_seconds() - before)))
 
 
 @pytest.hookimpl(wrapper=True)
