@@ -30,14 +30,14 @@ class ObeyingPool(LocalPool):
     _kill_cancelled_after = 300  # the test decides when a stubborn handler ends
 
     @contextlib.asynccontextmanager
-    async def served(self, *settings):
+    async def served(self, *settings, **options):
         async def take_orders():
             answer_censuses()  # only now has the node turned the garbage collector on
             await obey(node, functools.partial(trio.to_thread.run_sync, abandon_on_cancel=True), nursery.start_soon)
 
         shared().note("loaded")
         logging.getLogger().addHandler(LogToLedger())
-        async with super().served(*settings) as node, trio.open_nursery() as nursery:
+        async with super().served(*settings, **options) as node, trio.open_nursery() as nursery:
             nursery.start_soon(take_orders)
             yield node
 
