@@ -58,7 +58,7 @@ def little_code(monkeypatch):
         ({"hosts": ["m1 -p 22"]}, "must be a destination of ssh"),
         ({"hosts": ["`true`"]}, "must be a destination of ssh"),
         ({"hosts": ["localhost"], "include": "data.csv"}, "must be a list of paths"),
-        ({"hosts": ["localhost"], "install": ["numpy"]}, "must be True or False"),
+        ({"hosts": ["localhost"], "install": "numpy"}, "must be True or False"),
     ],
 )
 def test_wrong_arguments_are_refused_before_anything_starts(settings, message):
