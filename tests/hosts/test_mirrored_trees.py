@@ -446,6 +446,7 @@ def test_a_tree_that_is_no_longer_needed_loses_its_inputs_but_no_output(start, i
     [a] = (run := start()).begin()
     write(a.root, {"data/out": "1", "unlisted": "2"})
     run.kill()
+    assert "the next run fetches what has not come back" in a.notices.pop()
     os.utime(Path(a.agent.prefix).with_name("used"), (0, 0))
     [later] = (start("b") if is_expired else start(mirror=["other"])).begin()
     assert [Path(each.split("such as '")[1].split("'")[0]).read_text() for each in a.notices + later.notices] == [
