@@ -5,7 +5,8 @@ The rules of this file:
 * One node provides the members, their states and the events. Call rates, waiting calls and worker processes come
   from the workers themselves, up to a maximum number of workers.
 * While no page is open, they are queried rarely, so that a new page can show some history.
-* Queries take at most a twentieth of the time, however large the cluster is.
+* Queries take at most a twentieth of the time, however large the cluster is. A single slow one does not count: a
+  stall of three seconds would otherwise freeze the members for a minute.
 * If a node does not answer, the dashboard shows that and continues.
 """
 
@@ -111,6 +112,7 @@ class Watcher:
             await trio.sleep(_MEMBERS_INTERVAL)
 
     async def _poll_members(self) -> None:
+        took = 0.0
         while True:
             self._happened = trio.Event()
             begun = trio.current_time()
@@ -118,8 +120,8 @@ class Watcher:
             if problem is not None:
                 self.board.take_cluster({**self.board.cluster, "problem": problem})
             self._ring()
-            took = trio.current_time() - begun
-            await trio.sleep(max(_SOON, _SHARE * took if problem is None else _MEMBERS_INTERVAL))
+            took_before, took = took, trio.current_time() - begun
+            await trio.sleep(max(_SOON, _SHARE * min(took, took_before) if problem is None else _MEMBERS_INTERVAL))
             await self._pause(_MEMBERS_INTERVAL, self._happened.wait)
 
     async def _pause(self, seconds: float, wait_for_reason: Callable[[], Awaitable[None]]) -> None:
