@@ -55,14 +55,23 @@ class WithContext(OwnExecutor):
         return multiprocessing.get_context("spawn")
 
 
+def pid_with_suite():
+    suite.time.sleep(0.05)  # so that the next task goes to another worker
+    return suite.os.getpid()
+
+
 class SharedExecutor(OwnExecutor):
     shared = None
 
     def setUp(self):
         if SharedExecutor.shared is None or SharedExecutor.shared._dispatcher._is_closing:
             SharedExecutor.shared = Executor(self.worker_count)
+            # The tests depend on times, and the first task of each worker takes seconds to import their module.
+            pids = set()
+            while len(pids) < self.worker_count:
+                futures = [self.shared.submit(pid_with_suite) for _ in range(2 * self.worker_count)]
+                pids.update(each.result() for each in futures)
         self.executor = SharedExecutor.shared
-        self.executor.submit(suite.mul, 1, 1).result()
 
     def tearDown(self):
         while self.executor._dispatcher._calls:
