@@ -54,6 +54,7 @@ def generate(data: Path, count: int, size: int) -> None:
 
 def one_round(count: int, size: int, steps: list[str]) -> dict[str, tuple[float, float]]:
     def timed(*command: str) -> tuple[float, str]:
+        os.sync()  # or the command would wait while the files of the one before go to the disk
         began = time.perf_counter()
         said = subprocess.check_output(laptop.command("env", "-C", "project", *command), text=True)
         return time.perf_counter() - began, said.strip()
@@ -63,9 +64,9 @@ def one_round(count: int, size: int, steps: list[str]) -> dict[str, tuple[float,
         (project := laptop.files / "project").mkdir()
         (project / "run.py").write_text(SCRIPT, encoding="utf-8")
         timed(sys.executable, "run.py", "out")  # compiles the modules
-        bare = timed(sys.executable, "run.py", "bare")[0]
         generate(project / "data", count, size)
         for step in steps:
+            bare = timed(sys.executable, "run.py", "bare")[0]
             rsync, (whole, memory) = timed("rsync", "-a", *RSYNC[step])[0], timed(sys.executable, "run.py", step)
             print(
                 f"{step}: rsync {rsync:.2f} s, script {whole:.2f} s, without files {bare:.2f} s; {memory}", flush=True
