@@ -100,6 +100,7 @@ nav:
           - reference/statistics.md
       - Project:
           - architecture.md
+          - releasing.md
           - Changes: source/CHANGELOG.md
   - API: []
 

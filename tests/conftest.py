@@ -1,14 +1,15 @@
 """Settings for all tests: Hypothesis draws the same examples in every run, so that failures are reproducible.
 
-``make test`` passes ``--short``, which has to stay near five minutes on two cores. It leaves out
+``make test`` passes ``--short``, which has to stay near four minutes on two cores. It leaves out
 
-* tests marked ``slow``. Mark a test that takes more than 0.12 s of CPU time, or one set of its parameters with
+* tests marked ``slow``. Mark a test that ``--tiers`` lists, or one set of its parameters with
   ``pytest.param(..., marks=pytest.mark.slow)``, unless nothing faster covers the same feature;
 * all but the first ``SHORT_SEEDS`` values of a parameter named ``seed``;
 * all but the first ``SHORT_EXAMPLES`` examples of each Hypothesis test.
 
 Tests marked ``release`` take too long for every commit, or download much. They run only with ``--release``, which
-``.ci/release`` passes. Outside ``tests/core``, so do all but the first ``USUAL_SEEDS`` seeds.
+``.ci/release`` passes. Outside ``tests/core``, so do all but the first ``USUAL_SEEDS`` seeds, and all but the first
+of a slow test.
 
 ``make test-all`` and CI run all the others. They pass ``--native-simulations``, so that ``tests/sim`` runs on the
 engine that most users have; otherwise simulations use aioquic. ``RPCNET_ENGINE`` overrides both.
@@ -25,6 +26,7 @@ from __future__ import annotations
 
 import gc
 import os
+import re
 import signal
 import sys
 import tempfile
@@ -66,6 +68,7 @@ YOUNG_OBJECTS = 20_000
 SHORT_SEEDS = 1
 USUAL_SEEDS = 2
 SHORT_EXAMPLES = 10
+SLOW_FILE = re.compile(rb"^pytestmark = (.|\n    )*pytest\.mark\.slow\b", re.MULTILINE)
 WHOLE_RUNS = {"docs", "e2e", "examples"}
 LONG_RUNS = {"large", "packages", "realnet"}
 LONG_TIMEOUT = 3600
@@ -99,6 +102,13 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(Progress(config))
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Spare each process of the short run the import of files that are slow as a whole."""
+    if config.getoption("--short") and collection_path.match("test_*.py"):
+        return bool(SLOW_FILE.search(collection_path.read_bytes())) or None
+    return None
+
+
 def mark_further_seeds(items: list[pytest.Item]) -> None:
     """Leave all but the first seeds of each test to longer runs. Other parameters keep all their values."""
     seen: dict[str, list[int]] = {}
@@ -108,9 +118,10 @@ def mark_further_seeds(items: list[pytest.Item]) -> None:
             seeds = seen.setdefault(item.nodeid.partition("[")[0], [])
             if seed not in seeds:
                 seeds.append(seed)
+            usual = SHORT_SEEDS if item.get_closest_marker("slow") else USUAL_SEEDS
             if seed not in seeds[:SHORT_SEEDS]:
                 item.add_marker("slow")
-            if seed not in seeds[:USUAL_SEEDS] and not item.path.is_relative_to(CORE):
+            if seed not in seeds[:usual] and not item.path.is_relative_to(CORE):
                 item.add_marker("release")
 
 

@@ -124,12 +124,15 @@ def incompatible_changes(old: griffe.Module, new: griffe.Module) -> set[str]:
     }
 
 
+@pytest.fixture(scope="module")
+def checkout():
+    return read_package(ROOT)
+
+
 @pytest.mark.parametrize("release", RELEASES)
-def test_all_released_names_and_parameters_still_exist(release, tmp_path):
+def test_all_released_names_and_parameters_still_exist(release, checkout, tmp_path):
     unpack_release(release, tmp_path, will_run=False)
-    assert incompatible_changes(read_package(tmp_path), read_package(ROOT)) - COMPATIBLE == DELIBERATE.get(
-        release, set()
-    )
+    assert incompatible_changes(read_package(tmp_path), checkout) - COMPATIBLE == DELIBERATE.get(release, set())
 
 
 def test_former_attributes_of_a_client_exist_but_warn_and_are_not_listed():

@@ -24,7 +24,7 @@ def test_traffic_is_judged_by_its_mean_latency():
     assert cost(jobs, ideal_runs([Machine(1)], jobs)) == 2.5
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.skipif(sys.platform != "linux", reason="benchmarks need Linux")
 def test_the_benchmark_prints_its_table_and_draws_each_job(tmp_path):
     options = ["--candidates=rpcnet", "--only=mixture", "--rounds=1", "--jobs=4", "--plot", tmp_path / "farm.svg"]

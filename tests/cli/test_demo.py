@@ -135,7 +135,7 @@ async def test_workers_end_when_the_demo_is_killed(tree: Path) -> None:
             assert await process.wait() == -signal.SIGKILL
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.skipif(shutil.which("bash") is None, reason="bash is not installed")
 async def test_a_closed_pipe_ends_the_demo_and_its_workers_without_a_traceback(tree: Path) -> None:
     with trio.fail_after(PATIENCE):

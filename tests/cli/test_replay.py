@@ -80,21 +80,22 @@ def test_a_trace_is_printed_line_by_line(file: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "expected"),
+    ("options", "is_selected"),
     [
-        (("--kind", "fault"), [entry for entry in trace() if entry.kind == "fault"]),
-        (("--kind", "nodefailed", "--kind", "lost"), [e for e in trace() if e.word in ("NodeFailed", "lost")]),
-        (("--kind", "handshake"), [e for e in trace() if e.message and e.message.sort == "handshake"]),
-        (("--messages", "--from", "1", "--to", "1.5"), [entry for entry in trace() if 1 <= entry.at <= 1.5]),
-        (("--node", "n2", "--kind", "event"), [e for e in trace() if e.kind == "event" and e.node == "n2"]),
+        (("--kind", "fault"), lambda e: e.kind == "fault"),
+        (("--kind", "nodefailed", "--kind", "lost"), lambda e: e.word in ("NodeFailed", "lost")),
+        (("--kind", "handshake"), lambda e: e.message and e.message.sort == "handshake"),
+        (("--messages", "--from", "1", "--to", "1.5"), lambda e: 1 <= e.at <= 1.5),
+        (("--node", "n2", "--kind", "event"), lambda e: e.kind == "event" and e.node == "n2"),
         (
             ("--node", "n2", "--kind", "message"),
-            [e for e in trace() if e.message and "n2" in (e.message.source, e.message.destination)],
+            lambda e: e.message and "n2" in (e.message.source, e.message.destination),
         ),
     ],
     ids=["faults", "by word", "by sort", "by time", "by node", "messages of a node"],
 )
-def test_options_select_entries(options: tuple[str, ...], expected: list[TraceEntry], file: str) -> None:
+def test_options_select_entries(options, is_selected, file):
+    expected = list(filter(is_selected, trace()))
     assert 0 < len(expected) < len(trace())
     assert invoke(file, *options).stdout.splitlines()[1:] == [str(entry) for entry in expected]
 

@@ -65,6 +65,16 @@ def covering_all_values(dimensions):
     return cases
 
 
+def fewest_with_all_values(cases, given):
+    """Return the given cases, and few of the others that add all of their values."""
+    chosen = set(given)
+    missing = {item for case in cases for item in enumerate(case)}.difference(*map(enumerate, chosen))
+    while missing:
+        chosen.add(best := max(sorted(cases), key=lambda case: len(missing.intersection(enumerate(case)))))
+        missing.difference_update(enumerate(best))
+    return chosen
+
+
 def _can_be_completed(values, dimensions, exists=exists):
     return exists(values) and all(
         any(exists({name: value} | values) for value in dimensions[name]) for name in dimensions

@@ -1,4 +1,4 @@
-"""The short run has every pair of values that can occur."""
+"""The short run has every value, and CI every pair of values that can occur."""
 
 import itertools
 
@@ -44,19 +44,20 @@ def check_all_pairs(cases, dimensions):
     assert pairs_in(choices) == possible_pairs(dimensions)
 
 
-def test_the_short_run_has_every_possible_pair():
-    check_all_pairs(chosen_cases(has_native=True)[0], WITHOUT_FRAMES)
+def test_the_short_run_has_every_value():
+    cases = chosen_cases(has_native=True)[0]
+    for name, values in WITHOUT_FRAMES.items():
+        assert {getattr(case, name) for case in cases} == set(values)
 
 
 @pytest.mark.slow
-def test_the_long_run_adds_every_possible_pair_of_frames():
-    check_all_pairs(set.union(*chosen_cases(has_native=True)), DIMENSIONS)
+def test_the_long_run_has_every_possible_pair():
+    check_all_pairs(chosen_cases(has_native=True)[1], DIMENSIONS)
 
 
 @pytest.mark.slow
 def test_without_the_native_engine_aioquic_gets_every_possible_pair():
-    cases = [case for case in chosen_cases(has_native=False)[0] if case.engine != "native"]
-    check_all_pairs(cases, WITHOUT_FRAMES | {"engine": ["aioquic"]})
+    check_all_pairs(chosen_cases(has_native=False)[1], DIMENSIONS | {"engine": ["aioquic"]})
 
 
 @pytest.mark.slow

@@ -67,7 +67,6 @@ def test_an_address_must_be_a_string() -> None:
         parse_address(("10.0.0.1", 7946))
 
 
-@pytest.mark.slow
 @given(st.text(max_size=30))
 def test_any_text_is_split_or_rejected(text: str) -> None:
     try:

@@ -39,7 +39,6 @@ async def dashboard(source: ClusterSource, token: str | None = None) -> AsyncGen
             nursery.cancel_scope.cancel()
 
 
-@pytest.mark.slow
 async def test_a_page_is_notified_of_a_failed_member() -> None:
     world = World(["a", "b", "c"], Random(1))
     async with dashboard(world.source) as client, listening(client.base_url.port) as page:
@@ -99,7 +98,6 @@ async def test_a_page_shows_why_there_is_no_data() -> None:
         assert await page.wait_for("cluster") == {"problem": "nobody listens there"}
 
 
-@pytest.mark.slow
 async def test_only_pages_of_this_server_get_data_and_requests_are_read_only() -> None:
     async with dashboard(World(["a"], Random(1)).source) as client:
         page = await client.get("")
@@ -128,7 +126,6 @@ async def test_only_pages_of_this_server_get_data_and_requests_are_read_only() -
         assert (await client.get("api/select", headers=upgrade)).status_code == 200  # and not 101
 
 
-@pytest.mark.slow
 async def test_with_a_token_configured_only_requests_that_contain_it_get_data(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(0)
     async with dashboard(World(["a"], Random(1)).source, TOKEN) as client:
@@ -160,7 +157,6 @@ def test_a_public_address_requires_a_token(monkeypatch: pytest.MonkeyPatch) -> N
     assert "sesame" not in str(refused.value)
 
 
-@pytest.mark.slow
 async def test_an_address_in_use_is_reported() -> None:
     source = World(["a"], Random(1)).source
     async with dashboard(source) as client:

@@ -394,6 +394,7 @@ def raw_call(method: str, body: bytes) -> Callable[[RawClient], None]:
     return lane(encode_frame(FrameKind.CALL, 1, number_of(method), 0, body))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("misbehave", "status", "why"),
     [

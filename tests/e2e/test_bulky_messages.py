@@ -416,7 +416,6 @@ async def test_cancelling_a_read_loses_no_bulky_value(watch: Watch) -> None:
         assert [len(table.numbers) async for table in tables] == [len(NUMBERS), 0]
 
 
-@pytest.mark.slow
 async def test_invalid_bulky_arguments_are_refused_as_a_call_that_never_ran() -> None:
     async with connected(Tables()) as connection:
         with pytest.raises(rpcnet.InvalidArgument, match=r"table\.stamp: missing") as caught:

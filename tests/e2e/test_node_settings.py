@@ -114,7 +114,6 @@ async def test_an_invalid_setting_is_rejected_with_name_value_and_rule_and_binds
     bind_udp(address).close()
 
 
-@pytest.mark.slow
 async def test_a_port_in_use_is_rejected_by_name(address: str) -> None:
     before = open_files()
     with bind_udp(address), trio.fail_after(PATIENCE), pytest.raises(rpcnet.ConfigError) as caught:

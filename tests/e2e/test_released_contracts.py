@@ -177,7 +177,7 @@ def test_an_unchanged_contract_with_enums_defaults_and_time_zones_is_compatible(
     assert run_pair(release, released, tmp_path, PROGRAM, moments) == ([], "")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_released_server_drops_extra_fields_with_a_warning_and_sends_none(tmp_path: Path) -> None:
     (put, got), log = run_pair("0774c612", "server", tmp_path, OPEN_PROGRAM)
     assert put == "'Open(count=1)'"
@@ -185,7 +185,7 @@ def test_a_released_server_drops_extra_fields_with_a_warning_and_sends_none(tmp_
     assert got.startswith("Internal 'Box.get failed with TypeError")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_released_client_drops_extra_fields_silently_and_sends_none(tmp_path: Path) -> None:
     (put, got), log = run_pair("0774c612", "client", tmp_path, OPEN_PROGRAM)
     assert put.startswith("InvalidArgument")

@@ -81,7 +81,7 @@ def test_a_released_node_uses_a_substitute_and_hands_it_to_a_node_that_has_only_
     assert released.returncode == 0
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_node_from_before_prefixes_refuses_their_certificates(tmp_path: Path) -> None:
     unpack_release("567a3fd3", tmp_path)
     authority = root("keys")

@@ -54,6 +54,7 @@ def test_local_workers_give_the_result_of_plain_pandas(check_pipeline):
     check_pipeline(f"--rows={ROWS}")
 
 
+@pytest.mark.release
 def test_a_host_gives_it(check_pipeline):
     check_pipeline("--data=.", "--hosts", "localhost")
 
@@ -85,6 +86,7 @@ def run_on(directory, orders):
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE, check=False).stderr
 
 
+@pytest.mark.release
 def test_a_file_from_a_spreadsheet_loses_no_order(tmp_path):
     orders = "\ufeffDay, Region, Product, Quantity\r\n2025-01-02, NA, 007, 3\r\n,,,\r\n2025-01-03,NA ,007,4\r\n"
     assert run_on(tmp_path, orders) == ""
@@ -92,6 +94,7 @@ def test_a_file_from_a_spreadsheet_loses_no_order(tmp_path):
     assert result["cents"].droplevel("month").to_dict() == {("NA", "toys"): 350}
 
 
+@pytest.mark.release
 def test_an_unknown_product_stops_the_pipeline(tmp_path):
     errors = run_on(tmp_path, f"{ORDERS}2025-01-02,east,007,1\n2025-01-02,east,7,1\n")
     assert errors.startswith("products.csv lacks the product '7'")

@@ -156,6 +156,7 @@ INNER = {
 """Validators of an inner model, and their refusal of an administrator or what they make of its flag."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", INNER)
 @pytest.mark.parametrize("is_nested", [False, True])
 @in_asyncio

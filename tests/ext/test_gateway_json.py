@@ -549,7 +549,7 @@ async def test_the_default_style_is_the_json_that_older_nodes_give(monkeypatch, 
 
 
 @posix
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.untraced
 def test_gateways_and_nodes_of_the_last_release_work_with_these(tmp_path):
     def start(package, *arguments):

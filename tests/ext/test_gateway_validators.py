@@ -412,6 +412,7 @@ def places_of(cls, data):
     ]
 
 
+@pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("key", ["userRole", "user_role"])
 @pytest.mark.parametrize("check", [without_role, lambda data, key: data | {key: "guest"} if key in data else data])
@@ -426,6 +427,7 @@ async def test_a_check_in_either_spelling_holds_at_any_depth(style, key, check):
             assert "GUEST" in repr(received.pop())
 
 
+@pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("extra", ["ignore", "allow", "forbid"])
 @pytest.mark.parametrize("spell", [str, to_camel])
@@ -558,6 +560,7 @@ async def test_a_change_of_the_needed_field_does_not_disable_that_check_either(s
             assert "one spelling" in await refusal(http, "/Users/m0", value=value | {"user_role": "admin"})
 
 
+@pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("full_name", [str, (str, "")])
 @pytest.mark.parametrize("extra", ["ignore", "allow", "forbid"])
@@ -892,6 +895,7 @@ TIMES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", TIMES)
 @in_asyncio
 async def test_a_validator_may_expect_text_or_an_object_in_the_default_style(kind):
@@ -952,6 +956,7 @@ async def test_a_validator_changes_inner_objects_once_and_may_link_them_to_their
     assert found.the_lines[0].order is found
 
 
+@pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("takes_names", [False, True])
 @in_asyncio

@@ -28,8 +28,6 @@ from rpcnet._json.values import InvalidInput
 from rpcnet.cli._method import _frame_readers
 from test_released_api import unpack_release
 
-pytestmark = pytest.mark.slow
-
 
 def sales():
     return pd.DataFrame({"shop": ["a", None], "amount": [1.5, 2], "count": pd.array([1, None])})
@@ -41,6 +39,7 @@ def run(*arguments):
     return done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", all_values(), ids=lambda value: type(value).__name__)
 def test_a_value_arrives_equal_and_is_always_encoded_alike(value):
     found = arrived(value)
@@ -72,6 +71,7 @@ class Chunks:
             yield chunk
 
 
+@pytest.mark.slow
 async def test_frames_arrive_inside_classes_and_streams():
     frames = [sales(), pd.DataFrame({"number": np.arange(110_000), "object": None})]
     sent = [Chunk({"a": one.iloc[0]}, Report(frame=one, other=pl.DataFrame({"a": [1]}))) for one in frames]
@@ -87,6 +87,7 @@ async def test_frames_arrive_inside_classes_and_streams():
         assert one.report.frame.equals(other.report.frame)
 
 
+@pytest.mark.slow
 def test_a_frame_that_arrives_can_be_modified():
     for value in all_values():
         if isinstance(value, pd.Series) and len(value) == 3 and value.dtype != object:
@@ -106,6 +107,7 @@ def test_a_frame_that_is_sent_later_is_captured(copy):
     assert_same(sales(), captured)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(200_000, 4), (40, 20_000)])
 def test_numbers_are_neither_copied_nor_visited(shape):
     frame, codec = pd.DataFrame(np.ones(shape)).copy(), codec_of(pd.DataFrame)
@@ -225,6 +227,7 @@ def test_the_receiver_rejects_what_is_unsafe_to_use():
             codec_of(cls).decode_arguments(encoded(data, Any))
 
 
+@pytest.mark.slow
 def test_slices_of_nested_polars_columns_arrive():
     rows = [{"a": row, "b": [{"c": str(row)}, None], "d": {"e": row}} if row % 3 else None for row in range(20)]
     pairs = [[row, row] if at % 4 else None for at, row in enumerate(rows)]
@@ -267,6 +270,7 @@ def test_nulls_are_not_expanded_when_they_are_sent_on():
     assert time.process_time() - start < 2
 
 
+@pytest.mark.slow
 def test_large_sparse_matrices_arrive():
     few, many = np.arange(1000), np.arange(1_000_000)
     hashed = sparse.coo_array((few, (few * 10_000, few * 1000)), shape=(10**7, 1 << 20))
@@ -276,6 +280,7 @@ def test_large_sparse_matrices_arrive():
         assert (found.shape, found.data.sum()) == (matrix.shape, matrix.data.sum())
 
 
+@pytest.mark.slow
 def test_categories_whose_hashes_collide_take_no_quadratic_time():
     numbers = [number * sys.hash_info.modulus for number in range(30_000, 0, -1)]
     cls, data = series_of(["category", np.array([1]), ["labels", None, ["objects", numbers], None], False])
@@ -284,6 +289,7 @@ def test_categories_whose_hashes_collide_take_no_quadratic_time():
     assert time.process_time() - start < 1
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the memory limit needs Linux")
 @pytest.mark.parametrize("count", [4000, pytest.param(100_000, marks=pytest.mark.release)])
 def test_damaged_messages_take_little_time_and_memory(count):
@@ -371,10 +377,12 @@ for name in ("first", "second"):
 """
 
 
+@pytest.mark.slow
 def test_libraries_are_imported_on_demand_and_a_registration_wins():
     assert "extra 'polars'" in run("-c", PROGRAM)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("release", "program"),
     [("cb6e9977", "_two_versions.py"), ("90f23570", "_two_versions.py"), ("90f23570", "_frames_between_versions.py")],

@@ -223,6 +223,7 @@ def test_all_columns_share_the_limit_on_values_without_space():
         form.decode({"pandas": (attributes, index, pandas_columns.pack_axis(pd.RangeIndex(2)), packed * 2)})
 
 
+@pytest.mark.release
 async def test_the_command_line_prints_rows_or_names_the_missing_library():
     async def call(prelude, *words):
         program = f"import sys, rpcnet.__main__; {prelude}; rpcnet.__main__.main()"

@@ -22,8 +22,6 @@ from rpcnet._core.codec.typed_arrays import LongBody
 from rpcnet._frames import pandas_blocks, pandas_columns, polars_frames
 from rpcnet._frames.arrow_tables import encode_table
 
-pytestmark = pytest.mark.slow
-
 
 def in_long_message(value):
     """Return a value as it arrives, and the memory of its message."""
@@ -49,6 +47,7 @@ def layouts(rows):
     yield pd.DataFrame(dict.fromkeys(range(12), numbers)).assign(last=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [3, 20_000])
 def test_a_frame_has_the_blocks_that_it_has_after_pickle(rows):
     for frame in layouts(rows):
@@ -133,6 +132,7 @@ def test_equal_text_and_dates_share_their_objects():
         assert len(set(map(id, found[name].to_numpy()))) == 2
 
 
+@pytest.mark.slow
 def test_a_small_column_does_not_keep_its_message():
     rows = np.arange(100_000)
     small = {"flag": rows > 5, "masked": pd.array(rows, "Int32"), "kind": pd.Categorical(rows % 2)}
@@ -174,6 +174,7 @@ class Files:
         yield pl.DataFrame({"size": [1], "thumbnail": [object()]})
 
 
+@pytest.mark.slow
 async def test_the_caller_learns_which_column_of_a_result_is_rejected(caplog):
     caplog.set_level(logging.CRITICAL, "rpcnet")
     async with rpcnet.Server([Files()], bind="127.0.0.1:0") as server, rpcnet.connect(server.address) as connection:

@@ -148,7 +148,6 @@ async def test_values_without_cycles_cause_no_collection(collections):
     assert not collections
 
 
-@pytest.mark.slow
 async def test_only_quick_loads_depend_on_the_budget_for_collections(collections, monkeypatch):
     monkeypatch.setattr(value_collector, "_MAX_BUDGET", 1e-9)
     monkeypatch.setattr(value_collector, "_SHARE_OF_TIME", 0)

@@ -163,7 +163,6 @@ async def test_calls_that_are_cancelled_while_they_move_to_a_task_notice_it(monk
         assert [type(answer) for answer in await server.answers(calls)] == [rpcnet.CallCancelled] * 5
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("together")
 async def test_idle_tasks_do_not_keep_the_calls_that_moved_to_them():
     release = threading.Event()
@@ -242,7 +241,6 @@ async def test_calls_that_take_long_to_start_are_named_and_let_other_tasks_run(m
     assert "Runner.plain" in caplog.text
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("together")
 async def test_middleware_keeps_the_task_in_which_it_started():
     async def in_one_task(call, proceed):

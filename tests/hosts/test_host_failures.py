@@ -95,6 +95,7 @@ def test_ssh_never_asks_and_gets_no_option_about_host_keys():
     assert not any("host" in word.lower() for word in command)
 
 
+@pytest.mark.slow
 def test_if_no_host_starts_the_error_names_each_with_its_cause_and_remedy(tmp_path, little_code):
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "bare"], check=True)
     (tmp_path / "old" / "rpcnet").mkdir(parents=True)

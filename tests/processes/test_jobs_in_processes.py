@@ -283,6 +283,7 @@ with connect_cluster([sys.argv[1]], config=rpcnet.RpcConfig(connect_timeout=60))
 """
 
 
+@pytest.mark.release
 async def test_a_released_client_waits_for_the_slot_of_a_service(tmp_path_factory):
     unpack_release("cb6e9977", release := tmp_path_factory.mktemp("release"))
 

@@ -108,6 +108,7 @@ def warnings_in(caplog):
     return [message.partition(". Copy")[0] for message in found]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["method", "function", "large", "blocking", "blocking function"])
 async def test_a_scatter_warns_once_with_the_nodes_and_files_that_differ(way, load, tmp_path, caplog):
     new, old = write(tmp_path / "new", 2), write(tmp_path / "old", 1)
@@ -218,6 +219,7 @@ def test_a_file_that_is_saved_while_a_worker_starts_is_a_version_of_its_own(load
     code._sources.clear()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line",
     [
@@ -363,7 +365,7 @@ async def test_worn_out_processes_go_on_while_the_code_on_disk_cannot_start(brok
         assert {each.pid for each in node.statistics().processes if each.state == "ready"} == first
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_nodes_and_callers_of_the_last_release_work_without_a_warning(load, tmp_path, caplog):
     old = write(tmp_path / "old", 1)
     unpack_release("90f23570", old)

@@ -33,6 +33,7 @@ def is_idle(node):
     return not any(each.calls for each in node.statistics().processes) and not check_counts(node)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(4))
 async def test_the_counts_agree_through_crashes_recycling_reloads_cancellations_and_a_drain(seed):
     rng, pool, outcomes = random.Random(seed), lab(3, max_calls=40), set()
@@ -126,6 +127,7 @@ async def calls_per_job(workers):
     return len(names) / 100
 
 
+@pytest.mark.release
 async def test_a_job_costs_the_node_no_more_calls_with_more_processes(checked_counts):
     checked_counts.undo()  # the check itself looks at all processes
     few, many = await calls_per_job(1), await calls_per_job(12)

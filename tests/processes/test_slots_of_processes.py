@@ -226,6 +226,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.release
 async def test_a_released_node_and_its_client_share_a_busy_farm(tmp_path_factory, monkeypatch):
     monkeypatch.setenv("RPCNET_SECRET", "a secret for one test only, long enough")
     unpack_release("567a3fd3", release := tmp_path_factory.mktemp("release"))
@@ -287,7 +288,11 @@ trio.run(main)
 """
 
 
-@pytest.mark.parametrize("commit", ["90f23570", RELEASES[-1]], ids=["without tentative calls", "last"])
+@pytest.mark.parametrize(
+    "commit",
+    [pytest.param("90f23570", marks=pytest.mark.release), RELEASES[-1]],
+    ids=["without tentative calls", "last"],
+)
 async def test_large_jobs_pass_between_a_release_and_a_worker_process(commit, tmp_path_factory, monkeypatch):
     monkeypatch.setenv("RPCNET_SECRET", "a secret for one test only, long enough")
     unpack_release(commit, release := tmp_path_factory.mktemp("release"))

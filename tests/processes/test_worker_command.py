@@ -97,6 +97,7 @@ async def test_no_process_survives_a_node_that_is_killed():
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.release
 async def test_top_and_info_show_the_workers_and_their_restarts():
     async def output(*arguments):
         command = [*RPCNET, *arguments, "--node", ready["address"]]

@@ -114,7 +114,7 @@ async def occupied(stub, calls):
         return [await anext(await stack.enter_async_context(stub.stay("hot"))) for _ in range(calls)]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.trio
 async def test_calls_go_to_the_next_process_while_the_owner_is_crowded_not_ready_stalled_or_gone(signs, monkeypatch):
     owner, second, _ = process_order(slot_of("hot"), 3)
@@ -165,7 +165,7 @@ async def test_calls_go_to_the_next_process_while_the_owner_is_crowded_not_ready
         await reaches(owner)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.trio
 async def test_keys_keep_their_index_during_and_after_a_reload():
     workers = pool()

@@ -142,6 +142,7 @@ with sync.connect(sys.argv[1], config=rpcnet.RpcConfig(connect_timeout=60, silen
 """
 
 
+@pytest.mark.release
 async def test_nodes_and_clients_of_a_release_without_sharing_get_the_same_results(tmp_path):
     unpack_release("cb6e9977", tmp_path)
     data, released = DATA[:20_000], partial(command, directory=tmp_path, environment={"RPCNET_ENGINE": "aioquic"})

@@ -170,7 +170,6 @@ async def test_a_datagram_to_a_crashed_host_is_lost_on_arrival(autojump_clock: M
         assert network.statistics().unreachable == 1
 
 
-@pytest.mark.slow
 async def test_a_reader_that_does_not_read_loses_the_newest(autojump_clock: MockClock) -> None:
     async with running(MemoryNetwork(Random(1))) as network:
         a, b = network.bind(A), network.bind(B)

@@ -321,7 +321,6 @@ def test_a_broken_handler_is_reported_with_its_rule(method: str, example: Any, t
         check_service(Broken, generated=0, examples={method: [example]})
 
 
-@pytest.mark.slow
 def test_handlers_that_need_a_call_are_not_called_directly_if_one_says_so() -> None:
     check_service(Broken, generated=0, compares_direct=False, examples={"asks_who_calls": [((), "n1")]})
 

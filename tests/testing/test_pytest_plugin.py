@@ -329,7 +329,7 @@ def test_what_cannot_run_in_a_cluster_is_refused_with_its_reason(run_pytest: Run
     assert "simulated_cluster.nodes: there is a cluster only while the test itself runs" in text
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_marker_that_says_what_there_is_not_is_refused(run_pytest: Run) -> None:
     for said_there in ("5", "seeds=0", "seeds=100001", "seed=-1", "seed='x'", "node=3", "limit=0", "nodes=True"):
         result = run_pytest(f"@pytest.mark.rpcnet({said_there})\nasync def test_it(simulated_cluster): pass")

@@ -65,7 +65,6 @@ async def test_blocks_name_the_right_way_to_enter_them() -> None:
             rpcnet.connect(node.address).stub(Feed)
 
 
-@pytest.mark.slow
 async def test_a_forgotten_await_is_reported_with_the_name_of_the_method() -> None:
     async with rpcnet.Node("a", services=[Feed()], security=SECURITY, client_middleware=[proceed]) as node:
         for client in (rpcnet.ClusterClient(node), node):

@@ -295,7 +295,6 @@ def test_the_names_of_members_do_not_depend_on_their_order():
         assert sent((1,), union) == ["tuple[int]", [1]]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("prepare", [copy_of_arguments, lambda value: value])
 def test_sending_a_model_does_not_use_up_its_iterables(prepare):
     chat = Chat(messages=[ASKED])

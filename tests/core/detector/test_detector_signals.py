@@ -316,7 +316,6 @@ def one_way(n: int = 10) -> OneWay:
     return bench
 
 
-@pytest.mark.slow
 def test_a_member_that_answers_only_helpers_is_reported_once_and_never_suspected() -> None:
     bench = one_way()
     said = bench.run(60)

@@ -241,6 +241,7 @@ def test_chunks_stay_whole_if_a_worker_cannot_write_their_journals(pool, monkeyp
     assert len(calls) <= 3
 
 
+@pytest.mark.slow
 def test_a_crash_fails_only_its_chunk_if_its_worker_cannot_write_a_journal(pool):
     pool.submit(lambda: (resource := __import__("resource")).setrlimit(resource.RLIMIT_FSIZE, (0, 0))).result()
     with pytest.raises(WorkerLost, match="all 3 tasks of its chunk"):

@@ -402,6 +402,7 @@ def test_only_an_edited_module_that_tasks_use_is_reported_after_its_reload(pool,
     assert "the module inner has changed" in caplog.text
 
 
+@pytest.mark.slow
 def test_failures_are_reported_once_nobody_can_read_them(caplog):
     with ClusterExecutor(1) as pool:
         pool.map(int, "x" * 3)

@@ -25,9 +25,9 @@ def is_acceptable(idiom, arguments, expected, actual):
 @pytest.mark.parametrize(
     ("arguments", "forms"),
     [
-        pytest.param({}, FORMS[:1], id="map"),
-        pytest.param({}, FORMS[1:], id="other forms", marks=pytest.mark.slow),
-        pytest.param(HOST | KEEP, FORMS, id="kept on a host", marks=pytest.mark.slow),
+        pytest.param({}, FORMS, id="local", marks=pytest.mark.slow),
+        pytest.param(HOST | KEEP, FORMS[:1], id="kept on a host, by map", marks=pytest.mark.slow),
+        pytest.param(HOST | KEEP, FORMS[1:], id="kept on a host, by others", marks=pytest.mark.release),
         pytest.param(HOST, FORMS, id="on a host", marks=pytest.mark.release),
         pytest.param(KEEP, FORMS, id="kept", marks=pytest.mark.release),
     ],

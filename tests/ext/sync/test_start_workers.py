@@ -431,7 +431,7 @@ finally:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_notebook_keeps_its_workers_across_cells_and_interrupts(here, monkeypatch):
     for name in ("IPYTHONDIR", "JUPYTER_RUNTIME_DIR", "JUPYTER_DATA_DIR"):
         monkeypatch.setenv(name, str(here))

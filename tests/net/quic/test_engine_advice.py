@@ -49,6 +49,7 @@ async def upload(size: int) -> None:
         await connection.stub(Sink).take(bytes(size))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("not_built")
 async def test_a_process_that_moves_much_data_on_aioquic_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
     await upload(MUCH // 10)

@@ -122,7 +122,6 @@ def test_a_flood_of_fake_first_packets_gets_no_answer_and_costs_newcomers_no_rou
     assert pair.server._routes.keys() == {cid for link in pair.server._links for cid in link.cids}
 
 
-@pytest.mark.slow
 def test_an_answer_to_an_unknown_source_is_smaller_than_its_datagram_and_needs_no_memory() -> None:
     pair = Pair(config=RpcConfig(max_unauthenticated=4))
     strangers = UnknownSourceLimiter(pair)
@@ -219,7 +218,6 @@ def test_early_data_for_a_full_server_does_not_run() -> None:
     assert len(pair.accepted) == heard
 
 
-@pytest.mark.slow
 def test_a_server_with_too_many_handshakes_says_so_immediately(caplog: pytest.LogCaptureFixture) -> None:
     pair = Pair(config=RpcConfig(max_unauthenticated=8))
     strangers = UnknownSourceLimiter(pair)
@@ -416,7 +414,6 @@ def admission(**settings: float) -> Admission:
     return Admission(RpcConfig(**settings))  # type: ignore[arg-type]
 
 
-@pytest.mark.slow
 def test_the_oldest_addresses_are_forgotten_but_not_their_open_connections() -> None:
     strict = admission(max_connections=100_000)
     kept = strict.begin(spoofed(0), 0.0, is_proved=True)

@@ -198,7 +198,6 @@ def test_a_constantly_active_stream_leaves_bandwidth_for_a_large_one() -> None:
     assert len(wire.heard[1][chatty].data) > 200_000
 
 
-@pytest.mark.slow
 def test_large_streams_share_the_bandwidth_evenly() -> None:
     wire = Wire(window_bytes=8 << 20)
     streams = [send(wire, 0, bytes(100_000)) for _ in range(10)]

@@ -37,7 +37,6 @@ SUITES = [
 ]
 
 
-@pytest.mark.slow
 @given(VARINTS, st.binary(max_size=9))
 def test_integers_are_encoded_and_decoded_as_in_aioquic(value: int, rest: bytes) -> None:
     written = write_varint(value)
@@ -89,7 +88,6 @@ def test_an_acknowledgement_without_enough_room_covers_the_newest_packets(ranges
     assert found[0] == ranges[-len(found[0]) :]
 
 
-@pytest.mark.slow
 @settings(max_examples=50)
 @given(packet_ranges())
 def test_a_truncated_acknowledgement_is_rejected(ranges: list[range]) -> None:

@@ -45,6 +45,7 @@ class Cycle:
         self.itself, self.content = self, [object() for _ in range(blocks)]
 
 
+@pytest.mark.release
 async def test_the_cycles_in_a_series_of_long_messages_are_freed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(codec_threads, "_usual_blocks", 0)
     blocks = sys.getallocatedblocks()

@@ -183,7 +183,6 @@ def test_records_are_ordered_by_priority_and_weight() -> None:
     assert 0 < firsts["0"] < 100
 
 
-@pytest.mark.slow
 def test_ordering_many_records_is_bounded_work() -> None:
     records = [ServiceRecord(1, 1, 1, f"{number}.example") for number in range(5000)]
     assert len(set(in_order(records, Random(1)))) == 65

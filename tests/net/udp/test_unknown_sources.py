@@ -220,7 +220,6 @@ def read_all(opened: Endpoint, port: FullPort) -> int:
     return turns
 
 
-@pytest.mark.slow
 async def test_a_port_drops_most_of_a_flood_in_few_turns(port: FullPort, autojump_clock: MockClock) -> None:
     opened = endpoint(port)
     port.waiting.extend(forged(20_000))
@@ -243,7 +242,6 @@ async def test_a_member_is_heard_during_a_flood(port: FullPort, autojump_clock: 
     assert opened.sealing_statistics().opened == 2
 
 
-@pytest.mark.slow
 async def test_an_idle_port_processes_everything(port: FullPort, autojump_clock: MockClock) -> None:
     opened = endpoint(port)
     for _ in range(80):

@@ -94,7 +94,6 @@ def test_errors_raised_by_handlers_eject_no_node(error: Exception) -> None:
     run(scenario)
 
 
-@pytest.mark.slow
 def test_an_oversized_request_ejects_no_node() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_message_bytes=1 << 20))

@@ -54,7 +54,6 @@ def counts(client):
     return statistics.calls, node.active, node.done, node.failed
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("metadata", "expected"), [(None, "hello Ada"), ({"greeting": "hi"}, "hi Ada")])
 def test_a_result_goes_to_the_callback_and_is_counted(metadata, expected):
     async def scenario(cluster):

@@ -31,7 +31,6 @@ def test_the_block_ends_when_all_children_have() -> None:
     simulate(scenario)
 
 
-@pytest.mark.slow
 def test_an_empty_block_ends_immediately() -> None:
     async def scenario(shop: Shop) -> None:
         begun = trio.current_time()

@@ -255,7 +255,6 @@ def test_a_result_of_the_wrong_type_is_an_internal_error(method: str, caplog: py
     simulate(scenario)
 
 
-@pytest.mark.slow
 def test_invalid_arguments_are_rejected_before_anything_is_sent() -> None:
     async def scenario(pair: Pair) -> None:
         stub = pair.stub
@@ -282,7 +281,6 @@ def test_invalid_arguments_are_rejected_by_name_on_the_server(args: tuple[object
     simulate(scenario)
 
 
-@pytest.mark.slow
 def test_an_unknown_method_is_unimplemented() -> None:
     async def scenario(pair: Pair) -> None:
         with pytest.raises(rpcnet.Unimplemented, match=r"Faulty\.cube") as caught:
@@ -326,7 +324,6 @@ def test_a_request_above_the_limit_names_both_sizes_and_is_not_sent() -> None:
     simulate(scenario, max_message_bytes=100_000)
 
 
-@pytest.mark.slow
 def test_a_result_above_the_limit_names_both_sizes() -> None:
     async def scenario(pair: Pair) -> None:
         with pytest.raises(rpcnet.ResourceExhausted, match=r"200\d\d\d .*100000") as caught:

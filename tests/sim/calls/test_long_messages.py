@@ -108,7 +108,6 @@ def test_other_calls_are_answered_while_long_messages_are_on_their_way() -> None
     play(scenario)
 
 
-@pytest.mark.slow
 def test_both_sides_of_a_connection_can_send_long_messages_at_once() -> None:
     async def scenario(pair: Pair) -> None:
         async def call(caller: SimulatedNode, server: SimulatedNode) -> None:

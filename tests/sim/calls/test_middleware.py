@@ -82,7 +82,6 @@ def test_a_middleware_runs_around_a_call_and_sees_its_result(side: str) -> None:
     simulate_with(scenario, side, recorder)
 
 
-@pytest.mark.slow
 @sides
 def test_the_first_middleware_is_outermost(side: str) -> None:
     log: list[str] = []
@@ -186,7 +185,6 @@ def test_metadata_added_by_client_middleware_reaches_the_server_middleware() -> 
     simulate(scenario, middleware=[look])
 
 
-@pytest.mark.slow
 def test_metadata_above_the_limit_fails_the_call_before_it_is_sent() -> None:
     async def add(call: rpcnet.ClientCall, proceed: rpcnet.Proceed) -> object:
         call.metadata["large"] = "x" * 10_000
@@ -393,7 +391,6 @@ def test_the_block_of_a_stream_runs_inside_the_middleware() -> None:
     simulate(scenario)
 
 
-@pytest.mark.slow
 def test_a_middleware_may_suppress_an_error_of_the_block() -> None:
     async def forgive(call: rpcnet.Call, proceed: rpcnet.Proceed) -> object:
         with contextlib.suppress(rpcnet.NotFound):

@@ -312,7 +312,6 @@ def test_a_deadline_around_the_block_applies_to_every_call_and_one_around_a_read
     simulate(scenario)
 
 
-@pytest.mark.slow
 def test_a_deadline_that_is_moved_applies_to_the_calls_that_follow() -> None:
     @rpcnet.service
     class Clock:
@@ -385,7 +384,6 @@ def test_a_non_idempotent_call_fails_with_its_node() -> None:
     simulate(scenario)
 
 
-@pytest.mark.slow
 def test_a_call_started_while_its_connection_closes_ends_once_and_is_retried() -> None:
     async def scenario(shop: Shop) -> None:
         client, ended = shop.node.client, list[object]()

@@ -244,7 +244,6 @@ def test_calls_wait_for_a_server_that_is_down() -> None:
     play(scenario)
 
 
-@pytest.mark.slow
 def test_a_call_waits_at_most_for_the_connect_timeout_and_is_not_retried() -> None:
     async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
         served = await serve(nursery, cluster, bind=ADDRESS)

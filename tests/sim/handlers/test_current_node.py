@@ -21,7 +21,6 @@ class Prices:
         return rpcnet.current_call().peer.name
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_here", [True, False])
 def test_stubs_clients_tags_and_subscriptions_from_the_start_work_once_the_node_runs(is_here):
     seen = []

@@ -288,7 +288,6 @@ class Old(Protocol):
     async def one(self, word: str) -> str: ...
 
 
-@pytest.mark.slow
 def test_a_caller_that_does_not_know_a_declared_error_gets_its_status_class() -> None:
     async def scenario(pair: Pair) -> None:
         calls = [pair.caller.stub(Old).one("empty"), pair.caller.client.call_worker("Printer.one", "empty")]

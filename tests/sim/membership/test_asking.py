@@ -189,7 +189,6 @@ def test_a_cancelled_query_leaves_nothing_behind() -> None:
     run(scenario)
 
 
-@pytest.mark.slow
 def test_a_query_can_outlive_the_task_that_started_it(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with trio.open_nursery() as nursery:

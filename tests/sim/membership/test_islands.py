@@ -106,6 +106,7 @@ def test_a_reused_address_merges_neither_members_nor_keys(pause: float, successo
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_node_at_whose_address_datagrams_vanish_is_told(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await cluster.start(2)

@@ -261,7 +261,6 @@ def test_a_node_with_a_failed_source_does_not_start_a_cluster() -> None:
 # --- what an error says
 
 
-@pytest.mark.slow
 def test_the_join_error_names_every_source_and_address_with_its_result(tmp_path: Path) -> None:
     path = tmp_path / "seeds"
     path.write_text("10.9.9.3\n10.9.9.4:7946\n")
@@ -378,7 +377,6 @@ def test_two_separate_nodes_merge_when_the_seed_file_names_both(tmp_path: Path) 
 # --- clients
 
 
-@pytest.mark.slow
 def test_a_client_can_find_a_cluster_through_sources() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await World(cluster).start(2)

@@ -48,7 +48,7 @@ def calls_per_job(nodes):
     return count / 500
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_job_costs_its_caller_as_much_on_many_nodes_as_on_few():
     few, many = calls_per_job(2), calls_per_job(16)
     assert 50 < many < 1.25 * few, (few, many)

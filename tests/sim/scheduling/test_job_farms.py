@@ -472,7 +472,6 @@ async def test_a_forbidden_job_gets_its_error_and_a_recursive_one_a_warning(clus
     assert caplog.text.count("Special.descend calls itself") == 1
 
 
-@pytest.mark.slow
 @simulated
 async def test_a_full_node_keeps_no_slot_for_a_forbidden_tentative_call(cluster, monkeypatch):
     @rpcnet.service

@@ -129,7 +129,6 @@ def test_the_log_says_that_cancelled_handlers_keep_the_slots_and_periodic_runs_n
     assert caplog.text.count("a cancelled handler of Stages.stubborn") == 1
 
 
-@pytest.mark.slow
 def test_the_log_warns_of_a_service_that_calls_itself(caplog):
     async def scenario(cluster):
         *_, (stub, _) = await start(cluster)

@@ -262,7 +262,6 @@ async def test_a_stage_that_waits_for_a_busy_one_is_not_logged(simulated_cluster
     assert stalls() == []
 
 
-@pytest.mark.slow
 async def test_a_timeout_keeps_items_in_their_scatter(simulated_cluster):
     farm = await Farm.make(simulated_cluster, 2)
     job = farm.client.stub(Jobs, timeout=15).work

@@ -147,7 +147,6 @@ def test_keys_can_be_rotated_under_load_and_packet_loss() -> None:
     run(scenario)
 
 
-@pytest.mark.slow
 def test_a_removed_key_opens_nothing() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         handles = await cluster.start(3)

@@ -112,12 +112,11 @@ def test_the_same_seed_gives_the_same_trace_and_results(seed: int) -> None:
     assert busy(seed) == first
 
 
-@pytest.mark.slow
 def test_different_seeds_give_different_traces() -> None:
     assert first_of(1) != first_of(2)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_trace_depends_neither_on_the_process_nor_on_its_hash_seed() -> None:
     script = "import sys; sys.path[:0] = sys.argv[1:3]; import test_determinism as t; print(*t.busy(7), sep='\\n')"
     outputs = []
@@ -174,7 +173,6 @@ def test_the_two_trio_names_that_make_scheduling_deterministic_exist() -> None:
     assert isinstance(scheduler._r, Random)
 
 
-@pytest.mark.slow
 def test_trio_orders_tasks_by_its_random_generator_when_told_to() -> None:
     """Fails when the names exist but mean something else: the order must follow from the seed, and change with it."""
     orders = []

@@ -209,7 +209,6 @@ def test_a_node_paused_by_the_scenario_stays_paused_after_a_scheduled_pause() ->
     run(scenario)
 
 
-@pytest.mark.slow
 def test_a_process_started_during_the_pause_of_its_predecessor_runs() -> None:
     trace = played(FaultSchedule(2, [Pause(1.0, 0, 6.0), Bounce(2.0, 0, 1.0)]))
     assert told(trace, "n0") == [(0.0, "is paused"), (1.0, "crashes"), (2.0, "starts again")]

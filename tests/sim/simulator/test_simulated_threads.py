@@ -76,7 +76,6 @@ def test_a_synchronous_handler_runs_in_virtual_time() -> None:
     run(scenario)
 
 
-@pytest.mark.slow
 def test_synchronous_service_methods_run_in_virtual_time_too() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         plain, stub = await started(cluster)

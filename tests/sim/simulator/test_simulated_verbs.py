@@ -108,7 +108,6 @@ def test_a_run_ends_although_a_starting_node_is_paused() -> None:
     run(scenario, limit=60)
 
 
-@pytest.mark.slow
 def test_the_later_of_two_concurrent_restarts_wins() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, node = await cluster.start(2)
@@ -134,7 +133,6 @@ def test_the_later_of_two_concurrent_restarts_wins() -> None:
     run(scenario)
 
 
-@pytest.mark.slow
 def test_pausing_a_stopped_node_does_not_affect_its_next_start() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, node = await cluster.start(2)

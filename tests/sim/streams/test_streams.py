@@ -223,7 +223,6 @@ def test_an_empty_stream_is_valid() -> None:
 # --- ends
 
 
-@pytest.mark.slow
 def test_an_error_during_a_stream_arrives_after_the_values_before_it() -> None:
     async def body(pair: Pair) -> None:
         seen: list[int] = []
@@ -338,7 +337,6 @@ def test_a_handler_may_answer_before_it_has_read_everything() -> None:
     scenario(body)
 
 
-@pytest.mark.slow
 def test_cancelling_the_caller_cancels_the_handler_of_a_stream() -> None:
     async def body(pair: Pair) -> None:
         with trio.move_on_after(1) as scope:
