@@ -352,7 +352,7 @@ def huge(tmp_path):
 @pytest.mark.parametrize("uses_files", [True, False])
 def test_a_huge_memmap_is_not_copied_and_survives_its_name(pool, release, huge, uses_files, monkeypatch, caplog):
     monkeypatch.setattr(pool._dispatcher, "uses_files", uses_files)
-    rows = pool.map(lambda row: row.__iadd__(1)[2], huge[-3:])
+    rows = pool.map(lambda row: row.__iadd__(1)[2], np.asarray(huge)[-3:])
     whole = pool.submit(lambda turned: (huge[-1, 2], turned[1, 1]), huge[::-1, ::2])
     os.unlink(huge.filename)  # noqa: PTH108
     release()
@@ -362,7 +362,7 @@ def test_a_huge_memmap_is_not_copied_and_survives_its_name(pool, release, huge, 
 
 
 def test_a_change_to_a_huge_memmap_is_reported(pool, release, huge, caplog):
-    future = pool.submit(np.max, huge[-1])
+    future = pool.submit(np.max, np.asarray(huge)[-1])
     os.utime(huge.filename, (0, 0))
     release()
     assert future.result() == 3
@@ -419,3 +419,10 @@ def test_failures_are_reported_once_nobody_can_read_them(caplog):
     pool._dispatcher._unread.report(is_final=True)
     assert caplog.messages[1].startswith("1 of the executor's")
     assert "ZeroDivisionError" in caplog.messages[1]
+
+
+def test_the_script_may_overwrite_a_submitted_slice_of_a_huge_memmap(pool, release, huge, caplog):
+    future = pool.submit(np.max, huge[-1])
+    np.memmap(huge.filename, mode="r+")[-100:] = 1
+    release()
+    assert (future.result(), caplog.text) == (3, "")

@@ -2,9 +2,10 @@
 
 The rules of this file:
 
-* A read-only ``memmap`` travels like any array if its file is within the limit of a pickle. So equal copies are shared,
+* A read-only ``memmap`` travels like any array if it is within the limit of a pickle. So equal copies are shared,
   and the script may rewrite the file while its tasks wait.
-* A larger file may not fit into memory. A task then holds the open file, and a worker on this machine maps it.
+* A larger one may not fit into memory. A task then holds the open file, and a worker on this machine maps it.
+* The same holds for a plain ``ndarray`` on a part of such a file, because read-only arrays are never copied early.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRan
     before, size = -sum(step for step in steps if step < 0), sum(map(abs, steps)) + array.itemsize
     start, buffer = array.ctypes.data - before, None
     is_dense, is_memmap = array.flags.forc, hasattr(array, "mode")
-    if len(mapping) > _pickles.MAX_BYTES and (is_dense or array.nbytes > _pickles.MAX_BYTES):
+    if len(mapping) > _pickles.MAX_BYTES and ((is_dense and not is_memmap) or array.nbytes > _pickles.MAX_BYTES):
         origin = _origin(array, mapping)
         with suppress(OSError):
             buffer = stand_in(FileRange(OpenFile.at(origin.path, origin.inode), start - origin.zero, size))
