@@ -13,6 +13,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import decimal
 import enum
 import math
 import sys
@@ -154,6 +155,8 @@ class Tasks:
             self._initialized_variables = {key: value for key, value in after if before.get(key, self) is not value}
         for variable, value in self._initialized_variables.items():
             variable.set(value)
+            if isinstance(value, decimal.Context):
+                chunk.decimals = value
 
     def _function(self, chunk: _RunningChunk, parts: list[memoryview]) -> Copies | KeptFunction:
         chunk.stage, digest = Stage.LOADING_FUNCTION, chunk.limits.digest
@@ -174,6 +177,8 @@ class _RunningChunk:
     def __init__(self, pickler: ResultPickler, journal: Journal) -> None:
         self.stage = Stage.OPENING_FILES
         self.limits = Limits(0, 0)
+        self.decimals: decimal.Context | None = None
+        """Each task needs a copy, because ``decimal`` changes the value of its context variable in place."""
         self._pickler = pickler
         self._tasks: list[Pickle] = []
         self._journal = journal
@@ -201,6 +206,8 @@ class _RunningChunk:
             self._results.append(result.captured())  # the next task may change an array that this one has returned
 
     def _run_task(self, source: Copies | KeptFunction, task: Pickle) -> Pickle:
+        if self.decimals is not None:
+            decimal.setcontext(self.decimals.copy())
         begun, modules = time.perf_counter(), len(sys.modules)
         self.stage = Stage.LOADING_FUNCTION
         function = source.load(is_last=task is self._tasks[-1])

@@ -1,5 +1,6 @@
 """``keep_globals``, the memory of waiting tasks, large arrays and memmaps, and the warnings about them."""
 
+import decimal
 import gc
 import importlib
 import os
@@ -426,3 +427,25 @@ def test_the_script_may_overwrite_a_submitted_slice_of_a_huge_memmap(pool, relea
     np.memmap(huge.filename, mode="r+")[-100:] = 1
     release()
     assert (future.result(), caplog.text) == (3, "")
+
+
+DECORATED = """
+class Options(dict):
+    def __get__(self, *_):
+        return self
+
+options = Options()
+configure, configured = lambda: options.update(factor=5), lambda: options.get("factor")
+"""
+
+
+@pytest.mark.slow
+def test_each_task_starts_from_the_settings_of_the_script_and_of_the_initializer(script):
+    def more_digits(_):
+        decimal.getcontext().prec += 2
+        return decimal.getcontext().prec
+
+    exec(DECORATED, vars(script))
+    with decimal.localcontext(prec=12), ClusterExecutor(1, initializer=script.configure) as pool:
+        assert list(pool.map(more_digits, range(4), chunksize=2)) == [14] * 4
+        assert pool.submit(script.configured).result() == 5

@@ -16,6 +16,7 @@ from typing import Any
 from rpcnet.ext.futures._pickles import digest_of, pack, unpack
 
 from . import scopes
+from .caches import CachedFunction
 from .picklers import Contents, ResultPickler, TaskPickler
 
 _USUAL_DECIMALS = decimal.Context(28, decimal.ROUND_HALF_EVEN, -999_999, 999_999)
@@ -48,12 +49,12 @@ class Initializer:
         """Call it, and note its changes."""
         if self._function is None:
             return
-        before = {(owner, name): (value, _content(value)) for owner, name, value in _variables()}
+        before = {(owner, name): (value, _content(owner, value)) for owner, name, value in _variables()}
         self._function(*self._args)
         changed: dict[str, dict[str, Any]] = {scopes.MAIN: {}}
         for owner, name, value in _variables():
             earlier = before.get((owner, name))
-            if earlier is None or earlier[0] is not value or earlier[1] != _content(value):
+            if earlier is None or earlier[0] is not value or earlier[1] != _content(owner, value):
                 changed.setdefault(owner, {})[name] = value
         scopes.initialized.update(changed)
 
@@ -70,9 +71,10 @@ def _variables() -> Iterator[tuple[str, str, object]]:
                 yield owner, name, value
 
 
-def _content(value: object) -> object:
+def _content(owner: str, value: object) -> object:
     """Return something that differs once a value has been changed in place."""
-    if isinstance(value, (ModuleType, type)) or hasattr(type(value), "__get__") or value is vars(builtins):
+    is_method = owner != scopes.MAIN and hasattr(type(value), "__get__")
+    if isinstance(value, (ModuleType, type, FunctionType, CachedFunction)) or is_method or value is vars(builtins):
         return None
     try:
         return digest_of(ResultPickler().pickled(value))
