@@ -9,8 +9,9 @@ The rules of this file:
 
 from __future__ import annotations
 
+import io
 import weakref
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import islice
@@ -77,6 +78,26 @@ def joined(pieces: Iterable[Any]) -> Iterator[Any]:
     if run:
         yield b"".join(run)
     yield from last
+
+
+class Reader(io.RawIOBase):
+    """The pieces of a stream as one file, because joining them would take as much memory again."""
+
+    def __init__(self, pieces: Iterable[bytes | memoryview]) -> None:
+        self._unread = deque(memoryview(each) for each in pieces if len(each))
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        if not self._unread:
+            return 0
+        piece = self._unread.popleft()
+        size = min(len(piece), len(buffer))
+        buffer[:size] = piece[:size]
+        if size < len(piece):
+            self._unread.appendleft(piece[size:])
+        return size
 
 
 def one_copy_of(piece: Any) -> Any:

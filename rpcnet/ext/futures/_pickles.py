@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import ctypes
 import hashlib
+import io
 import pickle
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple, TypeAlias
@@ -20,7 +21,7 @@ from rpcnet._core.codec.buffer_copies import unchanging
 from rpcnet._core.codec.shared_parts import SHARED_BYTES
 from rpcnet._core.codec.typed_arrays import ALIGNMENT
 
-from ._blocks import joined, one_copy_of, shared
+from ._blocks import Reader, joined, one_copy_of, shared
 from ._files import BufferFile, FileAddress, FileRange, file_of
 
 MAX_BYTES = 10**9
@@ -41,9 +42,10 @@ class Pickle(NamedTuple):
 
     def load(self, *, copies: bool = False) -> Any:
         """Return the value. It uses the memory of the buffers, unless it gets copies."""
-        stream = self.pieces[0] if len(self.pieces) == 1 else b"".join(self.pieces)
         buffers: Iterable[Any] = map(bytearray if copies else aligned, self.buffers)
-        return pickle.loads(stream, buffers=buffers)  # noqa: S301 - only a program and its own workers exchange these
+        if len(self.pieces) == 1:
+            return pickle.loads(self.pieces[0], buffers=buffers)  # noqa: S301 - from a program or its own workers
+        return pickle.load(io.BufferedReader(Reader(self.pieces)), buffers=buffers)  # noqa: S301 - as above
 
     def captured(self, *, in_files: bool = False) -> Pickle:
         """Return a pickle that stays the same if the value changes."""

@@ -4,6 +4,7 @@ import decimal
 import gc
 import importlib
 import os
+import pickle
 import subprocess
 import sys
 import time
@@ -449,3 +450,31 @@ def test_each_task_starts_from_the_settings_of_the_script_and_of_the_initializer
     with decimal.localcontext(prec=12), ClusterExecutor(1, initializer=script.configure) as pool:
         assert list(pool.map(more_digits, range(4), chunksize=2)) == [14] * 4
         assert pool.submit(script.configured).result() == 5
+
+
+def test_a_long_stream_is_loaded_without_another_copy():
+    stream = pickle.dumps(rows := [os.urandom(size) for size in [1000] * 2000 + [500_000]], 5)
+    pickled = _pickles.Pickle([stream[at : at + 300_001] for at in range(0, len(stream), 300_001)], (), len(stream))
+    tracemalloc.start()
+    try:
+        assert pickled.load() == rows
+        assert tracemalloc.get_traced_memory()[1] < 1.5 * len(stream)
+    finally:
+        tracemalloc.stop()
+
+
+IN_A_CYCLE = """
+import gc, sys, weakref
+text = bytes(25 << 20)
+
+def freed(_):
+    vars(sys).setdefault("copies", []).append(weakref.ref(freed))
+    return text and sum(each() is None for each in sys.copies)
+"""
+
+
+@pytest.mark.slow
+def test_large_globals_of_earlier_tasks_do_not_wait_for_the_usual_collections(script):
+    exec(IN_A_CYCLE, vars(script))
+    with ClusterExecutor(1, initializer=gc.set_threshold, initargs=[10**9]) as pool:
+        assert max(pool.map(script.freed, range(4))) >= 2

@@ -11,6 +11,7 @@ from __future__ import annotations
 import gc
 import io
 import pickle
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -26,6 +27,24 @@ _COPIED_BYTES = 2 << 20
 """A task that writes to all of a mapped array pays six times as much as for a copy. So small ones are copied."""
 _COLLECTED_BYTES = 8 << 20
 """Functions and their globals form cycles, and the garbage collector does not count bytes."""
+_LARGE_COPY_BYTES, _GARBAGE_BYTES = 1 << 20, 64 << 20
+"""The same without ``keep_globals``. The usual collections are frequent enough for smaller copies."""
+
+
+class _Garbage:
+    """The copies that earlier tasks have left. Collecting them takes at most a tenth of the time."""
+
+    def __init__(self) -> None:
+        self._bytes, self._due = 0, 0.0
+
+    def add(self, size: int) -> None:
+        self._bytes += size
+        if self._bytes > _GARBAGE_BYTES and (begun := time.perf_counter()) >= self._due:
+            gc.collect()
+            self._bytes, self._due = 0, begun + 10 * (time.perf_counter() - begun)
+
+
+_garbage = _Garbage()
 
 
 class Copies:
@@ -47,6 +66,8 @@ class Copies:
     def load(self, *, is_last: bool) -> Callable[..., Any]:
         """Return the function in a new scope, which becomes the current one."""
         scope = scopes.current = Scope(self._classes)
+        if (size := len(self._stream) + self.copied_bytes) >= _LARGE_COPY_BYTES:
+            _garbage.add(size)
         buffers = self._originals and (aligned(each.private(is_last=is_last)) for each in self._originals)
         function: Callable[..., Any]
         if not self._supplements:
