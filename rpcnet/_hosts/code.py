@@ -56,6 +56,8 @@ class Code:
     """The packages that have another path in the archive, and their directories."""
     modules_of_home: list[str] = attrs.field(factory=list)
     """The files that were only found because the whole home directory was searched."""
+    has_data: bool = False
+    """Whether ``include`` has added other files than modules."""
 
 
 def collect_code(include: Iterable[str | os.PathLike[str]], project: Project | None = None) -> Code:
@@ -79,15 +81,17 @@ def collect_code(include: Iterable[str | os.PathLike[str]], project: Project | N
         renamed |= {} if has_its_name else {str(root / name): str(location)}
     for path in filter(_is_visible, own_module_files()):  # whatever the search has missed
         files.add(path, str(path))
+    modules = set(files.paths)
     for path in _included(include):
         files.add(path, str(path))
+    has_data = any(not name.endswith((*_SUFFIXES, ".pyc")) for name in files.paths.keys() - modules)
     metadata = dict(_metadata_files())
     later += [Path(_METADATA)] if metadata else []
     try:
         archive = pack(files.paths | metadata)
     except OSError as error:
         raise ConfigError(f"cannot copy {error.filename} to the hosts: {error.strerror}") from None
-    return Code(archive, list(map(str, first)), list(map(str, dict.fromkeys(later))), renamed, of_home)
+    return Code(archive, list(map(str, first)), list(map(str, dict.fromkeys(later))), renamed, of_home, has_data)
 
 
 def _metadata_files() -> Iterator[tuple[str, Path]]:

@@ -70,7 +70,7 @@ def _layout(settings: NodeSettings, directory: Path, shared: list[str], tree: st
     return Layout(
         host=settings.name,
         copy=copy,
-        homes=[(copy, tree)] if tree else homes,
+        homes=[(copy, tree)] if tree else [] if settings.stays_in_copy else homes,
         project=settings.project,
         shared=shared,
         tree=tree,

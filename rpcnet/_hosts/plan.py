@@ -40,6 +40,8 @@ class NodeSettings:
     first_roots: list[str]
     later_roots: list[str]
     renamed: Mapping[str, str]
+    stays_in_copy: bool
+    """Whether ``__file__`` leads to the copy even on a shared disk, so that included files are those of the start."""
     project: Project
     has_chosen_directory: bool
     variables: Variables
@@ -102,6 +104,7 @@ class Plan:
             first_roots=code.first_roots,
             later_roots=code.later_roots,
             renamed=code.renamed,
+            stays_in_copy=code.has_data and self.mirror is None,
             project=self.project,
             has_chosen_directory=host.directory is not None,
             variables=Variables(host.env),

@@ -243,6 +243,7 @@ class Session:
             places=list(self._touched),
             mirror=mirror,
             variables=plan.named_variables,
+            is_local=is_local(self._host),
         )
         self._input.write(launcher.keeper_source() + encode_frame(Kind.START, pickle.dumps(tuple(settings))))
 

@@ -342,3 +342,17 @@ def test_a_host_with_only_python_installs_what_a_mirror_needs(run, tmp_path):
         assert Path("data/out").read_text() == "input"
     """
     run(program)
+
+
+@slow
+def test_localhost_has_the_included_files_of_the_start_and_the_path_of_the_script(run, project):
+    (project / "rate").write_text("1")
+    program = """
+        with ClusterExecutor(1, hosts=["localhost"], include=["rate"]) as pool:
+            Path("rate").unlink()
+            assert pool.submit(lambda: Path(sys.path[0], "rate").read_text()).result() == "1"
+            assert pool.submit(os.getenv, "PATH").result() == os.defpath
+            pool.submit(lambda: Path(sys.path[0], "data").exists()).result()
+    """
+    [warning] = run(program, PATH=os.defpath).splitlines()
+    assert "mirror=['data']" in warning

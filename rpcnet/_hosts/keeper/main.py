@@ -81,6 +81,8 @@ class Settings(NamedTuple):
     mirror: tuple[Any, ...] | None
     variables: list[str]
     """The names of environment variables whose absence the script wants to know."""
+    is_local: bool
+    """Whether it has the script's own ``PATH``, with which jobs find the same programs as without hosts."""
 
 
 class MirrorSettings(NamedTuple):
@@ -207,7 +209,8 @@ class Keeper:
         self._send(Kind.STEP, Step.CLEAN.name)
         self._clean(settings.predecessor)
         python = sys.executable if settings.installation is None else self._install(settings.installation)
-        _add_programs(python)
+        if not settings.is_local:
+            _add_programs(python)
         self._send(Kind.STEP, Step.STORE.name)
         if settings.installation is None:
             _check_rpcnet(settings.version)

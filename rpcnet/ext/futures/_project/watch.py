@@ -107,7 +107,7 @@ class FileWatch:
         self._missing: Access | None = None
         self.room = 0
         """How many more calls are looked at."""
-        self.is_needed = bool(self._foreign_roots) or not self._is_at_home
+        self.is_needed = bool(self._foreign_roots) or not self._is_at_home or not host.homes
 
     def begin(self) -> None:
         """Begin a chunk. If it never ends, its mark tells the mirror that files may be half written."""
