@@ -356,3 +356,21 @@ def test_localhost_has_the_included_files_of_the_start_and_the_path_of_the_scrip
     """
     [warning] = run(program, PATH=os.defpath).splitlines()
     assert "mirror=['data']" in warning
+
+
+@slow
+def test_a_second_run_replaces_any_number_of_files_and_may_return_the_original_open(run, project):
+    run("""
+        def work():
+            is_first = not (OUTSIDE / "tried").exists()
+            (OUTSIDE / "tried").touch()
+            for number in range(40):
+                Path(f"data/out{number}").write_text("half" if is_first else "whole")
+            if is_first:
+                raise OSError("no space")
+            return sys.modules["_io"].open
+
+        with ClusterExecutor(1, hosts=[apart("a"), apart("b")], mirror=["data"], idempotent=True) as pool:
+            assert pool.submit(work).result() is open
+    """)
+    assert {(project / f"data/out{number}").read_text() for number in range(40)} == {"whole"}

@@ -34,7 +34,9 @@ _CALLS_PER_CHUNK, _USES_PER_CHUNK, _MAX_REPORTED = 4096, 32, 1024
 _COMPARED_BYTES, _COMPARED_NAMES = 64 << 10, 10_000
 _MACHINERY = frozenset({"importlib", "importlib_metadata", "pkg_resources", "pkgutil"})
 """These list the directories of ``sys.path``."""
-begun_files: list[str] = []
+_MAX_BEGUN_FILES = 500_000
+"""As many as a mirror can have."""
+begun_files: set[str] = set()
 """Those that the current task has emptied or created. One to which it appends may have the work of others."""
 
 
@@ -118,6 +120,8 @@ class FileWatch:
 
     def note(self, given: Any, use: Use) -> None:
         """Note a call with a path or a descriptor."""
+        if self.room <= 0:
+            return
         self.room -= 1
         if type(given) is not int and (key := (os.fspath(given), use)) not in self._calls:
             self._calls.add(key)
@@ -157,7 +161,7 @@ class FileWatch:
 
     def note_repetition(self) -> None:
         """Tell the mirror which files a failed task has begun, so that they lose against those of its second run."""
-        for path in begun_files if self._host.tree else ():
+        for path in begun_files.copy():
             with suppress(OSError), open(f"{self._host.running}.failed", "a", encoding="ascii") as notes:
                 notes.write(json.dumps([path, os.stat(path).st_mtime_ns]) + "\n")
 
@@ -203,8 +207,13 @@ _Describe = Callable[..., tuple[Any, Use]]
 
 def _wrap_functions(watch: FileWatch) -> None:
     def opened(file: Any, mode: str = "r", *_: object, **__: object) -> tuple[Any, Use]:
-        if ("w" in mode or "x" in mode) and type(file) is not int:
-            begun_files.append(os.path.abspath(os.fsdecode(file)))
+        if (
+            paths.tree
+            and ("w" in mode or "x" in mode)
+            and type(file) is not int
+            and len(begun_files) < _MAX_BEGUN_FILES
+        ):
+            begun_files.add(os.path.abspath(os.fsdecode(file)))
         return file, Use.WRITE if mode.strip("rbt") else Use.READ
 
     of_os: dict[str, _Describe] = {
@@ -213,6 +222,7 @@ def _wrap_functions(watch: FileWatch) -> None:
         **dict.fromkeys(("listdir", "scandir"), lambda path=".": (path, Use.LIST)),
         **dict.fromkeys(("rename", "replace"), lambda _, target: (target, Use.WRITE)),
     }
+    open.__module__ = "_io"  # as since Python 3.12; pickle still finds the original there, which modules may hold
     vars(builtins)["open"] = vars(io)["open"] = _Watched(io, "open", opened, watch)
     vars(os).update({name: _Watched(os, name, describe, watch) for name, describe in of_os.items()})
     if sys.version_info >= (3, 13):  # its `glob` has taken the functions of `os` at its import
@@ -230,10 +240,10 @@ class _Watched:
     def __init__(self, owner: Any, name: str, describe: _Describe, watch: FileWatch) -> None:
         self._function, self._name, self._describe, self._watch = getattr(owner, name), name, describe, watch
         functools.update_wrapper(self, self._function)
-        self.__module__ = owner.__name__
+        self.__module__, self._begins_files = owner.__name__, owner is io and bool(paths.tree)
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        if self._watch.room > 0:
+        if self._watch.room > 0 or self._begins_files:
             try:
                 if sys._getframe(1).f_globals["__name__"].partition(".")[0] not in _MACHINERY:  # noqa: SLF001 - documented
                     self._watch.note(*self._describe(*args, **kwargs))
