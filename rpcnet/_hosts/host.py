@@ -81,7 +81,8 @@ class Host:
                 "~/.ssh/config, or into command=['ssh', ...]"
             )
         for field, rule in self._broken_rules():
-            raise ConfigError(f"Host({name!r}, {field}={getattr(self, field)!r}): must be {rule}")
+            shown = "..." if field == "command" else repr(getattr(self, field))  # it may have a credential
+            raise ConfigError(f"Host({name!r}, {field}={shown}): must be {rule}")
         Variables(self.env).check_workers(self.workers)
 
     def _broken_rules(self) -> Iterable[tuple[str, str]]:

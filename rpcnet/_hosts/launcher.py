@@ -112,5 +112,6 @@ def with_remedy(host: Host, problem: str, output: str) -> str:
     """Return why Python has not started on a host, with the last output of the command, and what to do."""
     usual = f"check that `{'ssh {name}' if uses_ssh(host) else '{command}'} python3 -V` works without a prompt"
     remedy = next((remedy for sign, remedy in _REMEDIES.items() if sign in output), usual)
-    remedy = remedy.format(name=host.name, command=shlex.join(host.command or ["env"]))
+    program, *arguments = host.command or ["env"]  # the arguments may have a credential
+    remedy = remedy.format(name=host.name, command=shlex.quote(program) + " ..." * bool(arguments))
     return f"{problem}; {remedy}" + (f":\n{output}" if output else "")
