@@ -59,8 +59,14 @@ class Distribution:
 
     @property
     def hides_requirements(self) -> bool:
-        """Whether it is in a form from which Debian removes the requirements that its own packages meet."""
-        return self.path.suffix == ".egg-info" and str(self.path).startswith(_SYSTEM) and self.source is Source.INDEX
+        """Whether it is from Debian or conda, whose builds omit the requirements that their own packages meet."""
+        is_repackaged = self.path.suffix == ".egg-info" or self._read("INSTALLER").strip() == "conda"
+        return is_repackaged and self.source is Source.INDEX
+
+    @property
+    def is_compiled(self) -> bool:
+        """Whether an index has another wheel for each platform, perhaps with other requirements."""
+        return self.source is Source.INDEX and bool(re.search(r"^Tag: (?!.*-any$)", self._read("WHEEL"), re.MULTILINE))
 
     @functools.cached_property
     def requirements(self) -> list[str]:

@@ -83,6 +83,7 @@ def installation(own_files: Iterable[Path], added: Iterable[str] = ()) -> Instal
         private=closure.private(),
         rpcnet_digest=digest.hexdigest(),
         platform=this_platform(),
+        compiled=closure.compiled,
     )
 
 

@@ -7,7 +7,7 @@ The rules of this file:
 * Only a distribution from an index is requested by its name.
 * Environment markers are left to the host, which may have another platform.
 * pip must resolve what the script lacks: the entries of ``install=[...]``, and the requirements of other platforms and
-  of Debian's packages. It then gets a placeholder for each private name, so that it asks no index for one.
+  of packages from Debian or conda. It then gets a placeholder for each private name, so that it asks no index for one.
 """
 
 from __future__ import annotations
@@ -52,11 +52,13 @@ class Closure:
         for name in used:
             if name in installed and name != "pip":  # which is often imported, and only installed if it is required
                 self._reach(name, "", frozenset())
-        self.added += [
-            _with_markers(_pin(installed[name]), markers)
+        pins = {
+            installed[name]: _with_markers(_pin(installed[name]), markers)
             for (name, extra), markers in sorted(self._reached.items())
-            if not extra and name not in ("rpcnet", *self.replaced) and installed[name].hides_requirements
-        ]
+            if not extra and name not in ("rpcnet", *self.replaced)
+        }
+        self.added += [pin for each, pin in pins.items() if each.hides_requirements]
+        self.compiled = [pin for each, pin in pins.items() if each.is_compiled]
 
     def _add(self, requirement: Requirement) -> None:
         """Take an entry of ``install=``. What it leaves open, the origin or the version, is that of the script."""
@@ -65,10 +67,7 @@ class Closure:
             raise ConfigError(f"install: the hosts get a copy of {name}, so remove it from the list")
         if own is not None and own.source is not Source.INDEX:
             _check_private(requirement, own)
-        if own is None or own.source is Source.LOCAL or requirement.url:
-            self.replaced.add(name)
-            self.added.append(str(requirement))
-        elif requirement.specifier and own.source is Source.INDEX:
+        if own is None or requirement.url or (requirement.specifier and own.source is not Source.URL):
             self.replaced.update([] if requirement.marker else [name])
             self.added.append(str(requirement))
         elif not requirement.specifier.contains(_normalized(own.version), prereleases=True):
@@ -123,7 +122,9 @@ class Closure:
 def _check_private(requirement: Requirement, own: Distribution) -> None:
     """Refuse an entry with which a host could ask its index for a private name by accident."""
     is_local = own.source is Source.LOCAL
-    if is_local and not (requirement.url or requirement.specifier):
+    # In a range, a stranger's higher version would win.
+    is_exact = any(each.operator in ("==", "===") and "*" not in each.version for each in requirement.specifier)
+    if is_local and not (requirement.url or is_exact):
         raise ConfigError(
             f"install: the script has {own.name} from a path, and an index may have another package of that name; "
             f"write '{own.name} @ URL', or '{own.name}=={own.version}' if the hosts' index has this very package"

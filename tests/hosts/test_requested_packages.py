@@ -13,6 +13,7 @@ from _wheels import command_with_index, files_of, metadata, publish, write
 from _scripted_hosts import running_script
 from rpcnet import ConfigError
 from rpcnet._hosts.distributions import distributions
+from rpcnet._hosts.keeper.environments import Environment, Installation, this_platform
 from rpcnet._hosts.requirements import Closure
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX")
@@ -166,3 +167,27 @@ def test_editable_projects_of_pip_and_uv_are_copied_with_their_versions(tmp_path
             assert script.on("new", f"__import__({name!r}).VERSIONS") == ["0.3", "1.0"]
         assert not list((tmp_path / "cache").rglob("stranger.py"))
         assert script.end() == 0
+
+
+@pytest.mark.parametrize("entry", ["mine>=1", "mine==1.*", "mine~=1.0"])
+def test_a_private_name_is_not_requested_with_a_range_of_versions(entry, tmp_path, closure):
+    write(tmp_path, installed('{"url": "file:///wheels/mine.whl"}'))
+    with pytest.raises(ConfigError, match="an index"):
+        closure([], [entry])
+
+
+def test_a_url_for_some_platforms_leaves_the_pin_to_the_others(tmp_path, closure):
+    write(tmp_path / "site-packages", files_of("base"))
+    assert list(closure([], ["base @ https://example.org/base.whl ; os_name == 'nt'"]).pins()) == ["base==1.0"]
+
+
+def test_pip_finds_the_requirements_of_other_builds_than_those_of_the_script(tmp_path, closure):
+    builds = {
+        "forged-1.0.dist-info/INSTALLER": "conda",
+        "fast-1.0.dist-info/WHEEL": "Tag: cp311-none-macosx_11_0_arm64",
+    }
+    write(tmp_path / "site-packages", files_of("forged") | files_of("fast") | files_of("pure") | builds)
+    found = closure(["forged", "fast", "pure"])
+    for platform, more in {this_platform(): [], ("other", sys.version): ["fast==1.0"]}.items():
+        environment = Environment(Installation([], found.added, [], [], "", platform, found.compiled))
+        assert environment._installation.added == ["forged==1.0", *more]

@@ -53,6 +53,8 @@ class Installation(NamedTuple):
     rpcnet_digest: str
     platform: tuple[str, str]
     """That of the script, and so of its native engine."""
+    compiled: Sequence[str] = ()
+    """The requirements whose wheels for another system may require more than the script's."""
 
 
 def this_platform() -> tuple[str, str]:
@@ -99,6 +101,7 @@ class Environment:
 
     def __init__(self, installation: Installation) -> None:
         unresolved = installation.added + installation.foreign * (installation.platform != this_platform())
+        unresolved += installation.compiled if installation.platform[0] != sysconfig.get_platform() else ()
         private = installation.private if unresolved else []
         self._installation = installation._replace(added=unresolved, foreign=[], private=private)
         wanted = repr((tuple(self._installation), sys.base_prefix, this_platform()))
