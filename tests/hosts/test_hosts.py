@@ -107,7 +107,7 @@ def test_hosts_run_the_code_of_the_start_and_leave_nothing(script, project, temp
     assert script.wait_for_line("careful").startswith("[far] ")
     assert not any("Welcome" in line or "mail" in line for line in script.lines)
     assert (stale.parent / "result").read_text() == "1"
-    assert (project / "beside").read_text() == "2"
+    assert Path(script.wait_for_line("temporary copy").partition("; see ")[2], "beside").read_text() == "2"
     assert (list(temporary.iterdir()), list(filter(is_running, pids))) == ([], [])
 
 
@@ -357,7 +357,7 @@ def job(number):
 newer = Host("newer", command=["sh", "-c", "printf '\\\\nrpcnet-keeper 3.99\\\\n'; cat >/dev/null"])
 hosts = ["localhost", Host("big", command=["env"], workers=2), newer]
 with ClusterExecutor(1, hosts=hosts, include=["rate.txt"]) as pool:
-    Path("late.py").unlink(), Path("rate.txt").write_text("b")  # the code of the start, and the present data
+    Path("late.py").unlink(), Path("rate.txt").unlink()
     print(sorted(pool.map(job, range(3))))
     print(pool.submit(lambda: 1 / 0).exception().__cause__)
 """
@@ -365,7 +365,7 @@ with ClusterExecutor(1, hosts=hosts, include=["rate.txt"]) as pool:
 
 @pytest.mark.slow
 def test_an_executor_uses_all_workers_of_its_hosts_and_refuses_another_python(tmp_path):
-    for name, text in {"main.py": EXECUTOR, "late.py": "VALUE = 'a'", "rate.txt": "old"}.items():
+    for name, text in {"main.py": EXECUTOR, "late.py": "VALUE = 'a'", "rate.txt": "b"}.items():
         (tmp_path / name).write_text(text)
     done = subprocess.run(
         [sys.executable, "main.py"], cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE, check=False
