@@ -374,3 +374,73 @@ def test_a_second_run_replaces_any_number_of_files_and_may_return_the_original_o
             assert pool.submit(work).result() is open
     """)
     assert {(project / f"data/out{number}").read_text() for number in range(40)} == {"whole"}
+
+
+@slow
+def test_files_outside_the_project_get_a_warning_unless_they_are_shared_or_temporary(run, project):
+    for name in ("placeholders/a", "inputs/a", "outputs/old", "my project/results/old", ".settings/a"):
+        (project.parent / name).parent.mkdir()
+        (project.parent / name).touch()
+    program = """
+        import tempfile
+        LAPTOP = OUTSIDE / "laptop"
+
+        def write(path):
+            path.parent.mkdir(exist_ok=True)
+            path.write_text("result")
+
+        def harmless():
+            write(OUTSIDE / "on the shared disk"), write(LAPTOP / "scratch" / "a"), os.listdir(LAPTOP)
+            (LAPTOP / ".settings" / "a").exists(), Path("/proc/self/stat").read_text()
+            tempfile.NamedTemporaryFile(dir=LAPTOP).close()
+
+        with ClusterExecutor(1, hosts=[far("m1")], mirror=["data"]) as pool:
+            pool.submit(harmless).result()
+            print("so far nothing", file=sys.stderr)
+            pool.submit(write, LAPTOP / "placeholders" / "a").result()
+            pool.submit(os.path.exists, LAPTOP / "inputs" / "a").result()
+            list(pool.map(write, [LAPTOP / "outputs" / name for name in "ab"]))
+            pool.submit(Path("results/a").write_text, "").exception()
+    """
+    if any(part.startswith(".") for part in project.parts):
+        pytest.skip("the temporary directory is hidden")
+    expected = ["so far nothing", "placeholders/a', which stays", "inputs/a', which only", "outputs/a', which stays"]
+    for line, part in zip(run(program).splitlines(), [*expected, "mirror=['results']"], strict=True):
+        assert part in line
+
+
+@slow
+@pytest.mark.parametrize("other", ["apart('b')", pytest.param("'localhost'", marks=pytest.mark.release)])
+def test_outputs_that_are_read_early_merged_or_named_by_a_hosts_path_get_a_warning(run, other):
+    program = f"""
+        def append(name, text):
+            meet(name)
+            with open("data/" + name, "a") as file:
+                file.write(text)
+
+        def write_on_a(place):
+            meet(place)
+            if here() == "a":
+                Path("data/out").write_text(place)
+            else:
+                wait_until((OUTSIDE / ("read " + place)).exists)
+
+        def read_early(place, name):
+            from concurrent.futures import as_completed
+            for _ in as_completed([pool.submit(write_on_a, place) for _ in "ab"]):
+                Path(name).read_text()
+                (OUTSIDE / ("read " + place)).touch()
+
+        with ClusterExecutor(1, hosts=[apart("a"), {other}], mirror=["data"]) as pool:
+            read_early("first", "data/in")
+            assert Path("data/out").read_text() == "first"
+            [each.result() for each in [pool.submit(append, "lock", "") for _ in "ab"]]
+            print("so far nothing", file=sys.stderr)
+            read_early("second", "data/out")
+            [each.result() for each in [pool.submit(append, "trials", "success") for _ in "ab"]]
+            for _ in "ab":
+                pool.submit(lambda: (meet("text"), os.path.abspath("data/in")))
+    """
+    expected = ["so far nothing", "has opened 'data/out' before", "the same text to 'data/trials'", "as text"]
+    for line, part in zip(run(program).splitlines(), expected, strict=True):
+        assert part in line

@@ -43,7 +43,7 @@ _HERE = "the script's machine"
 _ARRIVING = (Action.FETCH, Action.DISPLACE, Action.KEEP)
 _NO_SHARING = (
     "Each machine has its own copy of a mirrored file, so a shared database, journal or log cannot work with mirror=. "
-    "Give each task its own file, return the data, or use a server"
+    "Give each task its own file, which the script does not create while tasks run, return the data, or use a server"
 )
 
 

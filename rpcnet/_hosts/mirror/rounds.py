@@ -118,6 +118,10 @@ class Mirror:
         if (remote := self._remotes[host]).prefix:
             self._owed[remote.identity] = remote
 
+    def prefix_of(self, host: str) -> str:
+        """Return the directory of a host's tree; empty if it works in place."""
+        return self._remotes[host].prefix
+
     def is_outdated(self, host: str, name: str) -> bool:
         """Return whether the script has another version of a file than it has sent to a host."""
         with contextlib.suppress(OSError), Tree(self.project) as tree:

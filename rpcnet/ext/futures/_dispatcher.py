@@ -61,8 +61,8 @@ from ._errors import Failure, WorkerLost, summary_of, timeout_error
 from ._groups import FirstRun, Group, Outcome, Task
 from ._journal import Remains
 from ._pickles import Pickle, pack, unpack
+from ._project.accesses import FileReport
 from ._project.files import ProjectFiles
-from ._project.watch import FileReport
 from ._script.functions import FunctionPickles, RememberedFunctions
 from ._script.kept import Kept
 from ._script.picklers import Contents

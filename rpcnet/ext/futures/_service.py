@@ -35,7 +35,8 @@ from ._errors import OF_A_HOST, Failure, failure_of
 from ._journal import Journal
 from ._nested import keep_joblib_in_threads, leave_shared_memory_to_script
 from ._pickles import Pickle, pack, unpack
-from ._project.watch import FileReport, begun_files, watch_files
+from ._project.accesses import FileReport
+from ._project.watch import begun_files, watch_files
 from ._script import scopes
 from ._script.cache_checks import CacheUse
 from ._script.initializers import Initializer

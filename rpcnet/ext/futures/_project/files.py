@@ -16,8 +16,9 @@ from rpcnet.errors import ConfigError
 from rpcnet.ext.futures._groups import Outcome
 from rpcnet.ext.futures._pickles import Pickle
 
+from .accesses import FileReport
+from .outputs import Outputs
 from .strays import Strays
-from .watch import FileReport
 
 if TYPE_CHECKING:
     from rpcnet._hosts.mirror.rounds import Mirror
@@ -33,6 +34,7 @@ class ProjectFiles:
         self.mirror = _mirror_of(project, idempotent=idempotent) if project.mirrored else None
         self.is_shutdown_awaited = False
         self._strays = Strays(project, self.mirror)
+        self._outputs = None if self.mirror is None else Outputs(self.mirror)
         self._errors: list[OSError] = []
 
     @property
@@ -56,7 +58,7 @@ class ProjectFiles:
 
     def end_round(self, outcomes: dict[int, Outcome]) -> None:
         """Fetch the changes of the hosts. If that fails, change the outcomes of the last chunk."""
-        if self.mirror is not None and (problems := _problems_of(self.mirror.end_round)):
+        if self._outputs is not None and (problems := _problems_of(self._outputs.fetch)):
             error = self._error(problems)
             if outcomes and isinstance(outcomes[max(outcomes)], Pickle):
                 outcomes[max(outcomes)] = error
@@ -76,8 +78,8 @@ class ProjectFiles:
 
     def take_report(self, report: FileReport, outcomes: dict[int, Outcome]) -> None:
         """Warn of the files that a chunk has used, and explain its ``FileNotFoundError``."""
-        if self.mirror is not None and outcomes:
-            self.mirror.note_result(report.host)
+        if self._outputs is not None and outcomes:
+            self._outputs.note(report, outcomes.values())
         if note := self._strays.check(report):
             outcomes.update({at: partial(_with_note, each, note) for at, each in outcomes.items() if callable(each)})
 
@@ -94,6 +96,8 @@ class ProjectFiles:
 
     def close(self) -> None:
         """Fetch for the last time."""
+        if self._outputs is not None:
+            self._outputs.forget()
         if self.mirror is not None and (problems := _problems_of(self.mirror.close)):
             self._error(problems)
         if not self.is_shutdown_awaited:

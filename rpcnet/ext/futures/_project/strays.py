@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from rpcnet._hosts.project import Project, is_within
 
-from .watch import Access, FileReport, Use, fingerprint
+from .accesses import Access, Area, FileReport, Identity, Use, fingerprint, identity
 
 if TYPE_CHECKING:
     from rpcnet._hosts.mirror.rounds import Mirror
@@ -22,24 +22,31 @@ class Strays:
 
     def __init__(self, project: Project, mirror: Mirror | None) -> None:
         self._project, self._mirror = project, mirror
-        self._warned: dict[tuple[bool, bool], set[str]] = {}
+        self._warned: dict[tuple[bool, Area], set[str]] = {}
 
     def check(self, report: FileReport) -> str:
         """Log warnings, and return the note for the chunk's exception, if there is one."""
         for access in report.accesses:
-            warned = self._warned.setdefault((access.use is Use.WRITE, access.is_in_mirror), set())
-            is_open = len(warned) < _MAX_WARNINGS and not is_within(access.name, warned - {self._project.directory})
-            if is_open and (problem := self._problem(report.host, access)) and self._subject(access) not in warned:
-                warned.add(self._subject(access))
-                log.warning("%s", self._text(report.host, access, problem))
+            self._warn(report.host, access)
         if (missing := report.missing) is None:
             return ""
         if missing.use is Use.WRITE:
             missing = missing._replace(name=os.path.dirname(missing.name), use=Use.LOOK)
-        problem = self._problem(report.host, missing) if os.path.exists(missing.name) else ""
-        return self._text(report.host, missing, problem) if problem else ""
+        if not (os.path.exists(missing.name) and (problem := self._problem(report.host, missing))):
+            return ""
+        self._warn(report.host, missing)  # the script may never read the exception
+        return self._text(report.host, missing, problem)
+
+    def _warn(self, host: str, access: Access) -> None:
+        warned = self._warned.setdefault((access.use is Use.WRITE, access.area), set())
+        is_open = len(warned) < _MAX_WARNINGS and not is_within(access.name, warned - {self._project.directory})
+        if is_open and (problem := self._problem(host, access)) and self._subject(access) not in warned:
+            warned.add(self._subject(access))
+            log.warning("%s", self._text(host, access, problem))
 
     def _subject(self, access: Access) -> str:
+        if access.area is Area.OUTSIDE:
+            return os.path.dirname(access.name)
         top = os.path.normpath(os.path.join(self._project.directory, self._entry(access.name)))
         return self._project.directory if access.use is Use.WRITE and top == access.name else top
 
@@ -49,11 +56,12 @@ class Strays:
         return "/".join(parts[: parts.count("..") + 1])
 
     def _problem(self, host: str, access: Access) -> str:
-        if access.is_in_mirror:
-            is_outdated = self._mirror is not None and (
-                self._mirror.has_new_files if access.use is Use.LIST else self._mirror.is_outdated
-            )(host, access.name)
-            return "which has changed on the script's machine since the files went out" * is_outdated
+        if access.area is Area.MIRROR:
+            return "which has changed on the script's machine since the files went out" * self._is_stale(host, access)
+        if isinstance(access.found, Identity):
+            return "which stays there" * _stays_behind(access.found, identity(access.name))
+        if access.area is Area.OUTSIDE and access.use is not Use.READ and access.found is not None:
+            return ""  # such as a listing of /tmp
         if access.use is Use.WRITE:
             is_harmless = access.found in (None, "no file") or self._project.excludes(access.name)
             return "" if is_harmless else f"which stays there as {access.path!r}"
@@ -61,8 +69,17 @@ class Strays:
             return ""
         return "which only the script's machine has" if access.found is None else "which differs from the script's"
 
+    def _is_stale(self, host: str, access: Access) -> bool:
+        if self._mirror is None or access.use in (Use.WRITE, Use.APPEND):
+            return False
+        return (self._mirror.has_new_files if access.use is Use.LIST else self._mirror.is_outdated)(host, access.name)
+
     def _text(self, host: str, access: Access, problem: str) -> str:
-        if access.is_in_mirror:
+        shown = self._project.shown(access.name)
+        if access.area is Area.OUTSIDE:
+            shown = repr(access.name)
+            remedy = "only the project's files can travel, so use a directory in it, and list that in mirror="
+        elif access.area is Area.MIRROR:
             remedy = "mirror= only sends changes when an idle executor gets work, so wait for all results first"
         elif self._project.mirrors(access.name):
             remedy = "mirror= does not translate an absolute path in a str, so pass a pathlib.Path or a relative path"
@@ -70,4 +87,14 @@ class Strays:
             remedy = "exclude= keeps it out of mirror="
         else:
             remedy = f"with mirror=[{self._entry(access.name)!r}], hosts get the script's files, and outputs come back"
-        return f"a task on {host} has {access.use.value} {self._project.shown(access.name)}, {problem}; {remedy}"
+            remedy += "; mirror=['.'] also covers those beside it" * (self._subject(access) == self._project.directory)
+        return f"a task on {host} has {access.use.value} {shown}, {problem}; {remedy}"
+
+
+def _stays_behind(theirs: Identity, ours: Identity) -> bool:
+    """Return whether a host has written a file that the script could expect, and does not see."""
+    if theirs.inode is None or ours.directory_inode is None:
+        return False
+    if ours.inode is None:  # a network file system may show a new file late
+        return ours.directory_inode != theirs.directory_inode
+    return ours.inode != theirs.inode and ours.size_and_time != theirs.size_and_time

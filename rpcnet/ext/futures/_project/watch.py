@@ -1,4 +1,4 @@
-"""Notes which files of the project the tasks of a worker use, on a host that does not share the script's directories.
+"""Notes which files the tasks of a worker use, on a host that does not share the script's directories.
 
 The rules of this file:
 
@@ -11,85 +11,35 @@ The rules of this file:
 from __future__ import annotations
 
 import builtins
-import enum
 import functools
 import io
 import json
 import os
-import stat
+import re
 import sys
-import zlib
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import islice
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from rpcnet._hosts.project import Project, is_within
 from rpcnet._services import layout
 
 from . import paths
+from .accesses import Access, Area, FileReport, Use, fingerprint, identity
 
 _CALLS_PER_CHUNK, _USES_PER_CHUNK, _MAX_REPORTED = 4096, 32, 1024
-_COMPARED_BYTES, _COMPARED_NAMES = 64 << 10, 10_000
+_MAX_OUTSIDE = 64
+"""The paths outside the project that a process reports for each kind of use."""
+_SYSTEM = re.compile(r"^/(dev|etc|lib\w*|nix|opt|proc|run|snap|sys|usr|Library|System)(/|$)|/\.|/s?bin/|-packages")
+"""Paths of the system, and the programs, settings and caches of libraries. These differ between any two machines."""
 _MACHINERY = frozenset({"importlib", "importlib_metadata", "pkg_resources", "pkgutil"})
 """These list the directories of ``sys.path``."""
 _MAX_BEGUN_FILES = 500_000
 """As many as a mirror can have."""
 begun_files: set[str] = set()
 """Those that the current task has emptied or created. One to which it appends may have the work of others."""
-
-
-class Use(enum.Enum):
-    """What a task has done with a path."""
-
-    LOOK = "looked for"
-    READ = "read"
-    LIST = "listed"
-    WRITE = "written"
-
-
-class Access(NamedTuple):
-    """One use of a path."""
-
-    use: Use
-    name: str
-    """What it would mean on the script's machine."""
-    path: str
-    """What it has meant on the host."""
-    is_in_mirror: bool
-    found: object = None
-    """See :func:`fingerprint`."""
-
-
-class FileReport(NamedTuple):
-    """A part of a chunk's reply."""
-
-    host: str
-    accesses: list[Access]
-    missing: Access | None
-    """The cause of a ``FileNotFoundError``."""
-
-
-def fingerprint(path: str, use: Use) -> object:
-    """Return a short form of what a use finds, in bounded time; None if there is nothing."""
-    try:
-        status = os.stat(path)
-        if use is Use.LIST:
-            with os.scandir(path) as entries:
-                names = [each.name for each in islice(entries, _COMPARED_NAMES)]
-            visible = (name for name in names if name[0] != "." and name != "__pycache__")
-            return len(names) == _COMPARED_NAMES or sum(zlib.crc32(os.fsencode(name)) for name in visible)
-        if not stat.S_ISREG(status.st_mode):
-            return "no file"
-        if use is not Use.READ:
-            return status.st_size
-        with open(path, "rb") as file:
-            first = zlib.crc32(file.read(_COMPARED_BYTES))
-            file.seek(max(status.st_size - _COMPARED_BYTES, file.tell()))
-            return status.st_size, zlib.crc32(file.read(_COMPARED_BYTES), first)
-    except (OSError, ValueError):
-        return None
 
 
 class FileWatch:
@@ -100,12 +50,14 @@ class FileWatch:
         self._mark = host.running and f"{host.running}/{os.getpid()}"
         roots = [root for root in (*self._project.roots, *self._project.aliases) if root != "/"]
         self._foreign_roots = [root for root in roots if root not in host.shared]
-        self._prefixes = (host.copy, host.tree or host.copy, *self._foreign_roots)
+        self._ignored = (*roots, sys.prefix, sys.base_prefix)
         self._is_at_home = self._project.directory in host.shared and os.path.samefile(".", self._project.directory)
         self._calls: set[tuple[object, Use]] = set()
         self._accesses: list[Access] = []
         self._reported: set[Access] = set()
         self._written: set[str] = set()
+        self._outside: defaultdict[Use, set[str]] = defaultdict(set)
+        self._uses = 0
         self._missing: Access | None = None
         self.room = 0
         """How many more calls are looked at."""
@@ -116,7 +68,7 @@ class FileWatch:
         if self._mark:
             with suppress(OSError):  # a file that is half written then counts as a conflict
                 os.close(os.open(self._mark, os.O_CREAT | os.O_WRONLY, 0o600))
-        self.room = _CALLS_PER_CHUNK
+        self.room, self._uses = _CALLS_PER_CHUNK, 0
 
     def note(self, given: Any, use: Use) -> None:
         """Note a call with a path or a descriptor."""
@@ -126,24 +78,36 @@ class FileWatch:
         if type(given) is not int and (key := (os.fspath(given), use)) not in self._calls:
             self._calls.add(key)
             if (access := self._access(os.fsdecode(key[0]), use)) is not None and access not in self._reported:
-                self._accesses.append(access)
-                self.room *= len(self._accesses) < _USES_PER_CHUNK
+                self._add(access)
+
+    def _add(self, access: Access) -> None:
+        if access.area is not Area.OUTSIDE:
+            self._accesses.append(access)
+            self._uses += 1
+            self.room *= self._uses < _USES_PER_CHUNK
+        elif len(known := self._outside[access.use]) < _MAX_OUTSIDE:
+            known.add(access.name)
+            self._accesses.append(access)
 
     def _access(self, given: str, use: Use) -> Access | None:
         is_relative, host, project = given[:1] != "/", self._host, self._project
-        if not (is_relative or given.startswith(self._prefixes)) or given.endswith((".py", ".pyc", ">")):
+        if given.endswith((".py", ".pyc", ">")):
             return None
         name = path = os.path.abspath(given)
+        area = Area.PROJECT
         if host.tree and path.startswith(f"{host.tree}/"):
             name = project.without_alias(path[len(host.tree) :])
-            return Access(use, name, path, project.mirrors(name))
-        if path.startswith(f"{host.copy}/"):
+            if project.mirrors(name):
+                return Access(use, name, path, Area.MIRROR)
+        elif path.startswith(f"{host.copy}/"):
             name = path[len(host.copy) :]
         elif is_relative and not self._is_at_home and os.getcwd() == self._directory:
             name = os.path.normpath(f"{project.directory}/{given}")
         elif not self._is_of_project(path):
-            return None
-        return Access(use, project.without_alias(name), path, is_in_mirror=False)
+            if _SYSTEM.search(path) or is_within(path, self._ignored):
+                return None
+            area = Area.OUTSIDE
+        return Access(Use.WRITE if use is Use.APPEND else use, project.without_alias(name), path, area)
 
     def _is_of_project(self, path: str) -> bool:
         """Leave out environments, and the caches of libraries for a project that is the home directory."""
@@ -157,7 +121,8 @@ class FileWatch:
             with suppress(Exception):
                 named = (each for each, _ in self._calls if isinstance(each, str) and each in str(error))
                 given = os.fsdecode(error.filename or max(named, key=len))
-                self._missing = self._access(given, Use.WRITE if (given, Use.WRITE) in self._calls else Use.READ)
+                is_read = self._calls.isdisjoint([(given, Use.WRITE), (given, Use.APPEND)])
+                self._missing = self._access(given, Use.READ if is_read else Use.WRITE)
 
     def note_repetition(self) -> None:
         """Tell the mirror which files a failed task has begun, so that they lose against those of its second run."""
@@ -178,16 +143,21 @@ class FileWatch:
         return FileReport(self._host.host, self._examined(accesses), missing)
 
     def _examined(self, accesses: list[Access]) -> list[Access]:
-        mirrored = [each for each in accesses if each.is_in_mirror and each.use is not Use.WRITE]
-        others = [each for each in accesses if not each.is_in_mirror and len(self._reported) < _MAX_REPORTED]
+        mirrored = [each for each in accesses if each.area is Area.MIRROR]
+        others = [each for each in accesses if each.area is not Area.MIRROR and len(self._reported) < _MAX_REPORTED]
         self._reported.update(others)
         self._written.update(each.path for each in others if each.use is Use.WRITE)
         chosen = [self._directory] if self._host.has_chosen_directory and not self._host.tree else []
         return mirrored + [
-            each._replace(found=fingerprint(each.path, each.use))
+            each._replace(found=_found(each))
             for each in others
             if not (is_within(each.path, chosen) if each.use is Use.WRITE else each.path in self._written)
         ]
+
+
+def _found(access: Access) -> object:
+    is_output = access.area is Area.OUTSIDE and access.use is Use.WRITE
+    return identity(access.path) if is_output else fingerprint(access.path, access.use)
 
 
 def watch_files() -> FileWatch | None:
@@ -214,7 +184,7 @@ def _wrap_functions(watch: FileWatch) -> None:
             and len(begun_files) < _MAX_BEGUN_FILES
         ):
             begun_files.add(os.path.abspath(os.fsdecode(file)))
-        return file, Use.WRITE if mode.strip("rbt") else Use.READ
+        return file, Use.APPEND if "a" in mode else Use.WRITE if mode.strip("rbt") else Use.READ
 
     of_os: dict[str, _Describe] = {
         "open": lambda path, flags, *_: (path, Use.WRITE if flags & (os.O_WRONLY | os.O_RDWR) else Use.READ),

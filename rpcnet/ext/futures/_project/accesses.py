@@ -1,0 +1,93 @@
+"""What a worker tells the script about the files of its tasks, and how both describe a file."""
+
+from __future__ import annotations
+
+import enum
+import os
+import stat
+import zlib
+from contextlib import suppress
+from itertools import islice
+from typing import NamedTuple
+
+_COMPARED_BYTES, _COMPARED_NAMES = 64 << 10, 10_000
+
+
+class Use(enum.Enum):
+    """What a task has done with a path."""
+
+    LOOK = "looked for"
+    READ = "read"
+    LIST = "listed"
+    WRITE = "written"
+    APPEND = "appended to"
+    """Outside a mirror, this counts as writing."""
+
+
+class Area(enum.Enum):
+    """Where a path is."""
+
+    MIRROR = "below a path of mirror="
+    PROJECT = "elsewhere in the project"
+    OUTSIDE = "outside the project"
+
+
+class Access(NamedTuple):
+    """One use of a path."""
+
+    use: Use
+    name: str
+    """What it would mean on the script's machine."""
+    path: str
+    """What it has meant on the host."""
+    area: Area
+    found: object = None
+    """A :func:`fingerprint`, or the :func:`identity` of a file that was written outside the project."""
+
+
+class FileReport(NamedTuple):
+    """A part of a chunk's reply."""
+
+    host: str
+    accesses: list[Access]
+    missing: Access | None
+    """The cause of a ``FileNotFoundError``."""
+
+
+def fingerprint(path: str, use: Use) -> object:
+    """Return a short form of what a use finds, in bounded time; None if there is nothing."""
+    try:
+        status = os.stat(path)
+        if use is Use.LIST:
+            with os.scandir(path) as entries:
+                names = [each.name for each in islice(entries, _COMPARED_NAMES)]
+            visible = (name for name in names if name[0] != "." and name != "__pycache__")
+            return len(names) == _COMPARED_NAMES or sum(zlib.crc32(os.fsencode(name)) for name in visible)
+        if not stat.S_ISREG(status.st_mode):
+            return "no file"
+        if use is not Use.READ:
+            return status.st_size
+        with open(path, "rb") as file:
+            first = zlib.crc32(file.read(_COMPARED_BYTES))
+            file.seek(max(status.st_size - _COMPARED_BYTES, file.tell()))
+            return status.st_size, zlib.crc32(file.read(_COMPARED_BYTES), first)
+    except (OSError, ValueError):
+        return None
+
+
+class Identity(NamedTuple):
+    """What shows whether two machines have the same file, as on a network file system."""
+
+    directory_inode: int | None = None
+    inode: int | None = None
+    size_and_time: tuple[int, int] | None = None
+
+
+def identity(path: str) -> Identity:
+    """Return that of a regular file, or only that of its directory."""
+    found = Identity()
+    with suppress(OSError, ValueError):
+        found = Identity(os.stat(os.path.dirname(path)).st_ino)
+        if stat.S_ISREG((status := os.stat(path)).st_mode):
+            found = found._replace(inode=status.st_ino, size_and_time=(status.st_size, int(status.st_mtime)))
+    return found
