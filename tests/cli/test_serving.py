@@ -41,6 +41,7 @@ def directory(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     sys.modules.pop("_served", None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [

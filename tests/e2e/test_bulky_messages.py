@@ -196,6 +196,7 @@ async def scatter(stub: Tables) -> Table:
     return table
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "call",
     [lambda stub: stub.swap(TABLE), read_stream, lambda stub: stub.last([TABLE, TABLE]), scatter],
@@ -214,6 +215,7 @@ async def read_values(stub: Failing) -> None:
         await anext(values)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "call",
     [*map(methodcaller, ["at_once", "in_a_nursery", "in_a_thread"]), methodcaller("after_requests", [1]), read_values],

@@ -71,6 +71,7 @@ async def test_a_server_can_be_called_over_ipv4_and_ipv6(bind: str) -> None:
             assert its_port.startswith(bind.removesuffix("0"))  # only the loopback interface
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bind", LOOPBACKS)
 async def test_a_cluster_can_be_formed_and_followed_over_ipv4_and_ipv6(bind: str) -> None:
     with trio.fail_after(PATIENCE):

@@ -86,6 +86,7 @@ def shops(city):
     return pa.array([f"{city} {number}" for number in range(100)], pa.dictionary(pa.int8(), pa.string()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "wrap",
     [

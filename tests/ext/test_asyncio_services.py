@@ -167,6 +167,7 @@ async def serving(service: Any, *, server: Any = (), client: Any = (), **options
         yield connection.stub(type(service))
 
 
+@pytest.mark.slow
 @in_loops()
 async def test_all_four_shapes_run_between_entering_and_leaving_the_service() -> None:
     shop = Shop()
@@ -346,6 +347,7 @@ async def test_leaving_a_stream_closes_its_generator() -> None:
         await shop.ended.wait()
 
 
+@pytest.mark.slow
 @in_loops()
 async def test_cancelling_the_caller_cancels_the_handler() -> None:
     shop = Shop()
@@ -359,6 +361,7 @@ async def test_cancelling_the_caller_cancels_the_handler() -> None:
         assert await stub.double(1) == 2
 
 
+@pytest.mark.slow
 @in_loops()
 async def test_errors_end_only_their_own_call(caplog: pytest.LogCaptureFixture) -> None:
     async with serving(Shop()) as stub:
@@ -375,6 +378,7 @@ async def test_errors_end_only_their_own_call(caplog: pytest.LogCaptureFixture) 
                 assert not [word async for word in words]
 
 
+@pytest.mark.slow
 @in_loops()
 async def test_calls_of_a_handler_inherit_its_deadline() -> None:
     shop = Shop()
@@ -507,6 +511,7 @@ async def authenticate(call: rpcnet.ServerCall, proceed: rpcnet.Proceed) -> Any:
     return await proceed()
 
 
+@pytest.mark.slow
 @in_loops()
 async def test_asyncio_middleware_runs_on_both_sides_of_every_kind_of_call() -> None:
     async with serving(Shop(), server=[authenticate], client=[sign]) as stub:

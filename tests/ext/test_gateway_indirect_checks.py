@@ -102,6 +102,7 @@ async def test_a_custom_init_may_remove_a_field_by_a_regular_expression(style, k
     assert "one spelling" in await arrived(cls, {"is_admin": True}, style)
 
 
+@pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("rebuilds", [False, True])
 @in_asyncio
@@ -188,6 +189,7 @@ CONTAINERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", CONTAINERS)
 @in_asyncio
 async def test_inner_objects_are_checked_in_every_container(kind):
@@ -232,6 +234,7 @@ class Permit:
     is_admin: bool
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inner", [Grant, Permit])
 @pytest.mark.parametrize("expected", ["not allowed", "in an object, but not in a dict"])
 @in_asyncio

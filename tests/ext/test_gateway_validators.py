@@ -233,6 +233,7 @@ def guarded(annotation):
     return pydantic.create_model("Holder", __base__=Guarded, the_value=(annotation, ...))
 
 
+@pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("checked", ["userRole", "user_role"])
 @pytest.mark.parametrize("look_up", [dict.get, dict.__getitem__])
@@ -296,6 +297,7 @@ def without_role(data, key="userRole"):
     return {name: inner for name, inner in data.items() if name != key} if isinstance(data, dict) else data
 
 
+@pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("key", ["userRole", "user_role"])
 @in_asyncio
@@ -344,6 +346,7 @@ async def test_naming_a_member_does_not_keep_what_a_validator_removes(style):
         assert "discriminator" in await refusal(http, "/Users/m0", value={"account": ["Twin", {"userRole": "admin"}]})
 
 
+@pytest.mark.slow
 @in_both_styles
 @in_asyncio
 async def test_a_validator_outside_a_model_sees_json_data(style):
@@ -380,6 +383,7 @@ async def test_a_validator_of_a_parameter_may_rely_on_objects_in_the_default_sty
             assert received.pop().user_role is Role.GUEST
 
 
+@pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("place", ["alias", "key", "parameter"])
 @in_asyncio
@@ -445,6 +449,7 @@ async def test_fields_are_derived_from_the_spelling_that_the_validator_knows(sty
     assert [(one.slug, one.hidden, one.user_role) for one in received] == 2 * [("ada", False, Role.GUEST)]
 
 
+@pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("key", ["userRole", "user_role"])
 @pytest.mark.parametrize("outer", ["ignore", "forbid"])
@@ -458,6 +463,7 @@ async def test_an_extra_field_that_a_validator_adds_arrives(style, key, outer):
     assert received[0].the_user.model_extra == {"review": 1}
 
 
+@pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("key", ["userRole", "user_role"])
 @in_asyncio
@@ -470,6 +476,7 @@ async def test_an_overwritten_text_does_not_arrive_in_another_case_or_with_space
     assert received[0].user_role == "guest"
 
 
+@pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("spell", [str, to_camel])
 @pytest.mark.parametrize("kind", ["model", "dataclass"])
@@ -522,6 +529,7 @@ async def test_a_request_is_refused_if_each_spelling_would_skip_a_check(style):
     assert [(one.user_role, one.is_paid) for one in received] == 2 * [(Role.GUEST, False)]
 
 
+@pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("takes_names", [False, True])
 @pytest.mark.parametrize(
@@ -599,6 +607,7 @@ async def test_the_alias_of_another_field_does_not_restore_a_removed_value(style
     assert (received[0].user_role, received[0].full_name) == (Role.GUEST, "Ada")
 
 
+@pytest.mark.slow
 @in_both_styles
 @in_asyncio
 async def test_the_validators_of_a_plain_dataclass_run(style):
@@ -667,6 +676,7 @@ class Imports:
         return [user.user_role.name async for user in users]
 
 
+@pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize(("role", "status"), [("guest", 200), ("admin", 400)])
 @in_asyncio
@@ -722,6 +732,7 @@ CONVERTED = [
 ]
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_a_validator_does_not_change_how_the_default_style_converts_values():
     service, _ = service_of([guarded(annotation) for annotation, _, _ in CONVERTED], received := [])
@@ -812,6 +823,7 @@ async def arrived(kind, value, style="rpcnet"):
     return received[0] if received else response.json()["message"]
 
 
+@pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize(
     "change", [lambda key: key.lower(), lambda key: key.upper(), lambda key: "".join(key.upper().split("_"))]
@@ -824,6 +836,7 @@ async def test_a_validator_that_rewrites_keys_loses_no_field(style, change):
     assert "at most 5" in await arrived(cls, {"zip_code": "101150"}, style)
 
 
+@pytest.mark.slow
 @in_both_styles
 @in_asyncio
 async def test_a_removed_alias_does_not_arrive_in_a_dict_that_is_rebuilt_from_names(style):
@@ -836,6 +849,7 @@ async def test_a_removed_alias_does_not_arrive_in_a_dict_that_is_rebuilt_from_na
         assert "one spelling" in await arrived(cls, {"full_name": "Ada", "is_admin": True}, style)
 
 
+@pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("reads_name", [False, True])
 @in_asyncio
@@ -849,6 +863,7 @@ async def test_a_name_in_data_that_a_validator_moves_does_not_pass_a_check_of_th
     assert "one spelling" in found if reads_name else not found.is_admin
 
 
+@pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("takes_names", [False, True])
 @in_asyncio
@@ -869,6 +884,7 @@ async def test_a_check_by_name_holds_in_an_iterable(style):
     assert "not allowed" in await arrived(holder, {"all": [{"is_admin": True}]}, style)
 
 
+@pytest.mark.slow
 @in_both_styles
 @in_asyncio
 async def test_a_salt_or_a_token_that_is_valid_once_does_not_refuse_a_request(style):
@@ -934,6 +950,7 @@ class Fee:
     price: int
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("takes_names", [False, True])
 @pytest.mark.parametrize("seen", [{"at": NOON.isoformat()}, {"user": {}}])
 @in_asyncio

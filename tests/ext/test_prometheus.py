@@ -248,6 +248,7 @@ def test_waiting_calls_are_counted_by_service_on_both_sides() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("caller", ["node", "second_client", "follower"])
 def test_the_autoscalers_query_counts_each_call_once_with_and_without_workers(caller: str) -> None:
     class Busy(Till):

@@ -189,6 +189,7 @@ async def test_the_secret_of_a_user_stays_on_this_machine():
 # --- before the proof
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("request_", "status", "outcome"),
     [

@@ -410,6 +410,7 @@ def test_leaving_the_block_ends_subscriptions_and_leaves_nothing_on_the_nodes() 
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [0.0, 0.001, 0.002, 0.003, 0.004, 0.006, 0.3])
 def test_a_cancelled_client_disconnects_immediately(after: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -244,6 +244,7 @@ def passing(method):
     return functools.wraps(method)(hiding(method))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["plain", "trio", "wrapped", "asyncio"])
 def test_a_run_is_a_call_with_middleware_metrics_and_a_log(kind, caplog):
     seen, passed = [], []

@@ -33,6 +33,7 @@ def simulated(scenario):
     return test
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", LIMITS)
 @simulated
 async def test_callers_fill_machines_of_different_sizes_without_errors(cluster, limit):

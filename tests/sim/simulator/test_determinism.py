@@ -112,6 +112,7 @@ def test_the_same_seed_gives_the_same_trace_and_results(seed: int) -> None:
     assert busy(seed) == first
 
 
+@pytest.mark.slow
 def test_different_seeds_give_different_traces() -> None:
     assert first_of(1) != first_of(2)
 

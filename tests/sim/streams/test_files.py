@@ -301,6 +301,7 @@ def test_slow_transfers_do_not_displace_each_other_forever(tmp_path: Path) -> No
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize("size", [len(CONTENT), 2 * len(CONTENT)])
 def test_a_file_that_is_overwritten_meanwhile_is_not_saved(
