@@ -58,6 +58,10 @@ class Distribution:
         return self._field("Version")
 
     @property
+    def is_of_system(self) -> bool:
+        return str(self.path).startswith(_SYSTEM)
+
+    @property
     def hides_requirements(self) -> bool:
         """Whether it is from Debian or conda, whose builds omit the requirements that their own packages meet."""
         is_repackaged = self.path.suffix == ".egg-info" or self._read("INSTALLER").strip() == "conda"
@@ -110,7 +114,7 @@ class Distribution:
         if installer != "conda" and (self.path / "direct_url.json").exists():  # conda's names the place of its build
             return Source.LOCAL if self._origin.get("url", "file:").startswith("file:") else Source.URL
         is_recorded = self.path.suffix == ".dist-info" and (installer or (self.path / "RECORD").exists())
-        is_published = is_recorded or str(self.path).startswith(_SYSTEM) or self._belongs_to_conda()
+        is_published = is_recorded or self.is_of_system or self._belongs_to_conda()
         is_intact = self.version and canonical(self._field("Name")) == self.name
         return Source.INDEX if is_published and is_intact else Source.LOCAL
 

@@ -8,6 +8,8 @@ The rules of this file:
 * Environment markers are left to the host, which may have another platform.
 * pip must resolve what the script lacks: the entries of ``install=[...]``, and the requirements of other platforms and
   of packages from Debian or conda. It then gets a placeholder for each private name, so that it asks no index for one.
+* pip does not resolve a package that leads to a requirement which the script's environment breaks. It would change a
+  version, or ask for a private project that has no metadata. Those of the system are exempt, since they are public.
 """
 
 from __future__ import annotations
@@ -43,6 +45,9 @@ class Closure:
         self._installed = installed
         self._reached: dict[tuple[str, str], set[_Markers]] = {}
         """By name and extra, the alternative conditions under which it is needed."""
+        self._requirers: dict[str, set[str]] = {}
+        self._broken: set[str] = set()
+        """Those to which ``pip check`` would object."""
         self.added: list[str] = []
         self.replaced: set[str] = set()
         self.foreign: set[str] = set()
@@ -52,10 +57,11 @@ class Closure:
         for name in used:
             if name in installed and name != "pip":  # which is often imported, and only installed if it is required
                 self._reach(name, "", frozenset())
+        unresolvable = {name for name in self._with_requirers(self._broken) if not installed[name].is_of_system}
         pins = {
             installed[name]: _with_markers(_pin(installed[name]), markers)
             for (name, extra), markers in sorted(self._reached.items())
-            if not extra and name not in ("rpcnet", *self.replaced)
+            if not extra and name not in ("rpcnet", *self.replaced, *unresolvable)
         }
         self.added += [pin for each, pin in pins.items() if each.hides_requirements]
         self.compiled = [pin for each, pin in pins.items() if each.is_compiled]
@@ -86,7 +92,10 @@ class Closure:
         distribution = self._installed[name]
         for requirement, marker in _required_by(distribution, extra):
             required, needed = canonical(requirement.name), markers | {marker} - {""}
+            if _applies_here(requirement, extra) and not self._meets(requirement):
+                self._broken.add(name)
             if required in self._installed:
+                self._requirers.setdefault(required, set()).add(name)
                 for each in ("", *map(canonical, requirement.extras)):
                     self._reach(required, each, needed)
             elif distribution.source is Source.INDEX and name not in self.replaced and needed:
@@ -94,6 +103,16 @@ class Closure:
                 line = _with_markers(str(requirement), [needed])
                 if not _applies_here(Requirement(line)):
                     self.foreign.add(line)
+
+    def _meets(self, requirement: Requirement) -> bool:
+        own = self._installed.get(canonical(requirement.name))
+        return own is not None and requirement.specifier.contains(_normalized(own.version), prereleases=True)
+
+    def _with_requirers(self, names: Iterable[str]) -> list[str]:
+        found = list(names)
+        for name in found:
+            found += self._requirers.get(name, set()).difference(found)
+        return found
 
     def pins(self) -> Iterator[str]:
         """Yield an exact requirement for each distribution that a host can fetch, and warn of the others."""

@@ -191,3 +191,14 @@ def test_pip_finds_the_requirements_of_other_builds_than_those_of_the_script(tmp
     for platform, more in {this_platform(): [], ("other", sys.version): ["fast==1.0"]}.items():
         environment = Environment(Installation([], found.added, [], [], "", platform, found.compiled))
         assert environment._installation.added == ["forged==1.0", *more]
+
+
+@pytest.mark.parametrize("build", [{"INSTALLER": "conda"}, {"WHEEL": "Tag: cp311-none-macosx_11_0_arm64"}])
+@pytest.mark.parametrize("unmet", ["mine", "base<1"])
+def test_pip_resolves_no_build_that_leads_to_a_requirement_which_the_script_lacks(build, unmet, tmp_path, closure):
+    """``mine`` may be a project without metadata, for which pip has no placeholder."""
+    for name, requires in {"top": ["plugin"], "plugin": [unmet, "base"], "base": ["gpu; os_name == 'x'"]}.items():
+        write(tmp_path / "site-packages", files_of(name, requires=requires))
+        write(tmp_path / f"site-packages/{name}-1.0.dist-info", build)
+    found = closure(["top"])
+    assert found.added + found.compiled == ["base==1.0"]
