@@ -201,6 +201,23 @@ def work(_):
         assert [each[0] for each in set(pool.map(script.work, range(4)))] == [2]
 
 
+def test_a_cache_stops_lasting_when_only_a_later_entry_has_an_effect_or_an_object_of_its_task(script):
+    script.run("""
+import functools
+rates = {"usd": 1, "eur": 2}
+ensure = functools.cache(lambda name: rates.setdefault(name, 7))
+def work(name):
+    return ensure(name) and rates.get(name)
+MISSING = object()
+find = functools.cache(lambda name: rates.get(name, MISSING))
+def lacks(name):
+    return find(name) is MISSING
+""")
+    with ClusterExecutor(1) as pool:
+        assert list(pool.map(script.work, ["usd", "eur", "chf", "chf"])) == [1, 2, 7, 7]
+        assert list(pool.map(script.lacks, ["usd", "eur", "chf", "chf"])) == [False, False, True, True]
+
+
 def test_the_class_of_an_item_has_the_globals_of_whichever_function_gets_it(keeping, script):
     script.run("def once(item): return count() and item.read()\ndef twice(item): return count() and once(item)")
     results = [keeping.submit(function, script.Item()).result()[0] for function in [script.once, script.twice] * 3]

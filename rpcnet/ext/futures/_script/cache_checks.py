@@ -1,11 +1,12 @@
 """Decides whether the entries of a cache may outlast the task that has added them.
 
-Later tasks have other copies of the globals. So each gets a new cache, which is always correct, in two cases:
+Later tasks have other copies of the globals. So each gets a new cache, which is always correct, in three cases:
 
 * The task has changed what the cached function uses. A cached ``setup()`` would otherwise be skipped by all tasks but
   the first, and they would lack its effect.
 * An entry refers to a mutable object of the task, or to a function with the task's globals. As
   a key it would never be found again, and as a value it would not be the object that a later task has.
+* Checking that takes longer than the tasks that add entries, so the cache saves little.
 """
 
 from __future__ import annotations
@@ -40,29 +41,31 @@ class CacheUse:
         self._before: list[tuple[Cache, object, int]] = []
         for cache, function in scopes.current.caches.values():
             cache.redirect(function)
-            if cache.is_lasting and cache.state is None and (cache.fills + 1).bit_count() == 1:
+            if cache.is_lasting and cache.state is None:
                 cache.state = _state_of(function)
             self._before.append((cache, function, cache.cached.cache_info().misses))
         self._values, self._begun = self._globals.copy(), time.perf_counter()
 
     def end(self) -> list[str]:
         """Check the caches with new entries, and return the names of those whose loss may cost much time."""
-        is_slow, lost = time.perf_counter() - self._begun > _SLOW_TASK, []
+        seconds, lost = time.perf_counter() - self._begun, []
         for cache, function, misses in self._before:
             if cache.cached.cache_info().misses != misses:
+                cache.check_seconds += seconds
                 cache.is_lasting = cache.is_lasting and self._may_last(cache, function)
-                if is_slow and not cache.is_lasting and cache.cached.cache_info().currsize == 1:
+                if seconds > _SLOW_TASK and not cache.is_lasting and cache.cached.cache_info().currsize == 1:
                     lost.append(getattr(function, "__qualname__", ""))
         return [name for name in lost if name.isidentifier()]  # that of a method belongs to its object anyway
 
     def _may_last(self, cache: Cache, function: object) -> bool:
         if any(self._globals.get(name) is not self._values.get(name) for name in cache.version.names):
             return False
-        cache.fills += 1
-        if cache.fills.bit_count() > 1:  # the rest is slow, and a function rarely changes its ways
-            return True
-        before, cache.state = cache.state, None
-        return before is not None and _state_of(function) == before and not self._refers_to_task(cache)
+        if cache.state is None or cache.check_seconds < 0:
+            return False
+        begun = time.thread_time()
+        may_last = _state_of(function) == cache.state and not self._refers_to_task(cache)
+        cache.check_seconds -= time.thread_time() - begun
+        return may_last
 
     def _refers_to_task(self, cache: Cache) -> bool:
         own = cache.target, vars(cache.cached)

@@ -38,10 +38,10 @@ class Cache:
     target: Any
     """A ``partial``, which can be redirected, and adds no frame to a recursion."""
     is_lasting: bool
-    fills: int = 0
-    """How many tasks have added entries."""
     state: bytes | None = None
-    """The digest of its function, before the next of them that is checked."""
+    """The digest of its function, which a task that adds entries must not change."""
+    check_seconds: float = 1
+    """What is left for checking such tasks. Each adds its own duration."""
 
     def redirect(self, function: object) -> None:
         """Set the function that it calls after a miss."""
