@@ -393,6 +393,7 @@ def test_files_outside_the_project_get_a_warning_unless_they_are_shared_or_tempo
             write(OUTSIDE / "on the shared disk"), write(LAPTOP / "scratch" / "a"), os.listdir(LAPTOP)
             (LAPTOP / ".settings" / "a").exists(), Path("/proc/self/stat").read_text()
             tempfile.NamedTemporaryFile(dir=LAPTOP).close()
+            return lambda: "its code has the host's name of the script"
 
         with ClusterExecutor(1, hosts=[far("m1")], mirror=["data"]) as pool:
             pool.submit(harmless).result()

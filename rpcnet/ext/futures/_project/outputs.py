@@ -61,7 +61,7 @@ class Outputs:
         first = next((each for each in outcomes if isinstance(each, Pickle)), None)
         if first is not None and (prefix := self._mirror.prefix_of(report.host)):
             # Code objects have the names of their files.
-            pattern = re.escape(os.fsencode(prefix)) + rb"(?![ -~]*\.py\b)"
+            pattern = re.escape(os.fsencode(prefix)) + rb"(?![ -~]*\.py)"
             if re.search(pattern, first.pieces[0][:_SEARCHED_BYTES]):
                 self._warn(_AS_TEXT, report.host)
 
