@@ -167,7 +167,6 @@ async def serving(service: Any, *, server: Any = (), client: Any = (), **options
         yield connection.stub(type(service))
 
 
-@pytest.mark.slow
 @in_loops()
 async def test_all_four_shapes_run_between_entering_and_leaving_the_service() -> None:
     shop = Shop()
