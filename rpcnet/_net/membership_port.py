@@ -11,6 +11,7 @@ The rules of this file:
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from functools import lru_cache
 from typing import TypeAlias
 
 import attrs
@@ -24,6 +25,7 @@ from .addresses import format_address, parse_address
 from .ports import Address
 
 _INBOX_SIZE = 8192
+_parsed = lru_cache(maxsize=1024)(parse_address)
 _FIRST_OF_NAME = [KINDS.index(name) for name in KINDS]
 
 
@@ -193,7 +195,7 @@ class MembershipPort:
     def send(self, address: str, payload: bytes) -> None:
         """Seal a payload and send it, without any guarantee of delivery."""
         self._sent.add(payload)
-        self._send(payload, parse_address(address))
+        self._send(payload, _parsed(address))
 
     async def exchange(
         self, address: str, request: bytes, name: str | None = None, *, accepts: Accepts | None = None

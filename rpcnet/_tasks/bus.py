@@ -79,6 +79,7 @@ class Mailbox:
         self._merged_rest: BoundedDict[Hashable, ClusterEvent] = BoundedDict(size)
         self._behind: deque[ClusterEvent] = deque()
         self._missed = self._delivered = self._dropped = 0
+        self._n_unread = 0  # in the channel; asking an empty one would cost an exception after every event
         self._is_closed = False
 
     def statistics(self) -> MailboxStatistics:
@@ -109,6 +110,7 @@ class Mailbox:
             except trio.WouldBlock:
                 pass
             else:
+                self._n_unread += 1
                 return
         self._missed += 1
         self._dropped += 1
@@ -132,6 +134,7 @@ class Mailbox:
         event = self.get_nowait()
         if event is None:
             event = await self._get.receive()
+            self._n_unread -= 1
             self._delivered += 1
         return event
 
@@ -139,13 +142,16 @@ class Mailbox:
         """Return the next event if one is waiting."""
         if self._behind:
             event = self._behind.popleft()
-        else:
+        elif self._n_unread or self._missed:
             try:
                 event = self._get.receive_nowait()
+                self._n_unread -= 1
             except (trio.WouldBlock, trio.EndOfChannel):
                 if not self._missed:
                     return None
                 event = self._next_merged()
+        else:
+            return None
         self._delivered += 1
         return event
 

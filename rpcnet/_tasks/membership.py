@@ -543,7 +543,8 @@ class PartitionWatch:
         pending, self._pending = self._pending, []
         found: list[ClusterEvent] = []
         for event in events:
-            found += self.machine.handle(event, now)
+            if isinstance(event, _RELEVANT):
+                found += self.machine.handle(event, now)
         while self._heard:
             found += self.machine.hear(self._heard.pop(0), now)
         return pending + self._post(found, now)
@@ -590,8 +591,7 @@ class PartitionWatch:
     def _post(self, found: list[ClusterEvent], now: float) -> list[ClusterEvent]:
         machine = self.machine
         before, snapshot = self._bus.latest(PartitionSnapshot), machine.snapshot()
-        if snapshot != before:
-            self._bus.post(snapshot)
+        self._bus.post(snapshot)
         if before is not None and snapshot.writable != before.writable:
             found = [*found, WritableChanged(writable=snapshot.writable, at=now)]
         if machine.wants_lease:

@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING
 import attrs
 
 from rpcnet._core.signals import Ask, QueryOutcome, Respond
+from rpcnet._core.timers import earlier
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.config import GossipConfig
 from rpcnet.errors import DeadlineExceeded, FailedPrecondition
@@ -188,8 +189,7 @@ class ReceivedQueries:
 
     def next_timer(self) -> float | None:
         """Return the Trio time at which :meth:`due` must run."""
-        times = [min(received.deadline, received.next_at) for received in self._open.values()]
-        return min(times) if times else None
+        return min(min(each.deadline, each.next_at) for each in self._open.values()) if self._open else None
 
     def due(self, now: float) -> list[Send]:
         """Repeat replies that were not acknowledged, and drop expired queries."""
@@ -357,8 +357,9 @@ class SentQueries:
 
     def next_timer(self) -> float | None:
         """Return the Trio time at which :meth:`due` must run."""
-        times = [min(entry.sent.command.deadline, entry.again_at) for entry in self._open.values()]
-        return min(times) if times else None
+        if not self._open:
+            return None
+        return min(min(entry.sent.command.deadline, entry.again_at) for entry in self._open.values())
 
     def due(self, now: float) -> tuple[list[Send], list[EndQuery]]:
         """Repeat queries to nodes that have not confirmed them, and end those that have expired."""
@@ -532,8 +533,7 @@ class QueryMachine:
 
     def next_timer(self) -> float | None:
         """Return the Trio time at which :meth:`on_timer` must run."""
-        times = [time for time in (self._sent.next_timer(), self._received.next_timer()) if time is not None]
-        return min(times) if times else None
+        return earlier(self._sent.next_timer(), self._received.next_timer())
 
     def on_timer(self, now: float) -> list[UserEffect]:
         """Repeat messages and end queries that are due."""

@@ -27,6 +27,7 @@ N_BUCKETS = 64
 ALL_BUCKETS = 2**N_BUCKETS - 1
 """The mask of all buckets; bit ``i`` stands for bucket ``i``."""
 
+_BUCKETS = {f"{last:02x}": last % N_BUCKETS for last in range(256)}
 _TABLE = struct.Struct(f"!{N_BUCKETS}Q")
 
 HASHES_BYTES = _TABLE.size
@@ -34,12 +35,12 @@ HASHES_BYTES = _TABLE.size
 
 def bucket_of(node_id: str) -> int:
     """Return the bucket of a node, from 0 to 63."""
-    return int(node_id[-2:], 16) % N_BUCKETS
+    return _BUCKETS[node_id[-2:]]
 
 
 def is_in(node_id: str, mask: int) -> bool:
     """Return whether ``mask`` includes a node's bucket."""
-    return mask == ALL_BUCKETS or bool(mask >> bucket_of(node_id) & 1)
+    return mask == ALL_BUCKETS or bool(mask >> _BUCKETS[node_id[-2:]] & 1)
 
 
 def _is_same(old: MemberRecord, new: MemberRecord) -> bool:

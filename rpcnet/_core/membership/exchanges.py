@@ -139,7 +139,7 @@ def _start(kind: int) -> bytes:
 
 
 def _seconds(age: float) -> int:
-    return math.ceil(min(max(age, 0.0), MAX_AGE))
+    return 0 if age <= 0.0 else math.ceil(min(MAX_AGE, age))
 
 
 @lru_cache(maxsize=CACHED_RECORDS)

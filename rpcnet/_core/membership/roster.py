@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import filterfalse
 from operator import attrgetter
 from types import MappingProxyType
-from typing import TypeVar
+from typing import Generic, TypeVar
 
 import attrs
 
@@ -47,6 +47,7 @@ from .message_codec import quantize
 from .messages import Accusation
 
 T = TypeVar("T", MemberRecord, NodeInfo)
+_ID = attrgetter("id")
 _MAX_KEPT_ACCUSERS = 64
 _NOBODY: Mapping[str, Accusation] = MappingProxyType({})
 
@@ -117,6 +118,24 @@ class Member:
         return self.record.address if self.source is None or now >= self.refused_until else self.source
 
 
+class _SortedById(Generic[T]):
+    """One entry per node. A change needs no loop over the others, and many changes share one copy for readers."""
+
+    def __init__(self, entries: Iterable[T]) -> None:
+        self._entries: list[T] = sorted(entries, key=_ID)
+        self._frozen: tuple[T, ...] | None = None
+
+    def put(self, at: int, entry: T, *, is_new: bool) -> None:
+        if is_new or self._entries[at] is not entry:
+            self._entries[at : at if is_new else at + 1] = [entry]
+            self._frozen = None
+
+    def frozen(self) -> tuple[T, ...]:
+        if self._frozen is None:
+            self._frozen = tuple(self._entries)
+        return self._frozen
+
+
 class Roster:
     """All remembered nodes, including this one.
 
@@ -158,16 +177,16 @@ class Roster:
         self._n_failed = sum(record.state is NodeState.FAILED for record in gone)
 
     def _drop_caches(self) -> None:
-        self._infos: tuple[NodeInfo, ...] | None = None
-        self._records: tuple[MemberRecord, ...] | None = None
+        self._infos: _SortedById[NodeInfo] | None = None
+        self._records: _SortedById[MemberRecord] | None = None
         self._peers: list[str] | None = None
 
-    def _update_caches(self, record: MemberRecord) -> None:
-        """Replace one node in the sorted tuples, which is far cheaper than building them again."""
+    def _update_caches(self, record: MemberRecord, *, is_new: bool = False) -> None:
+        at = bisect_left(self._ids, record.id) + (self._local.id < record.id)
         if self._records is not None:
-            self._records = _replaced(self._records, record)
+            self._records.put(at, record, is_new=is_new)
         if self._infos is not None:
-            self._infos = _replaced(self._infos, record.info())
+            self._infos.put(at, record.info(), is_new=is_new)
 
     # --- reading
 
@@ -222,20 +241,17 @@ class Roster:
     def records(self) -> tuple[MemberRecord, ...]:
         """Return all records, sorted by id."""
         if self._records is None:
-            own = bisect_left(self._ids, self._local.id)
-            everyone = [self._members[node_id].record for node_id in self._ids]
-            everyone.insert(own, self._local)
-            self._records = tuple(everyone)
-        return self._records
+            self._records = _SortedById(self._everyone())
+        return self._records.frozen()
 
     def infos(self) -> tuple[NodeInfo, ...]:
         """Return all nodes in their public form, sorted by id."""
         if self._infos is None:
-            own = bisect_left(self._ids, self._local.id)
-            everyone = [self._members[node_id].record.info() for node_id in self._ids]
-            everyone.insert(own, self._local.info())
-            self._infos = tuple(everyone)
-        return self._infos
+            self._infos = _SortedById(record.info() for record in self._everyone())
+        return self._infos.frozen()
+
+    def _everyone(self) -> list[MemberRecord]:
+        return [self._local, *[self._members[node_id].record for node_id in self._ids]]
 
     def peers(self) -> list[str]:
         """Return the ids of the other nodes that are alive or suspect; do not modify the list."""
@@ -336,7 +352,7 @@ class Roster:
         insort(self._ids, member.record.id)
         self._hashes.update(None, member.record)
         self._account(member.record, now)
-        self._drop_caches()
+        self._update_caches(member.record, is_new=True)
 
     def _replace(self, member: Member, new: MemberRecord, now: float) -> None:
         old = member.record
@@ -424,12 +440,6 @@ class Roster:
         if new.state is NodeState.FAILED and old.is_present:
             return [NodeFailed(node=new.info(), reason=origin.reason, at=origin.at, cause=origin.cause)]
         return []
-
-
-def _replaced(entries: tuple[T, ...], entry: T) -> tuple[T, ...]:
-    changed = list(entries)
-    changed[bisect_left(entries, entry.id, key=attrgetter("id"))] = entry
-    return tuple(changed)
 
 
 def _status(record: MemberRecord) -> tuple[int, int, NodeState]:

@@ -23,6 +23,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Mapping
 from itertools import pairwise
+from operator import is_
 
 import attrs
 
@@ -50,6 +51,36 @@ class Generation:
         lost = self.boots.keys() & missing
         return not lost or bool(decide(strategy, Side(self.boots, lost)))
 
+    def answered(self, answers: Mapping[tuple[str, int], float], since: float) -> set[str]:
+        """Return the voters whose processes have confirmed this time."""
+        return {node_id for (node_id, boot), at in answers.items() if at >= since and self.boots.get(node_id) == boot}
+
+    def is_confirmed(self, strategy: QuorumStrategy | None, answered: set[str], nodes: Mapping[str, NodeInfo]) -> bool:
+        if all(node_id in answered or has_ended(node_id, boot, nodes) for node_id, boot in self.boots.items()):
+            return True
+        if isinstance(strategy, KeepMajority) and 2 * len(answered) != len(self.boots):
+            return 2 * len(answered) > len(self.boots)  # a fast path, which does not visit the silent ones
+        return self.has_quorum(strategy, self.boots.keys() - answered)
+
+
+class _Union:
+    """Caches the voters of some generations, because a blind node needs them in every step."""
+
+    def __init__(self) -> None:
+        self._generations: list[Generation] = []
+        self._boots: Mapping[str, int] = {}
+
+    def of(self, generations: list[Generation]) -> Mapping[str, int]:
+        """Return the first boot id of each of their voters; the same object for the same generations."""
+        if len(generations) < len(self._generations) or not all(map(is_, generations, self._generations)):
+            self._generations, self._boots = [], {}
+        if added := generations[len(self._generations) :]:
+            boots: dict[str, int] = {}
+            for generation in reversed(added):
+                boots.update(generation.boots)
+            self._generations, self._boots = generations, {**boots, **self._boots}
+        return self._boots
+
 
 @attrs.frozen
 class Generations:
@@ -59,6 +90,7 @@ class Generations:
     """The oldest first; never empty."""
     away: Mapping[str, int] = attrs.field(factory=dict)
     """The boot ids of the voters that may have continued without this node, by node id."""
+    _unconfirmed: _Union = attrs.field(factory=_Union, eq=False, repr=False)
 
     @classmethod
     def of(cls, boots: Mapping[str, int], now: float) -> Generations:
@@ -70,14 +102,6 @@ class Generations:
 
     def has_vote(self, node_id: str) -> bool:
         return any(node_id in generation.boots for generation in self.live)
-
-    def has_quorum(self, strategy: QuorumStrategy | None, lost: Iterable[str], nodes: Mapping[str, NodeInfo]) -> bool:
-        """Return whether a side may continue without the ``lost`` ones of ``nodes``."""
-        missing = list(lost)
-        if not any(map(self.has_vote, missing)):
-            return True
-        missing += _ended(self.away, nodes)
-        return all(generation.has_quorum(strategy, missing) for generation in self.live)
 
     def followed_by(self, boots: Mapping[str, int], now: float) -> Generations:
         if boots == self.newest:
@@ -93,8 +117,7 @@ class Generations:
         """
         until = -math.inf
         for old, new in pairwise(self.live):
-            silent = dict(process for process in old.boots.items() if answers.get(process, -math.inf) < new.since)
-            if len(_ended(silent, nodes)) < len(silent) and not old.has_quorum(strategy, silent):
+            if not old.is_confirmed(strategy, old.answered(answers, new.since), nodes):
                 break
             until = new.since
         return until
@@ -104,22 +127,27 @@ class Generations:
         live = self.live
         while len(live) > 1 and live[1].since <= before and live[0].has_quorum(strategy, missing):
             live = live[1:]
-        return Generations(live, self.away)
+        return Generations(live, self.away, self._unconfirmed)
 
     def with_away(self, nodes: Iterable[NodeInfo]) -> Generations:
         return attrs.evolve(self, away={**{node.id: node.boot_id for node in nodes}, **self.away})
 
     def with_unconfirmed_away(self, confirmed_until: float) -> Generations:
         """Return these with the voters of all unconfirmed generations away, each as the first of its processes."""
-        away: dict[str, int] = {}
-        for generation in reversed(self.live):
-            if generation.since >= confirmed_until:
-                away.update(generation.boots)
-        return Generations(self.live, {**away, **self.away})
+        away = self._voters_since(confirmed_until)
+        if away is self.away or away.keys() <= self.away.keys():
+            return self
+        return attrs.evolve(self, away={**away, **self.away})
+
+    def _voters_since(self, time: float) -> Mapping[str, int]:
+        return self._unconfirmed.of([generation for generation in self.live if generation.since >= time])
 
     def reunited(self, nodes: Collection[str], until: float = math.inf) -> Generations:
         """Return these after the node has become sure that no voter continued without it before ``until``."""
-        kept = Generations(self.live).with_unconfirmed_away(until)
+        away = self._voters_since(until)
+        if away is self.away:
+            return self
+        kept = attrs.evolve(self, away=away)
         return kept.without([node_id for node_id in self.away if node_id not in nodes])
 
     def without(self, ended: Iterable[str]) -> Generations:
@@ -130,6 +158,6 @@ class Generations:
         return attrs.evolve(self, live=tuple(live))
 
 
-def _ended(boots: Mapping[str, int], nodes: Mapping[str, NodeInfo]) -> list[str]:
-    """Return the ids of the processes that have left, died or restarted."""
-    return [node_id for node_id, boot in boots.items() if node_id not in nodes or nodes[node_id].boot_id != boot]
+def has_ended(node_id: str, boot: int, nodes: Mapping[str, NodeInfo]) -> bool:
+    """Return whether a process has left, died or restarted."""
+    return node_id not in nodes or nodes[node_id].boot_id != boot

@@ -510,7 +510,7 @@ class PartitionMachine:
     def _quorum(self, lost: Mapping[str, float]) -> bool | None:
         if self._has_generations:
             voters, strategy = self._voters, self._config.strategy
-            return not voters.follower.is_outdated and voters.generations.has_quorum(strategy, lost, voters.nodes)
+            return not voters.follower.is_outdated and voters.has_quorum(strategy, lost)
         side = Side(self._voters.boots, lost, self._voters.n_matching(lost), self._lease)
         return decide(self._config.strategy, side)
 

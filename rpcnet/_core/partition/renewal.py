@@ -136,7 +136,7 @@ class Renewal:
         """Do what is due; unless the cluster is being resized, generations overlap for at least ``hold`` seconds."""
         voters, overlap = self._voters, self._overlap
         if self._has_news:
-            self.is_active = all(map(self._renews, voters.nodes))
+            self.is_active = voters.all_renew(self._renews)
         self._notice_stalls(now)
         lately = {node_id: at for node_id, at in self._seen_halted.items() if at > now - overlap}
         self._seen_halted = lately | dict.fromkeys(voters.halted, now)
@@ -190,7 +190,7 @@ class Renewal:
     def _is_unchallenged(self) -> bool:
         """Return whether this side keeps its quorum even if no suspect refutes."""
         voters = self._voters
-        return voters.generations.has_quorum(self._strategy, voters.lost | voters.suspected, voters.nodes)
+        return voters.has_quorum(self._strategy, voters.lost | voters.suspected)
 
     # --- standings
 

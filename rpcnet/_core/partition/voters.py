@@ -14,14 +14,15 @@ The rules of this file:
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 
 import attrs
 
 from rpcnet.events import NodeEvent, NodeFailed, NodeInfo, NodeLeft, NodeReaped, NodeState, NodeUpdated
+from rpcnet.quorum import QuorumStrategy
 from rpcnet.selectors import Selector
 
-from .generations import Generations
+from .generations import Generations, has_ended
 from .halt_follower import HaltCounts, HaltFollower, Trust
 
 
@@ -52,6 +53,12 @@ class Voters:
     """The other nodes that are halted, each with whether it only follows."""
     sure_at: dict[str, float] = attrs.field(factory=dict, init=False)
     """When halted nodes were last sure, if they have answered that since their last event."""
+    _present: dict[str, int] = attrs.field(factory=dict, init=False)
+    """The boot ids of the nodes that were not declared failed."""
+    _unsettled: dict[str, None] = attrs.field(factory=dict, init=False)
+    """All nodes except those that are alive and known to have generations. A step looks only at these."""
+    _ended: tuple[Mapping[str, int], list[str]] | None = attrs.field(default=None, init=False)
+    """A cache: the voters that are away, and which of them have ended."""
 
     def __attrs_post_init__(self) -> None:
         for node in list(self.nodes.values()):
@@ -73,7 +80,27 @@ class Voters:
 
     def present(self) -> list[str]:
         """Return the ids of the nodes that were not declared failed."""
-        return [node_id for node_id, node in self.nodes.items() if node.is_usable]
+        return list(self._present)
+
+    def has_quorum(self, strategy: QuorumStrategy | None, lost: Iterable[str]) -> bool:
+        """Return whether a side has a quorum in every generation without the ``lost`` voters."""
+        generations, missing = self.generations, list(lost)
+        if not any(map(generations.has_vote, missing)):
+            return True
+        if self._ended is None or self._ended[0] is not generations.away:
+            away = generations.away
+            self._ended = away, [node_id for node_id, boot in away.items() if has_ended(node_id, boot, self.nodes)]
+        missing += self._ended[1]
+        return all(generation.has_quorum(strategy, missing) for generation in generations.live)
+
+    def all_renew(self, renews: Callable[[str], bool]) -> bool:
+        """Return whether all nodes have generations. For one that is alive, this only changes with an event."""
+        self._unsettled = {
+            node_id: None
+            for node_id in self._unsettled
+            if self.nodes[node_id].state is not NodeState.ALIVE or not renews(node_id)
+        }
+        return all(map(renews, self._unsettled))
 
     def n_matching(self, lost: Iterable[str]) -> int:
         """Return how many nodes match the selector, without the ``lost`` ones."""
@@ -108,7 +135,14 @@ class Voters:
     # --- changing
 
     def put(self, node: NodeInfo) -> None:
+        if self._present.get(node.id) != node.boot_id:
+            self._ended = None
         self.nodes[node.id] = node
+        self._unsettled[node.id] = None
+        if node.is_usable:
+            self._present[node.id] = node.boot_id
+        else:
+            self._present.pop(node.id, None)
         self.sure_at.pop(node.id, None)
         if self.selector.matches(node.tags):
             self._matching[node.id] = None
@@ -121,6 +155,9 @@ class Voters:
 
     def _remove(self, node_id: str) -> None:
         self.nodes.pop(node_id, None)
+        self._present.pop(node_id, None)
+        self._unsettled.pop(node_id, None)
+        self._ended = None
         self._matching.pop(node_id, None)
         self.halted.pop(node_id, None)
         self.sure_at.pop(node_id, None)
@@ -176,6 +213,9 @@ class Voters:
         if not self.lost:  # a fast path: most nodes are alive and new, and there may be very many
             new = {n.id: n for n in rest if n.state is NodeState.ALIVE and not n.is_halted and n.id not in self.nodes}
             self.nodes.update(new)
+            self._present.update({node.id: node.boot_id for node in new.values()})
+            self._unsettled.update(dict.fromkeys(new))
+            self._ended = None
             self._matching.update({node.id: None for node in new.values() if self.selector.matches(node.tags)})
             rest = [node for node in rest if node.id not in new]
         for node in rest:
@@ -230,10 +270,10 @@ class Voters:
 
     def admit(self, now: float) -> Mapping[str, int]:
         """Add the present members to the voters, and return them; suspects that had no vote may refute from now on."""
-        present = {node_id: node.boot_id for node_id, node in self.nodes.items() if node.is_usable}
+        present = self._present.copy()
         self.boots = {**self.boots, **present} if self.lost else present
-        for node_id, node in self.nodes.items():
-            if node.state is NodeState.SUSPECT and node_id not in self.lost:
+        for node_id in self._unsettled:
+            if self.nodes[node_id].state is NodeState.SUSPECT and node_id not in self.lost:
                 self.suspected.setdefault(node_id, now)
         return present
 

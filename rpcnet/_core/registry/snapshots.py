@@ -40,7 +40,6 @@ class RegistrySnapshot:
     """
 
     __slots__ = (
-        "_by_id",
         "_by_name",
         "_by_service",
         "_changed",
@@ -57,7 +56,6 @@ class RegistrySnapshot:
         self._changed: Mapping[str, _Entry | None] = {}
         self._nodes: tuple[NodeInfo, ...] | None = None
         self._since: Mapping[str, float] | None = None
-        self._by_id: Mapping[str, NodeInfo] | None = None
         self._by_name: Mapping[str, NodeInfo] | None = None
         self._by_service: Mapping[str, tuple[NodeInfo, ...]] | None = None
         self._suspects: list[tuple[str, float]] | None = None
@@ -99,10 +97,14 @@ class RegistrySnapshot:
 
     def get(self, id_or_name: str) -> NodeInfo | None:
         """Return the node with this id or name, or None."""
-        if self._by_id is None or self._by_name is None:
-            self._by_name = {node.name: node for node in self.nodes}
-            self._by_id = {node.id: node for node in self.nodes}
-        return self._by_id.get(id_or_name) or self._by_name.get(id_or_name)
+        if entry := self._changed.get(id_or_name, self._known.get(id_or_name)):
+            return entry[0]
+        if self._by_name is None:
+            entries = self._entries()
+            by_name = {node.name: node for node, _ in entries}
+            # Sorting is only needed to choose among nodes of one name.
+            self._by_name = by_name if len(by_name) == len(entries) else {node.name: node for node in self.nodes}
+        return self._by_name.get(id_or_name)
 
     def alive(self) -> tuple[NodeInfo, ...]:
         """Return the alive nodes, sorted by name."""
