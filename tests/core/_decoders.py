@@ -73,7 +73,7 @@ from rpcnet._core.membership.messages import (
 )
 from rpcnet._core.membership.metadata import digest_of
 from rpcnet._core.membership.swim import Emit, SendDatagram, SwimMachine
-from rpcnet._core.partition.standings import AskStanding, Standing, decode_standing, encode_standing
+from rpcnet._core.partition.standings import AskStanding, Standing, Tally, decode_standing, encode_standing
 from rpcnet._core.scheduling.messages import decode_demand, decode_offer
 from rpcnet._services.keys import KeyRule
 from rpcnet.config import GossipConfig
@@ -415,7 +415,12 @@ DECODERS: Mapping[str, Decoder] = {
     "datagrams": Decoder(decode_datagram, _DATAGRAMS, (MessageError,)),
     "standings": Decoder(
         decode_standing,
-        [encode_standing(AskStanding("ab" * 16, 2.0)), encode_standing(Standing("ab" * 16, 2.0, 7.0))],
+        [
+            encode_standing(AskStanding("ab" * 16, 2.0)),
+            encode_standing(AskStanding("ab" * 16, 2.0, (b"a digest", b"the next"))),
+            encode_standing(Standing("ab" * 16, 2.0, 7.0)),
+            encode_standing(Standing("ab" * 16, 2.0, 7.0, tally=Tally(True, 0.1, ((b"a digest", 9),), b"\x01\xff"))),
+        ],
         (MessageError,),
     ),
     "user strings": Decoder(decode_user, _STRINGS, (MessageError,)),

@@ -58,6 +58,9 @@ FIRST_EPOCH = 2**31
 RENEWING_EPOCH = FIRST_EPOCH + 2**30
 """The first epoch of a node that also has generations of voters, which nodes up to version 0.3 do not."""
 
+TALLYING_EPOCH = RENEWING_EPOCH + 2**29
+"""The first epoch of a node that also shares the answers of its voters, which nodes up to version 0.6 do not."""
+
 MAX_TEXT_BYTES = 255
 """Limit for a name or address in UTF-8: its length is sent in one byte."""
 
@@ -96,7 +99,7 @@ class Vitals:
 NO_VITALS = Vitals()
 """The vitals of a node that has not reported any."""
 
-FIRST_VITALS = Vitals(RENEWING_EPOCH)
+FIRST_VITALS = Vitals(TALLYING_EPOCH)
 """The vitals with which a node starts."""
 
 

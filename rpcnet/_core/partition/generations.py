@@ -21,7 +21,10 @@ The rules of this file:
 from __future__ import annotations
 
 import math
+import struct
 from collections.abc import Collection, Iterable, Mapping
+from functools import cached_property
+from hashlib import blake2b
 from itertools import pairwise
 from operator import is_
 
@@ -36,6 +39,26 @@ MAX_GENERATIONS = 256
 """Beyond this number, a generation replaces the newest one."""
 
 
+class Roll:
+    """The voters with which a generation began, in a form that nodes can compare."""
+
+    def __init__(self, boots: Mapping[str, int]) -> None:
+        self._boots = boots
+
+    def processes(self) -> list[tuple[str, int]]:
+        """Return their node ids and boot ids, sorted."""
+        return [(node_id, self._boots[node_id]) for node_id in self._ids]
+
+    @cached_property
+    def _ids(self) -> list[str]:
+        return sorted(self._boots)
+
+    @cached_property
+    def digest(self) -> bytes:
+        boots = struct.pack(f"!{len(self._ids)}Q", *map(self._boots.__getitem__, self._ids))
+        return blake2b("".join(self._ids).encode() + boots, digest_size=8).digest()
+
+
 @attrs.frozen
 class Generation:
     """The members at one moment."""
@@ -44,6 +67,8 @@ class Generation:
     """Their boot ids, by node id."""
     since: float
     """Trio time."""
+    roll: Roll = attrs.field(default=attrs.Factory(lambda self: Roll(self.boots), takes_self=True), eq=False)
+    """Unlike ``boots``, it keeps the voters that have ended."""
 
     def has_quorum(self, strategy: QuorumStrategy | None, missing: Collection[str]) -> bool:
         if isinstance(strategy, KeepMajority) and 2 * len(missing) < len(self.boots):
@@ -109,14 +134,20 @@ class Generations:
         return attrs.evolve(self, live=(*self.live[: MAX_GENERATIONS - 1], Generation(boots, now)))
 
     def confirmed_until(
-        self, strategy: QuorumStrategy | None, answers: Mapping[tuple[str, int], float], nodes: Mapping[str, NodeInfo]
+        self,
+        strategy: QuorumStrategy | None,
+        answers: Mapping[tuple[str, int], float],
+        nodes: Mapping[str, NodeInfo],
+        until: float,
     ) -> float:
         """Return when the last generation began whose predecessors are all confirmed.
 
-        ``answers`` has the latest time that each process has confirmed, by node id and boot id.
+        ``answers`` has the latest time that each process has confirmed, by node id and boot id. ``until`` is an earlier
+        result.
         """
-        until = -math.inf
         for old, new in pairwise(self.live):
+            if new.since <= until:
+                continue
             if not old.is_confirmed(strategy, old.answered(answers, new.since), nodes):
                 break
             until = new.since
@@ -154,7 +185,7 @@ class Generations:
         gone = frozenset(node_id for node_id in ended if node_id not in self.away and self.has_vote(node_id))
         if not gone:
             return self
-        live = [Generation({k: v for k, v in each.boots.items() if k not in gone}, each.since) for each in self.live]
+        live = [attrs.evolve(each, boots={k: v for k, v in each.boots.items() if k not in gone}) for each in self.live]
         return attrs.evolve(self, live=tuple(live))
 
 

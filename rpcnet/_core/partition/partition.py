@@ -282,7 +282,8 @@ class PartitionMachine:
     def next_timer(self) -> float | None:
         """Return the Trio time at which :meth:`on_timer` is due."""
         first, suspected = earlier(self._stable_at(), self._isolated_until), self._voters.suspected
-        first = earlier(first, self._renewal.at if self._has_generations else None)
+        if self._has_generations:
+            first = earlier(first, min(self._renewal.at, self._renewal.confirmations.round_at))
         return earlier(first, next(iter(suspected.values())) + self._spreading_time()) if suspected else first
 
     def _stable_at(self) -> float | None:
@@ -367,7 +368,7 @@ class PartitionMachine:
             self._renewal.answer(message, now, is_writable=self._is_writable())
             return []
         if self._is_writable():
-            self._renewal.note_answer(message, now)
+            self._renewal.confirmations.note(message, now)
         elif self._renewal.take(message, now):
             self._is_held_back = False
             self._postpone(now)
@@ -383,6 +384,8 @@ class PartitionMachine:
         events = self._conclude(now, 0)
         if self._has_generations and now >= self._renewal.at:
             self._renew(now)
+        elif now >= self._renewal.confirmations.round_at:
+            self._renewal.ask_to_confirm(now, is_writable=self._is_writable())
         due = self._stable_at()
         if due is None or now < due:
             return events

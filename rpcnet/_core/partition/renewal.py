@@ -9,6 +9,7 @@ The rules of this file:
   It may miss a cut, so it asks its voters to confirm each generation. That replaces the minute after a large loss.
 * During a mass join the detector suspects nobody. Until one overlap after it, no node becomes sure, and only confirmed
   generations expire. No voter is away, because a scale-in with one vanished host would then halt the cluster.
+  A node that is not sure can use no answers in that time, so it only asks in the second half of that overlap.
 * A new node also starts blind if members stall: what they have told it may be stale, and they report a halt late.
 * The lost voters of a halted node are away. If it was paused or is isolated, all are: it cannot tell which are lost.
 * In a cluster of three, none is away, so that one restarted host restores the quorum. A cluster that has only just
@@ -24,9 +25,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 
+import attrs
+
 from rpcnet.events import NodeInfo
 from rpcnet.quorum import QuorumStrategy
 
+from .confirmations import MOST_QUESTIONS, Confirmations
 from .generations import Generations
 from .halt_follower import Trust
 from .standings import AskStanding, Standing, hash_of
@@ -34,7 +38,6 @@ from .voters import Voters
 
 _PROMPTLY = 0.25
 _STEPS_PER_OVERLAP = 14
-_MOST_QUESTIONS = 4
 _OVERLAPS_TO_OUTDATE = 3
 _FEW = 3
 
@@ -74,7 +77,7 @@ class Renewal:
         self._mass_join_at = -math.inf
         self._lag = 0.0  # the delays of late steps, less the time that punctual ones cover
         self._seen_halted: dict[str, float] = {}
-        self._answers: dict[tuple[str, int], float] = {}  # see Generations.confirmed_until
+        self.confirmations = Confirmations(voters, strategy)
         self._confirmed_until = -math.inf
         self._turn = int.from_bytes(hash_of([voters.local_id]))  # so that nodes do not all ask the same one
 
@@ -151,7 +154,7 @@ class Renewal:
             self._ask(now)
         if self._needs_confirmation:
             voters.generations = voters.generations.with_unconfirmed_away(self._confirmed_until)
-        self._ask_to_confirm(now, is_writable=is_writable)
+        self.ask_to_confirm(now, is_writable=is_writable)
         is_settled = (voters.follower.trust is Trust.SURE and not self._lag) or len(voters.nodes) == 1
         is_idle = is_writable and is_settled and len(voters.generations.live) == 1 and not voters.suspected
         self.at = now + min(self._pause_tolerance, math.inf if is_idle else overlap / _STEPS_PER_OVERLAP)
@@ -175,15 +178,14 @@ class Renewal:
         voters.follower = voters.follower.sure(is_lagging=self._lag > 0)
         generations, before = voters.generations, now - overlap
         if self._needs_confirmation:
-            until = generations.confirmed_until(self._strategy, self._answers, voters.nodes)
-            self._confirmed_until = until = max(until, self._confirmed_until)
+            self._confirmed_until = until = max(self.confirmations.until(), self._confirmed_until)
             generations, before = generations.reunited(voters.nodes, until), min(before, until)
         else:
-            generations = generations.reunited(voters.nodes)
+            voters.generations = generations = generations.reunited(voters.nodes)
             if len(generations.live) > 1 and self.resized_at < generations.live[1].since - 2 * overlap:
                 before = min(before, now - hold)
             if self._is_after_mass_join(now):
-                before = min(before, generations.confirmed_until(self._strategy, self._answers, voters.nodes))
+                before = min(before, self.confirmations.until())
         missing = voters.lost | voters.suspected | self._seen_halted
         voters.generations = generations.expired(self._strategy, missing, before)
 
@@ -199,32 +201,24 @@ class Renewal:
         others = [node for node in voters.alive() if node.id != voters.local_id and self._renews(node.id)]
         halted = [node for node in others if node.is_halted and not node.is_following and node.id not in voters.sure_at]
         self._turn += 1
-        self._ask_some(halted, _MOST_QUESTIONS, now)
+        self._ask_some(halted, MOST_QUESTIONS, now)
         self._ask_some([node for node in others if not node.is_halted], 1, now)
 
-    def _ask_to_confirm(self, now: float, *, is_writable: bool) -> None:
-        voters, live = self._voters, self._voters.generations.live
+    def ask_to_confirm(self, now: float, *, is_writable: bool) -> None:
+        voters, live, confirmations = self._voters, self._voters.generations.live, self.confirmations
         is_sure = voters.follower.trust is Trust.SURE
         needs_answers = self._needs_confirmation or (is_sure and self._is_after_mass_join(now))
-        if not (is_writable and len(live) > 1 and needs_answers):
-            self._answers.clear()
-            return
-        self._answers = {process: at for process, at in self._answers.items() if at >= live[1].since}
-        self._answers[voters.local_id, voters.nodes[voters.local_id].boot_id] = now
-        fresh = {process for process, at in self._answers.items() if at >= live[-1].since}
-        self._turn += 1
-        self._ask_some([node for node in voters.alive() if (node.id, node.boot_id) not in fresh], _MOST_QUESTIONS, now)
+        is_too_early = not is_sure and now < self._mass_join_at + self._overlap / 2
+        if is_too_early or not (is_writable and len(live) > 1 and needs_answers):
+            confirmations.stop()
+        elif most := confirmations.collect(now, self._overlap / _STEPS_PER_OVERLAP):
+            self._turn += 1
+            self._ask_some(confirmations.candidates(), most, now, confirmations.wanted)
 
-    def _ask_some(self, nodes: list[NodeInfo], most: int, now: float) -> None:
+    def _ask_some(self, nodes: list[NodeInfo], most: int, now: float, generations: tuple[bytes, ...] = ()) -> None:
         for place in range(min(most, len(nodes))):
             node = nodes[(self._turn * most + place) % len(nodes)]
-            self.outbox.append((node.id, AskStanding(self._voters.local_id, now)))
-
-    def note_answer(self, standing: Standing, now: float) -> None:
-        """Process an answer to this writable node. A member confirms nothing that began after it was last sure."""
-        if (node := self._voters.nodes.get(standing.sender)) and standing.asked_at <= now:
-            sure_at = now if math.isinf(standing.age) else now - standing.age  # a new node has no other voters
-            self._answers[node.id, node.boot_id] = min(standing.asked_at, sure_at)
+            self.outbox.append((node.id, AskStanding(self._voters.local_id, now, generations)))
 
     def answer(self, question: AskStanding, now: float, *, is_writable: bool) -> None:
         voters, asker = self._voters, question.sender
@@ -235,7 +229,8 @@ class Renewal:
         is_sure = voters.follower.trust is Trust.SURE
         vouches = is_voter and is_writable and is_sure and is_informed and self._is_unchallenged()
         standing = Standing(*fields, hash_of(voters.generations.newest)) if vouches else Standing(*fields)
-        self.outbox.append((asker, standing))
+        tally = self.confirmations.tally(question, now) if is_writable else None
+        self.outbox.append((asker, attrs.evolve(standing, tally=tally)))
 
     def take(self, standing: Standing, now: float) -> bool:
         """Process an answer to this halted node; return whether it has adopted the sender's voters."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from rpcnet._core.membership.members import NO_VITALS, RENEWING_EPOCH
+from rpcnet._core.membership.members import NO_VITALS, RENEWING_EPOCH, TALLYING_EPOCH
 from rpcnet._core.membership.swim import Effect, Emit, SwimMachine
 from rpcnet._core.partition.partition import PartitionMachine, PartitionSnapshot
-from rpcnet._core.partition.standings import encode_standing
+from rpcnet._core.partition.standings import AskStanding, Standing, encode_standing
 from rpcnet._core.signals import (
     Accused,
     DeathConfirmed,
@@ -88,5 +88,13 @@ def announce_halt(
     if (reported.is_halted, reported.is_following) != (seen.is_halted, seen.is_following):
         effects += machine.halted(now, is_halted=seen.is_halted, is_following=seen.is_following)
     for node_id, message in partition.take_messages():
-        effects += machine.send_user(node_id, None, [encode_standing(message)], now)
+        effects += machine.send_user(node_id, None, [_encode_for(machine, node_id, message)], now)
     return effects
+
+
+def _encode_for(machine: SwimMachine, node_id: str, message: AskStanding | Standing) -> bytes:
+    """Encode a message without the parts that its receiver would reject."""
+    member = machine.roster.get(node_id)
+    if isinstance(message, AskStanding) and (member is None or member.record.vitals.epoch < TALLYING_EPOCH):
+        message = AskStanding(message.sender, message.asked_at)
+    return encode_standing(message)

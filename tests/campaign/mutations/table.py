@@ -28,6 +28,7 @@ SUITES = {
     "places": ("tests/core/balancing/test_places.py",),
     "farms": ("tests/e2e/test_no_worse_than_release.py",),
     "sharing": ("tests/sim/security/test_shared_references.py", "tests/sim/calls/test_shared_arguments.py"),
+    "tallies": ("tests/core/partition/test_confirmations.py",),
     "quic": ("tests/net/quic/test_quic.py",),
 }
 """The workloads that consist of tests."""
@@ -241,6 +242,22 @@ MUTATIONS: tuple[Mutation, ...] = (
         replacement="if False else Standing(*fields)",
         why="nodes stay halted next to writable ones",
         workload="quorum",
+    ),
+    Mutation(
+        name="tallies confirm unknown voters",
+        file="rpcnet/_core/partition/confirmations.py",
+        text="tally.unit, limits[age]))",
+        replacement="tally.unit, math.inf))",
+        why="a node that changes sides brings along a quorum for the voters of a minority",
+        workload="tallies",
+    ),
+    Mutation(
+        name="tallies do not age on their way",
+        file="rpcnet/_core/partition/confirmations.py",
+        text="self._merge(standing.tally, standing.asked_at)",
+        replacement="self._merge(standing.tally, now)",
+        why="answers from before a cut confirm a generation from after it",
+        workload="tallies",
     ),
     Mutation(
         name="slot given twice",
