@@ -148,6 +148,13 @@ class VitalsHeard(Signal):
 
 
 @attrs.frozen
+class SuspectHeard(Signal):
+    """A suspect has sent a ping, but has not refuted the suspicion yet."""
+
+    node_id: str
+
+
+@attrs.frozen
 class LeaseExpired(Signal):
     """A member has been silent for so long that it should be probed now."""
 

@@ -11,8 +11,9 @@ The rules of this file:
 * A verdict requires evidence from several accusers, and enough time for the suspect to refute (``suspicion.py``).
 * A node that is cut off itself makes no accusations (``evidence.py``).
 * A node whose event loop lags suspends its verdicts. When its own timer fires more than T/4 late, the clocks of the
-  current cycles and of all suspicions pause for as long as the node did. After more than ``pause_tolerance``, those of
-  suspicions restart. A late timer never leads to a verdict directly: the node first reads what waits in its socket.
+  current cycles and of all suspicions pause, within the limits of ``prober.py`` and ``suspicion.py``. After more than
+  ``pause_tolerance``, those of suspicions restart. Before a verdict, a late node reads what has reached its socket
+  within the suspect's time.
 * Such a stall causes no additional pings: on an overloaded machine, they would keep it overloaded. Instead, it
   lengthens the next periods, up to fourfold. Each period without a stall halves them again.
 * On an overloaded machine, suspects have more time (``overload.py``), unless their port is closed, which no overload
@@ -31,6 +32,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from functools import partial
 from typing import TYPE_CHECKING
 
 import attrs
@@ -49,6 +51,7 @@ from rpcnet._core.signals import (
     ProbeRefused,
     ProbesSlowed,
     Stalled,
+    SuspectHeard,
     Suspicion,
     Verdict,
     VitalsHeard,
@@ -91,6 +94,7 @@ _MAX_REPEATS = 2
 _LONGEST_PAUSE = 60.0
 _GIVE_UP_TIMEOUTS = 4.0
 _MAX_SLOWDOWN = 4
+_SEVERE_STALL = 2.0
 
 
 class DetectorMachine:
@@ -182,6 +186,8 @@ class DetectorMachine:
     def handle(self, event: ClusterEvent, now: float) -> list[ClusterEvent]:
         """Process one event; irrelevant events change nothing."""
         self._notice_lag(now)
+        if isinstance(event, (ProbeAnswered, PeerHeard, SuspectHeard)):
+            self._suspicions.hear(event.node_id, max(now, self._judge_from))
         match event:
             case ProbeAnswered():
                 return self._handle_answer(event, now)
@@ -437,13 +443,14 @@ class DetectorMachine:
             suspicion.is_rechecked = True
             self._suspicions.reschedule(node_id, suspicion.verdict_at)
             return self._probe(node_id, now) if self._local_id in suspicion.accusers else []
-        if self._isolation.is_on or now - suspicion.missed_at > _FRESH_PERIODS * self._period:
+        slowdown = self._prober.slowdown if now >= suspicion.latest_at else 1
+        if self._isolation.is_on or now - suspicion.missed_at > _FRESH_PERIODS * self._period * slowdown:
             return self._check_first(node_id, suspicion, now)
         self._suspicions.reschedule(node_id, now + self._period)
         reason = (
             f"no answer to {len(suspicion.accusers)} accusers "
             f"(evidence {suspicion.evidence:.1f} of {suspicion.need:.1f}), "
-            f"and no refutation for {now - suspicion.started_at:.1f} s"
+            f"and no refutation for {now - suspicion.started_at + suspicion.paused:.1f} s"
         )
         return [_verdict(node_id, suspicion, reason, now)]
 
@@ -524,12 +531,26 @@ class DetectorMachine:
         is_long = lag > self._config.pause_tolerance
         self._judge_from = now + self._period / 4
         self._tick_at = math.inf
-        self._prober.delay(lag, now, resume_at=self._judge_from)
+        longest = partial(self._longest_stall, lag)
+        self._prober.delay(lag, now, resume_at=self._judge_from, longest_stall=longest)
         self._prober.slowdown = min(self._prober.slowdown + 1, _MAX_SLOWDOWN)
         self._period_at = max(self._period_at, now)
-        self._suspicions.delay(lag, now, judge_from=self._judge_from, is_long=is_long)
+        self._suspicions.delay(lag, now, judge_from=self._judge_from, is_long=is_long, longest_stall=longest)
         self._isolation.delay(lag, now, judge_from=self._judge_from, is_long=is_long)
         self._links.delay(lag)
+
+    def _longest_stall(self, lag: float, node_id: str) -> float:
+        """Return the longest recent stall of this node or a member; infinite if that says nothing about its answers.
+
+        A degraded member, or one on a severely overloaded machine, may have minutes of datagrams in its socket.
+        A closed port has none.
+        """
+        own, node = max(lag, self._overload.stalls.longest), self._peers[node_id]
+        suspicion = self._suspicions.get(node_id)
+        is_refused = suspicion is not None and suspicion.is_refused()
+        if (node.is_degraded or own > _SEVERE_STALL) and not is_refused:
+            return math.inf
+        return max(own, longest_of_class(node.stall))
 
 
 def _verdict(

@@ -43,6 +43,9 @@ from rpcnet._util.bounded_dict import BoundedDict
 
 from .round_trips import RoundTripModel
 
+MOST_TIMEOUTS = 4.0
+"""How many times T_s a suspect has at most."""
+
 _FORGET = 0.99
 _FORGET_SOON = 0.9
 _WINDOW = 20
@@ -172,7 +175,7 @@ def conviction_time(phi: float, evidence: float, need: float, min_timeout: float
         min_timeout: T_s on a node that is not overloaded.
         slowness: S, how much more time this node gives.
     """
-    latest = 4.0 * min_timeout
+    latest = MOST_TIMEOUTS * min_timeout
     rest = 2.0 * 10.0**-phi - 10.0 ** (-phi * evidence / need)
     if rest <= 0.0:
         return latest

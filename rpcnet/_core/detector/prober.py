@@ -19,6 +19,8 @@ The rules of this file:
 * After a ping that is sent late, the remaining steps move by as much. Otherwise all overdue pings and requests to
   helpers would leave at once, before the first answer can be read.
 * Neither of these delays applies once the port is reported as closed, because no late answer is expected then.
+* A stall of this node pauses its cycles, in total for four of the longest recent stalls of either node. That is enough
+  for several round trips. Without a limit, a node that is late in every turn would hardly finish a cycle.
 * A sequence number belongs to one ping of one cycle. It is remembered for four periods, so that late answers still
   count as signs of life and measurements. An answer that waited while this node was stalled measures nothing.
 * A helper that reports no answer is itself alive. Such reports are accepted only from helpers that were asked.
@@ -28,6 +30,7 @@ from __future__ import annotations
 
 import enum
 import math
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import attrs
@@ -100,6 +103,8 @@ class Cycle:
     """Whether a helper got an answer."""
     is_postponed: bool = False
     """Whether its end was postponed because this node was late."""
+    paused: float = 0.0
+    """Seconds for which stalls of this node have paused it."""
 
     @property
     def next_at(self) -> float:
@@ -161,6 +166,7 @@ class Cycle:
 
 
 _LATE_ANSWERS = 4.0
+_MOST_STALLS = 4
 _BRIEF_SLOWDOWN = 2
 _SURE = 0.5
 _ZONE = "zone"
@@ -295,15 +301,21 @@ class Prober:
         self.end(node_id)
         self.round_trips.forget(node_id)
 
-    def delay(self, lag: float, now: float, *, resume_at: float) -> None:
+    def delay(self, lag: float, now: float, *, resume_at: float, longest_stall: Callable[[str], float]) -> None:
         """Pause all cycles for the ``lag`` seconds of a stall of this node, and ignore earlier pings in measurements.
 
         Nothing is sent again before ``resume_at``, because the answers may wait in the socket.
         """
         self._measured_from = now
         for node_id, cycle in self.cycles.items():
+            if cycle.paused >= _MOST_STALLS * longest_stall(node_id):
+                reads_first = cycle.is_exhausted and cycle.ends_at <= now and not cycle.is_postponed
+                cycle.is_postponed |= reads_first
+                self.timers.set(node_id, resume_at if reads_first else max(cycle.next_at, now))
+                continue
             pause = min(lag, max(now - cycle.started_at, 0.0))
             cycle.started_at += pause
+            cycle.paused += pause
             cycle.trials = [attrs.evolve(trial, at=min(trial.at + pause, now)) for trial in cycle.trials]
             self.timers.set(node_id, max(cycle.next_at, resume_at))
 

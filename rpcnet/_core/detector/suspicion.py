@@ -12,6 +12,12 @@ The rules of this file:
   spreads, not for a possible pause. It takes two such accusers, because what the network reports is easily forged. In a
   cluster of two, where no other node can be asked, one is enough: the suspect has also left all pings of a cycle
   unanswered, and any answer within that time ends the suspicion.
+* Stalls of this node pause the clock, but that does not multiply with the time for overload or weak evidence. Together
+  they give a suspect four times the minimum timeout, plus four of the longest recent stalls of either node. Gossip
+  takes many turns of late event loops, so that limit is at least 20 stalls. For a closed port, it is the minimum
+  timeout, and at least four stalls.
+* Any ping or answer of the suspect lifts that limit. A starved node answers old pings long before it reads that it is
+  suspected.
 * No node convicts on reports alone: to give a verdict, it must have failed to reach the suspect itself in the last two
   periods, and not have heard it since. Accusers probe the suspect again shortly before the verdict is due. Other nodes
   first wait for the accusers, for three times the time in which their verdict spreads, and only then probe. That is
@@ -25,13 +31,13 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import attrs
 
 from rpcnet._core.timers import Timers
 
-from .phi import conviction_phi, conviction_time, joint_phi, needed_evidence
+from .phi import MOST_TIMEOUTS, conviction_phi, conviction_time, joint_phi, needed_evidence
 
 CONFIRMERS = 5
 """How many nodes, on average, check a suspicion immediately."""
@@ -41,6 +47,7 @@ REFUSED_PHI = 3.0
 
 _HASH_BITS = 64
 _LEAST_REFUSERS = 2
+_STALLS_TO_ANSWER, _STALLS_TO_REFUTE = 4, 20
 
 
 @attrs.define(eq=False)
@@ -61,6 +68,14 @@ class OpenSuspicion:
     """Whether there are other nodes that can be asked."""
     slowness: float = 1.0
     """How much longer the suspect has because this node is overloaded."""
+    paused: float = 0.0
+    """Seconds by which stalls of this node have moved ``started_at``."""
+    longest_stall: float = 0.0
+    """The longest recent stall of this node or of the suspect, in seconds."""
+    stalled_at: float = -math.inf
+    """When the last stall of this node ended."""
+    is_heard: bool = False
+    """Whether the suspect has given a sign of life, however late."""
     evidence: float = 0.0
     """E: the sum of the accusers' evidence."""
     accusers: dict[str, float] = attrs.field(factory=dict)
@@ -101,7 +116,30 @@ class OpenSuspicion:
     def verdict_at(self) -> float:
         """When the verdict is due if no more evidence arrives."""
         seconds = conviction_time(self.conviction, self.evidence, self.need, self.min_timeout, self.slowness)
-        return self.started_at + seconds
+        return min(self.started_at + seconds, self.latest_at)
+
+    @property
+    def latest_at(self) -> float:
+        """Beyond which time stalls do not postpone the verdict."""
+        if self.is_heard:
+            return math.inf
+        answer = _STALLS_TO_ANSWER * self.longest_stall
+        if self.is_refused():
+            limit = max(self.min_timeout, answer)
+        else:
+            limit = max(MOST_TIMEOUTS * self.min_timeout + answer, _STALLS_TO_REFUTE * self.longest_stall)
+        return self.started_at - self.paused + limit
+
+    def pause(self, lag: float, longest: float, now: float) -> None:
+        seconds = min(lag, now - self.started_at)
+        self.started_at += seconds
+        self.paused += seconds
+        self.longest_stall = longest
+        self.waits_until += lag
+
+    def restart(self, now: float) -> None:
+        self.started_at, self.is_rechecked, self.waits_until = now, False, -math.inf
+        self.paused = 0.0
 
 
 def open_suspicion(
@@ -175,6 +213,15 @@ class SuspicionTable:
         suspicion.accuse(accuser, phi, refused=refused)
         self._timers.set(node_id, max(self._due(suspicion), now))
 
+    def hear(self, node_id: str, now: float) -> None:
+        """Record a sign of life of a node, if it is suspected."""
+        if (suspicion := self._suspicions.get(node_id)) is None:
+            return
+        before, suspicion.is_heard = suspicion.verdict_at, True
+        if suspicion.verdict_at > before:
+            suspicion.is_rechecked = False
+            self.reschedule(node_id, max(self._due(suspicion), now))
+
     def slow_down(self, node_id: str, slowness: float, now: float) -> bool:
         """Give a suspect more time if this node is slower than before; return whether it has."""
         suspicion = self._suspicions[node_id]
@@ -189,17 +236,25 @@ class SuspicionTable:
         suspicion = self._suspicions.get(node_id)
         return suspicion is not None and any(accuser != local_id for accuser in suspicion.accusers)
 
-    def delay(self, lag: float, now: float, *, judge_from: float, is_long: bool) -> None:
+    def delay(
+        self,
+        lag: float,
+        now: float,
+        *,
+        judge_from: float,
+        is_long: bool,
+        longest_stall: Callable[[str], float] = lambda _: math.inf,
+    ) -> None:
         """Pause all clocks for ``lag`` seconds, or restart them after a long stall."""
         for node_id, suspicion in self._suspicions.items():
             if is_long:
-                suspicion.started_at, suspicion.is_rechecked, suspicion.waits_until = now, False, -math.inf
+                suspicion.restart(now)
             else:
-                suspicion.started_at, suspicion.waits_until = (
-                    min(suspicion.started_at + lag, now),
-                    suspicion.waits_until + lag,
-                )
-            self._timers.set(node_id, max(self._due(suspicion), judge_from))
+                suspicion.pause(lag, longest_stall(node_id), now)
+            # If the limit had passed at the previous stall, the socket has been read since then.
+            has_read = suspicion.latest_at <= suspicion.stalled_at
+            suspicion.stalled_at = now
+            self._timers.set(node_id, max(self._due(suspicion), now if has_read else judge_from))
 
     def next_timer(self) -> float | None:
         """Return when the first suspicion is due."""

@@ -33,6 +33,7 @@ from rpcnet._core.signals import (
     ProbeAnswered,
     ProbeDue,
     ProbeNacked,
+    SuspectHeard,
     Suspicion,
     Verdict,
 )
@@ -288,6 +289,8 @@ class SwimMachine:
             effects += self._intake.receive_refresh(refresh, now)
         if datagram.user:
             effects.append(Deliver(datagram.user, source))
+        if isinstance(datagram.head, (ShortPing, Ping, PingReq)):
+            effects += self._note_asker(datagram.head, source, now)
         if datagram.head is not None:
             effects += self._handle_head(datagram, source, now)
         return effects + self._responder.check_reachability(datagram.head, now)
@@ -305,12 +308,16 @@ class SwimMachine:
             case _:
                 return head.sender
 
+    def _note_asker(self, head: Head, source: str, now: float) -> list[Effect]:
+        member = self.roster.get(self._sender_of(head) or "")
+        if member is None:
+            return []
+        record = member.record
+        member.source = None if source == record.address else source
+        return [Emit(SuspectHeard(record.id, at=now))] if record.state is NodeState.SUSPECT else []
+
     def _handle_head(self, datagram: Datagram, source: str, now: float) -> list[Effect]:
         head = datagram.head
-        if isinstance(head, (ShortPing, Ping, PingReq)):
-            member = self.roster.get(self._sender_of(head) or "")
-            if member is not None:
-                member.source = None if source == member.record.address else source
         match head:
             case Claim() if head.sender == self.local.id:
                 return self._own.handle_claim(head, now)

@@ -25,6 +25,7 @@ from rpcnet._core.signals import (
     ProbesSlowed,
     SeedsResolved,
     Stalled,
+    SuspectHeard,
     Suspicion,
     Verdict,
     VitalsHeard,
@@ -34,7 +35,7 @@ from rpcnet.events import ClusterEvent, NodeEvent, NodeState, SelfIsolated
 DETECTOR_EVENTS = (
     NodeEvent,
     *(ProbeAnswered, ProbeNacked, ProbeRefused, Accused, NewsAgeMeasured, VitalsHeard, LeaseExpired),
-    *(PeerHeard, PeerUnreachable, Stalled),
+    *(PeerHeard, PeerUnreachable, Stalled, SuspectHeard),
 )
 """The events that ``DetectorMachine.handle`` takes."""
 

@@ -530,7 +530,7 @@ def test_an_answer_to_a_ping_from_before_a_stall_measures_nothing() -> None:
     bench = Bench(["n00"])
     bench.silent = {"n00"}
     (probe, *_) = cycle_of(bench, "n00")
-    bench.machine._prober.delay(0.0, bench.now, resume_at=bench.now)
+    bench.machine._prober.delay(0.0, bench.now, resume_at=bench.now, longest_stall=lambda _: 1.0)
     bench.answer(probe)
     assert bench.cycles == {}
     assert bench.machine.snapshot().rtt("n00") is None

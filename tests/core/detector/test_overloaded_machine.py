@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 from _detector_bench import Bench, info, names, of, probes, suspicions
 
 from rpcnet._core.detector.overload import OverloadMonitor
-from rpcnet._core.signals import NewsAgeMeasured, OwnVitals, ProbeRefused, Verdict
+from rpcnet._core.signals import (
+    NewsAgeMeasured,
+    OwnVitals,
+    PeerHeard,
+    ProbeAnswered,
+    ProbeRefused,
+    SuspectHeard,
+    Suspicion,
+    Verdict,
+    VitalsHeard,
+)
 from rpcnet.events import LocalDegraded, NodeJoined
 
 
@@ -123,3 +135,74 @@ def test_a_closed_port_ends_a_slowed_probe_within_one_period(*, refused: bool) -
     if refused:
         bench.hear(ProbeRefused(node_id="a", at=bench.now))
     assert bool(suspicions(bench.run(1.0))) is refused
+
+
+def test_a_stall_after_a_late_timer_leads_to_no_verdict_before_the_socket_is_read() -> None:
+    bench = Bench(names(4))
+    bench.miss("n00", "n01", "n02")
+    due = bench.case("n00").verdict_at
+    bench.run(due - 0.001 - bench.now)
+    assert [len(of(Verdict, bench.machine.on_timer(due + late))) for late in (0.06, 1.0, 1.25)] == [0, 0, 1]
+
+
+def seconds_until(kind: type, bench: Bench, lag: float, within: float = 400.0) -> float:
+    """Fire every timer late, until the detector sends an event of this kind."""
+    began = bench.now
+    while not of(kind, bench.said) and bench.now < began + within:
+        bench.now = min(max(bench.now, bench.machine.next_timer()), bench.now + 0.5) + lag
+        bench._take(bench.machine.on_timer(bench.now))
+        bench.machine.on_tick(lag, bench.now)
+        bench.machine.expect_tick(bench.now + 0.5)
+    return bench.now - began
+
+
+@pytest.mark.parametrize(
+    ("lag", "announced", "refused", "least", "most"),
+    [
+        (0.6, 0, False, 22, 40),
+        (0.6, 0, True, 2, 15),
+        (1.9, 0, False, 38, 70),
+        (3.0, 0, False, 300, math.inf),
+        (0.6, 1, False, 300, math.inf),
+        (3.0, 1, True, 12, 40),
+    ],
+)
+def test_the_time_of_a_suspect_is_limited_by_the_length_of_the_stalls(lag, announced, refused, least, most) -> None:
+    bench = Bench(names(4))
+    bench.run(30)
+    bench.miss("n00")
+    for accuser in ("n01", "n02"):
+        bench.accuse("n00", accuser, refused=refused)
+    bench.hear(VitalsHeard(node_id="n00", coordinates=None, stall=announced, at=bench.now))
+    assert least < seconds_until(Verdict, bench, lag) < most
+
+
+@pytest.mark.parametrize(
+    "sign", [ProbeAnswered(node_id="n00", seq=0, at=0.0), SuspectHeard("n00", at=0.0), PeerHeard("n00", at=0.0)]
+)
+def test_any_sign_of_life_lifts_the_limit(sign) -> None:
+    bench = Bench(names(4))
+    bench.run(30)
+    bench.miss("n00", "n01", "n02")
+    seconds_until(Verdict, bench, 0.6, within=22)
+    bench.hear(sign)
+    assert seconds_until(Verdict, bench, 0.6, within=60) >= 60
+
+
+def test_a_long_stall_restarts_the_limit() -> None:
+    bench = Bench(names(4))
+    bench.miss("n00", "n01", "n02")
+    seconds_until(Verdict, bench, 0.6, within=20)
+    case = bench.case("n00")
+    case.restart(bench.now)
+    assert case.latest_at > bench.now + 4 * case.min_timeout
+
+
+def test_stalls_pause_a_probe_for_four_times_their_length() -> None:
+    bench = Bench(["a"])
+    bench.silent = {"a"}
+    while not bench.cycles:
+        bench.run(0.01)
+    cycle = bench.cycles["a"]
+    assert seconds_until(Suspicion, bench, 1.0) < 40
+    assert cycle.paused == pytest.approx(4.5, abs=0.6)

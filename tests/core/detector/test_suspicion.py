@@ -130,3 +130,18 @@ def test_five_members_confirm_a_suspicion_on_average() -> None:
 
 def test_every_node_is_a_confirmer_in_a_small_cluster() -> None:
     assert all(is_confirmer("s", 1, 0, confirmer_id=f"j{j}", n_members=7) for j in range(50))
+
+
+def test_a_sign_of_life_postpones_a_verdict_that_only_the_limit_made_due() -> None:
+    suspicions = SuspicionTable(0.75)
+    suspicions.open("x", case(now=0.0))
+    suspicions.delay(3.0, 10.0, judge_from=10.25, is_long=False, longest_stall=lambda _: 0.25)
+    assert suspicions.next_timer() == 26.25
+    suspicions.hear("x", 11.0)
+    assert suspicions.next_timer() == 28.25
+
+
+def test_the_limit_allows_twenty_long_stalls() -> None:
+    running = case(now=0.0)
+    running.pause(1.0, 2.0, 10.0)
+    assert running.latest_at == 40.0

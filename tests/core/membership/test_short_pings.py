@@ -27,8 +27,8 @@ from rpcnet._core.membership.antientropy import BucketHashes
 from rpcnet._core.membership.exchanges import ReceivedRecord
 from rpcnet._core.membership.members import FIRST_VITALS, MemberRecord, Vitals
 from rpcnet._core.membership.messages import Ack, Ping, ShortAck, ShortPing, Status
-from rpcnet._core.membership.swim import Effect, SwimMachine
-from rpcnet._core.signals import OwnVitals, ProbeAnswered, ProbeDue
+from rpcnet._core.membership.swim import Effect, Emit, SwimMachine
+from rpcnet._core.signals import OwnVitals, ProbeAnswered, ProbeDue, SuspectHeard
 from rpcnet.events import NodeState
 
 
@@ -44,7 +44,9 @@ def due(seq: int = 9, *, is_first: bool = True) -> ProbeDue:
 def pair(asker: SwimMachine, target: SwimMachine) -> tuple[object, object, list[Effect]]:
     """Let one node probe another; return the ping, the answer, and what the asker makes of it."""
     ping = sent(asker.probe_due(due(), 3.0))["b:1"]
-    (answer,) = target.handle_datagram(datagram(ping.head), "a:1", 3.0)
+    *events, answer = target.handle_datagram(datagram(ping.head), "a:1", 3.0)
+    is_suspect = any(each.id == asker.local.id and each.state is SUSPECT for each in target.records())
+    assert events == [Emit(SuspectHeard(asker.local.id, at=3.0))] * is_suspect
     reply = sent([answer])["a:1"]
     return ping.head, reply.head, asker.handle_datagram(answer.payload, "b:1", 3.1)
 

@@ -1,0 +1,110 @@
+"""Whole nodes that are short of CPU time send less than punctual ones, and still notice deaths."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+import trio
+
+import rpcnet
+from rpcnet.testing import SimulatedCluster, run
+
+pytestmark = pytest.mark.slow
+
+
+class Processor(trio.abc.Instrument):
+    """One processor for all nodes: each step of a task takes time, and so does another program."""
+
+    def after_task_step(self, task: trio.lowlevel.Task) -> None:
+        if task.name.startswith("rpcnet "):
+            trio.lowlevel.current_clock().jump(0.0002)
+
+    async def run(self) -> None:
+        trio.lowlevel.add_instrument(self)
+        try:
+            while True:
+                trio.lowlevel.current_clock().jump(0.8)
+                await trio.sleep(0.2)
+        finally:
+            trio.lowlevel.remove_instrument(self)
+
+
+def datagrams_per_change(size: int, n_changes: int, pause: float) -> list[float]:
+    """Return what a punctual and a late node send from one replacement of a member to the next."""
+    costs = []
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        nodes = list(await cluster.start(size))
+        staying = nodes[: size - 2 * n_changes]
+
+        def sent() -> int:
+            return sum(each.node.statistics().membership.sent for each in staying)
+
+        async def churn() -> None:
+            before = sent()
+            for _ in range(n_changes):
+                due = trio.current_time() + pause
+                await cluster.stop(nodes.pop())
+                await cluster.start(1)
+                await trio.sleep_until(due)
+                assert all(each.node.membership.writable for each in staying)
+            costs.append((sent() - before) / len(staying) / n_changes)
+
+        await cluster.converged()
+        await trio.sleep(45 if size > 32 else 15)  # until the nodes are sure of their voters
+        await churn()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(Processor().run)
+            await trio.sleep(12)
+            await churn()
+            nursery.cancel_scope.cancel()
+        assert all(each.node.membership.local.stall and not each.node.membership.health.failed for each in staying)
+
+    run(scenario, max_trace_entries=100, stuck_after=None)
+    return costs
+
+
+def test_a_late_node_sends_less_under_continuous_churn() -> None:
+    punctual, late = datagrams_per_change(20, 5, 6.0)
+    assert late < punctual
+
+
+@pytest.mark.parametrize(("n_changes", "pause"), [(1, 15.0), pytest.param(9, 8.0, marks=pytest.mark.release)])
+def test_the_cost_of_a_change_grows_at_most_with_the_logarithm_of_the_size(n_changes: int, pause: float) -> None:
+    (_, small), (punctual, large) = (datagrams_per_change(size, n_changes, pause) for size in (20, 44))
+    assert large < punctual
+    assert large < 1.15 * small * math.log(44) / math.log(20)  # one run varies by a tenth; linear growth would be 2.2
+
+
+@pytest.mark.parametrize(("fault", "within"), [("crash", 55), ("kill", 25)])
+def test_nodes_that_are_late_in_every_turn_declare_only_the_dead_one_failed(fault: str, within: float) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        *others, victim = await cluster.start(5)
+        await trio.sleep(10)
+        for each in others:
+            cluster.set_lag(each, 0.6)
+        await trio.sleep(10)
+        await getattr(cluster, fault)(victim)
+        with trio.fail_after(within):
+            for each in others:
+                failed = await each.node.registry.wait_for(1, state=rpcnet.NodeState.FAILED)
+                assert [node.name for node in failed] == [victim.name]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_starved_node_whose_answers_are_very_late_stays_a_member(seed: int) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        starved, *others = nodes = await cluster.start(3)
+        await trio.sleep(20)
+        for each in nodes:
+            cluster.set_lag(each, 12.0 if each is starved else 0.6)
+        for _ in range(80):
+            await trio.sleep(1)
+            assert not any(each.node.membership.health.failed for each in others)
+        for each in nodes:
+            cluster.set_lag(each, 0)
+
+    run(scenario, seed=seed, stuck_after=None)
