@@ -77,6 +77,14 @@ class ProbesSlowed(Signal):
 
 
 @attrs.frozen
+class StillIsolated(Signal):
+    """This node is still cut off, and its stalls have kept the failure detector from giving up the others."""
+
+    next_at: float
+    """When the failure detector repeats this, if it still holds and the node is punctual."""
+
+
+@attrs.frozen
 class OwnVitals(Signal):
     """The state of this node: its network coordinates, the stalls of its event loop, and its packet loss."""
 

@@ -38,7 +38,7 @@ class FailureDetectorTask:
     Args:
         bus: delivers ``Node*``, the results of probes, accusations, news and vitals from membership, and news about
             peers and stalls from the RPC server; receives ``ProbeDue``, ``Suspicion``, ``Verdict``, ``OwnVitals``,
-            ``ProbesSlowed``, ``SelfIsolated``, ``LinkDegraded`` and ``LocalDegraded``.
+            ``ProbesSlowed``, ``SelfIsolated``, ``StillIsolated``, ``LinkDegraded`` and ``LocalDegraded``.
         local_id: this node's id, which is never probed.
         config: detector settings.
         gossip: gossip settings, which determine the dissemination time.

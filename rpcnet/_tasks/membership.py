@@ -58,6 +58,7 @@ from rpcnet._core.signals import (
     Respond,
     Result,
     SeedsResolved,
+    StillIsolated,
     UpdateRecord,
 )
 from rpcnet._core.timers import earlier
@@ -102,7 +103,7 @@ _CACHE_FOR = 30.0
 _END_DELAY = 0.1
 _REFUSAL_LOG_INTERVAL = 600.0
 partition_logger = logging.getLogger("rpcnet.partition")
-_RELEVANT = (NodeEvent, DeathConfirmed, SelfIsolated, ProbesSlowed)
+_RELEVANT = (NodeEvent, DeathConfirmed, SelfIsolated, StillIsolated, ProbesSlowed)
 
 
 class MembershipTask:
@@ -149,7 +150,7 @@ class MembershipTask:
         )
         self._swim.roster.hash_of_keys = port.hash_of_keys
         self._routes = membership_routes(self._swim)
-        self._mailbox = bus.mailbox("membership", *self._routes, QueryCancelled, ProbesSlowed)
+        self._mailbox = bus.mailbox("membership", *self._routes, QueryCancelled, ProbesSlowed, StillIsolated)
         bus.post(self._swim.queue)  # shared, because readers only need its length
         if (seeds := bus.latest(SeedsResolved)) is not None:
             self._swim.seeds_resolved(seeds.addresses)
@@ -254,7 +255,7 @@ class MembershipTask:
             case EventsDropped():
                 log.warning("the inbox of membership was full: %d events were merged or dropped", event.count)
                 return ()
-            case ProbesSlowed():
+            case ProbesSlowed() | StillIsolated():
                 self._bus.publish(*self._watch.take([event], now))
                 return ()
             case SelfIsolated():

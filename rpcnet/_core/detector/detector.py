@@ -51,6 +51,7 @@ from rpcnet._core.signals import (
     ProbeRefused,
     ProbesSlowed,
     Stalled,
+    StillIsolated,
     SuspectHeard,
     Suspicion,
     Verdict,
@@ -484,6 +485,8 @@ class DetectorMachine:
         events = [] if node_id is None else self._probe(node_id, now)
         for waiting in self._schedule.waiting():
             events += self._probe(waiting, now)
+        if self._isolation.is_overdue(self._period_at):
+            events.append(StillIsolated(self._period_at, at=now))
         return [*events, *slowed]
 
     def _probe(self, node_id: str, now: float) -> list[ClusterEvent]:

@@ -52,6 +52,7 @@ class Isolation:
     def __init__(self) -> None:
         self._gives_up_at = math.inf
         self._interval = 0.0
+        self._planned_at = math.inf  # when a node without stalls first gives up members
         self.is_postponed = False
         """Whether the next decision to give up members was postponed because this node was late."""
         self._has_answered = False
@@ -67,8 +68,12 @@ class Isolation:
         """When to give up unreachable members; infinite if this node is not cut off."""
         return self._gives_up_at
 
+    def is_overdue(self, at: float) -> bool:
+        """Return whether only stalls keep this node from having given up members by then."""
+        return self.is_on and self._planned_at < min(at, self._gives_up_at)
+
     def begin(self, failed: Sequence[str], give_up_after: float, now: float) -> None:
-        self._interval = give_up_after
+        self._interval, self._planned_at = give_up_after, now + give_up_after
         self._gives_up_at, self.is_postponed = now + give_up_after, False
         self._has_answered = False
         self._unreached = dict.fromkeys(failed)
@@ -102,6 +107,7 @@ class Isolation:
     def give_up(self, members: Sequence[str], now: float) -> list[str]:
         """Return the members to give up now, and schedule the next time."""
         self._gives_up_at, self.is_postponed = now + self._interval, False
+        self._planned_at = math.inf
         return list(self._unreached) if self._has_answered else list(members)
 
 

@@ -23,7 +23,7 @@ The rules of this file:
 * ``writable`` is lost with the voters, before they are declared failed. If voters then fail, it returns only at a
   stable point or when all voters are back: a node between two sides must not make both writable in turns.
 * A node whose detector reports that it is cut off makes no accusations for a while. It has no quorum until its detector
-  must have given up the others; then the normal rules apply.
+  must have given up the others; then the normal rules apply. If stalls delay that, the detector says so in each period.
 * A node that was paused itself (its timer fires late) has seen nothing in the meantime, and starts to wait again.
 * Each node publishes whether it is *halted*, which means that it may not continue. A node that started inside a part of
   the cluster, or was cut off since it last saw the cluster whole, follows the halted nodes (``halt_follower.py``).
@@ -54,7 +54,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 import attrs
 
-from rpcnet._core.signals import DeathConfirmed, ProbesSlowed
+from rpcnet._core.signals import DeathConfirmed, ProbesSlowed, StillIsolated
 from rpcnet._core.timers import earlier
 from rpcnet.config import DetectorConfig, GossipConfig, PartitionConfig
 from rpcnet.events import (
@@ -312,6 +312,9 @@ class PartitionMachine:
         if isinstance(event, SelfIsolated):
             self._isolated_until = now + _SUSPICIONS_OF_ISOLATED * self._suspicion_time()
             self._become_unsure()
+        if isinstance(event, StillIsolated):
+            self._isolated_until = max(self._isolated_until or now, max(event.next_at, now) + self._suspicion_time())
+            self._become_unsure()
         if isinstance(event, DeathConfirmed) and self._voters.drop_dead(event.node_id):
             self._postpone(now)
             self._renewal.resized_at = now
@@ -404,6 +407,9 @@ class PartitionMachine:
             self._changed_at = now
 
     def _notice_pause(self, now: float) -> None:
+        tolerance = self._detector.pause_tolerance
+        if self._isolated_until is not None and now > (self.next_timer() or now) + tolerance:
+            self._isolated_until = max(self._isolated_until, now + tolerance)  # the detector has not run yet either
         if self._has_generations:
             self._renewal.notice_pause(now)
 

@@ -25,6 +25,7 @@ from rpcnet._core.signals import (
     ProbesSlowed,
     SeedsResolved,
     Stalled,
+    StillIsolated,
     SuspectHeard,
     Suspicion,
     Verdict,
@@ -39,7 +40,7 @@ DETECTOR_EVENTS = (
 )
 """The events that ``DetectorMachine.handle`` takes."""
 
-PARTITION_EVENTS = (NodeEvent, DeathConfirmed, SelfIsolated, ProbesSlowed)
+PARTITION_EVENTS = (NodeEvent, DeathConfirmed, SelfIsolated, StillIsolated, ProbesSlowed)
 """The events that ``PartitionMachine.handle`` takes."""
 
 

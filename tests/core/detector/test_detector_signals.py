@@ -17,6 +17,7 @@ from rpcnet._core.signals import (
     ProbeDue,
     ProbeNacked,
     ProbeRefused,
+    StillIsolated,
     Suspicion,
     Verdict,
     VitalsHeard,
@@ -431,6 +432,16 @@ def test_an_isolated_node_gives_up_the_others_locally_after_a_while() -> None:
         bench.hear(NodeRecovered(node=info(name), at=bench.now))
     assert of(ProbeDue, bench.run(3))
     assert not bench.machine._evidence.isolation.is_on
+
+
+@pytest.mark.parametrize("pause", [0, 60])
+def test_only_a_late_node_repeats_its_isolation_until_it_gives_up_the_others(pause):
+    bench, _ = alone()
+    bench.now += pause
+    said = bench.run(45)
+    repeated = [each.at for each in of(StillIsolated, said)]
+    assert bool(repeated) == bool(pause)
+    assert max(repeated, default=0) <= of(Verdict, said)[0].at
 
 
 def test_an_isolated_node_gives_no_verdicts() -> None:

@@ -7,7 +7,7 @@ import pytest
 from _partition_bench import Watcher, cluster, info, names, split
 
 from rpcnet._core.partition.partition import stable_time
-from rpcnet._core.signals import DeathConfirmed
+from rpcnet._core.signals import DeathConfirmed, StillIsolated
 from rpcnet.config import PartitionConfig
 from rpcnet.errors import ConfigError
 from rpcnet.events import NodeUpdated, PartitionDetected, PartitionStatus, PartitionSuspected, SelfIsolated
@@ -318,6 +318,19 @@ def test_an_isolated_node_has_no_quorum_even_without_accusations() -> None:
     node.fails("bcde")
     node.settle()
     assert (node.take(), node.writable) == (["suspected bc | ade", "isolated a | bcde"], False)
+
+
+def test_isolation_lasts_through_a_pause_and_while_the_detector_repeats_it():
+    node = watcher("a", "bcde")
+    node.hear(SelfIsolated(("b", "c", "d"), at=node.now))
+    node.now += 100
+    node.machine.on_timer(node.now)
+    for _ in range(10):
+        assert not node.writable
+        node.hear(StillIsolated(node.now + 4, at=node.now))
+        node.passes(4)
+    node.passes(20)
+    assert node.writable
 
 
 def test_a_node_regains_its_quorum_after_isolation() -> None:

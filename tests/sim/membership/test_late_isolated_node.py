@@ -1,0 +1,46 @@
+"""A node that is cut off stays halted, although its stalls postpone giving up the others."""
+
+import pytest
+import trio
+
+from rpcnet.testing import run
+
+pytestmark = pytest.mark.slow
+
+
+class WritableMoments(trio.abc.Instrument):
+    def __init__(self, node):
+        self.node, self.times = node, []
+
+    def after_task_step(self, task):
+        if self.node.membership.writable:
+            self.times.append(trio.current_time())
+
+
+@pytest.mark.parametrize(("lag", "pause"), [(0.6, 0), (1.0, 0), (0, 10), (0, 31), (0, 33), (0, 60), (1.0, 60)])
+def test_a_late_node_stays_halted_until_the_repair(lag, pause):
+    async def scenario(cluster):
+        alone, *others = await cluster.start(3)
+        await cluster.converged()
+        await trio.sleep(30)
+        cluster.set_lag(alone, lag)
+        cluster.partition(alone, others)
+        with trio.fail_after(120):
+            while alone.node.membership.writable:  # noqa: ASYNC110 - no event tells this
+                await trio.sleep(0.25)
+
+        trio.lowlevel.add_instrument(writable := WritableMoments(alone.node))
+        if pause:
+            cluster.pause(alone)
+            await trio.sleep(pause)
+            cluster.resume(alone)
+        await trio.sleep(150)
+        trio.lowlevel.remove_instrument(writable)
+        assert writable.times == []
+        assert all(each.node.membership.writable for each in others)
+
+        cluster.repair()
+        await trio.sleep(90)
+        assert all(each.node.membership.writable for each in (alone, *others))
+
+    run(scenario)
