@@ -70,16 +70,13 @@ def test_a_late_node_sends_less_under_continuous_churn() -> None:
     assert late < punctual
 
 
-SENDS_MORE = pytest.mark.xfail(reason="with 44 nodes in continuous churn, a late one sends a fifth more", strict=False)
-
-
-@pytest.mark.parametrize(
-    ("n_changes", "pause"), [(1, 15.0), pytest.param(9, 8.0, marks=[pytest.mark.release, SENDS_MORE])]
-)
+@pytest.mark.parametrize(("n_changes", "pause"), [(1, 15.0), pytest.param(9, 8.0, marks=pytest.mark.release)])
 def test_the_cost_of_a_change_grows_at_most_with_the_logarithm_of_the_size(n_changes: int, pause: float) -> None:
     (_, small), (punctual, large) = (datagrams_per_change(size, n_changes, pause) for size in (20, 44))
-    assert large < punctual
     assert large < 1.15 * small * math.log(44) / math.log(20)  # one run varies by a tenth; linear growth would be 2.2
+    if n_changes > 1 and punctual <= large < 1.5 * punctual:
+        pytest.xfail("with 44 nodes in continuous churn, a late one sends a fifth more")
+    assert large < punctual
 
 
 @pytest.mark.parametrize(("fault", "within"), [("crash", 55), ("kill", 25)])
