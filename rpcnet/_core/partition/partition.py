@@ -88,6 +88,7 @@ _MINUTE = 60.0
 _UNREACHED = 1e-4
 _ROUNDING = 1e-9
 _MOST_NAMES = 20
+_TICKS_PER_PAUSE = 10  # of an isolated node: only a late timer reveals a pause
 _LAST_RESORT = "If the network is whole and no node becomes writable, stop all nodes, and only then start them again"
 _SUSPICIONS_OF_ISOLATED = 5.0  # the detector of an isolated node gives up the others after four
 
@@ -211,7 +212,7 @@ class PartitionMachine:
         self._is_suspected = self._is_held_back = self._waits_for_suspects = False
         self._lease: bool | None = None
         self._changed_at: float | None = now
-        self._unstable_since = now
+        self._unstable_since = self._ran_at = now
         self._isolated_until: float | None = None
         if last is not None:
             self._adopt(last, now)
@@ -281,7 +282,10 @@ class PartitionMachine:
 
     def next_timer(self) -> float | None:
         """Return the Trio time at which :meth:`on_timer` is due."""
-        first, suspected = earlier(self._stable_at(), self._isolated_until), self._voters.suspected
+        first, suspected = self._stable_at(), self._voters.suspected
+        if self._isolated_until is not None:
+            tick_at = self._ran_at + self._detector.pause_tolerance / _TICKS_PER_PAUSE
+            first = earlier(first, min(self._isolated_until, tick_at))
         if self._has_generations:
             first = earlier(first, min(self._renewal.at, self._renewal.confirmations.round_at))
         return earlier(first, next(iter(suspected.values())) + self._spreading_time()) if suspected else first
@@ -410,6 +414,7 @@ class PartitionMachine:
         tolerance = self._detector.pause_tolerance
         if self._isolated_until is not None and now > (self.next_timer() or now) + tolerance:
             self._isolated_until = max(self._isolated_until, now + tolerance)  # the detector has not run yet either
+        self._ran_at = now
         if self._has_generations:
             self._renewal.notice_pause(now)
 

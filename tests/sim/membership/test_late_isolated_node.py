@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+import rpcnet
 from rpcnet.testing import run
 
 pytestmark = pytest.mark.slow
@@ -17,10 +18,22 @@ class WritableMoments(trio.abc.Instrument):
             self.times.append(trio.current_time())
 
 
-@pytest.mark.parametrize(("lag", "pause"), [(0.6, 0), (1.0, 0), (0, 10), (0, 31), (0, 33), (0, 60), (1.0, 60)])
-def test_a_late_node_stays_halted_until_the_repair(lag, pause):
+STALLS = [(0.6, 0), (1.0, 0), (0, 10), (0, 31), (0, 33), (0, 60), (1.0, 60)]
+
+
+@pytest.mark.parametrize(
+    ("strategy", "lag", "pause", "seed"),
+    [
+        *((rpcnet.KeepMajority(), *stalls, 0) for stalls in STALLS),
+        *((rpcnet.StaticQuorum(2), 0, 34, seed) for seed in range(4)),
+    ],
+    ids=str,
+)
+def test_a_late_node_stays_halted_until_the_repair(strategy, lag, pause, seed):
+    config = rpcnet.NodeConfig(partition=rpcnet.PartitionConfig(strategy=strategy))
+
     async def scenario(cluster):
-        alone, *others = await cluster.start(3)
+        alone, *others = await cluster.start(3, config=config)
         await cluster.converged()
         await trio.sleep(30)
         cluster.set_lag(alone, lag)
@@ -43,4 +56,4 @@ def test_a_late_node_stays_halted_until_the_repair(lag, pause):
         await trio.sleep(90)
         assert all(each.node.membership.writable for each in (alone, *others))
 
-    run(scenario)
+    run(scenario, seed=seed)
