@@ -229,8 +229,14 @@ class Renewal:
         is_sure = voters.follower.trust is Trust.SURE
         vouches = is_voter and is_writable and is_sure and is_informed and self._is_unchallenged()
         standing = Standing(*fields, hash_of(voters.generations.newest)) if vouches else Standing(*fields)
-        tally = self.confirmations.tally(question, now) if is_writable else None
-        self.outbox.append((asker, attrs.evolve(standing, tally=tally)))
+        if vouches and self._would_notice_cut(now):
+            standing = attrs.evolve(standing, settled=self.confirmations.settled(question))
+        elif is_writable:
+            standing = attrs.evolve(standing, tally=self.confirmations.tally(question, now))
+        self.outbox.append((asker, standing))
+
+    def _would_notice_cut(self, now: float) -> bool:
+        return self.is_active and not (self._voters.follower.is_blind or self._lag or self._is_after_mass_join(now))
 
     def take(self, standing: Standing, now: float) -> bool:
         """Process an answer to this halted node; return whether it has adopted the sender's voters."""

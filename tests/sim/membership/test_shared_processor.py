@@ -8,6 +8,7 @@ import pytest
 import trio
 
 import rpcnet
+from rpcnet._core.partition.renewal import Renewal
 from rpcnet.testing import SimulatedCluster, run
 
 pytestmark = pytest.mark.slow
@@ -70,13 +71,46 @@ def test_a_late_node_sends_less_under_continuous_churn() -> None:
     assert late < punctual
 
 
-@pytest.mark.parametrize(("n_changes", "pause"), [(1, 15.0), pytest.param(9, 8.0, marks=pytest.mark.release)])
-def test_the_cost_of_a_change_grows_at_most_with_the_logarithm_of_the_size(n_changes: int, pause: float) -> None:
-    (_, small), (punctual, large) = (datagrams_per_change(size, n_changes, pause) for size in (20, 44))
-    assert large < 1.15 * small * math.log(44) / math.log(20)  # one run varies by a tenth; linear growth would be 2.2
-    if n_changes > 1 and punctual <= large < 1.5 * punctual:
-        pytest.xfail("with 44 nodes in continuous churn, a late one sends a fifth more")
+@pytest.mark.parametrize(
+    ("size", "n_changes", "pause"), [(44, 1, 15.0), pytest.param(64, 9, 8.0, marks=pytest.mark.release)]
+)
+def test_the_cost_of_a_change_grows_at_most_with_the_logarithm_of_the_size(size, n_changes, pause) -> None:
+    (_, small), (punctual, large) = (datagrams_per_change(each, n_changes, pause) for each in (20, size))
+    assert large < 1.15 * small * math.log(size) / math.log(20)  # one run varies by a tenth
     assert large < punctual
+
+
+@pytest.mark.release
+def test_the_costliest_size_for_continuous_churn() -> None:
+    """Below 48 voters, a node asks two in each round, because with one it would confirm changes later than 0.6."""
+    punctual, late = datagrams_per_change(44, 9, 8.0)
+    assert late < 1.35 * punctual
+
+
+def test_a_node_that_stalls_alone_asks_less_than_a_quorum(monkeypatch) -> None:
+    askers, answer = [], Renewal.answer
+
+    def counted(self, question, now, **state):
+        askers.append(question.sender)
+        answer(self, question, now, **state)
+
+    monkeypatch.setattr(Renewal, "answer", counted)
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        late, busy, leaving, *_ = await cluster.start(31)
+        await cluster.converged()
+        await trio.sleep(25)
+        cluster.set_lag(late, 0.4)
+        await trio.sleep(20)
+        askers.clear()
+        await cluster.stop(leaving)
+        for turn in range(12):  # other news shares the datagrams of the questions
+            await busy.node.update_tags({"turn": str(turn)})
+            await trio.sleep(2)
+        assert 0 < askers.count(late.node.membership.local.id) < 15
+        assert late.node.membership.writable
+
+    run(scenario, max_trace_entries=100, stuck_after=None)
 
 
 @pytest.mark.parametrize(("fault", "within"), [("crash", 55), ("kill", 25)])
