@@ -156,7 +156,7 @@ class Tasks:
             self._initialized_variables = {key: value for key, value in after if before.get(key, self) is not value}
         for variable, value in self._initialized_variables.items():
             variable.set(value)
-            if isinstance(value, decimal.Context):
+            if isinstance(value, decimal.Context) and value is decimal.getcontext():
                 chunk.decimals = value
 
     def _function(self, chunk: _RunningChunk, parts: list[memoryview]) -> Copies | KeptFunction:

@@ -1,5 +1,6 @@
 """``keep_globals``, the memory of waiting tasks, large arrays and memmaps, and the warnings about them."""
 
+import contextvars
 import decimal
 import gc
 import importlib
@@ -467,6 +468,15 @@ def test_each_task_starts_from_the_settings_of_the_script_and_of_the_initializer
     with decimal.localcontext(prec=12), ClusterExecutor(1, initializer=script.configure) as pool:
         assert list(pool.map(more_digits, range(4), chunksize=2)) == [14] * 4
         assert pool.submit(script.configured).result() == 5
+
+
+@pytest.mark.slow
+def test_a_decimal_context_in_another_variable_does_not_apply_to_tasks():
+    def configure():
+        contextvars.ContextVar("money").set(decimal.Context(prec=4))
+
+    with ClusterExecutor(1, initializer=configure) as pool:
+        assert pool.submit(lambda: decimal.getcontext().prec).result() == 28
 
 
 def test_a_long_stream_is_loaded_without_another_copy():
