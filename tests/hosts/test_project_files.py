@@ -445,3 +445,68 @@ def test_outputs_that_are_read_early_merged_or_named_by_a_hosts_path_get_a_warni
     expected = ["so far nothing", "has opened 'data/out' before", "the same text to 'data/trials'", "as text"]
     for line, part in zip(run(program).splitlines(), expected, strict=True):
         assert part in line
+
+
+LOCKS = """
+        import fcntl, sqlite3
+
+        def is_locked(path):
+            attempt = "import fcntl, sys; fcntl.lockf(open(sys.argv[1], 'a'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
+            return b"BlockingIOError" in subprocess.run([sys.executable, "-c", attempt, path], stderr=-1).stderr
+"""
+
+
+@slow
+def test_the_mirror_leaves_an_open_database_its_locks(run):
+    program = """
+        with ClusterExecutor(1, hosts=[apart("a")], mirror=["data"]) as pool:
+            database = sqlite3.connect("data/db")
+            database.executescript("pragma journal_mode=wal; create table results(x)")
+            assert "exclude=" in error_of(lambda: pool.submit(abs, 1).result())
+            assert is_locked("data/db") and is_locked("data/db-shm")
+            database.close()
+            assert pool.submit(Path("data/db").read_bytes).result() == Path("data/db").read_bytes()
+    """
+    assert run(LOCKS + program) == ""
+
+
+@slow
+def test_comparing_files_releases_no_lock_of_the_script_or_of_a_worker(run):
+    program = """
+        def lock(path):
+            sys.held = open(path)
+            fcntl.lockf(sys.held, fcntl.LOCK_SH)
+
+        for path in (paths := [OUTSIDE / "ours", OUTSIDE / "theirs"]):
+            path.write_text("text")
+        with ClusterExecutor(1, hosts=[apart("a")]) as pool:
+            lock(paths[0])
+            assert pool.submit(paths[0].read_text).result() == "text"
+            pool.submit(lock, paths[1]).result()
+            assert list(map(is_locked, paths)) == [True, True]
+    """
+    assert run(LOCKS + program) == ""
+
+
+@slow
+def test_writes_through_an_open_memory_map_travel_both_ways(run, project):
+    if subprocess.check_output(["stat", "-f", "-c", "%T", project], text=True).strip() == "tmpfs":
+        pytest.skip("a tmpfs does not record such writes")
+    program = """
+        import mmap
+
+        def write(name, value):
+            if not hasattr(sys, "mapped"):
+                Path(name).write_bytes(b"-")
+                with open(name, "r+b") as file:
+                    sys.mapped = mmap.mmap(file.fileno(), 0)
+            sys.mapped[0] = value
+
+        with ClusterExecutor(1, hosts=[apart("a")], mirror=["data"]) as pool:
+            for value in range(3):
+                write("data/in", value)
+                assert pool.submit(Path("data/in").read_bytes).result()[0] == value
+                pool.submit(write, "data/out", value).result()
+                assert Path("data/out").read_bytes()[0] == value
+    """
+    assert run(program) == ""

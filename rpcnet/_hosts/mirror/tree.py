@@ -5,6 +5,8 @@ The rules of this file:
 * A *stamp* has the size, the two times and the inode of a file. It is only compared with another of the same machine.
 * A write in the same tick of the clock as the one before leaves the stamp as it is. So a tick must pass between taking
   a stamp and reading the content for which it stands (git calls the problem "racy").
+* A write through a memory map only changes the stamp if its page was clean. So an open file is flushed before it is
+  read.
 * Below the root of the project, no symbolic link is followed: each directory is opened from its parent.
 * A file is written under a temporary name. It gets its own only if that still has the expected stamp.
 """
@@ -28,12 +30,14 @@ from typing import NamedTuple, Self
 from xxhash import xxh3_128
 
 from rpcnet._hosts.project import RESERVED, Project, is_within
+from rpcnet._hosts.record_locks import RecordLocks
 
 from .decisions import DIRECTORY, OTHER
 from .link import RECORD_BYTES
 
 MAX_FILES = 500_000
 CHANGED = "it has changed while it was copied"
+_LOCKED = "the script has locked it, as an open database does; close it first, or leave it out with exclude="
 _SECOND, _TICK = 10**9, 11 * 10**6
 _NO_LINK: int = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)  # opening a FIFO would wait
 _AS_DIRECTORY: int = os.O_RDONLY | getattr(os, "O_DIRECTORY", 0)
@@ -195,10 +199,14 @@ class Tree:
         """Yield the permissions of a file as text, and then its blocks. Raise ``OSError`` unless it keeps a stamp."""
         try:
             parent, last = self._parent(name)
+            if not self._prefix and self._locks.is_locked(os.lstat(last, dir_fd=parent)):
+                raise OSError(_LOCKED)
             descriptor = os.open(last, os.O_RDONLY | _NO_LINK, dir_fd=parent)
         except FileNotFoundError:
             raise OSError(CHANGED) from None
         try:
+            if self.is_being_written(name):
+                os.fsync(descriptor)
             if stamp_of(status := os.fstat(descriptor)) != stamp:
                 raise OSError(CHANGED)
             yield b"%d" % (status.st_mode & 0o777)
@@ -210,6 +218,10 @@ class Tree:
                 raise OSError(CHANGED)
         finally:
             os.close(descriptor)
+
+    @functools.cached_property
+    def _locks(self) -> RecordLocks:
+        return RecordLocks()
 
     def digest(self, name: str, stamp: str) -> str:
         if stamp in (DIRECTORY, OTHER):

@@ -10,6 +10,10 @@ from contextlib import suppress
 from itertools import islice
 from typing import NamedTuple
 
+from rpcnet._hosts.record_locks import RecordLocks
+
+LOCKED = "locked"
+"""The fingerprint of a file that cannot be compared."""
 _COMPARED_BYTES, _COMPARED_NAMES = 64 << 10, 10_000
 
 
@@ -67,6 +71,8 @@ def fingerprint(path: str, use: Use) -> object:
             return "no file"
         if use is not Use.READ:
             return status.st_size
+        if RecordLocks().is_locked(status):
+            return LOCKED
         with open(path, "rb") as file:
             first = zlib.crc32(file.read(_COMPARED_BYTES))
             file.seek(max(status.st_size - _COMPARED_BYTES, file.tell()))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from rpcnet._hosts.project import Project, is_within
 
-from .accesses import Access, Area, FileReport, Identity, Use, fingerprint, identity
+from .accesses import LOCKED, Access, Area, FileReport, Identity, Use, fingerprint, identity
 
 if TYPE_CHECKING:
     from rpcnet._hosts.mirror.rounds import Mirror
@@ -65,7 +65,8 @@ class Strays:
         if access.use is Use.WRITE:
             is_harmless = access.found in (None, "no file") or self._project.excludes(access.name)
             return "" if is_harmless else f"which stays there as {access.path!r}"
-        if fingerprint(access.name, access.use) in (None, access.found):
+        ours = fingerprint(access.name, access.use)
+        if ours in (None, access.found) or (access.found is not None and LOCKED in (ours, access.found)):
             return ""
         return "which only the script's machine has" if access.found is None else "which differs from the script's"
 
