@@ -48,7 +48,6 @@ from rpcnet._core.signals import (
     AddressRefused,
     Ask,
     Command,
-    DeathConfirmed,
     Leave,
     LoadChanged,
     PeerHeard,
@@ -78,7 +77,6 @@ from rpcnet.events import (
     ClusterEvent,
     EventsDropped,
     NameConflictDetected,
-    NodeEvent,
     NodeInfo,
     PartitionDetected,
     PartitionHealed,
@@ -90,7 +88,7 @@ from rpcnet.quorum import LeaseQuorum
 
 from .bus import Bus
 from .channels.commands import CommandChannel
-from .channels.routes import announce_halt, membership_routes, renews_voters
+from .channels.routes import PARTITION_EVENTS, announce_halt, membership_routes, renews_voters
 from .channels.snapshots import MembershipSnapshot, RefusedAddress, nodes_of
 
 log = logging.getLogger("rpcnet.membership")
@@ -103,7 +101,6 @@ _CACHE_FOR = 30.0
 _END_DELAY = 0.1
 _REFUSAL_LOG_INTERVAL = 600.0
 partition_logger = logging.getLogger("rpcnet.partition")
-_RELEVANT = (NodeEvent, DeathConfirmed, SelfIsolated, StillIsolated, ProbesSlowed)
 
 
 class MembershipTask:
@@ -539,12 +536,12 @@ class PartitionWatch:
 
     def take(self, events: Sequence[ClusterEvent], now: float) -> list[ClusterEvent]:
         """Process the events that membership is about to publish, and return those to publish after them."""
-        if not (self._pending or self._heard) and not any(isinstance(event, _RELEVANT) for event in events):
+        if not (self._pending or self._heard) and not any(isinstance(event, PARTITION_EVENTS) for event in events):
             return []
         pending, self._pending = self._pending, []
         found: list[ClusterEvent] = []
         for event in events:
-            if isinstance(event, _RELEVANT):
+            if isinstance(event, PARTITION_EVENTS):
                 found += self.machine.handle(event, now)
         while self._heard:
             found += self.machine.hear(self._heard.pop(0), now)

@@ -83,9 +83,10 @@ class Isolation:
         self._unreached = {}
 
     def delay(self, lag: float, now: float, *, judge_from: float, is_long: bool) -> None:
-        """Pause its clock for as long as this node was stalled; restart it after a long stall."""
+        """Pause its clock for as long as this node was stalled; a long stall restarts it, unless it was overdue."""
         if self.is_on:
-            self._gives_up_at = now + self._interval if is_long else max(self._gives_up_at + lag, judge_from)
+            restarts = is_long and now - lag < self._planned_at
+            self._gives_up_at = now + self._interval if restarts else max(self._gives_up_at + lag, judge_from)
 
     def postpone(self, at: float) -> None:
         """Postpone giving up members until ``at``."""

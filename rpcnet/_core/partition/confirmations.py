@@ -13,10 +13,10 @@ The rules of this file:
   Otherwise one node that changes sides would bring along a quorum for voters of which that quorum has never heard.
   Generations of the same processes count as one: expiry then leaves voters that the sender has had too.
 * A punctual node collects nothing, because it would notice a cut. Its voters are *settled* when it has one generation,
-  and has lost none of it. If a question names these voters, it says so, which confirms all earlier generations. So a
+  and misses none of it. If a question names these voters, it says so, which confirms all earlier generations. So a
   node that stalls alone asks for one overlap, however large its quorum is.
-* Voters can return to an earlier set. So an older generation of a punctual node proves nothing, and only the asker's
-  first generation with the settled voters counts.
+* That only counts an overlap after the asker's generation began, when the punctual node would have noticed a cut from
+  that time. Voters can return to an earlier set, so it may otherwise speak of an older generation.
 * A node asks four members in each step, until all of its generations are confirmed.
 * While tallies come from nodes that are collecting too, it is *sharing*, and asks fewer: the larger the cluster, the
   more questions a tally replaces. Each round follows an answer or a step's time, so late answers slow it down.
@@ -115,13 +115,12 @@ class Confirmations:
             self._credit((node.id, node.boot_id), min(standing.asked_at, sure_at))
             if standing.tally is not None:
                 self._merge(standing.tally, standing.asked_at)
-            if standing.settled:
-                self._catch_up(standing.settled, standing.asked_at)
             self._pace(node, standing.tally, now)
 
-    def _catch_up(self, digest: bytes, asked_at: float) -> None:
-        since = next((each.since for each in self._voters.generations.live if each.roll.digest == digest), math.inf)
-        if since <= asked_at:
+    def catch_up(self, settled: bytes, before: float) -> None:
+        """Confirm the predecessors of the first generation with this digest, if it had begun at ``before``."""
+        since = next((each.since for each in self._voters.generations.live if each.roll.digest == settled), math.inf)
+        if since <= before:
             self._until = max(self._until, since)
 
     def _pace(self, sender: NodeInfo, tally: Tally | None, now: float) -> None:
@@ -157,8 +156,8 @@ class Confirmations:
 
     def settled(self, question: AskStanding) -> bytes:
         """Return the digest of this node's voters if they are settled and requested, and otherwise nothing."""
-        generations = self._voters.generations
-        if len(generations.live) > 1 or any(map(generations.has_vote, self._voters.lost)):
+        generations, missing = self._voters.generations, self._voters.lost | self._voters.suspected
+        if not question.generations or len(generations.live) > 1 or any(map(generations.has_vote, missing)):
             return b""
         digest = Roll(generations.newest).digest
         return digest if digest in question.generations else b""

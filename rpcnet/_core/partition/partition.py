@@ -214,6 +214,8 @@ class PartitionMachine:
         self._changed_at: float | None = now
         self._unstable_since = self._ran_at = now
         self._isolated_until: float | None = None
+        self._awaits_detector = False
+        """Whether a pause has prolonged the isolation, and the detector has not reported it again since."""
         if last is not None:
             self._adopt(last, now)
         self._hold_back()
@@ -314,11 +316,9 @@ class PartitionMachine:
         if isinstance(event, ProbesSlowed):
             self._renewal.notice_slow_probes(now, by_mass_join=event.by_mass_join)
         if isinstance(event, SelfIsolated):
-            self._isolated_until = now + _SUSPICIONS_OF_ISOLATED * self._suspicion_time()
-            self._become_unsure()
+            self._isolate(now + _SUSPICIONS_OF_ISOLATED * self._suspicion_time())
         if isinstance(event, StillIsolated):
-            self._isolated_until = max(self._isolated_until or now, max(event.next_at, now) + self._suspicion_time())
-            self._become_unsure()
+            self._isolate(max(self._isolated_until or now, max(event.next_at, now) + self._suspicion_time()))
         if isinstance(event, DeathConfirmed) and self._voters.drop_dead(event.node_id):
             self._postpone(now)
             self._renewal.resized_at = now
@@ -334,6 +334,10 @@ class PartitionMachine:
             if isinstance(event, NodeJoined) and self._is_whole and not event.node.is_halted:
                 return []  # a new node changes no conclusion, and when a cluster starts, there are very many
         return self._conclude(now, event.cause)
+
+    def _isolate(self, until: float) -> None:
+        self._isolated_until, self._awaits_detector = until, False
+        self._become_unsure()
 
     @property
     def _is_whole(self) -> bool:
@@ -375,7 +379,7 @@ class PartitionMachine:
             self._renewal.answer(message, now, is_writable=self._is_writable())
             return []
         if self._is_writable():
-            self._renewal.confirmations.note(message, now)
+            self._renewal.note(message, now)
         elif self._renewal.take(message, now):
             self._is_held_back = False
             self._postpone(now)
@@ -412,8 +416,9 @@ class PartitionMachine:
 
     def _notice_pause(self, now: float) -> None:
         tolerance = self._detector.pause_tolerance
-        if self._isolated_until is not None and now > (self.next_timer() or now) + tolerance:
-            self._isolated_until = max(self._isolated_until, now + tolerance)  # the detector has not run yet either
+        ends_soon = self._isolated_until is not None and self._isolated_until < now + tolerance
+        if ends_soon and not self._awaits_detector and now > (self.next_timer() or now) + tolerance:
+            self._isolated_until, self._awaits_detector = now + tolerance, True  # it has not run yet either
         self._ran_at = now
         if self._has_generations:
             self._renewal.notice_pause(now)

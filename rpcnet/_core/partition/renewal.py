@@ -238,6 +238,12 @@ class Renewal:
     def _would_notice_cut(self, now: float) -> bool:
         return self.is_active and not (self._voters.follower.is_blind or self._lag or self._is_after_mass_join(now))
 
+    def note(self, standing: Standing, now: float) -> None:
+        """Process an answer to this writable node."""
+        self.confirmations.note(standing, now)
+        if standing.settled and standing.asked_at <= now:
+            self.confirmations.catch_up(standing.settled, standing.asked_at - self._overlap)
+
     def take(self, standing: Standing, now: float) -> bool:
         """Process an answer to this halted node; return whether it has adopted the sender's voters."""
         voters, overlap, sure_at = self._voters, self._overlap, now - standing.age

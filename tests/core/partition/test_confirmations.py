@@ -139,15 +139,18 @@ def test_one_punctual_member_confirms_a_change_within_an_overlap(size, change):
     assert not slow.machine.take_messages()
 
 
-@pytest.mark.parametrize("doubt", [None, "overlap", "stalls", "mass join", "pause", "cut"])
+@pytest.mark.parametrize("doubt", [None, "too early", "overlap", "suspect", "stalls", "mass join", "pause", "cut"])
 def test_only_a_member_that_would_notice_a_cut_confirms_alone(doubt):
     slow, other = nodes = slow_and_punctual(9)
     for node in nodes:
         node.joined(NEW)
-    wait([slow], 2)
+    for _ in range(4 if doubt == "too early" else 6):
+        wait([slow], 2)
     other.passes(2 if doubt == "overlap" else 15)
     if doubt == "pause":
         other.now += 20
+    elif doubt == "suspect":
+        other.suspects([IDS[3]], seconds=0)
     elif doubt == "cut":
         other.loses(IDS[3:9])
     elif doubt in ("stalls", "mass join"):
@@ -161,21 +164,11 @@ def test_a_punctual_member_confirms_no_voters_of_which_it_has_not_heard():
     slow.joined(NEW)
     wait([slow], 2)
     slow.hears_goodbye(NEW.id)
-    wait([slow], 2)
+    assert sizes(slow) == [9, 10, 9]
     standing = answer(punctual, last_question(slow))
     assert standing.settled
     slow.machine.hear(standing, slow.now)
     assert sizes(slow) == [9, 10, 9]
-
-
-def test_settled_voters_confirm_no_generation_that_began_after_the_question():
-    (node,) = slow_nodes(1, 9)
-    asked_at = node.now - 1
-    node.joined(NEW)
-    wait([node], 2)
-    (digest,) = last_question(node).generations
-    node.machine.hear(Standing(IDS[1], asked_at, 0.0, settled=digest), node.now)
-    assert sizes(node) == [9, 10]
 
 
 def test_the_old_voters_of_a_punctual_member_confirm_no_return_to_them():
@@ -188,7 +181,7 @@ def test_the_old_voters_of_a_punctual_member_confirm_no_return_to_them():
     punctual.passes(20)
     for node in nodes:
         node.recovers(IDS[5:9])
-    wait([slow], 2)
+    assert sizes(slow) == [5, 9]
     slow.machine.hear(answer(punctual, last_question(slow)), slow.now)
     assert sizes(slow) == [5, 9]
 

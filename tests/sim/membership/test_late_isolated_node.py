@@ -57,3 +57,53 @@ def test_a_late_node_stays_halted_until_the_repair(strategy, lag, pause, seed):
         assert all(each.node.membership.writable for each in (alone, *others))
 
     run(scenario, seed=seed)
+
+
+async def becomes_writable_between_pauses(cluster, node, runs_for):
+    for _ in range(12):
+        cluster.pause(node)
+        await trio.sleep(6.5)
+        cluster.resume(node)
+        await trio.sleep(runs_for)
+        if node.node.membership.writable:
+            return True
+    return False
+
+
+async def isolated_node(cluster, strategy):
+    config = rpcnet.NodeConfig(partition=rpcnet.PartitionConfig(strategy=strategy))
+    alone, *others = await cluster.start(3, config=config)
+    await trio.sleep(30)
+    cluster.partition(alone, others)
+    with trio.fail_after(30):
+        while alone.node.membership.writable:  # noqa: ASYNC110 - no event tells this
+            await trio.sleep(0.25)
+    return alone
+
+
+@pytest.mark.parametrize("strategy", [rpcnet.KeepMajority(), rpcnet.StaticQuorum(2)], ids=str)
+@pytest.mark.parametrize("is_repaired", [True, False])
+def test_a_node_that_keeps_pausing_continues_only_after_the_repair(strategy, is_repaired):
+    async def scenario(cluster):
+        alone = await isolated_node(cluster, strategy)
+        if is_repaired:
+            cluster.repair()
+            await trio.sleep(4)
+        trio.lowlevel.add_instrument(writable := WritableMoments(alone.node))
+        assert await becomes_writable_between_pauses(cluster, alone, runs_for=3) == is_repaired
+        trio.lowlevel.remove_instrument(writable)
+        assert bool(writable.times) == is_repaired
+
+    run(scenario)
+
+
+def test_a_survivor_that_keeps_pausing_gets_to_request_the_lease():
+    async def acquire():
+        return True
+
+    async def scenario(cluster):
+        alone = await isolated_node(cluster, rpcnet.LeaseQuorum(acquire))
+        assert await becomes_writable_between_pauses(cluster, alone, runs_for=15)
+        assert alone.node.membership.health.failed == 2
+
+    run(scenario)

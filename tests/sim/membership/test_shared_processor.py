@@ -87,27 +87,33 @@ def test_the_costliest_size_for_continuous_churn() -> None:
     assert late < 1.35 * punctual
 
 
-def test_a_node_that_stalls_alone_asks_less_than_a_quorum(monkeypatch) -> None:
-    askers, answer = [], Renewal.answer
+def test_a_node_that_stalls_alone_needs_no_answers_from_a_quorum(monkeypatch) -> None:
+    askers, tickets, answer = [], [], Renewal.answer
 
     def counted(self, question, now, **state):
         askers.append(question.sender)
-        answer(self, question, now, **state)
+        if tickets:
+            tickets.pop()
+            answer(self, question, now, **state)
 
     monkeypatch.setattr(Renewal, "answer", counted)
 
     async def scenario(cluster: SimulatedCluster) -> None:
-        late, busy, leaving, *_ = await cluster.start(31)
+        late, busy, leaving, *_ = await cluster.start(8)
         await cluster.converged()
         await trio.sleep(25)
         cluster.set_lag(late, 0.4)
         await trio.sleep(20)
-        askers.clear()
         await cluster.stop(leaving)
         for turn in range(12):  # other news shares the datagrams of the questions
+            if turn == 8:
+                tickets.append("for the only answer that is not lost")
             await busy.node.update_tags({"turn": str(turn)})
             await trio.sleep(2)
-        assert 0 < askers.count(late.node.membership.local.id) < 15
+        assert late.node.membership.local.id in askers
+        askers.clear()
+        await trio.sleep(10)
+        assert not askers
         assert late.node.membership.writable
 
     run(scenario, max_trace_entries=100, stuck_after=None)
