@@ -5,26 +5,38 @@ Closing any descriptor of such a file releases all of these locks, so rpcnet mus
 
 from __future__ import annotations
 
+import math
 import os
 import sys
+import time
 from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 
+_CACHE_FOR = 0.01
+
 
 class RecordLocks:
-    """The locks on the files that were open when this object was created."""
+    """Caches the list of open files briefly, because it costs more than reading a small file."""
 
     def __init__(self) -> None:
-        self._descriptors: defaultdict[tuple[int, int], list[int]] = defaultdict(list)
-        with suppress(OSError):
-            for descriptor in [int(each.name) for each in Path("/dev/fd").iterdir()]:
-                with suppress(OSError):
-                    status = os.fstat(descriptor)
-                    self._descriptors[status.st_dev, status.st_ino].append(descriptor)
+        self._descriptors: dict[tuple[int, int], list[int]] = {}
+        self._listed_at = -math.inf
 
     def is_locked(self, status: os.stat_result) -> bool:
+        if time.monotonic() > self._listed_at + _CACHE_FOR:
+            self._descriptors, self._listed_at = _descriptors_by_file(), time.monotonic()
         return any(map(_may_hold_lock, self._descriptors.get((status.st_dev, status.st_ino), ())))
+
+
+def _descriptors_by_file() -> dict[tuple[int, int], list[int]]:
+    found = defaultdict(list)
+    with suppress(OSError):
+        for descriptor in [int(each.name) for each in Path("/dev/fd").iterdir()]:
+            with suppress(OSError):
+                status = os.fstat(descriptor)
+                found[status.st_dev, status.st_ino].append(descriptor)
+    return found
 
 
 def _may_hold_lock(descriptor: int) -> bool:

@@ -94,6 +94,7 @@ class Tree:
     def __init__(self, project: Project, prefix: str = "") -> None:
         self._project, self._prefix = project, prefix
         self._opened: tuple[str, int] | None = None
+        self._locks = RecordLocks()
         self._partial = f"{RESERVED}{_machine()}-{os.getpid()}-{os.urandom(6).hex()}.part"
 
     def __enter__(self) -> Self:
@@ -206,7 +207,8 @@ class Tree:
             raise OSError(CHANGED) from None
         try:
             if self.is_being_written(name):
-                os.fsync(descriptor)
+                with contextlib.suppress(OSError):  # not every file system can
+                    os.fsync(descriptor)
             if stamp_of(status := os.fstat(descriptor)) != stamp:
                 raise OSError(CHANGED)
             yield b"%d" % (status.st_mode & 0o777)
@@ -218,10 +220,6 @@ class Tree:
                 raise OSError(CHANGED)
         finally:
             os.close(descriptor)
-
-    @functools.cached_property
-    def _locks(self) -> RecordLocks:
-        return RecordLocks()
 
     def digest(self, name: str, stamp: str) -> str:
         if stamp in (DIRECTORY, OTHER):
