@@ -334,13 +334,14 @@ class NodeAssembly(ServerAssembly):
                 config=config,
                 rng=child(rng),
             ),
-            "failure detector": lambda _: FailureDetectorTask(
+            "failure detector": lambda restart: FailureDetectorTask(
                 bus=bus,
                 local_id=self.local.id,
                 config=config.detector,
                 gossip=config.gossip,
                 rng=child(rng),
                 wake_ups=self.endpoint.wake_ups,
+                is_restart=restart,
             ),
             "registry": lambda restart: RegistryTask(bus=bus, hub=self.hub, is_restart=restart),
             **super()._tasks(),

@@ -77,11 +77,11 @@ class ProbesSlowed(Signal):
 
 
 @attrs.frozen
-class StillIsolated(Signal):
-    """This node is still cut off, and its stalls have kept the failure detector from giving up the others."""
+class IsolationEnded(Signal):
+    """After ``SelfIsolated``, the failure detector reaches other members again, or has given up the silent ones."""
 
-    next_at: float
-    """When the failure detector repeats this, if it still holds and the node is punctual."""
+    since: float
+    """When it found that this node is cut off."""
 
 
 @attrs.frozen

@@ -20,6 +20,7 @@ import trio
 from trio.lowlevel import enable_ki_protection
 
 from rpcnet._core.detector.detector import DetectorMachine
+from rpcnet._core.signals import IsolationEnded
 from rpcnet._core.timers import WakeUps
 from rpcnet.config import DetectorConfig, GossipConfig
 from rpcnet.events import ClusterEvent, EventsDropped
@@ -38,12 +39,13 @@ class FailureDetectorTask:
     Args:
         bus: delivers ``Node*``, the results of probes, accusations, news and vitals from membership, and news about
             peers and stalls from the RPC server; receives ``ProbeDue``, ``Suspicion``, ``Verdict``, ``OwnVitals``,
-            ``ProbesSlowed``, ``SelfIsolated``, ``StillIsolated``, ``LinkDegraded`` and ``LocalDegraded``.
+            ``ProbesSlowed``, ``SelfIsolated``, ``IsolationEnded``, ``LinkDegraded`` and ``LocalDegraded``.
         local_id: this node's id, which is never probed.
         config: detector settings.
         gossip: gossip settings, which determine the dissemination time.
         rng: the node's random generator.
         wake_ups: is told when this task wakes up regularly.
+        is_restart: whether a previous task has failed, which can no longer report the end of an isolation.
     """
 
     def __init__(
@@ -55,6 +57,7 @@ class FailureDetectorTask:
         gossip: GossipConfig,
         rng: random.Random,
         wake_ups: WakeUps,
+        is_restart: bool = False,
     ) -> None:
         self._bus = bus
         self._wake_ups = wake_ups
@@ -66,6 +69,8 @@ class FailureDetectorTask:
         self._machine.reset(nodes_of(bus), now)
         self._schedule_tick(now)
         self._sleeping: trio.CancelScope | None = None
+        if is_restart:
+            bus.publish(IsolationEnded(now, at=now))
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled."""

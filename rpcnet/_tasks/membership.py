@@ -48,6 +48,7 @@ from rpcnet._core.signals import (
     AddressRefused,
     Ask,
     Command,
+    IsolationEnded,
     Leave,
     LoadChanged,
     PeerHeard,
@@ -57,7 +58,6 @@ from rpcnet._core.signals import (
     Respond,
     Result,
     SeedsResolved,
-    StillIsolated,
     UpdateRecord,
 )
 from rpcnet._core.timers import earlier
@@ -147,7 +147,7 @@ class MembershipTask:
         )
         self._swim.roster.hash_of_keys = port.hash_of_keys
         self._routes = membership_routes(self._swim)
-        self._mailbox = bus.mailbox("membership", *self._routes, QueryCancelled, ProbesSlowed, StillIsolated)
+        self._mailbox = bus.mailbox("membership", *self._routes, QueryCancelled, ProbesSlowed, IsolationEnded)
         bus.post(self._swim.queue)  # shared, because readers only need its length
         if (seeds := bus.latest(SeedsResolved)) is not None:
             self._swim.seeds_resolved(seeds.addresses)
@@ -252,7 +252,7 @@ class MembershipTask:
             case EventsDropped():
                 log.warning("the inbox of membership was full: %d events were merged or dropped", event.count)
                 return ()
-            case ProbesSlowed() | StillIsolated():
+            case ProbesSlowed() | IsolationEnded():
                 self._bus.publish(*self._watch.take([event], now))
                 return ()
             case SelfIsolated():

@@ -51,7 +51,6 @@ from rpcnet._core.signals import (
     ProbeRefused,
     ProbesSlowed,
     Stalled,
-    StillIsolated,
     SuspectHeard,
     Suspicion,
     Verdict,
@@ -420,7 +419,7 @@ class DetectorMachine:
             events += self._judge(*judged, now)
         if now >= self._isolation.gives_up_at:
             events += self._give_up(now)
-        return events
+        return events + self._isolation.take_end(now)
 
     def _advance(self, node_id: str, at: float, now: float) -> list[ClusterEvent]:
         cycle = self._prober.cycles[node_id]
@@ -485,8 +484,6 @@ class DetectorMachine:
         events = [] if node_id is None else self._probe(node_id, now)
         for waiting in self._schedule.waiting():
             events += self._probe(waiting, now)
-        if self._isolation.is_overdue(self._period_at):
-            events.append(StillIsolated(self._period_at, at=now))
         return [*events, *slowed]
 
     def _probe(self, node_id: str, now: float) -> list[ClusterEvent]:
@@ -508,7 +505,7 @@ class DetectorMachine:
         self._notice_lag(now)
         self._tick_at = now + self._config.tick_interval
         before = self._overload.announced_stall
-        events = self._overload.observe(lateness, now)
+        events = self._overload.observe(lateness, now) + self._isolation.take_end(now)  # without peers, no timer runs
         return events if self._overload.announced_stall == before else [self._own_vitals(now), *events]
 
     def expect_tick(self, at: float) -> None:

@@ -20,6 +20,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
+from rpcnet._core.signals import IsolationEnded
 from rpcnet.events import ClusterEvent, NodeInfo, SelfIsolated
 
 from .phi import Credibility
@@ -53,6 +54,7 @@ class Isolation:
         self._gives_up_at = math.inf
         self._interval = 0.0
         self._planned_at = math.inf  # when a node without stalls first gives up members
+        self._unresolved_since: float | None = None
         self.is_postponed = False
         """Whether the next decision to give up members was postponed because this node was late."""
         self._has_answered = False
@@ -68,14 +70,18 @@ class Isolation:
         """When to give up unreachable members; infinite if this node is not cut off."""
         return self._gives_up_at
 
-    def is_overdue(self, at: float) -> bool:
-        """Return whether only stalls keep this node from having given up members by then."""
-        return self.is_on and self._planned_at < min(at, self._gives_up_at)
+    def take_end(self, now: float) -> list[ClusterEvent]:
+        """Report once that an episode has ended, or has led to giving up members."""
+        since = self._unresolved_since
+        if since is None or (self.is_on and self._planned_at < math.inf):
+            return []
+        self._unresolved_since = None
+        return [IsolationEnded(since, at=now)]
 
     def begin(self, failed: Sequence[str], give_up_after: float, now: float) -> None:
         self._interval, self._planned_at = give_up_after, now + give_up_after
         self._gives_up_at, self.is_postponed = now + give_up_after, False
-        self._has_answered = False
+        self._unresolved_since, self._has_answered = now, False
         self._unreached = dict.fromkeys(failed)
 
     def end(self) -> None:
@@ -83,10 +89,14 @@ class Isolation:
         self._unreached = {}
 
     def delay(self, lag: float, now: float, *, judge_from: float, is_long: bool) -> None:
-        """Pause its clock for as long as this node was stalled; a long stall restarts it, unless it was overdue."""
-        if self.is_on:
-            restarts = is_long and now - lag < self._planned_at
-            self._gives_up_at = now + self._interval if restarts else max(self._gives_up_at + lag, judge_from)
+        """Pause its clock for as long as this node was stalled; a long stall sets it back.
+
+        Once it is overdue, that only leaves time for new probes, so that a node that keeps pausing comes to an end.
+        """
+        if self.is_on and is_long and now - lag < self._planned_at:
+            self._gives_up_at = now + self._interval
+        elif self.is_on:
+            self._gives_up_at = max(self._gives_up_at + lag, now + self._interval / 4 if is_long else judge_from)
 
     def postpone(self, at: float) -> None:
         """Postpone giving up members until ``at``."""

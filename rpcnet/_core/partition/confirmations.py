@@ -12,11 +12,6 @@ The rules of this file:
 * An answer from a tally confirms only generations that the tally's sender had begun by then, and earlier ones.
   Otherwise one node that changes sides would bring along a quorum for voters of which that quorum has never heard.
   Generations of the same processes count as one: expiry then leaves voters that the sender has had too.
-* A punctual node collects nothing, because it would notice a cut. Its voters are *settled* when it has one generation,
-  and misses none of it. If a question names these voters, it says so, which confirms all earlier generations. So a
-  node that stalls alone asks for one overlap, however large its quorum is.
-* That only counts an overlap after the asker's generation began, when the punctual node would have noticed a cut from
-  that time. Voters can return to an earlier set, so it may otherwise speak of an older generation.
 * A node asks four members in each step, until all of its generations are confirmed.
 * While tallies come from nodes that are collecting too, it is *sharing*, and asks fewer: the larger the cluster, the
   more questions a tally replaces. Each round follows an answer or a step's time, so late answers slow it down.
@@ -31,7 +26,6 @@ import math
 from rpcnet.events import NodeInfo
 from rpcnet.quorum import KeepOldest, QuorumStrategy
 
-from .generations import Roll
 from .standings import MAX_DIGESTS, MAX_TALLIED, NO_ANSWER, AskStanding, Standing, Tally
 from .voters import Voters
 
@@ -117,12 +111,6 @@ class Confirmations:
                 self._merge(standing.tally, standing.asked_at)
             self._pace(node, standing.tally, now)
 
-    def catch_up(self, settled: bytes, before: float) -> None:
-        """Confirm the predecessors of the first generation with this digest, if it had begun at ``before``."""
-        since = next((each.since for each in self._voters.generations.live if each.roll.digest == settled), math.inf)
-        if since <= before:
-            self._until = max(self._until, since)
-
     def _pace(self, sender: NodeInfo, tally: Tally | None, now: float) -> None:
         was_sharing = self._is_sharing
         if tally is not None and tally.is_collecting:
@@ -153,14 +141,6 @@ class Confirmations:
         for process, age in zip(roll.processes(), tally.answers, strict=False):
             if age != NO_ANSWER:
                 self._credit(process, min(asked_at - (age + 1) * tally.unit, limits[age]))
-
-    def settled(self, question: AskStanding) -> bytes:
-        """Return the digest of this node's voters if they are settled and requested, and otherwise nothing."""
-        generations, missing = self._voters.generations, self._voters.lost | self._voters.suspected
-        if not question.generations or len(generations.live) > 1 or any(map(generations.has_vote, missing)):
-            return b""
-        digest = Roll(generations.newest).digest
-        return digest if digest in question.generations else b""
 
     def tally(self, question: AskStanding, now: float) -> Tally | None:
         """Return the answers that may help the asker; a blind node without any returns an empty tally."""

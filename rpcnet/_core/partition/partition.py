@@ -23,7 +23,7 @@ The rules of this file:
 * ``writable`` is lost with the voters, before they are declared failed. If voters then fail, it returns only at a
   stable point or when all voters are back: a node between two sides must not make both writable in turns.
 * A node whose detector reports that it is cut off makes no accusations for a while. It has no quorum until its detector
-  must have given up the others; then the normal rules apply. If stalls delay that, the detector says so in each period.
+  reports the end of that, and would have given up the others if it were punctual; then the normal rules apply.
 * A node that was paused itself (its timer fires late) has seen nothing in the meantime, and starts to wait again.
 * Each node publishes whether it is *halted*, which means that it may not continue. A node that started inside a part of
   the cluster, or was cut off since it last saw the cluster whole, follows the halted nodes (``halt_follower.py``).
@@ -54,7 +54,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 import attrs
 
-from rpcnet._core.signals import DeathConfirmed, ProbesSlowed, StillIsolated
+from rpcnet._core.signals import DeathConfirmed, IsolationEnded, ProbesSlowed
 from rpcnet._core.timers import earlier
 from rpcnet.config import DetectorConfig, GossipConfig, PartitionConfig
 from rpcnet.events import (
@@ -88,7 +88,6 @@ _MINUTE = 60.0
 _UNREACHED = 1e-4
 _ROUNDING = 1e-9
 _MOST_NAMES = 20
-_TICKS_PER_PAUSE = 10  # of an isolated node: only a late timer reveals a pause
 _LAST_RESORT = "If the network is whole and no node becomes writable, stop all nodes, and only then start them again"
 _SUSPICIONS_OF_ISOLATED = 5.0  # the detector of an isolated node gives up the others after four
 
@@ -133,7 +132,7 @@ class PartitionSnapshot:
     follower: HaltFollower
     """Whether this node must follow others, and why."""
     isolated_until: float | None = None
-    """Until when this node counts as cut off after a report by its detector, in Trio time."""
+    """Until when this node counts as cut off after a report by its detector, in Trio time; infinite at first."""
     suspected: tuple[str, ...] = ()
     """The ids of the suspect voters that may still refute."""
     is_renewing: bool = False
@@ -212,10 +211,8 @@ class PartitionMachine:
         self._is_suspected = self._is_held_back = self._waits_for_suspects = False
         self._lease: bool | None = None
         self._changed_at: float | None = now
-        self._unstable_since = self._ran_at = now
+        self._unstable_since = now
         self._isolated_until: float | None = None
-        self._awaits_detector = False
-        """Whether a pause has prolonged the isolation, and the detector has not reported it again since."""
         if last is not None:
             self._adopt(last, now)
         self._hold_back()
@@ -285,9 +282,8 @@ class PartitionMachine:
     def next_timer(self) -> float | None:
         """Return the Trio time at which :meth:`on_timer` is due."""
         first, suspected = self._stable_at(), self._voters.suspected
-        if self._isolated_until is not None:
-            tick_at = self._ran_at + self._detector.pause_tolerance / _TICKS_PER_PAUSE
-            first = earlier(first, min(self._isolated_until, tick_at))
+        if self._isolated_until != math.inf:
+            first = earlier(first, self._isolated_until)
         if self._has_generations:
             first = earlier(first, min(self._renewal.at, self._renewal.confirmations.round_at))
         return earlier(first, next(iter(suspected.values())) + self._spreading_time()) if suspected else first
@@ -316,9 +312,11 @@ class PartitionMachine:
         if isinstance(event, ProbesSlowed):
             self._renewal.notice_slow_probes(now, by_mass_join=event.by_mass_join)
         if isinstance(event, SelfIsolated):
-            self._isolate(now + _SUSPICIONS_OF_ISOLATED * self._suspicion_time())
-        if isinstance(event, StillIsolated):
-            self._isolate(max(self._isolated_until or now, max(event.next_at, now) + self._suspicion_time()))
+            self._isolated_until = math.inf
+            self._become_unsure()
+        if isinstance(event, IsolationEnded) and self._isolated_until == math.inf:
+            suspicion = self._suspicion_time()
+            self._isolated_until = max(event.since + _SUSPICIONS_OF_ISOLATED * suspicion, now + suspicion)
         if isinstance(event, DeathConfirmed) and self._voters.drop_dead(event.node_id):
             self._postpone(now)
             self._renewal.resized_at = now
@@ -334,10 +332,6 @@ class PartitionMachine:
             if isinstance(event, NodeJoined) and self._is_whole and not event.node.is_halted:
                 return []  # a new node changes no conclusion, and when a cluster starts, there are very many
         return self._conclude(now, event.cause)
-
-    def _isolate(self, until: float) -> None:
-        self._isolated_until, self._awaits_detector = until, False
-        self._become_unsure()
 
     @property
     def _is_whole(self) -> bool:
@@ -379,7 +373,7 @@ class PartitionMachine:
             self._renewal.answer(message, now, is_writable=self._is_writable())
             return []
         if self._is_writable():
-            self._renewal.note(message, now)
+            self._renewal.confirmations.note(message, now)
         elif self._renewal.take(message, now):
             self._is_held_back = False
             self._postpone(now)
@@ -415,11 +409,6 @@ class PartitionMachine:
             self._changed_at = now
 
     def _notice_pause(self, now: float) -> None:
-        tolerance = self._detector.pause_tolerance
-        ends_soon = self._isolated_until is not None and self._isolated_until < now + tolerance
-        if ends_soon and not self._awaits_detector and now > (self.next_timer() or now) + tolerance:
-            self._isolated_until, self._awaits_detector = now + tolerance, True  # it has not run yet either
-        self._ran_at = now
         if self._has_generations:
             self._renewal.notice_pause(now)
 

@@ -229,20 +229,8 @@ class Renewal:
         is_sure = voters.follower.trust is Trust.SURE
         vouches = is_voter and is_writable and is_sure and is_informed and self._is_unchallenged()
         standing = Standing(*fields, hash_of(voters.generations.newest)) if vouches else Standing(*fields)
-        if vouches and self._would_notice_cut(now):
-            standing = attrs.evolve(standing, settled=self.confirmations.settled(question))
-        elif is_writable:
-            standing = attrs.evolve(standing, tally=self.confirmations.tally(question, now))
-        self.outbox.append((asker, standing))
-
-    def _would_notice_cut(self, now: float) -> bool:
-        return self.is_active and not (self._voters.follower.is_blind or self._lag or self._is_after_mass_join(now))
-
-    def note(self, standing: Standing, now: float) -> None:
-        """Process an answer to this writable node."""
-        self.confirmations.note(standing, now)
-        if standing.settled and standing.asked_at <= now:
-            self.confirmations.catch_up(standing.settled, standing.asked_at - self._overlap)
+        tally = self.confirmations.tally(question, now) if is_writable else None
+        self.outbox.append((asker, attrs.evolve(standing, tally=tally)))
 
     def take(self, standing: Standing, now: float) -> bool:
         """Process an answer to this halted node; return whether it has adopted the sender's voters."""

@@ -12,8 +12,7 @@ The rules of this file:
 Layout, strings of a datagram's user section, with the size of each part in bytes::
 
     ASK_STANDING  8 | sender 16, the asker's time 8, digests of generations 8 each
-    STANDING      9 | sender 16, the asker's time 8, seconds since the sender was sure 8, hash or zeros 8,
-                    | [digest of its settled voters 8, or tally]
+    STANDING      9 | sender 16, the asker's time 8, seconds since the sender was sure 8, hash or zeros 8, [tally]
     tally           | is collecting 1, unit 8, count 1, (digest 8, age 1) for each generation, age 1 for each voter
 
 Nodes up to version 0.6 accept neither digests nor tallies (``confirmations.py``).
@@ -73,8 +72,6 @@ class Standing:
     voters: bytes = bytes(8)
     """The hash of its voters, if it vouches for the asker."""
     tally: Tally | None = None
-    settled: bytes = b""
-    """Instead of a tally: the requested digest of its only generation, if it vouches and would notice a cut."""
 
 
 def hash_of(node_ids: Iterable[str]) -> bytes:
@@ -86,7 +83,7 @@ def encode_standing(message: AskStanding | Standing) -> bytes:
         return _QUESTION.pack(_ASK, bytes.fromhex(message.sender), message.asked_at) + b"".join(message.generations)
     text = _STANDING.pack(_ANSWER, bytes.fromhex(message.sender), message.asked_at, message.age, message.voters)
     if (tally := message.tally) is None:
-        return text + message.settled
+        return text
     generations = b"".join(_GENERATION.pack(*each) for each in tally.generations)
     return text + _TALLY.pack(tally.is_collecting, tally.unit, len(tally.generations)) + generations + tally.answers
 
@@ -104,9 +101,7 @@ def decode_standing(text: bytes) -> AskStanding | Standing:
     if not age >= 0:
         raise MessageError(f"a standing with an age of {age} s")
     rest = text[_STANDING.size :]
-    if len(rest) in (0, _DIGEST.size):
-        return Standing(sender.hex(), asked_at, age, voters, settled=rest)
-    return Standing(sender.hex(), asked_at, age, voters, _decode_tally(rest))
+    return Standing(sender.hex(), asked_at, age, voters, _decode_tally(rest) if rest else None)
 
 
 def _decode_digests(text: bytes) -> tuple[bytes, ...]:

@@ -12,6 +12,7 @@ from rpcnet._core.partition.standings import AskStanding, Standing, encode_stand
 from rpcnet._core.signals import (
     Accused,
     DeathConfirmed,
+    IsolationEnded,
     LeaseExpired,
     LoadChanged,
     NewsAgeMeasured,
@@ -25,7 +26,6 @@ from rpcnet._core.signals import (
     ProbesSlowed,
     SeedsResolved,
     Stalled,
-    StillIsolated,
     SuspectHeard,
     Suspicion,
     Verdict,
@@ -40,7 +40,7 @@ DETECTOR_EVENTS = (
 )
 """The events that ``DetectorMachine.handle`` takes."""
 
-PARTITION_EVENTS = (NodeEvent, DeathConfirmed, SelfIsolated, StillIsolated, ProbesSlowed)
+PARTITION_EVENTS = (NodeEvent, DeathConfirmed, SelfIsolated, IsolationEnded, ProbesSlowed)
 """The events that ``PartitionMachine.handle`` takes."""
 
 

@@ -10,6 +10,7 @@ from _detector_bench import Bench, cycle_of, info, names, of, probes, suspicions
 
 from rpcnet._core.detector.coordinates import ORIGIN
 from rpcnet._core.signals import (
+    IsolationEnded,
     LeaseExpired,
     OwnVitals,
     PeerHeard,
@@ -17,7 +18,6 @@ from rpcnet._core.signals import (
     ProbeDue,
     ProbeNacked,
     ProbeRefused,
-    StillIsolated,
     Suspicion,
     Verdict,
     VitalsHeard,
@@ -435,13 +435,19 @@ def test_an_isolated_node_gives_up_the_others_locally_after_a_while() -> None:
 
 
 @pytest.mark.parametrize("pause", [0, 60])
-def test_only_a_late_node_repeats_its_isolation_until_it_gives_up_the_others(pause):
+def test_isolation_ends_once_after_the_others_are_given_up(pause):
     bench, _ = alone()
     bench.now += pause
     said = bench.run(45)
-    repeated = [each.at for each in of(StillIsolated, said)]
-    assert bool(repeated) == bool(pause)
-    assert max(repeated, default=0) <= of(Verdict, said)[0].at
+    (end,) = of(IsolationEnded, said)
+    assert len(of(Verdict, said[: said.index(end)])) == 20
+
+
+def test_isolation_ends_without_verdicts_if_the_others_answer_again():
+    bench, _ = alone()
+    bench.silent = set()
+    said = bench.run(45)
+    assert (len(of(IsolationEnded, said)), of(Verdict, said)) == (1, [])
 
 
 def test_an_isolated_node_gives_no_verdicts() -> None:

@@ -114,78 +114,6 @@ def test_confirmations_keep_up_with_a_change_in_every_round():
     assert all(sizes(node)[0] > 68 for node in nodes)
 
 
-def slow_and_punctual(size):
-    (slow,) = slow_nodes(1, size)
-    return slow, Watcher(info(IDS[1]), PartitionConfig(), [info(name) for name in IDS[:size] if name != IDS[1]])
-
-
-@pytest.mark.parametrize("size", [40, pytest.param(1000, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("change", ["join", "leave", "loss"])
-def test_one_punctual_member_confirms_a_change_within_an_overlap(size, change):
-    slow, punctual = nodes = slow_and_punctual(size)
-    for node in nodes:
-        if change == "join":
-            node.joined(NEW)
-        elif change == "leave":
-            node.hears_goodbye(IDS[2])
-        else:
-            node.loses([IDS[2]])
-    for _ in range(math.ceil(12 * math.log10(size))):
-        wait([slow], 1)
-        punctual.passes(1)
-        for _, question in slow.machine.take_messages()[:1]:
-            slow.machine.hear(answer(punctual, question), slow.now)
-    assert sizes(slow) == [size + 1 if change == "join" else size - 1]
-    assert not slow.machine.take_messages()
-
-
-@pytest.mark.parametrize("doubt", [None, "too early", "overlap", "suspect", "stalls", "mass join", "pause", "cut"])
-def test_only_a_member_that_would_notice_a_cut_confirms_alone(doubt):
-    slow, other = nodes = slow_and_punctual(9)
-    for node in nodes:
-        node.joined(NEW)
-    for _ in range(4 if doubt == "too early" else 6):
-        wait([slow], 2)
-    other.passes(2 if doubt == "overlap" else 15)
-    if doubt == "pause":
-        other.now += 20
-    elif doubt == "suspect":
-        other.suspects([IDS[3]], seconds=0)
-    elif doubt == "cut":
-        other.loses(IDS[3:9])
-    elif doubt in ("stalls", "mass join"):
-        other.hear(ProbesSlowed(by_mass_join=doubt == "mass join", at=other.now))
-    slow.machine.hear(answer(other, last_question(slow)), slow.now)
-    assert sizes(slow) == ([9, 10] if doubt else [10])
-
-
-def test_a_punctual_member_confirms_no_voters_of_which_it_has_not_heard():
-    slow, punctual = slow_and_punctual(9)
-    slow.joined(NEW)
-    wait([slow], 2)
-    slow.hears_goodbye(NEW.id)
-    assert sizes(slow) == [9, 10, 9]
-    standing = answer(punctual, last_question(slow))
-    assert standing.settled
-    slow.machine.hear(standing, slow.now)
-    assert sizes(slow) == [9, 10, 9]
-
-
-def test_the_old_voters_of_a_punctual_member_confirm_no_return_to_them():
-    slow, punctual = nodes = slow_and_punctual(9)
-    for node in nodes:
-        node.loses(IDS[5:9])
-    wait([slow], 2)
-    hears_from(slow, IDS[1:5])
-    assert sizes(slow) == [5]
-    punctual.passes(20)
-    for node in nodes:
-        node.recovers(IDS[5:9])
-    assert sizes(slow) == [5, 9]
-    slow.machine.hear(answer(punctual, last_question(slow)), slow.now)
-    assert sizes(slow) == [5, 9]
-
-
 def test_late_answers_cause_no_additional_questions():
     (node,) = slow_nodes(1, 100)
     for name in IDS[100:140]:
@@ -328,14 +256,10 @@ def test_the_largest_tally_fits_into_a_datagram():
 TALLY = Tally(is_collecting=True, unit=2.0, generations=((b"\xcd" * 8, 7),), answers=b"\x03\xff")
 
 
-@pytest.mark.parametrize(
-    ("fields", "ending"),
-    [({"tally": TALLY}, "01 4000000000000000 01 cdcdcdcdcdcdcdcd 07 03ff"), ({"settled": b"\xcd" * 8}, "cd" * 8)],
-)
-def test_an_answer_has_the_documented_bytes(fields, ending):
+def test_a_tally_has_the_documented_bytes():
     plain = Standing(IDS[1], 2.0, 0.0)
-    text = encode_standing(plain) + bytes.fromhex(ending)
-    standing = attrs.evolve(plain, **fields)
+    text = encode_standing(plain) + bytes.fromhex("01 4000000000000000 01 cdcdcdcdcdcdcdcd 07 03ff")
+    standing = attrs.evolve(plain, tally=TALLY)
     assert (encode_standing(standing), decode_standing(text)) == (text, standing)
 
 

@@ -13,7 +13,7 @@ from rpcnet._core.membership.messages import MessageError
 from rpcnet._core.partition.generations import MAX_GENERATIONS, Generations
 from rpcnet._core.partition.halt_follower import Trust
 from rpcnet._core.partition.standings import AskStanding, Standing, decode_standing, encode_standing, hash_of
-from rpcnet._core.signals import ProbesSlowed
+from rpcnet._core.signals import IsolationEnded, ProbesSlowed
 from rpcnet.config import PartitionConfig
 from rpcnet.events import NodeUpdated, SelfIsolated
 from rpcnet.quorum import KeepMajority, KeepOldest, StaticQuorum
@@ -150,7 +150,7 @@ def test_nodes_with_the_names_of_the_lost_ones_restore_the_quorum(members, neede
 
 def test_a_voter_that_restarts_before_an_isolated_node_has_accused_it_gives_no_quorum():
     node = watcher("e")
-    node.hear(SelfIsolated(failed=tuple("abcd"), at=node.now))
+    node.hear(SelfIsolated(failed=tuple("abcd"), at=node.now), IsolationEnded(node.now, at=node.now))
     node.passes(15)
     node.replaces("c", 1000)
     node.loses("ab")

@@ -7,7 +7,7 @@ import pytest
 from _partition_bench import Watcher, cluster, info, names, split
 
 from rpcnet._core.partition.partition import stable_time
-from rpcnet._core.signals import DeathConfirmed, StillIsolated
+from rpcnet._core.signals import DeathConfirmed, IsolationEnded
 from rpcnet.config import PartitionConfig
 from rpcnet.errors import ConfigError
 from rpcnet.events import NodeUpdated, PartitionDetected, PartitionStatus, PartitionSuspected, SelfIsolated
@@ -320,22 +320,22 @@ def test_an_isolated_node_has_no_quorum_even_without_accusations() -> None:
     assert (node.take(), node.writable) == (["suspected bc | ade", "isolated a | bcde"], False)
 
 
-def test_isolation_lasts_through_a_pause_and_while_the_detector_repeats_it():
+def test_isolation_lasts_until_a_suspicion_after_the_detector_reports_its_end():
     node = watcher("a", "bcde")
-    node.hear(SelfIsolated(("b", "c", "d"), at=node.now))
-    node.now += 100
-    node.machine.on_timer(node.now)
-    for _ in range(10):
-        assert not node.writable
-        node.hear(StillIsolated(node.now + 4, at=node.now))
-        node.passes(4)
-    node.passes(20)
+    node.hear(IsolationEnded(since := node.now, at=node.now))  # as after any restart of the detector
+    assert node.writable
+    node.hear(SelfIsolated(("b", "c", "d"), at=since))
+    node.passes(300)
+    node.hear(IsolationEnded(since, at=node.now))
+    node.passes(5)
+    assert not node.writable
+    node.passes(2)
     assert node.writable
 
 
 def test_a_node_regains_its_quorum_after_isolation() -> None:
     node = watcher("a", "bcde")
-    node.hear(SelfIsolated(("b", "c", "d"), at=node.now))
+    node.hear(SelfIsolated(("b", "c", "d"), at=node.now), IsolationEnded(node.now, at=node.now))
     node.passes(20)
     node.restart()
     assert not node.writable

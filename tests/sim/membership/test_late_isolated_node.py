@@ -4,6 +4,7 @@ import pytest
 import trio
 
 import rpcnet
+from rpcnet._core.detector.detector import DetectorMachine
 from rpcnet.testing import run
 
 pytestmark = pytest.mark.slow
@@ -105,5 +106,46 @@ def test_a_survivor_that_keeps_pausing_gets_to_request_the_lease():
         alone = await isolated_node(cluster, rpcnet.LeaseQuorum(acquire))
         assert await becomes_writable_between_pauses(cluster, alone, runs_for=15)
         assert alone.node.membership.health.failed == 2
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("lag", [3, 6, 12])
+def test_no_lag_makes_an_isolated_node_writable(lag):
+    async def scenario(cluster):
+        alone = await isolated_node(cluster, rpcnet.KeepMajority())
+        trio.lowlevel.add_instrument(writable := WritableMoments(alone.node))
+        cluster.set_lag(alone, lag)
+        await trio.sleep(150)
+        cluster.set_lag(alone, 0)
+        trio.lowlevel.remove_instrument(writable)
+        assert writable.times == []
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("is_repaired", [True, False])
+def test_a_restarted_detector_neither_ends_a_halt_nor_prolongs_it_for_ever(monkeypatch, is_repaired):
+    on_tick = DetectorMachine.on_tick
+
+    def crash_if_isolated(self, lateness, now):
+        if not self._isolation.is_on:
+            return on_tick(self, lateness, now)
+        monkeypatch.undo()
+        raise RuntimeError("a bug")
+
+    async def scenario(cluster):
+        alone = await isolated_node(cluster, rpcnet.KeepMajority())
+        trio.lowlevel.add_instrument(writable := WritableMoments(alone.node))
+        cluster.set_lag(alone, 1.0)
+        await trio.sleep(60)
+        monkeypatch.setattr(DetectorMachine, "on_tick", crash_if_isolated)
+        await trio.sleep(5)
+        assert DetectorMachine.on_tick is on_tick
+        if is_repaired:
+            cluster.repair()
+        await trio.sleep(90)
+        trio.lowlevel.remove_instrument(writable)
+        assert bool(writable.times) == is_repaired
 
     run(scenario)

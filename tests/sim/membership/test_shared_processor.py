@@ -8,7 +8,6 @@ import pytest
 import trio
 
 import rpcnet
-from rpcnet._core.partition.renewal import Renewal
 from rpcnet.testing import SimulatedCluster, run
 
 pytestmark = pytest.mark.slow
@@ -85,38 +84,6 @@ def test_the_costliest_size_for_continuous_churn() -> None:
     """Below 48 voters, a node asks two in each round, because with one it would confirm changes later than 0.6."""
     punctual, late = datagrams_per_change(44, 9, 8.0)
     assert late < 1.35 * punctual
-
-
-def test_a_node_that_stalls_alone_needs_no_answers_from_a_quorum(monkeypatch) -> None:
-    askers, tickets, answer = [], [], Renewal.answer
-
-    def counted(self, question, now, **state):
-        askers.append(question.sender)
-        if tickets:
-            tickets.pop()
-            answer(self, question, now, **state)
-
-    monkeypatch.setattr(Renewal, "answer", counted)
-
-    async def scenario(cluster: SimulatedCluster) -> None:
-        late, busy, leaving, *_ = await cluster.start(8)
-        await cluster.converged()
-        await trio.sleep(25)
-        cluster.set_lag(late, 0.4)
-        await trio.sleep(20)
-        await cluster.stop(leaving)
-        for turn in range(12):  # other news shares the datagrams of the questions
-            if turn == 8:
-                tickets.append("for the only answer that is not lost")
-            await busy.node.update_tags({"turn": str(turn)})
-            await trio.sleep(2)
-        assert late.node.membership.local.id in askers
-        askers.clear()
-        await trio.sleep(10)
-        assert not askers
-        assert late.node.membership.writable
-
-    run(scenario, max_trace_entries=100, stuck_after=None)
 
 
 @pytest.mark.parametrize(("fault", "within"), [("crash", 55), ("kill", 25)])
