@@ -7,7 +7,8 @@ The rules of this file:
   counted. The reader gets :class:`EventsDropped` before the merged events, so that it reads the sender's latest
   snapshot again.
 * The latest event about a remembered node is never lost, so that a slow reader ends up with the current state; there
-  are at most as many of these as members. Of all other merged events, the oldest are dropped when there are too many.
+  are at most as many of these as members. Nor are the start and the end of this node's isolation. Of all other merged
+  events, the oldest are dropped when there are too many.
 * Commands need a reply and must not be merged, so they take channels of their own (``commands.py``).
 * Events report changes, and snapshots hold the state: a sender posts its snapshot first and publishes its events
   afterwards. A snapshot is immutable, so reading one needs no lock.
@@ -23,9 +24,9 @@ from typing import Any, ParamSpec, Protocol, TypeVar
 import attrs
 import trio
 
-from rpcnet._core.signals import Accused, ProbeAnswered, ProbeDue, QueryCancelled
+from rpcnet._core.signals import Accused, IsolationEnded, ProbeAnswered, ProbeDue, QueryCancelled
 from rpcnet._util.bounded_dict import BoundedDict
-from rpcnet.events import ClusterEvent, EventsDropped, NodeEvent, NodeReaped, QueryReceived, UserEvent
+from rpcnet.events import ClusterEvent, EventsDropped, NodeEvent, NodeReaped, QueryReceived, SelfIsolated, UserEvent
 
 from .channels.commands import CommandChannel
 
@@ -120,7 +121,7 @@ class Mailbox:
         subject = _subject(event)
         self._merged_nodes.pop(subject, None)
         self._merged_rest.pop(subject, None)
-        if isinstance(event, NodeEvent) and not isinstance(event, NodeReaped):
+        if isinstance(event, NodeEvent | SelfIsolated | IsolationEnded) and not isinstance(event, NodeReaped):
             self._merged_nodes[subject] = event
             return
         self._merged_rest[subject] = event

@@ -11,7 +11,7 @@ import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rpcnet._core.signals import Accused, PeerHeard, ProbeDue, SeedsResolved, Verdict
+from rpcnet._core.signals import Accused, IsolationEnded, PeerHeard, ProbeDue, QueryCancelled, SeedsResolved, Verdict
 from rpcnet._tasks.bus import Bus, Mailbox
 from rpcnet._tasks.channels.subscriptions import EventStream, SubscriptionHub
 from rpcnet.events import (
@@ -26,6 +26,7 @@ from rpcnet.events import (
     NodeRecovered,
     NodeState,
     NodeUpdated,
+    SelfIsolated,
 )
 
 pytestmark = pytest.mark.quick
@@ -387,3 +388,12 @@ async def test_a_cancelled_iteration_loses_nothing() -> None:
         await anext(stream)
     assert scope.cancelled_caught
     assert isinstance(await anext(stream), NodeJoined)
+
+
+async def test_a_full_mailbox_keeps_the_start_and_the_end_of_an_isolation():
+    mailbox = Mailbox(2, (ClusterEvent,))
+    others = [QueryCancelled(number, at=0) for number in range(10)]
+    isolation = [SelfIsolated(("a",), at=0), IsolationEnded(0, at=1)]
+    for event in (*others, *isolation, *others):
+        mailbox.put(event)
+    assert [event for event in iter(mailbox.get_nowait, None) if event in isolation] == isolation

@@ -213,6 +213,7 @@ class DetectorMachine:
                 self._remove(node.id)
                 if not isinstance(event, NodeFailed):
                     self._refused.pop(node.id, None)
+                return self._isolation.take_end(now)
             case Accused():
                 self._handle_accusation(event, now)
             case PeerHeard(node_id=node_id) if node_id in self._peers:

@@ -30,6 +30,7 @@ from .suspicion import REFUSED_PHI, SuspicionTable
 
 _LEAST_TARGETS = 5
 _FEWEST_TARGETS = 2
+_MOST_INTERVALS_OVERDUE = 4
 
 
 def looks_isolated(outcomes: Sequence[tuple[str, bool]], accused_by_others: Sequence[str], n_others: int) -> bool:
@@ -91,12 +92,17 @@ class Isolation:
     def delay(self, lag: float, now: float, *, judge_from: float, is_long: bool) -> None:
         """Pause its clock for as long as this node was stalled; a long stall sets it back.
 
-        Once it is overdue, that only leaves time for new probes, so that a node that keeps pausing comes to an end.
+        A node that keeps stalling must come to an end, or it would never request a lease. So once it is overdue, a long
+        stall only leaves time for new probes, and short ones count for a limited time.
         """
-        if self.is_on and is_long and now - lag < self._planned_at:
+        if not self.is_on:
+            return
+        if is_long and now - lag < self._planned_at:
             self._gives_up_at = now + self._interval
-        elif self.is_on:
-            self._gives_up_at = max(self._gives_up_at + lag, now + self._interval / 4 if is_long else judge_from)
+        elif is_long:
+            self._gives_up_at = max(self._gives_up_at + lag, now + self._interval / 4)
+        elif now <= self._planned_at + _MOST_INTERVALS_OVERDUE * self._interval:
+            self._gives_up_at = max(self._gives_up_at + lag, judge_from)
 
     def postpone(self, at: float) -> None:
         """Postpone giving up members until ``at``."""

@@ -443,6 +443,17 @@ def test_isolation_ends_once_after_the_others_are_given_up(pause):
     assert len(of(Verdict, said[: said.index(end)])) == 20
 
 
+@pytest.mark.parametrize(("stall", "runs_for"), [(3, 0.01), (7, 15)])
+def test_an_isolated_node_that_keeps_stalling_gives_up_the_others(stall, runs_for):
+    bench, _ = alone()
+    said, end = [], bench.now + 180
+    while bench.now < end:
+        bench.now += stall
+        said += bench.run(runs_for)
+    assert of(Verdict, said)
+    assert of(IsolationEnded, said)
+
+
 def test_isolation_ends_without_verdicts_if_the_others_answer_again():
     bench, _ = alone()
     bench.silent = set()
