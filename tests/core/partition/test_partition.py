@@ -316,6 +316,7 @@ def test_an_isolated_node_has_no_quorum_even_without_accusations() -> None:
     node.passes(26)
     assert not node.writable
     node.fails("bcde")
+    node.hear(IsolationEnded(node.now - 26, at=node.now))
     node.settle()
     assert (node.take(), node.writable) == (["suspected bc | ade", "isolated a | bcde"], False)
 
