@@ -15,6 +15,9 @@ The rules of this file:
 * A node asks four members in each step, until all of its generations are confirmed.
 * While tallies come from nodes that are collecting too, it is *sharing*, and asks fewer: the larger the cluster, the
   more questions a tally replaces. Each round follows an answer or a step's time, so late answers slow it down.
+* In a large cluster, sharing saves many steps. Half of them are spent waiting before the first round, so that questions
+  do not compete with the gossip about the change. Rounds are further apart there too. Neither applies if the members
+  change quickly, or if an eighth of them have gone: the old voters would then soon cost the quorum.
 * Sharing ends after four answers in a row without such a tally, or when an old voter sends no tally at all: it is
   punctual, or of version 0.6 or earlier. The next round is twice as large, to make up for the lost time.
 """
@@ -23,9 +26,10 @@ from __future__ import annotations
 
 import math
 
-from rpcnet.events import NodeInfo
+from rpcnet.events import NodeInfo, NodeState
 from rpcnet.quorum import KeepOldest, QuorumStrategy
 
+from .generations import Generation
 from .standings import MAX_DIGESTS, MAX_TALLIED, NO_ANSWER, AskStanding, Standing, Tally
 from .voters import Voters
 
@@ -34,6 +38,9 @@ MOST_QUESTIONS = 4
 # From these numbers of voters on, so few questions with tallies reach a majority as soon as four without them do.
 _TWO_QUESTIONS_FROM, _ONE_QUESTION_FROM = 17, 48
 _LEAST_PAUSE, _PAUSE_PER_VOTER = 0.25, 0.005  # seconds after an answer, in which the other nodes collect more
+_LARGE, _EXTRA_PAUSE_PER_VOTER = 150, 0.01
+_MOST_WAITING_STEPS = 14
+_MANY_GONE = 1 / 8
 _PATIENCE = 4
 _LEAST_UNIT = 0.001
 
@@ -48,6 +55,7 @@ class Confirmations:
         """The digests of the newest generations that await a quorum of answers, the oldest first."""
         self._patience = _PATIENCE  # how many more answers may come from nodes that do not collect
         self._n_saved = 0  # questions to make up for when sharing ends
+        self._pause = _LEAST_PAUSE
         self._round_at = self._until = -math.inf
 
     def until(self) -> float:
@@ -78,21 +86,39 @@ class Confirmations:
         self.wanted = tuple(each.roll.digest for each in unconfirmed[-MAX_DIGESTS:])
         if not self.wanted:
             return 0
+        wait, self._pause = self._timing(unconfirmed, now, interval)
         if not self._is_sharing:
             self._round_at = now + 2 * interval  # the next step comes first
             n_questions, self._n_saved = MOST_QUESTIONS + self._n_saved, 0
             return n_questions
+        if now < unconfirmed[0].since + wait:
+            self._round_at = now + 2 * interval  # the next step decides again
         if now < self._round_at:
             return 0
-        self._round_at, self._n_saved = now + interval, MOST_QUESTIONS
+        self._round_at, self._n_saved = now + max(interval, self._pause), MOST_QUESTIONS
         is_fresh = now < unconfirmed[0].since + interval  # the others have hardly any answers yet
         return 1 if is_fresh or len(voters.boots) >= _ONE_QUESTION_FROM else 2
+
+    def _timing(self, unconfirmed: list[Generation], now: float, interval: float) -> tuple[float, float]:
+        """Return the seconds from a change to its first round of sharing, and from an answer to the next round."""
+        n_voters, oldest = len(self._voters.boots), self._voters.generations.live[0].boots
+        pause = max(_LEAST_PAUSE, _PAUSE_PER_VOTER * n_voters)
+        if (
+            n_voters <= _LARGE
+            or sum(each.since > now - _MOST_WAITING_STEPS * interval for each in unconfirmed) > MAX_DIGESTS / 2
+            or len(oldest.items() - unconfirmed[-1].boots.items()) > _MANY_GONE * len(oldest)
+        ):
+            return 0.0, min(pause, interval)
+        saved_steps = (n_voters - _LARGE) / 2 / MOST_QUESTIONS
+        wait = min(saved_steps / 2, _MOST_WAITING_STEPS) * interval
+        return wait, pause + _EXTRA_PAUSE_PER_VOTER * (n_voters - _LARGE)
 
     def candidates(self) -> list[NodeInfo]:
         """Return the members worth asking. Those without an answer may all be cut off, but any one can have a tally."""
         voters, since = self._voters, self._voters.generations.live[-1].since
         if self._is_sharing:
-            return [node for node in voters.alive() if node.id != voters.local_id]
+            alive, local = NodeState.ALIVE, voters.nodes[voters.local_id]
+            return [node for node in voters.nodes.values() if node.state is alive and node is not local]
         return [node for node in voters.alive() if self._answers.get((node.id, node.boot_id), -math.inf) < since]
 
     def stop(self) -> None:
@@ -120,8 +146,7 @@ class Confirmations:
         else:
             self._patience = 0
         if was_sharing or self._is_sharing:
-            pause = max(_LEAST_PAUSE, _PAUSE_PER_VOTER * len(self._voters.boots))
-            self._round_at = min(self._round_at, now + pause)
+            self._round_at = min(self._round_at, now + self._pause)
 
     def _credit(self, process: tuple[str, int], at: float) -> None:
         if at > self._answers.get(process, -math.inf):

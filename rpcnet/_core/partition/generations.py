@@ -47,15 +47,19 @@ class Roll:
 
     def processes(self) -> list[tuple[str, int]]:
         """Return their node ids and boot ids, sorted."""
-        return [(node_id, self._boots[node_id]) for node_id in self._ids]
+        return list(zip(self._ids, self._sorted_boots, strict=True))
 
     @cached_property
     def _ids(self) -> list[str]:
         return sorted(self._boots)
 
     @cached_property
+    def _sorted_boots(self) -> list[int]:
+        return list(map(self._boots.__getitem__, self._ids))
+
+    @cached_property
     def digest(self) -> bytes:
-        boots = struct.pack(f"!{len(self._ids)}Q", *map(self._boots.__getitem__, self._ids))
+        boots = struct.pack(f"!{len(self._ids)}Q", *self._sorted_boots)
         return blake2b("".join(self._ids).encode() + boots, digest_size=8).digest()
 
 

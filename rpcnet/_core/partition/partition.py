@@ -308,9 +308,11 @@ class PartitionMachine:
     def handle(self, event: ClusterEvent, now: float) -> list[ClusterEvent]:
         """Process an event about a node, or that this one is cut off or slow; return the resulting partition events."""
         self._notice_pause(now)
-        self._renewal.hasten(now)
         if isinstance(event, ProbesSlowed):
             self._renewal.notice_slow_probes(now, by_mass_join=event.by_mass_join)
+            if event.by_mass_join:
+                return []  # it comes in every period, and the joins themselves cause steps
+        self._renewal.hasten(now)
         if isinstance(event, SelfIsolated):
             self._isolated_until = math.inf
             self._become_unsure()

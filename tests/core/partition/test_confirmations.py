@@ -114,6 +114,27 @@ def test_confirmations_keep_up_with_a_change_in_every_round():
     assert all(sizes(node)[0] > 68 for node in nodes)
 
 
+@pytest.mark.parametrize(("n_left", "n_joins", "waits"), [(5, 0, True), (60, 0, False), (0, 14, False)])
+def test_a_large_cluster_lets_gossip_go_first_unless_much_changes(n_left, n_joins, waits):
+    (node,) = slow_nodes(1, 400)
+    node.hears_goodbye(*IDS[1 : 1 + n_left])
+    for name in IDS[400 : 400 + n_joins]:
+        node.joined(info(name))
+        wait([node], 0.5)
+    assert (talk([node], 10) == 0) == waits
+    assert talk([node], 25) > 0
+
+
+@pytest.mark.release
+def test_a_large_cluster_confirms_sooner_than_by_asking_four_in_each_step():
+    nodes = slow_nodes(300, 301)
+    for node in nodes:
+        node.hears_goodbye(IDS[300])
+    step = 10 * math.log10(300) / 14
+    assert talk(nodes, int(150 / 4 * step)) < 3 * math.log2(300)
+    assert not any(node.machine.snapshot().generations.has_vote(IDS[300]) for node in nodes)
+
+
 def test_late_answers_cause_no_additional_questions():
     (node,) = slow_nodes(1, 100)
     for name in IDS[100:140]:
