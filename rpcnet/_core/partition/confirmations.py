@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import math
 
-from rpcnet.events import NodeInfo, NodeState
+from rpcnet.events import NodeInfo
 from rpcnet.quorum import KeepOldest, QuorumStrategy
 
 from .generations import Generation
@@ -117,8 +117,7 @@ class Confirmations:
         """Return the members worth asking. Those without an answer may all be cut off, but any one can have a tally."""
         voters, since = self._voters, self._voters.generations.live[-1].since
         if self._is_sharing:
-            alive, local = NodeState.ALIVE, voters.nodes[voters.local_id]
-            return [node for node in voters.nodes.values() if node.state is alive and node is not local]
+            return [node for node in voters.alive() if node.id != voters.local_id]
         return [node for node in voters.alive() if self._answers.get((node.id, node.boot_id), -math.inf) < since]
 
     def stop(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from statistics import mean
 
 import pytest
 import trio
@@ -30,7 +31,7 @@ class Processor(trio.abc.Instrument):
             trio.lowlevel.remove_instrument(self)
 
 
-def datagrams_per_change(size: int, n_changes: int, pause: float) -> list[float]:
+def datagrams_per_change(size: int, n_changes: int, pause: float, seed: int = 0) -> list[float]:
     """Return what a punctual and a late node send from one replacement of a member to the next."""
     costs = []
 
@@ -61,7 +62,7 @@ def datagrams_per_change(size: int, n_changes: int, pause: float) -> list[float]
             nursery.cancel_scope.cancel()
         assert all(each.node.membership.local.stall and not each.node.membership.health.failed for each in staying)
 
-    run(scenario, max_trace_entries=100, stuck_after=None)
+    run(scenario, seed=seed, max_trace_entries=100, stuck_after=None)
     return costs
 
 
@@ -74,8 +75,12 @@ def test_a_late_node_sends_less_under_continuous_churn() -> None:
     ("size", "n_changes", "pause"), [(44, 1, 15.0), pytest.param(64, 9, 8.0, marks=pytest.mark.release)]
 )
 def test_the_cost_of_a_change_grows_at_most_with_the_logarithm_of_the_size(size, n_changes, pause) -> None:
-    (_, small), (punctual, large) = (datagrams_per_change(each, n_changes, pause) for each in (20, size))
-    assert large < 1.15 * small * math.log(size) / math.log(20)  # one run varies by a tenth
+    def mean_costs(size):
+        seeds = range(3 if n_changes == 1 else 1)  # the cost of a single change varies by a quarter
+        return map(mean, zip(*(datagrams_per_change(size, n_changes, pause, seed) for seed in seeds), strict=True))
+
+    (_, small), (punctual, large) = mean_costs(20), mean_costs(size)
+    assert large < 1.15 * small * math.log(size) / math.log(20)
     assert large < punctual
 
 
