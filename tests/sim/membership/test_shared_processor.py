@@ -89,6 +89,7 @@ def test_the_costliest_size_for_continuous_churn() -> None:
     """Below 48 voters, a node asks two in each round, because with one it would confirm changes later than 0.6."""
     punctual, late = datagrams_per_change(44, 9, 8.0)
     assert late < 1.35 * punctual
+    assert late < 1.15 * datagrams_per_change(20, 9, 8.0)[1] * math.log(44) / math.log(20)
 
 
 @pytest.mark.parametrize(("fault", "within"), [("crash", 55), ("kill", 25)])
