@@ -17,6 +17,7 @@ import math
 import os
 import re
 import shlex
+import shutil
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -54,6 +55,12 @@ _REMEDIES = {
 def uses_ssh(host: Host) -> bool:
     """Return whether rpcnet chooses the command of a host, and that is ssh."""
     return host.command is None and not is_local(host)
+
+
+def is_activated() -> bool:
+    """Return whether ``python3`` in this process's ``PATH`` belongs to its own environment."""
+    found = shutil.which("python3")
+    return found is not None and Path(found).parent.resolve() == Path(sys.executable).parent.resolve()
 
 
 def command_of(host: Host) -> list[str]:

@@ -244,6 +244,7 @@ class Session:
             mirror=mirror,
             variables=plan.named_variables,
             is_local=is_local(self._host),
+            is_activated=launcher.is_activated(),
         )
         self._input.write(launcher.keeper_source() + encode_frame(Kind.START, pickle.dumps(tuple(settings))))
 

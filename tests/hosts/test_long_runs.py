@@ -344,6 +344,7 @@ def test_a_fresh_login_gets_the_programs_of_its_python_and_a_warning_about_varia
 
     for name in ("LAB_THRESHOLD", "LAB_GIVEN", "LAB_UNUSED"):
         monkeypatch.setenv(name, "swordfish")
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     unblock = "import os, select; select.select([0], [], []); [os.set_blocking(n, False) for n in (0, 1)]; "
     command = ["env", "-i", f"PATH={os.defpath}", "SLURM_CPUS_PER_TASK=1", sys.executable, "-c"]
     login = Host("a", command=[*command, f"{unblock}os.execlp('sh', 'sh')"])
@@ -351,6 +352,15 @@ def test_a_fresh_login_gets_the_programs_of_its_python_and_a_warning_about_varia
         assert (pool.submit(look).result(), pool._max_workers) == ((0, None, "1"), 1)
         assert pool.submit(bytes, 5 << 20).result() == bytes(5 << 20)
     assert re.findall(r"LAB_\w+|swordfish", caplog.text) == ["LAB_THRESHOLD"]
+
+
+@slow
+def test_without_an_activated_environment_a_host_keeps_the_python_of_its_system(monkeypatch, tmp_path):
+    (tmp_path / "python3").touch(0o700)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.defpath}")
+    with ClusterExecutor(1, hosts=[Host("a", command=["env"])]) as pool:
+        assert pool.submit(shutil.which, "python3").result() == str(tmp_path / "python3")
+        assert str(Path(sys.executable).parent) in pool.submit(os.get_exec_path).result()
 
 
 @slow

@@ -83,6 +83,8 @@ class Settings(NamedTuple):
     """The names of environment variables whose absence the script wants to know."""
     is_local: bool
     """Whether it has the script's own ``PATH``, with which jobs find the same programs as without hosts."""
+    is_activated: bool
+    """Whether a subprocess of the script finds the script's Python."""
 
 
 class MirrorSettings(NamedTuple):
@@ -210,7 +212,7 @@ class Keeper:
         self._clean(settings.predecessor)
         python = sys.executable if settings.installation is None else self._install(settings.installation)
         if not settings.is_local:
-            _add_programs(python)
+            _add_programs(python, first=settings.is_activated)
         self._send(Kind.STEP, Step.STORE.name)
         if settings.installation is None:
             _check_rpcnet(settings.version)
@@ -329,10 +331,10 @@ def _packages_of(python: str) -> list[str]:
     return list(map(str, Path(python).parents[1].glob("lib/*/site-packages")))
 
 
-def _add_programs(python: str) -> None:
+def _add_programs(python: str, *, first: bool) -> None:
     """Let jobs find the programs of their environment, which a login through ssh has not activated."""
-    if (programs := str(Path(python).parent)) not in os.get_exec_path():
-        os.environ["PATH"] = os.pathsep.join((programs, *os.get_exec_path()))
+    if (programs := str(Path(python).parent)) not in (path := os.get_exec_path()):
+        os.environ["PATH"] = os.pathsep.join((programs, *path) if first else (*path, programs))
 
 
 def _socket_of(node: subprocess.Popen[bytes], report: socket.socket) -> socket.socket:
