@@ -74,3 +74,15 @@ def test_the_second_stage_sees_the_files_of_the_first(mirrored, form):
         targets = [project / form / f"{stage}.{number}" for number in range(COUNT)]
         assert list(FORMS[form](pool, targets)) == targets
         assert [each.read_text() for each in targets] == [f"{stage * COUNT} kg"] * COUNT
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_locked_file_fails_a_stage_until_it_is_closed(mirrored, form):
+    pool, project = mirrored
+    (directory := project / f"locked-{form}").mkdir()
+    target = directory / "1.0"
+    with (directory / "0.0").open("w+") as file:
+        os.lockf(file.fileno(), os.F_LOCK, 0)
+        with pytest.raises(OSError, match="the script has locked it"):
+            list(FORMS[form](pool, [target]))
+    assert [each.read_text() for each in FORMS[form](pool, [target])] == ["1 kg"]

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import io
+import mmap
 import os
 import shutil
 import subprocess
 import sys
+import tempfile
 import threading
 import tracemalloc
 from pathlib import Path
@@ -454,6 +456,93 @@ def test_a_tree_that_is_no_longer_needed_loses_its_inputs_but_no_output(start, i
         "1",
     ]
     assert files_of(a.root) == {}
+    if is_expired:
+        assert start().hosts["a"].notices == later.notices
+
+
+def test_a_later_run_fetches_the_outputs_of_the_second_of_two_scripts(here, start):
+    one, two = start(), start()
+    [b] = two.begin()
+    write(b.data, {"out": "1"})
+    one.kill()
+    two.kill()
+    start().kill()
+    assert (here / "data" / "out").read_text() == "1"
+    assert start().hosts["a"].root == one.hosts["a"].root
+
+
+def test_a_host_that_ends_during_a_fetch_does_not_disturb_the_others(here, start):
+    a, b = (run := start("ab")).begin()
+    write(a.data, {"a": "x" * (2 << 20)})
+    write(b.data, {"b": "2"})
+    run.mirror.note_result("a")
+    ending = threading.Thread(target=a.agent.close)
+
+    def end_at_the_first_block(frame):
+        if len(frame) > 100_000:
+            a.agent.link.close()
+            ending.start()
+        return frame
+
+    a.on_frame = end_at_the_first_block
+    assert "a was cut off" in run.end()
+    ending.join()
+    assert files_of(here / "data") == {"in": "input", "b": "2"}
+
+
+def test_a_lock_that_the_script_takes_during_a_copy_is_kept(here, start):
+    def count_descriptors():
+        return [each.resolve() for each in list(Path("/proc/self/fd").iterdir())].count(path)
+
+    def lock(frame):
+        if len(frame) > 100_000:
+            os.lockf(file.fileno(), os.F_LOCK, 0)
+        return frame
+
+    (path := here / "data" / "in").write_bytes(bytes(1 << 20))
+    (run := start()).hosts["a"].on_frame = lock
+    with path.open("r+b") as file:
+        run.begin()
+        assert " POSIX " in Path(f"/proc/self/fdinfo/{file.fileno()}").read_text()
+    write(here, {"data/next": ""})
+    assert (run.end(), run.mirror.begin_round(), count_descriptors()) == ("", [], 0)
+
+
+class TestOnTmpfs:
+    @pytest.fixture
+    def tmp_path(self):
+        with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+            yield Path(directory)
+
+    def increment(self, directory, index):
+        with (directory / "in").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+            mapped[index] += 1  # after a read, even the first write leaves the times as they are
+
+    def test_writes_through_a_memory_map_travel_both_ways(self, here, start):
+        a, b = (run := start("ab")).begin()
+        self.increment(a.data, 0)
+        assert (run.end(), files_of(here / "data")) == ("", {"in": "jnput"})
+        self.increment(here / "data", 1)
+        run.begin()
+        assert files_of(a.data) == files_of(b.data) == {"in": "joput"}
+
+    def test_such_a_write_reaches_all_hard_links_and_is_not_hidden_by_a_lock(self, here, start):
+        os.link(here / "data" / "in", here / "data" / "link")
+        [a] = (run := start()).begin()
+        assert run.end() == ""
+        self.increment(here / "data", 0)
+        with (here / "data" / "in").open("r+b") as file:
+            os.lockf(file.fileno(), os.F_LOCK, 0)
+            assert "'data/in' cannot be compared: the script has locked it" in run.mirror.begin_round()[0]
+        run.begin()
+        assert files_of(a.data) == {"in": "jnput", "link": "jnput"}
+
+    def test_such_writes_on_two_machines_are_a_conflict(self, here, start):
+        [a] = (run := start()).begin()
+        self.increment(a.data, 0)
+        self.increment(here / "data", 1)
+        assert "conflict" in run.end()
+        assert (files_of(here / "data"), kept_aside(here)) == ({"in": "ioput"}, ["jnput"])
 
 
 def test_a_terminal_shows_the_progress(start, monkeypatch):

@@ -489,9 +489,7 @@ def test_comparing_files_releases_no_lock_of_the_script_or_of_a_worker(run):
 
 
 @slow
-def test_writes_through_an_open_memory_map_travel_both_ways(run, project):
-    if subprocess.check_output(["stat", "-f", "-c", "%T", project], text=True).strip() == "tmpfs":
-        pytest.skip("a tmpfs does not record such writes")
+def test_writes_through_an_open_memory_map_travel_both_ways(run):
     program = """
         import mmap
 

@@ -56,7 +56,7 @@ class Agent:
         cache, key = places[-1].resolve(), hashlib.sha256(ascii((owner, project.directory)).encode()).hexdigest()[:12]
         with self._working:
             slot = self._slot = take_slot(cache, key, preferred)
-            notices = empty_unused(cache)
+            notices = slot.take_notices() + empty_unused(cache)
             replica = self._replica = Replica(slot.directory, project)
             replica.drop_unlisted()
             replica.sweep()
@@ -149,6 +149,8 @@ class Agent:
                 if late := replica.unfetched():  # as from a buffer of a worker process
                     notices.append(f"the next run fetches what has not come back, such as {self.prefix + late[0]!r}")
                     self._tell_script(self._project.shown(late[0]))
+                else:
+                    self._slot.mark_fetched()
         self._slot.release()
         return notices
 

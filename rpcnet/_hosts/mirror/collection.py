@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import shutil
 import tempfile
 import threading
 import time
@@ -27,6 +26,7 @@ from urllib.parse import quote
 import attrs
 
 from rpcnet._hosts.project import RESERVED, Project
+from rpcnet._hosts.record_locks import open_keeping_locks
 from rpcnet._util.log_text import on_one_line
 
 from .decisions import DIRECTORY, OTHER, Action, Base, Change, Origin, Ours, incoming
@@ -190,7 +190,7 @@ class Collection:
         if stamp is None:
             return Ours(None, None)
         known = (each.base.digest for each in changes if each.base is not None and each.base.stamp == stamp)
-        digest = next(known, None) or tree.digest(name, stamp)
+        digest = (not tree.is_in_memory(name) and next(known, None)) or tree.digest(name, stamp)
         if self._doubts.is_lost_in_place or self._doubts.stamps.get(name) == stamp:
             self._doubted.add(name)
         is_open = any(each.digest not in (digest, None) for each in changes) and tree.is_being_written(name)
@@ -229,8 +229,10 @@ class Collection:
             self._kept[name, host] = _Kept(name, host, path)
             return
         if action is Action.DISPLACE:
-            tree.make_directory(os.path.dirname(path := self._path_aside(name, "replaced")))
-            shutil.copy2(name, path, follow_symlinks=False)
+            path = self._path_aside(name, "replaced")
+            blocks = tree.read(name, stamp := self._ours[name].stamp or "")
+            mode = int(next(blocks))
+            tree.write(path, map(memoryview, blocks), mode, time_of(stamp), replaces=None)
         self._ours[name], self._winners[name] = write(tree, name, self._ours[name].stamp), host
         if action is Action.DISPLACE:
             self._kept[name, _HERE] = _Kept(name, _HERE, path)
@@ -311,6 +313,6 @@ class Collection:
 def _begins_with(whole: str, part: str) -> bool:
     with contextlib.suppress(OSError):
         if Path(whole).is_file() and Path(part).is_file():
-            with Path(whole).open("rb") as longer, Path(part).open("rb") as shorter:
+            with open_keeping_locks(whole) as longer, open_keeping_locks(part) as shorter:
                 return all(block == longer.read(len(block)) for block in iter(lambda: shorter.read(RECORD_BYTES), b""))
     return False

@@ -18,6 +18,8 @@ _FRAME_BYTES = RECORD_BYTES
 _WINDOW = 16
 """With records of full size, this is twice the window of OpenSSH."""
 _LENGTH = struct.Struct("!I")
+_LAST_WORDS = b"\xff" * _LENGTH.size
+"""No record has this length."""
 
 
 class LinkClosed(Exception):
@@ -35,12 +37,15 @@ class Link:
         self._frame, self._at = memoryview(b""), 0
         self._unsent: list[bytes] = []
         self._unsent_bytes = 0
+        self._last_words = b""
         self.is_closed = False
 
     def deliver(self, frame: bytes) -> None:
         with self._changed:
             if not frame:
                 self._credit += 1
+            elif frame.startswith(_LAST_WORDS):
+                self._last_words, self.is_closed = frame.removeprefix(_LAST_WORDS), True
             elif len(self._frames) < _WINDOW:
                 self._frames.append(frame)
             else:
@@ -88,12 +93,12 @@ class Link:
         return json.loads(b"".join(iter(self.read, b"")))
 
     def write_last_words(self, text: str) -> None:
-        """Send a short text although the link is closed."""
-        self._send(text.encode(errors="replace"))
+        """Send a short text although the link is closed. It closes the other end too."""
+        self._send(_LAST_WORDS + text.encode(errors="replace"))
 
     def take_last_words(self) -> str:
-        """Return that text, if the link was idle when it closed."""
-        return self._frames.pop().decode(errors="replace") if self._frames else ""
+        words, self._last_words = self._last_words, b""
+        return words.decode(errors="replace")
 
     def _wait_for(self, condition: Callable[[], object]) -> None:
         self._changed.wait_for(lambda: self.is_closed or condition())

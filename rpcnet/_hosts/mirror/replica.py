@@ -30,6 +30,8 @@ from .transfer import Arrival, send_file
 from .tree import CHANGED, PARTIAL, Tree, let_a_tick_pass, reason_of, time_of
 
 HELD = "the host has a version that has not come back"
+_LAST_COMPARISON = 1.0
+"""Seconds for reading a tmpfs while the script waits for the host to end. The next run reads all of it."""
 
 
 class Record(NamedTuple):
@@ -89,7 +91,7 @@ class Replica:
     def changes(self, tree: Tree, *, has_lost_a_task: bool, unfinished: Container[str] = ()) -> dict[str, Any]:
         """Return the files that differ from their records, the missing ones, and why others cannot come back."""
         self._doubt = max(self._doubt, Origin.INTERRUPTED if has_lost_a_task else Origin.FINISHED)
-        stamps, others = tree.scan()
+        stamps, others = tree.scan(self._digests)
         changed, failed, modes = self._changed(stamps), {}, {}
         before, self._found = self._found, {}
         let_a_tick_pass(changed.values())
@@ -112,6 +114,9 @@ class Replica:
         if CHANGED not in failed.values():
             self._doubt = Origin.FINISHED
         return {"files": files, "missing": missing, "origin": origin, "failed": failed, "modes": modes}
+
+    def _digests(self, name: str, stamp: str) -> set[str]:
+        return {each.digest for each in (self.records.get(name), self._found.get(name)) if each and each.stamp == stamp}
 
     def _changed(self, stamps: Mapping[str, str]) -> dict[str, str]:
         get = self.records.get
@@ -201,7 +206,8 @@ class Replica:
         """Return the stamp of a name, or raise ``OSError`` if the script has never had its content."""
         stamp, record = tree.stamp(name), self.records.get(name)
         if stamp is None or (
-            record is not None and (stamp == record.stamp or tree.digest(name, stamp) == record.digest)
+            record is not None
+            and ((stamp == record.stamp and not tree.is_in_memory(name)) or tree.digest(name, stamp) == record.digest)
         ):
             return stamp
         raise OSError(HELD)
@@ -251,14 +257,15 @@ class Replica:
         self._moved.append(self._kept + name)
         return self._kept + name
 
-    def take_notices(self) -> list[str]:
+    def take_notices(self, hint: str = "add their paths to mirror= to get such files back") -> list[str]:
         moved, self._moved = self._moved, []
-        remedy = "add their paths to mirror= to get such files back"
-        return [f"{len(moved)} of the tasks' files stay on this host, such as {each!r}; {remedy}" for each in moved[:1]]
+        return [f"{len(moved)} of the tasks' files stay on this host, such as {each!r}; {hint}" for each in moved[:1]]
 
     def unfetched(self) -> list[str]:
+        until = time.monotonic() + _LAST_COMPARISON
         with self.tree() as tree:
-            return list(self._changed(tree.scan().stamps))
+            found = tree.scan(lambda name, stamp: self._digests(name, stamp) if time.monotonic() < until else set())
+        return list(self._changed(found.stamps))
 
 
 class _Journal:

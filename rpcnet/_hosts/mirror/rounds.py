@@ -13,6 +13,7 @@ The rules of this file:
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import threading
 from collections.abc import Iterable, Mapping
@@ -96,7 +97,7 @@ class Mirror:
         if remote.prefix:
             with contextlib.suppress(OSError), Tree(self.project) as tree:  # sending reports it
                 remote.settle(dict.fromkeys(remote.ask("changes").get("missing", ())))
-                stamps = tree.scan().stamps
+                stamps = tree.scan(functools.partial(_digests, [remote])).stamps
                 names = self._doubts.missed.get(remote.host, set()).union(*outgoing(stamps, remote.bases))
                 directories = {name for name, stamp in stamps.items() if stamp == DIRECTORY}
                 # All else may still get a better version from a retry.
@@ -254,7 +255,7 @@ class Mirror:
 
     def _send_once(self, remotes: list[Remote], stop: threading.Event) -> dict[Remote, dict[str, str]]:
         with Tree(self.project) as tree:
-            stamps, others = tree.scan()
+            stamps, others = tree.scan(functools.partial(_digests, remotes))
         if others:
             problem = "links and special files do not travel; replace these, or leave them out with exclude="
             raise OSError(problem + listed(list(map(self.project.shown, others))))
@@ -266,6 +267,10 @@ class Mirror:
     def _described(self, problem: str, failed: Mapping[str, str], tolerated: Iterable[str]) -> list[str]:
         lines = [f"{self.project.shown(name)}: {reason}" for name, reason in failed.items() if reason not in tolerated]
         return [f"{problem}:{listed(lines)}"] if lines else []
+
+
+def _digests(remotes: list[Remote], name: str, stamp: str) -> set[str]:
+    return {base.digest for each in remotes if (base := each.bases.get(name)) and base.stamp == stamp}
 
 
 def _not_back(remote: Remote) -> str:

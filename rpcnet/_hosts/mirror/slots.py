@@ -6,6 +6,7 @@ The rules of this file:
   the slot with the next number.
 * Its keeper locks ``lock``, and has the name of its machine in ``owner``. Machines with one home may not share locks,
   so only that machine takes over a slot whose keeper has died.
+* A slot has the file ``unfetched`` until a keeper has seen that all its outputs are back. Such slots are taken first.
 """
 
 from __future__ import annotations
@@ -41,20 +42,34 @@ class Slot(NamedTuple):
             path.write_bytes(os.urandom(16))
         return path.read_bytes().hex()
 
+    def mark_fetched(self) -> None:
+        (self.directory / "unfetched").unlink(missing_ok=True)
+
+    def take_notices(self) -> list[str]:
+        """Return what :func:`empty_unused` has left for the slot's own project."""
+        notices = []
+        with contextlib.suppress(OSError):
+            notices = (path := self.directory / "notices").read_text("utf-8", "replace").splitlines()
+            path.unlink()
+        return notices
+
     def release(self) -> None:
         with self.lock, contextlib.suppress(OSError):
             (self.directory / "owner").unlink()
 
 
 def take_slot(cache: Path, key: str, preferred: str) -> Slot:
-    """Take the slot with a name if it is free, or else the first free one of a key."""
+    """Take the slot with a name if it is free, or else another of a key."""
     names = [f"{key}-{number}" for number in range(_MAX_SLOTS)]
-    for name in sorted(names, key=lambda each: each != preferred):
+    for name in sorted(names, key=lambda each: (each != preferred, not (cache / each / "unfetched").exists())):
         (cache / name).mkdir(mode=0o700, exist_ok=True)
         if (slot := _try_to_take(cache / name)) is not None:
             (slot.directory / "used").touch()
+            with contextlib.suppress(OSError):  # a full disk must not keep outputs from leaving it
+                (slot.directory / "unfetched").touch()
             return slot
-    raise OSError(f"{_MAX_SLOTS} trees of this project are in use")
+    remedy = f"if no script runs there, delete the links {cache / key}-*/owner"
+    raise OSError(f"{_MAX_SLOTS} trees of this project are in use; {remedy}")
 
 
 def _try_to_take(directory: Path) -> Slot | None:
@@ -89,7 +104,10 @@ def empty_unused(cache: Path) -> list[str]:
                     replica = Replica(slot.directory, Project("/"))
                     replica.drop_unlisted()
                     replica.sweep()
-                    notices += replica.take_notices()
+                    notices += (moved := replica.take_notices("no run has fetched them for 30 days"))
+                    (slot.directory / "notices").write_text("\n".join(moved), "utf-8")
+                    if not moved:
+                        slot.mark_fetched()
                     used.unlink()
                 finally:
                     slot.release()

@@ -6,7 +6,7 @@ The rules of this file:
 * A write in the same tick of the clock as the one before leaves the stamp as it is. So a tick must pass between taking
   a stamp and reading the content for which it stands (git calls the problem "racy").
 * A write through a memory map only changes the stamp if its page was clean. So an open file is flushed before it is
-  read.
+  read. A tmpfs has no clean pages, so a scan compares the contents there, and touches the files that have changed.
 * Below the root of the project, no symbolic link is followed: each directory is opened from its parent.
 * A file is written under a temporary name. It gets its own only if that still has the expected stamp.
 """
@@ -24,7 +24,8 @@ import stat
 import sys
 import time
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
 from typing import NamedTuple, Self
 
 from xxhash import xxh3_128
@@ -41,6 +42,7 @@ _LOCKED = "the script has locked it, as an open database does; close it first, o
 _SECOND, _TICK = 10**9, 11 * 10**6
 _NO_LINK: int = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)  # opening a FIFO would wait
 _AS_DIRECTORY: int = os.O_RDONLY | getattr(os, "O_DIRECTORY", 0)
+_MEMORY_MOUNT = re.compile(rb"^\d+ \d+ (\d+):(\d+) .* - (?:tmpfs|ramfs) ", re.MULTILINE)
 PARTIAL = re.compile(rf"{re.escape(RESERVED)}([0-9a-f]{{8}})-(\d{{1,9}})-[0-9a-f]{{12}}\.part")
 
 
@@ -95,6 +97,7 @@ class Tree:
         self._project, self._prefix = project, prefix
         self._opened: tuple[str, int] | None = None
         self._locks = RecordLocks()
+        self._in_memory: set[str] = set()
         self._partial = f"{RESERVED}{_machine()}-{os.getpid()}-{os.urandom(6).hex()}.part"
 
     def __enter__(self) -> Self:
@@ -135,7 +138,7 @@ class Tree:
         """Return the stamp of a name; None if it is free, and ``OTHER`` if a file or a link is on the way to it."""
         try:
             parent, last = self._parent(name)
-            return stamp_of(os.lstat(last, dir_fd=parent))
+            return self._stamp_of(name, os.lstat(last, dir_fd=parent))
         except FileNotFoundError:
             return None
         except OSError as error:
@@ -143,8 +146,20 @@ class Tree:
                 return OTHER
             raise
 
-    def scan(self) -> Scan:
+    def _stamp_of(self, name: str, status: os.stat_result) -> str:
+        if status.st_dev in _memory_devices() and stat.S_ISREG(status.st_mode):
+            self._in_memory.add(name)
+        return stamp_of(status)
+
+    def is_in_memory(self, name: str) -> bool:
+        """Return whether a file whose stamp was taken is on a tmpfs, where it can change and keep that stamp."""
+        return name in self._in_memory
+
+    def scan(self, digests: Callable[[str, str], set[str]]) -> Scan:
         """Return all mirrored names.
+
+        Args:
+            digests: returns those that a name is known to have had with a stamp.
 
         Raises:
             OSError: there are too many, or a directory cannot be read. Its files must not count as deleted.
@@ -163,7 +178,21 @@ class Tree:
                 found.stamps[name] = stamp
             if stamp == DIRECTORY:
                 entries += self._entries(name, room=MAX_FILES - len(found.stamps) - len(found.others) - len(entries))
+        for name in sorted(self._in_memory & found.stamps.keys()):
+            found.stamps[name] = self._renewed(name, stamp := found.stamps[name], digests(name, stamp)) or stamp
         return found
+
+    def _renewed(self, name: str, stamp: str, digests: set[str]) -> str | None:
+        """Touch a file whose content has changed under its stamp, and return the stamp that it has then."""
+        try:
+            if not digests or digests == {self.digest(name, stamp)}:
+                return stamp
+            parent, last = self._parent(name)
+            os.utime(last, dir_fd=parent, follow_symlinks=False)  # without times, it needs no ownership
+        except OSError as error:
+            if self.stamp(name) == stamp:
+                raise OSError(f"{self._project.shown(name)} cannot be compared: {reason_of(error)}") from None
+        return self.stamp(name)
 
     def _entries(self, directory: str, room: int) -> list[tuple[str, str]]:
         entries, has_patterns = [], bool(self._project.exclude)
@@ -173,8 +202,9 @@ class Tree:
                 os.scandir(parent := self._parent(f"{directory}/.")[0]) as found,
             ):
                 for entry in found:
+                    name = f"{directory}/{entry.name}"
                     try:
-                        name, stamp = f"{directory}/{entry.name}", stamp_of(entry.stat(follow_symlinks=False))
+                        stamp = self._stamp_of(name, entry.stat(follow_symlinks=False))
                     except FileNotFoundError:
                         continue
                     if (has_patterns or entry.name[0] in "._") and self._project.skips(
@@ -206,7 +236,7 @@ class Tree:
         except FileNotFoundError:
             raise OSError(CHANGED) from None
         try:
-            if self.is_being_written(name):
+            if not self.is_in_memory(name) and self.is_being_written(name):
                 with contextlib.suppress(OSError):  # not every file system can
                     os.fsync(descriptor)
             if stamp_of(status := os.fstat(descriptor)) != stamp:
@@ -219,7 +249,7 @@ class Tree:
             if left or stamp_of(os.fstat(descriptor)) != stamp:
                 raise OSError(CHANGED)
         finally:
-            os.close(descriptor)
+            (os.close if self._prefix else self._locks.close)(descriptor)
 
     def digest(self, name: str, stamp: str) -> str:
         if stamp in (DIRECTORY, OTHER):
@@ -311,6 +341,15 @@ class Tree:
         """Remove a file or an empty directory. Only hosts do this."""
         parent, last = self._parent(name)
         (os.rmdir if stamp == DIRECTORY else os.unlink)(last, dir_fd=parent)
+
+
+@functools.cache
+def _memory_devices() -> set[int]:
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):
+            mounts = _MEMORY_MOUNT.findall(Path("/proc/self/mountinfo").read_bytes())
+            return {os.makedev(int(major), int(minor)) for major, minor in mounts}
+    return set()
 
 
 def _machine() -> str:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import NamedTuple
 
-from rpcnet._hosts.record_locks import RecordLocks
+from rpcnet._hosts.record_locks import RecordLocks, open_keeping_locks
 
 LOCKED = "locked"
 """The fingerprint of a file that cannot be compared."""
@@ -73,7 +73,7 @@ def fingerprint(path: str, use: Use) -> object:
             return status.st_size
         if RecordLocks().is_locked(status):
             return LOCKED
-        with open(path, "rb") as file:
+        with open_keeping_locks(path) as file:
             first = zlib.crc32(file.read(_COMPARED_BYTES))
             file.seek(max(status.st_size - _COMPARED_BYTES, file.tell()))
             return status.st_size, zlib.crc32(file.read(_COMPARED_BYTES), first)
