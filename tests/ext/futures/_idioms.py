@@ -305,8 +305,11 @@ class Order(pydantic.BaseModel):
     @classmethod
     def doubled(cls, count):
         return 2 * count
+class Refund(Order):
+    order: Order
 def parse(text):
-    return Order.model_validate_json(text)
+    refund = Refund(count=5, order=Order.model_validate_json(text))
+    return refund, refund.model_dump_json(), Refund.model_rebuild()
 print(run(parse, ['{"count": 1}', '{"count": 2}']))
 """)
 

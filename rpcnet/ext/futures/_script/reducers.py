@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeAlias
 from rpcnet._services.layout import in_file
 from rpcnet.ext.futures._project import paths
 
-from .scopes import MAIN, make_class
+from .scopes import MAIN, make_class, own_classes
 
 Reduced: TypeAlias = Any
 SINGLE_DISPATCH_CODE: CodeType = typing.cast("Any", functools.singledispatch(id)).__code__
@@ -27,6 +27,9 @@ GENERATORS = ("random", "numpy.random")
 """The modules with a global generator. A copy of it would give every task the same numbers."""
 _SIMPLE_BASES: tuple[Any, ...] = (object, int, float, str, bytes)
 _DISPATCH_ATTRIBUTES = ("register", "dispatch", "registry", "_clear_cache")
+_PYDANTIC_COMPLETE = "__pydantic_complete__"
+_REUSING_PYDANTIC_CORES = ("2.33.0", "2.33.1")
+"""Those of pydantic 2.11.0 to 2.11.3. They load a validator as the one that its class has, if that is complete."""
 
 
 class ReducedClass(NamedTuple):
@@ -59,7 +62,18 @@ def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], 
         body["__slots__"], attributes["__slots__"] = tuple(made), vars(cls)["__slots__"]
         for name in made:
             attributes.pop(name, None)
-    return ReducedClass(key, (make_class, (key, make, args)), set_state, state)
+    if is_model := _PYDANTIC_COMPLETE in vars(cls):  # cloudpickle drops the flag if a base class has the same
+        attributes[_PYDANTIC_COMPLETE] = vars(cls)[_PYDANTIC_COMPLETE]
+    return ReducedClass(key, (_make_model if is_model else make_class, (key, make, args)), set_state, state)
+
+
+def _make_model(key: str, make: Callable[..., type], args: tuple[Any, ...]) -> type:
+    """Keep a model from getting the validator of its empty class, which would drop all fields."""
+    cls = make_class(key, make, args)
+    version = getattr(sys.modules.get("pydantic_core"), "__version__", None)
+    if version in _REUSING_PYDANTIC_CORES and key not in own_classes:
+        setattr(cls, _PYDANTIC_COMPLETE, False)
+    return cls
 
 
 def _enum_body(cls: type[enum.Enum]) -> dict[str, Any]:
