@@ -100,6 +100,7 @@ INSPECTING_FILES = {
     "rpcnet/_handlers/call_stacks.py": "shows where calls wait",
     "rpcnet/ext/futures/_warnings/watches.py": "warns of a global that each task loads again",
     "rpcnet/ext/futures/_script/picklers.py": "pickles a function with its closure",
+    "rpcnet/ext/futures/_script/names.py": "finds the globals that a pickled or a cached function needs",
     "rpcnet/ext/futures/_script/functions.py": "tells equal closures apart",
     "rpcnet/ext/futures/_script/cache_checks.py": "saves recomputing a cache whose entries refer to no task",
     TRIO_INTERNALS: "finds the waits of Trio and trio-asyncio",

@@ -148,6 +148,56 @@ def work(n):
 print(run(work, [0, 0, 0, 0, 1, 2]))
 """)
 
+add("cached_functions_that_read_a_global_indirectly", remedy=KEEP, is_right=True)("""
+from functools import cache, singledispatch, wraps
+scale, SETTINGS, kind = 0, {"scale": 0}, int
+def scaled(n):
+    return scale + scaled(n - 1) if n else 0
+def logged(function):
+    return wraps(function)(lambda n: function(n))
+def local_class():
+    class Reader:
+        def __call__(self, n):
+            return scale
+    return Reader()
+def closure():
+    settings = SETTINGS
+    return lambda n: settings["scale"]
+decorated, dispatched = logged(scaled), singledispatch(scaled)
+FACTORIES = [cache(each) for each in (
+    lambda: lambda n: sum(scale for _ in range(n)),
+    lambda: lambda n: scaled(n),
+    lambda: lambda n: decorated(n),
+    lambda: lambda n: dispatched(n),
+    lambda: lambda n, helper=scaled: helper(n),
+    lambda: lambda n: kind(n),
+    lambda: logged(scaled),
+    local_class,
+    closure,
+)]
+def work(n):
+    global scale, kind
+    scale = SETTINGS["scale"] = n
+    kind = str if n else int
+    return [make()(3) for make in FACTORIES]
+print(run(work, [0, 0, 0, 0, 1, 2]))
+""")
+
+add("cached_loader_of_a_function")("""
+import functools, os
+from math import sqrt
+from numpy import log1p
+def norm(values):
+    return sum(log1p(sqrt(each)) for each in values)
+@functools.cache
+def model():
+    weights = os.urandom(8)
+    return lambda: (weights, norm(weights), os.sep)
+def predict(_):
+    return model()()
+print(len(set(run(predict, range(20)))) <= 2)
+""")
+
 add("cached_part_of_a_global", remedy=KEEP, is_right=True)("""
 from functools import cache
 SETTINGS = {"model": {"rate": 0}}
@@ -311,6 +361,39 @@ def parse(text):
     refund = Refund(count=5, order=Order.model_validate_json(text))
     return refund, refund.model_dump_json(), Refund.model_rebuild()
 print(run(parse, ['{"count": 1}', '{"count": 2}']))
+""")
+
+add("classes_inside_a_task")("""
+import dataclasses, threading
+from decimal import Decimal
+RATE, lock = 3, threading.Lock()
+def locked():
+    return lock
+def train(n):
+    @dataclasses.dataclass
+    class Options:
+        price: Decimal = n
+        class Model:
+            if n:
+                RATE = n
+            RATE = RATE
+            guard = (lock, locked) if n < 0 else None
+    return Options.Model.RATE, Options().price, dataclasses.fields(Options)[0].type
+print(run(train, range(3)))
+""")
+
+add("replaced_builtin_in_a_class_inside_a_task")("""
+import threading
+from math import pow
+lock = threading.Lock()
+def size():
+    return lock
+def work(n):
+    class Table:
+        size = pow(2, n)
+        cells = 2 * size
+    return Table.cells
+print(run(work, range(3)))
 """)
 
 add("named_tuples")("""

@@ -202,6 +202,32 @@ def work(_):
         assert [each[0] for each in set(pool.map(script.work, range(4)))] == [2]
 
 
+CACHED_FUNCTION = """
+import functools, os
+kind = int
+load = functools.cache(lambda: (os.urandom(8), lambda: kind(1)))
+def read():
+    return load()[0], load()[1]()
+def switch(other):
+    global kind
+    kind = other
+    return read()
+"""
+
+
+def test_a_function_in_a_cache_sees_what_a_task_of_another_function_assigns(pool, script):
+    script.run(CACHED_FUNCTION)
+    assert pool.submit(script.read).result() == pool.submit(script.read).result()
+    assert pool.submit(script.switch, str).result()[1] == "1"
+    assert pool.submit(script.read).result()[1] == 1
+
+
+def test_with_kept_globals_an_assignment_empties_no_cache(keeping, script):
+    script.run(CACHED_FUNCTION)
+    tokens, values = zip(*keeping.map(script.switch, [int, int, str]), strict=True)
+    assert (len(set(tokens)), values) == (1, (1, 1, "1"))
+
+
 def test_a_cache_stops_lasting_when_only_a_later_entry_has_an_effect_or_an_object_of_its_task(script):
     script.run("""
 import functools

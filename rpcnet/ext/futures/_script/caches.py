@@ -42,6 +42,8 @@ class Cache:
     """The digest of its function, which a task that adds entries must not change."""
     check_seconds: float = 1
     """What is left for checking such tasks. Each adds its own duration."""
+    globals_of_entries: set[str] = attrs.field(factory=set)
+    """The names that functions in its entries look up in the globals of earlier tasks."""
 
     def redirect(self, function: object) -> None:
         """Set the function that it calls after a miss."""

@@ -32,6 +32,7 @@ from rpcnet.ext.futures._pickles import Pickle, digest_of
 
 from . import scopes
 from .kept import Kept
+from .names import names_in
 from .picklers import Contents, DataPickler, TaskPickler, has_identity, is_definition
 from .reducers import Reduced
 from .scopes import Namespace
@@ -147,7 +148,7 @@ class FunctionPickler(TaskPickler):
         self._note(partial(vars(definition).get, name, _MISSING) for name in vars(definition))
         self._attributes.append((definition, {*vars(definition), "__slotnames__"}))
         if type(definition) is FunctionType:
-            namespace, names = definition.__globals__, definition.__code__.co_names
+            namespace, names = definition.__globals__, names_in(definition.__code__)
             self._note(partial(namespace.get, name, _MISSING) for name in names if name not in namespace)
         return self.numbers.setdefault(id(definition), len(self.numbers))
 

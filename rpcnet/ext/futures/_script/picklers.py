@@ -29,6 +29,7 @@ from rpcnet.ext.futures._warnings.watches import SHARED_ARRAY, is_generator, ser
 
 from . import memmaps, reducers, scopes
 from .caches import CachedFunction, Version, reduce_cache
+from .names import globals_of_class_bodies
 from .reducers import Reduced, ReducedClass
 from .scopes import MAIN, Namespace
 
@@ -97,7 +98,15 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return self._reduce_class(value, reducers.corrected_class(value, reduced, _can_travel))
         if value.__code__ is reducers.SINGLE_DISPATCH_CODE:
             return reducers.single_dispatch(value)
+        self._add_overlooked_globals(value, reduced[2][1]["__globals__"])
         return self._reduce_function(value, reduced)
+
+    def _add_overlooked_globals(self, function: FunctionType, variables: Namespace) -> None:
+        """Add the globals of class bodies. One that cannot travel only fails the tasks that really read it."""
+        namespace = function.__globals__
+        for name in globals_of_class_bodies(function.__code__):
+            if name in namespace and name not in variables and _can_travel(namespace[name], _TrialPickler):
+                variables[name] = namespace[name]
 
     def _reduce_function(self, function: FunctionType, reduced: Reduced) -> Reduced:
         return reduced
@@ -113,9 +122,9 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return reducers.generator_by_name(value) if kind.__name__ in ("Random", "RandomState") else NotImplemented
 
 
-def _can_travel(value: object) -> bool:
+def _can_travel(value: object, pickler: type[Pickler] | None = None) -> bool:
     try:
-        return isinstance(value, (int, float, str)) or bool(DataPickler().pickled(value))
+        return isinstance(value, (int, float, str)) or bool((pickler or DataPickler)().pickled(value))
     except Exception:  # noqa: BLE001 - pickling runs code of the application
         return False
 
@@ -283,3 +292,16 @@ class _VersionPickler(TaskPickler):
 
     def _reduce_cache(self, cached: Any) -> Reduced:
         return reduce_cache(cached, None)
+
+
+class _TrialPickler(_VersionPickler):
+    """Only finds out whether a value can be pickled."""
+
+    def _add_overlooked_globals(self, function: FunctionType, variables: Namespace) -> None:
+        """Leave them out, because each gets its own trial."""
+
+    def _reduce_class(self, cls: type, reduced: ReducedClass) -> Reduced:
+        return *reduced.empty, reduced.state  # without recording it as sent
+
+    def _counted_bytes(self, buffer: memoryview | FileRange) -> int:
+        return 0  # the real pickle has the limit, and the right error

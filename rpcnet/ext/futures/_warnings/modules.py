@@ -14,15 +14,16 @@ import os
 import re
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from types import CodeType, FunctionType, ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
 import rpcnet
 from rpcnet.ext.futures._script.caches import CachedFunction
+from rpcnet.ext.futures._script.names import names_in
 from rpcnet.ext.futures._script.picklers import Contents
 from rpcnet.ext.futures._script.scopes import MAIN
 
@@ -55,7 +56,7 @@ class Modules:
         if (uses := self._uses.get(key)) is None:
             if len(self._uses) >= _MAX_USES:
                 self._uses.clear()
-            uses = self._uses[key] = _Uses(own, {name for each in code for name in _names_in(each)})
+            uses = self._uses[key] = _Uses(own, {name for each in code for name in names_in(each)})
         return [*filter(self._is_reloaded, uses.modules)], [each for each in uses.settings if not has_default(each)]
 
     def _is_reloaded(self, name: str) -> bool:
@@ -94,7 +95,7 @@ class _Uses:
             self._variables.update((module, name) for name in names if name in variables)
             found = [variables[name] for name in names if name in variables]
         elif type(value) in (FunctionType, CachedFunction):
-            names = frozenset(_names_in(value.__code__) if type(value) is FunctionType else ())
+            names = frozenset(names_in(value.__code__) if type(value) is FunctionType else ())
             found = [sys.modules[module], vars(value).get("__wrapped__")]
         elif issubclass(type(value), type):
             found = [*value.__bases__, *vars(value).values()]
@@ -117,13 +118,6 @@ def _own_module(value: Any) -> str | None:
     )
     file = _variables(name).get("__file__") if isinstance(name, str) and name != MAIN else None
     return name if isinstance(file, str) and not file.startswith(_LIBRARIES) and "-packages" not in file else None
-
-
-def _names_in(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for each in code.co_consts:
-        if isinstance(each, CodeType):
-            yield from _names_in(each)
 
 
 @lru_cache(maxsize=256)
