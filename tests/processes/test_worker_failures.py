@@ -378,7 +378,7 @@ async def test_a_node_is_live_while_its_workers_start_and_can_be_cancelled(signs
     node = rpcnet.Node(services=[pool_of(1)])
     async with trio.open_nursery() as nursery:
         nursery.start_soon(node.__aenter__)
-        await until(lambda: node.health.is_starting and node._assembly.counters()["processes"][0].pid)
+        await until(lambda: node.health.is_starting and any(one.pid for one in node._assembly.counters()["processes"]))
         assert node.health.status() == rpcnet.HealthStatus(live=True, ready=False, draining=False)
         pid = node._assembly.counters()["processes"][0].pid
         nursery.cancel_scope.cancel()
