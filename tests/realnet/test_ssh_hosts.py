@@ -195,6 +195,9 @@ def test_a_script_survives_a_suspension_and_leaves_nothing_when_it_is_ended(lab,
 
         script("begin('run', 'wait_for(\"never\")', 2)")
         script.wait_for_line("] waiting", 4)
+        # The script waits in a call, because Python misses a signal that comes just before it reads its input.
+        script.send("print('calling', flush=True) or on('m1', '0')")
+        script.wait_for_line("calling")
         os.killpg(script.process.pid, number)
         assert nothing_is_left(lab)
 
