@@ -212,14 +212,35 @@ def switch(other):
     global kind
     kind = other
     return read()
+def switch_by_key(other):
+    globals()["kind"] = other
+    return read()
+def switch_by_text(other):
+    exec("global kind; kind = other")
+    return read()
 """
 
 
-def test_a_function_in_a_cache_sees_what_a_task_of_another_function_assigns(pool, script):
+@pytest.mark.parametrize("switch", ["switch", "switch_by_key", "switch_by_text"])
+def test_a_function_in_a_cache_sees_what_a_task_of_another_function_assigns(pool, script, switch):
     script.run(CACHED_FUNCTION)
     assert pool.submit(script.read).result() == pool.submit(script.read).result()
-    assert pool.submit(script.switch, str).result()[1] == "1"
+    assert pool.submit(getattr(script, switch), str).result()[1] == "1"
     assert pool.submit(script.read).result()[1] == 1
+
+
+@pytest.mark.parametrize("expression", ["eval('scale')", "globals()['scale']", "eval('scale', globals())"])
+def test_a_function_in_a_cache_that_computes_a_name_reads_the_globals_of_the_current_task(pool, script, expression):
+    script.run(f"""
+import functools
+scale = 0
+load = functools.cache(lambda: lambda: {expression})
+def work(_):
+    return scale, load()()
+""")
+    for number in range(3):
+        script.run(f"scale = {number}")
+        assert pool.submit(script.work, None).result() == (number, number)
 
 
 def test_with_kept_globals_an_assignment_empties_no_cache(keeping, script):

@@ -6,7 +6,8 @@ Later tasks have other copies of the globals. So each gets a new cache, which is
   the first, and they would lack its effect.
 * An entry refers to a mutable object of the task, or to a function that uses the task's variables. As
   a key it would never be found again, and as a value it would not be the object that a later task has.
-* A function in an entry uses a function, a class or a module by a global name that a later task may assign.
+* A function in an entry uses a function, a class or a module by a global name that a later task may assign. Code that
+  calls ``globals``, ``eval`` or ``exec`` counts as using and assigning every name.
 * Checking that takes longer than the tasks that add entries, so the cache saves little.
 """
 
@@ -32,6 +33,7 @@ from .picklers import Pickler, has_identity
 _MAX_ENTRY_OBJECTS = 100_000
 _DEFINITIONS = (type, ModuleType, FunctionType, CachedFunction, enum.Enum, logging.Logger)
 _NUMPY_FUNCTIONS = ("ufunc", "_ArrayFunctionDispatcher")
+_DYNAMIC_ACCESS = frozenset({"globals", "eval", "exec"})
 _SLOW_TASK = 0.05
 """Seconds. A new cache for each shorter task is not worth a warning."""
 
@@ -119,8 +121,11 @@ def _is_fixed(value: object) -> bool:
 
 
 def _may_assign(names: set[str]) -> bool:
-    """Return whether the current task has code that assigns one of these globals."""
-    return any(not names.isdisjoint(globals_in(code, "STORE_GLOBAL")) for code in scopes.current.code.values())
+    """Return whether the current task has code that may assign one of these globals."""
+    return any(
+        names & globals_in(code, "STORE_GLOBAL") or _DYNAMIC_ACCESS & globals_in(code, "LOAD_GLOBAL")
+        for code in scopes.current.code.values()
+    )
 
 
 def _reachable(start: Iterable[object], parts_of: Callable[[Any], Iterable[object]] = lambda _: ()) -> Iterator[object]:
