@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 SEEDS, KEEP, MODULE, RETURN = "pass a different seed", "keep_globals=True", "move it into a module", "return the values"
+ARGUMENT = "as an argument"
 MODULES = {
     "settings": "FACTOR = 1",
     "tools": """
@@ -116,6 +117,24 @@ for rate in 2, 3, 2:
     print(run(total, range(6)))
 """)
 
+add("closures_with_a_common_variable")("""
+def make_tally():
+    total = 0
+    def add(count):
+        nonlocal total
+        total += count
+    def take():
+        nonlocal total
+        taken, total = total, 0
+        return taken
+    return add, take
+(add, take), (add_other, take_other) = make_tally(), make_tally()
+def work(count):
+    add(count), add_other(2 * count)
+    return take(), take_other()
+print(run(work, range(4)))
+""")
+
 add("cached_loader")("""
 import functools, os
 OPTIONS = {"size": 8}
@@ -163,6 +182,7 @@ def local_class():
 def closure():
     settings = SETTINGS
     return lambda n: settings["scale"]
+scaled.factor, settings = 0, cache(lambda: SETTINGS)
 decorated, dispatched = logged(scaled), singledispatch(scaled)
 FACTORIES = [cache(each) for each in (
     lambda: lambda n: sum(scale for _ in range(n)),
@@ -171,26 +191,31 @@ FACTORIES = [cache(each) for each in (
     lambda: lambda n: dispatched(n),
     lambda: lambda n, helper=scaled: helper(n),
     lambda: lambda n: kind(n),
+    lambda: lambda n: eval("scale * n"),
+    lambda: lambda n: globals()["scale"],
+    lambda: lambda n: settings()["scale"],
+    lambda: lambda n: scaled.factor,
     lambda: logged(scaled),
     local_class,
     closure,
 )]
 def work(n):
     global scale, kind
-    scale = SETTINGS["scale"] = n
+    scale = SETTINGS["scale"] = scaled.factor = n
     kind = str if n else int
     return [make()(3) for make in FACTORIES]
 print(run(work, [0, 0, 0, 0, 1, 2]))
 """)
 
-add("cached_loader_of_a_function")("""
-import functools, os
+add("cached_loader_of_a_function", remedy=KEEP)("""
+import functools, os, time
 from math import sqrt
 from numpy import log1p
 def norm(values):
     return sum(log1p(sqrt(each)) for each in values)
 @functools.cache
 def model():
+    time.sleep(0.06)
     weights = os.urandom(8)
     return lambda: (weights, norm(weights), os.sep)
 def predict(_):
@@ -704,6 +729,22 @@ def depth(n):
 def term(n):
     return Decimal(1) / depth(n)
 print(run(term, [3, 3000]))
+""")
+
+add("initialized_model_reads_what_a_task_changes", remedy=ARGUMENT, kept_remedy=ARGUMENT, starts_executor=True)("""
+OPTIONS = {"threshold": 0}
+def is_positive(score):
+    return score > OPTIONS["threshold"]
+class Model:
+    def predict(self, scores):
+        return [is_positive(each) for each in scores]
+def load():
+    global model
+    model = Model()
+def sweep(threshold):
+    OPTIONS["threshold"] = threshold
+    return model.predict([1, 2, 3])
+print(run(sweep, range(3), initializer=load))
 """)
 
 add("initializer_sets_everything", starts_executor=True)("""

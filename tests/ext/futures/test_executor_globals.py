@@ -224,7 +224,7 @@ def switch_by_text(other):
 @pytest.mark.parametrize("switch", ["switch", "switch_by_key", "switch_by_text"])
 def test_a_function_in_a_cache_sees_what_a_task_of_another_function_assigns(pool, script, switch):
     script.run(CACHED_FUNCTION)
-    assert pool.submit(script.read).result() == pool.submit(script.read).result()
+    assert pool.submit(script.read).result()[1] == 1
     assert pool.submit(getattr(script, switch), str).result()[1] == "1"
     assert pool.submit(script.read).result()[1] == 1
 
@@ -241,6 +241,101 @@ def work(_):
     for number in range(3):
         script.run(f"scale = {number}")
         assert pool.submit(script.work, None).result() == (number, number)
+
+
+def test_a_function_in_a_cache_has_the_closure_of_the_current_task(pool, script):
+    script.run("""
+import functools
+def make():
+    scale = 1
+    load = functools.cache(lambda: lambda: scale)
+    def work(number):
+        nonlocal scale
+        scale = number
+        return load()()
+    return work
+""")
+    assert list(pool.map(script.make(), [1, 2, 3])) == [1, 2, 3]
+
+
+def test_closures_in_an_item_or_a_result_share_their_variables(pool, script):
+    script.run("""
+def make_tally(total):
+    def add(count):
+        nonlocal total
+        total += count
+    return add, lambda: total
+def work(tally):
+    tally[0](10)
+    return tally[1](), tally
+""")
+    for number, (total, (add, read)) in enumerate(pool.map(script.work, map(script.make_tally, range(3)))):
+        add(100)
+        assert (total, read()) == (number + 10, number + 110)
+
+
+@pytest.mark.slow
+def test_only_a_change_that_the_objects_of_the_initializer_miss_is_reported(script, caplog):
+    script.run("""
+scale, offset, TABLE, HELD, notes = 1, 0, {"a": 1}, {}, []
+class Model:
+    def read(self):
+        return offset
+def load():
+    global steps, model, shared
+    steps, model, shared = [lambda: (scale, TABLE["a"], len(shared))], Model(), []
+    model.table = HELD, notes.copy()
+def harmless():
+    global offset, HELD
+    offset, HELD = 5, None
+    shared.append(1), notes.append(1)
+    return steps[0](), scale, TABLE["a"], Model.read(model)
+def assign():
+    global scale
+    scale = 2
+""")
+    with ClusterExecutor(1, initializer=script.load) as pool:
+        assert (pool.submit(script.harmless).result(), caplog.messages) == (((1, 1, 1), 1, 1, 5), [])
+        pool.submit(script.assign).result()
+    [message] = caplog.messages
+    assert "changed the global 'scale'" in message
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keep_globals", [False, True])
+def test_entries_of_the_initializer_last_and_a_change_that_they_miss_is_reported(script, caplog, keep_globals):
+    script.run("""
+import argparse, functools
+OPTIONS, LIMITS = argparse.Namespace(rate=0), {"size": 0}
+load_model = functools.cache(lambda: {"options": OPTIONS})
+load_steps = functools.cache(lambda: [lambda: LIMITS["size"]])
+def warm_up():
+    load_model()["is_fitted"] = True
+    load_steps()
+def work(number):
+    if number:
+        OPTIONS.rate = LIMITS["size"] = np.float64(number)
+    return load_model()["is_fitted"], len(load_steps())
+""")
+    with ClusterExecutor(1, initializer=script.warm_up, keep_globals=keep_globals) as pool:
+        assert (list(pool.map(script.work, [0, 0])), caplog.messages) == ([(True, 1)] * 2, [])
+        assert list(pool.map(script.work, [1, 2])) == [(True, 1)] * 2
+    assert [message.split("'")[1] for message in caplog.messages] == ["LIMITS", "OPTIONS"]
+
+
+def test_a_global_does_not_travel_because_a_class_in_a_task_has_a_property_of_its_name(pool, script):
+    script.run("""
+def work(is_large):
+    class Session:
+        size = 2 if is_large else 1
+        @property
+        def token(self):
+            return self.size
+        @token.setter
+        def token(self, value): ...
+    return Session().token
+""")
+    assert (pool.submit(script.work, is_large=True).result(), script.pickled) == (2, [])
 
 
 def test_with_kept_globals_an_assignment_empties_no_cache(keeping, script):

@@ -4,36 +4,29 @@ Later tasks have other copies of the globals. So each gets a new cache, which is
 
 * The task has changed what the cached function uses. A cached ``setup()`` would otherwise be skipped by all tasks but
   the first, and they would lack its effect.
-* An entry refers to a mutable object of the task, or to a function that uses the task's variables. As
-  a key it would never be found again, and as a value it would not be the object that a later task has.
-* A function in an entry uses a function, a class or a module by a global name that a later task may assign. Code that
-  calls ``globals``, ``eval`` or ``exec`` counts as using and assigning every name.
+* An entry refers to a mutable object of the task. As a key it would never be found again, and as a value it would not
+  be the object that a later task has.
+* An entry refers to a function of the script, which keeps the globals and the closure of the task that has made it.
+  Its bytecode cannot prove that harmless, because any task may change them.
 * Checking that takes longer than the tasks that add entries, so the cache saves little.
 """
 
 from __future__ import annotations
 
-import enum
-import gc
-import logging
 import time
-from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
-from types import BuiltinFunctionType, FunctionType, ModuleType
+from types import FunctionType
 from typing import Any
 
 from rpcnet.ext.futures._pickles import digest_of
 
 from . import scopes
-from .caches import Cache, CachedFunction
-from .names import globals_in, globals_of_class_bodies
+from .caches import Cache
 from .picklers import Pickler, has_identity
+from .references import kept_parts, reachable
 
 _MAX_ENTRY_OBJECTS = 100_000
-_DEFINITIONS = (type, ModuleType, FunctionType, CachedFunction, enum.Enum, logging.Logger)
-_NUMPY_FUNCTIONS = ("ufunc", "_ArrayFunctionDispatcher")
-_DYNAMIC_ACCESS = frozenset({"globals", "eval", "exec"})
 _SLOW_TASK = 0.05
 """Seconds. A new cache for each shorter task is not worth a warning."""
 
@@ -46,9 +39,6 @@ class CacheUse:
         self._before: list[tuple[Cache, object, int]] = []
         for cache, function in scopes.current.caches.values():
             cache.redirect(function)
-            if cache.globals_of_entries and _may_assign(cache.globals_of_entries):
-                cache.cached.cache_clear()
-                cache.is_lasting, cache.globals_of_entries = False, set()
             if cache.is_lasting and cache.state is None:
                 cache.state = _state_of(function)
             self._before.append((cache, function, cache.cached.cache_info().misses))
@@ -76,67 +66,15 @@ class CacheUse:
         return may_last
 
     def _refers_to_task(self, cache: Cache) -> bool:
-        own = cache.target, vars(cache.cached)
-        entries = [each for each in gc.get_referents(cache.cached) if not any(each is one for one in own)]
-        unique, names = set(), set()
-        for value in islice(_reachable(entries, self._parts_of), _MAX_ENTRY_OBJECTS):
-            if type(value) is FunctionType:
-                names.update(self._names_of(value))
-            elif has_identity(value):
+        unique = set()
+        for value in islice(reachable(cache.entries(), kept_parts), _MAX_ENTRY_OBJECTS):
+            if type(value) is FunctionType and value.__globals__ is self._globals:
+                return True
+            if has_identity(value):
                 unique.add(id(value))
         initialized = scopes.initialized.get(scopes.MAIN, ())
-        used = (self._globals[name] for name in names if name in self._globals and name not in initialized)
-        if names and (not all(map(_is_fixed, used)) or _may_assign(names)):
-            return True
-        cache.globals_of_entries |= names
         copies = [value for name, value in self._values.items() if name not in initialized and name[:2] != "__"]
-        return bool(unique) and not unique.isdisjoint(map(id, _reachable([*self._task, *copies])))
-
-    def _names_of(self, function: FunctionType) -> set[str]:
-        """Return the globals of the task that a function reads or assigns."""
-        if function.__globals__ is not self._globals:
-            return set()
-        code = function.__code__
-        return {*globals_in(code, "LOAD_GLOBAL"), *globals_in(code, "STORE_GLOBAL"), *globals_of_class_bodies(code)}
-
-    def _parts_of(self, definition: Any) -> Iterator[object]:
-        """Yield what a function or a class in an entry keeps when the next task is loaded."""
-        if type(definition) is FunctionType:
-            yield from (definition.__closure__, definition.__defaults__, definition.__kwdefaults__)
-            yield from vars(definition).values()
-            named = map(self._globals.get, self._names_of(definition))
-            yield from (each for each in named if issubclass(type(each), _DEFINITIONS))
-        elif issubclass(type(definition), type) and vars(definition).get("__module__") == scopes.MAIN:
-            if all(definition is not each for each in scopes.current.classes.values()):
-                yield from (*definition.__bases__, *vars(definition).values())
-        elif type(definition) is CachedFunction and all(definition is not each.cached for each, _, _ in self._before):
-            yield definition.__wrapped__
-
-
-def _is_fixed(value: object) -> bool:
-    """Return whether the value of a global means the same in each task."""
-    if type(value) is BuiltinFunctionType:
-        return type(value.__self__) is ModuleType
-    return issubclass(type(value), _DEFINITIONS) or type(value).__name__ in _NUMPY_FUNCTIONS
-
-
-def _may_assign(names: set[str]) -> bool:
-    """Return whether the current task has code that may assign one of these globals."""
-    return any(
-        names & globals_in(code, "STORE_GLOBAL") or _DYNAMIC_ACCESS & globals_in(code, "LOAD_GLOBAL")
-        for code in scopes.current.code.values()
-    )
-
-
-def _reachable(start: Iterable[object], parts_of: Callable[[Any], Iterable[object]] = lambda _: ()) -> Iterator[object]:
-    """Yield objects, and all to which they lead. A definition only leads to its ``parts_of``."""
-    seen: set[int] = set()
-    unread = list(start)
-    for value in unread:
-        if type(value) not in (str, int, float) and id(value) not in seen:
-            seen.add(id(value))
-            yield value
-            unread += parts_of(value) if issubclass(type(value), _DEFINITIONS) else gc.get_referents(value)
+        return bool(unique) and not unique.isdisjoint(map(id, reachable([*self._task, *copies])))
 
 
 class _StatePickler(Pickler):

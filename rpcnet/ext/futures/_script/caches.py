@@ -10,6 +10,7 @@ The rules of this file:
 from __future__ import annotations
 
 import functools
+import gc
 from typing import Any, NamedTuple
 
 import attrs
@@ -42,12 +43,15 @@ class Cache:
     """The digest of its function, which a task that adds entries must not change."""
     check_seconds: float = 1
     """What is left for checking such tasks. Each adds its own duration."""
-    globals_of_entries: set[str] = attrs.field(factory=set)
-    """The names that functions in its entries look up in the globals of earlier tasks."""
 
     def redirect(self, function: object) -> None:
         """Set the function that it calls after a miss."""
         _redirect(self.target, function)
+
+    def entries(self) -> list[object]:
+        """Return objects that lead to its keys and values."""
+        own = id(self.target), id(vars(self.cached))
+        return [each for each in gc.get_referents(self.cached) if id(each) not in own]
 
 
 _caches: dict[int, Cache] = {}

@@ -92,13 +92,12 @@ class KeptFunction:
         self._function, self.scope = copies.load(is_last=True), scopes.current
         list(self.scope.supplements)
         self._watched, self._classes = dict(self.scope.watched), dict(self.scope.classes)
-        self._caches, self._code = dict(self.scope.caches), dict(self.scope.code)
+        self._caches = dict(self.scope.caches)
 
     def load(self, *, is_last: bool) -> Callable[..., Any]:
         """Return the function, and make its scope the current one, without what earlier items have brought."""
         scope = scopes.current = self.scope
         scope.watched, scope.classes, scope.caches = self._watched.copy(), self._classes.copy(), self._caches.copy()
-        scope.code = self._code.copy()
         return self._function
 
 

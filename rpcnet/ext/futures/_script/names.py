@@ -6,9 +6,7 @@ import dis
 import inspect
 from collections.abc import Iterator
 from functools import lru_cache
-from itertools import chain
 from types import CodeType
-from typing import Literal
 
 _LOADS_IN_CLASSES = ("LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
 _IMPLICIT = ("__name__", "__annotations__")
@@ -22,10 +20,10 @@ def names_in(code: CodeType) -> Iterator[str]:
 
 
 @lru_cache(maxsize=1024)
-def globals_in(code: CodeType, operation: Literal["LOAD_GLOBAL", "STORE_GLOBAL"]) -> frozenset[str]:
-    """Return the globals that functions read, or those that they assign."""
-    instructions = chain.from_iterable(map(dis.get_instructions, _with_nested(code)))
-    return frozenset(each.argval for each in instructions if each.opname == operation)
+def globals_read_by(code: CodeType) -> frozenset[str]:
+    """Return the globals that functions read."""
+    instructions = (each for nested in _with_nested(code) for each in dis.get_instructions(nested))
+    return frozenset(each.argval for each in instructions if each.opname == "LOAD_GLOBAL")
 
 
 @lru_cache(maxsize=1024)
@@ -36,10 +34,11 @@ def globals_of_class_bodies(code: CodeType) -> tuple[str, ...]:
         is_annotation = "__classdict__" in each.co_freevars  # newer Pythons evaluate those in a function of their own
         if each.co_flags & inspect.CO_OPTIMIZED and not is_annotation:
             continue
-        assigned, has_branched = set(_IMPLICIT), False
+        assigned, end_of_branches = set(_IMPLICIT), 0
         for instruction in dis.get_instructions(each):
-            has_branched |= instruction.opcode in dis.hasjrel
-            if instruction.opname == "STORE_NAME" and not has_branched:
+            if instruction.opcode in dis.hasjrel:
+                end_of_branches = max(end_of_branches, instruction.argval)
+            elif instruction.opname == "STORE_NAME" and instruction.offset >= end_of_branches:
                 assigned.add(instruction.argval)
             elif instruction.opname in _LOADS_IN_CLASSES and instruction.argval not in assigned:
                 names.append(instruction.argval)

@@ -6,6 +6,7 @@ A *definition* is a function or a class that cannot be imported, and so travels 
   several pickles.
 * Loading a class would overwrite the attributes of the class that a process already has. So a worker returns the
   classes of its task by their keys.
+* Closures in one pickle share their variables, as they did in the script. cloudpickle gives each its own.
 """
 
 from __future__ import annotations
@@ -50,6 +51,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return len(part) < SHARED_BYTES
 
         self._written, self._buffers, self._ranges = written, buffers, ranges
+        self._cells: dict[int, CellType] = {}
+        """An empty cell for each variable of a closure, by its address. The memo keeps those alive."""
         super().__init__(SimpleNamespace(write=written.append), PROTOCOL, is_in_band)
 
     def pickled(self, value: object) -> Pickle:
@@ -71,6 +74,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             written.clear()
             buffers.clear()
             self._ranges.clear()
+            self._cells.clear()
 
     def _forget_values(self) -> None:
         self.memo: dict[int, Any] = {}  # `clear_memo` takes as long as the largest value so far
@@ -99,6 +103,9 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if value.__code__ is reducers.SINGLE_DISPATCH_CODE:
             return reducers.single_dispatch(value)
         self._add_overlooked_globals(value, reduced[2][1]["__globals__"])
+        if value.__closure__:
+            make, (*others, empty), *rest = reduced
+            reduced = make, (*others, tuple(map(self._cells.setdefault, map(id, value.__closure__), empty))), *rest
         return self._reduce_function(value, reduced)
 
     def _add_overlooked_globals(self, function: FunctionType, variables: Namespace) -> None:

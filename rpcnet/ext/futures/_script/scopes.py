@@ -15,7 +15,7 @@ import sys
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from types import CodeType, FunctionType, MappingProxyType, ModuleType
+from types import FunctionType, MappingProxyType, ModuleType
 from typing import Any, TypeAlias
 
 from rpcnet.ext.futures._project import paths
@@ -37,8 +37,6 @@ class Scope:
         """By their keys. The script keeps these alive until it has loaded the results."""
         self.named: dict[str, Any] = {}
         """The definitions of the script, by their qualified names."""
-        self.code: dict[int, CodeType] = {}
-        """That of the script's functions, by its address."""
         self.numbered: dict[int, Any] = {}
         """The definitions that came with the function, to which its items refer."""
         self.supplements: Iterator[object] = iter(())
@@ -85,7 +83,6 @@ def set_function_state(function: FunctionType, state: tuple[Any, ...]) -> None:
     set_state(function, rest)
     if function.__globals__ is current.namespaces.get(MAIN):
         current.named[function.__qualname__] = function
-        current.code[id(function.__code__)] = function.__code__
         if initialized:
             variables = {name: value for name, value in variables.items() if name not in initialized[MAIN]}
             vars(function).update(initialized.get(function.__qualname__, ()))

@@ -11,6 +11,7 @@ from rpcnet.ext.futures._files import FileRange
 from rpcnet.ext.futures._pickles import Pickle
 from rpcnet.ext.futures._script.picklers import Contents
 
+from .initialized import Unseen
 from .modules import Modules
 from .remedies import largest_global
 from .watches import WATCHED_TASKS, Advanced, Overwritten, Refilled, Report, Setting, name_of
@@ -107,7 +108,7 @@ class Advisor:
                 case Refilled(what):
                     self._refills[what] += 1
                     if self._refills[what] > max(_LEAST_REFILLS, 2 * workers) and not self._keeps_globals:
-                        text = "each task fills %s again, because changes to globals end with their task; %s"
+                        text = "each task fills %s again, because it has its own copy of the globals; %s"
                         self.warn(report, text, what, "ClusterExecutor(keep_globals=True) keeps them in each worker")
                 case Overwritten(shape):
                     text = "a task has written to its copy of a memmap or a shared array of shape %s, which is lost; %s"
@@ -115,6 +116,9 @@ class Advisor:
                 case Setting(module, name):
                     text = "the script has changed %s.%s, but tasks see the value from the module's file; %s"
                     self.warn((module, name), text, module, name, "set it in an initializer, or pass it as an argument")
+                case Unseen(name):
+                    text = "a task has changed the global %r, but the initializer's objects use another copy of it; %s"
+                    self.warn(report, text, name, "pass the value to them as an argument")
 
     def _note_generator(self, report: Advanced, contents: Contents) -> None:
         if len(self._advanced) >= _MAX_STATES:
