@@ -313,8 +313,9 @@ def test_nothing_outlives_a_script_that_is_interrupted_or_killed(script, project
     script(f"start(hosts={ONE})")
     pids = [*script.on("a", FAMILY), script.on("a", "__import__('subprocess').Popen(['sleep', '600']).pid")]
     begin_waiting(script, "run", project / "never")
-    # A fork has the pipes to the hosts, unless it closes them. This one ends with the script's input.
-    script("os.fork() or (os.setsid(), os.close(1), os.close(2), os.read(0, 1), os._exit(0))")
+    # A fork has the pipes to the hosts, unless it closes them. This one ends with the script's input, unread.
+    script("(end := __import__('select').poll()).register(0, 0)")
+    script("os.fork() or (os.setsid(), os.close(1), os.close(2), end.poll(), os._exit(0))")
     # The script waits in a call, because Python misses a signal that comes just before it reads its input.
     script.send("print('calling', flush=True) or on('a', '0')")
     script.wait_for_line("calling")
