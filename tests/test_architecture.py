@@ -103,7 +103,7 @@ INSPECTING_FILES = {
     "rpcnet/ext/futures/_script/picklers.py": "pickles a function with its closure",
     "rpcnet/ext/futures/_script/names.py": "finds the globals that a pickled function needs",
     "rpcnet/ext/futures/_script/functions.py": "tells equal closures apart",
-    "rpcnet/ext/futures/_script/cache_checks.py": "saves recomputing a cache whose entries refer to no task",
+    "rpcnet/ext/futures/_script/caches.py": "saves recomputing a cache whose entries refer to no task",
     TRIO_INTERNALS: "finds the waits of Trio and trio-asyncio",
     # These choose behaviour, and released programs rely on it. Do not add to them.
     "rpcnet/_services/plain_lifetime.py": "whether the node enters a service, without `enter=`",
