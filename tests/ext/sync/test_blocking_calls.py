@@ -55,12 +55,14 @@ def address(served):
 @pytest.fixture(scope="module")
 def cluster(address):
     with sync.connect_cluster([address], name="web") as client:
+        client.stub(Shop).double(1)  # it connects now, and not within a test's short timeout
         yield client
 
 
 @pytest.fixture(scope="module")
 def with_middleware(address):
     with sync.connect(address, middleware=iter([add_tenant])) as client:
+        client.stub(Shop).double(1)  # as above
         yield client
 
 
