@@ -234,7 +234,8 @@ def test_a_body_above_the_limit_is_refused_before_it_is_sent(url):
 @pytest.mark.parametrize("size", [1, 20_000_000])
 def test_a_connection_is_not_used_again_if_its_client_was_never_asked_for_its_body(url, size):
     """The client may send the body or not, so nobody knows where the next request starts."""
-    with Client(url, head("/Store/missing", JSON, f"Content-Length: {size}", "Expect: 100-continue")) as client:
+    # A missing method of an exposed service may wait for a new description, and then gets its 100 Continue.
+    with Client(url, head("/Missing/history", JSON, f"Content-Length: {size}", "Expect: 100-continue")) as client:
         client.socket.sendall(bytes(size - 1))
         assert (client.answer()[0], client.headers["connection"]) == (404, "close")
         client.socket.sendall(b"a")
