@@ -19,6 +19,8 @@ from rpcnet._types.arrays import pack_array
 LONG_BUFFER = 1 << 20
 """Above this size, avoiding a copy takes less time than making it."""
 _SAMPLES = 64
+_MAX_VIEWS = 32
+"""Between an array and its memory. The chain may be endless: an array of Cython is its own ``base``."""
 
 
 class _SharedCopy(bytearray):
@@ -50,10 +52,18 @@ def immutable_owner(memory: memoryview) -> bytes | bytearray | None:
     return owner if isinstance(owner, (bytes, _SharedCopy)) and len(owner) == len(memory) else None
 
 
+def memory_owner(view: Any) -> Any:
+    """Return the object that owns the memory of an array or a memoryview."""
+    for _ in range(_MAX_VIEWS):
+        inner = view.obj if isinstance(view, memoryview) else getattr(view, "base", None)
+        if inner is None or inner is view:
+            break
+        view = inner
+    return view
+
+
 def _is_read_only(memory: memoryview) -> bool:
-    owner: Any = memory
-    while (inner := owner.obj if isinstance(owner, memoryview) else getattr(owner, "base", None)) is not None:
-        owner = inner
+    owner = memory_owner(memory)
     if hasattr(owner, "flags"):  # an ndarray
         return not owner.flags.writeable
     try:

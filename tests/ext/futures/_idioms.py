@@ -774,3 +774,9 @@ results = run(work, range(3), initializer=prepare, initargs=(10,))
 threshold = 0.9
 print([(prediction.is_positive(), rest) for prediction, *rest in results])
 """)
+
+add("arrays_whose_base_is_its_own_base", needs="scipy")("""
+import numpy as np
+from scipy.spatial.transform import Rotation
+print(run(np.shape, [Rotation.identity(count).as_matrix() for count in (1, 20_000)]))
+""")

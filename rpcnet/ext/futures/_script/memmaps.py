@@ -40,13 +40,6 @@ class _Origin(NamedTuple):
 _origins: weakref.WeakKeyDictionary[mmap.mmap, _Origin] = weakref.WeakKeyDictionary()
 
 
-def memory_behind(array: Any) -> Any:
-    """Return the object that owns the memory of an array."""
-    while (inner := array.obj if type(array) is memoryview else getattr(array, "base", None)) is not None:
-        array = inner
-    return array
-
-
 def is_shared_for_writing(array: Any, owner: Any) -> bool:
     """Return whether a forked process would write to the script's array."""
     if type(owner) is not mmap.mmap:

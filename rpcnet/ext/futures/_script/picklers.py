@@ -23,6 +23,7 @@ from typing import Any
 import attrs
 import cloudpickle
 
+from rpcnet._core.codec.buffer_copies import memory_owner
 from rpcnet._core.codec.shared_parts import SHARED_BYTES
 from rpcnet.ext.futures._files import FileRange
 from rpcnet.ext.futures._pickles import Pickle, check_size, digest_of
@@ -269,7 +270,8 @@ class TaskPickler(Pickler):
         return NotImplemented
 
     def _reduce_view(self, array: Any) -> Reduced:
-        if memmaps.is_shared_for_writing(array, owner := memmaps.memory_behind(array)):
+        owner = memory_owner(array)
+        if memmaps.is_shared_for_writing(array, owner):
             self.contents.has_writable_memmap |= hasattr(array, "mode")
             return _watched(array, SHARED_ARRAY - id(owner))
         if type(owner) is mmap.mmap:
