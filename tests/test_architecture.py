@@ -99,7 +99,7 @@ INSPECTING_FILES = {
     "rpcnet/_util/tracebacks.py": "frees the variables behind an error",
     "rpcnet/_handlers/call_stacks.py": "shows where calls wait",
     "rpcnet/ext/futures/_warnings/watches.py": "warns of a global that each task loads again",
-    "rpcnet/ext/futures/_script/references.py": "finds the functions that a cache or an initializer has stored",
+    "rpcnet/ext/futures/_script/references.py": "finds the functions that a cache has stored",
     "rpcnet/ext/futures/_script/picklers.py": "pickles a function with its closure",
     "rpcnet/ext/futures/_script/names.py": "finds the globals that a pickled function needs",
     "rpcnet/ext/futures/_script/functions.py": "tells equal closures apart",

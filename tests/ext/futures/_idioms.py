@@ -3,7 +3,6 @@
 from typing import NamedTuple
 
 SEEDS, KEEP, MODULE, RETURN = "pass a different seed", "keep_globals=True", "move it into a module", "return the values"
-ARGUMENT = "as an argument"
 MODULES = {
     "settings": "FACTOR = 1",
     "tools": """
@@ -729,22 +728,6 @@ def depth(n):
 def term(n):
     return Decimal(1) / depth(n)
 print(run(term, [3, 3000]))
-""")
-
-add("initialized_model_reads_what_a_task_changes", remedy=ARGUMENT, kept_remedy=ARGUMENT, starts_executor=True)("""
-OPTIONS = {"threshold": 0}
-def is_positive(score):
-    return score > OPTIONS["threshold"]
-class Model:
-    def predict(self, scores):
-        return [is_positive(each) for each in scores]
-def load():
-    global model
-    model = Model()
-def sweep(threshold):
-    OPTIONS["threshold"] = threshold
-    return model.predict([1, 2, 3])
-print(run(sweep, range(3), initializer=load))
 """)
 
 add("initializer_sets_everything", starts_executor=True)("""

@@ -275,7 +275,7 @@ def work(tally):
 
 
 @pytest.mark.slow
-def test_only_a_change_that_the_objects_of_the_initializer_miss_is_reported(script, caplog):
+def test_the_functions_that_the_initializer_stores_keep_its_copy_of_the_globals(script, caplog):
     script.run("""
 scale, offset, TABLE, HELD, notes = 1, 0, {"a": 1}, {}, []
 class Model:
@@ -293,17 +293,16 @@ def harmless():
 def assign():
     global scale
     scale = 2
+    return steps[0]()[0]
 """)
     with ClusterExecutor(1, initializer=script.load) as pool:
         assert (pool.submit(script.harmless).result(), caplog.messages) == (((1, 1, 1), 1, 1, 5), [])
-        pool.submit(script.assign).result()
-    [message] = caplog.messages
-    assert "changed the global 'scale'" in message
+        assert pool.submit(script.assign).result() == 1
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("keep_globals", [False, True])
-def test_entries_of_the_initializer_last_and_a_change_that_they_miss_is_reported(script, caplog, keep_globals):
+def test_entries_of_the_initializer_last(script, caplog, keep_globals):
     script.run("""
 import argparse, functools
 OPTIONS, LIMITS = argparse.Namespace(rate=0), {"size": 0}
@@ -320,7 +319,26 @@ def work(number):
     with ClusterExecutor(1, initializer=script.warm_up, keep_globals=keep_globals) as pool:
         assert (list(pool.map(script.work, [0, 0])), caplog.messages) == ([(True, 1)] * 2, [])
         assert list(pool.map(script.work, [1, 2])) == [(True, 1)] * 2
-    assert [message.split("'")[1] for message in caplog.messages] == ["LIMITS", "OPTIONS"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("filling", ["table = dict(rows)", "table.update(rows)"])
+def test_the_table_of_an_initializer_needs_no_further_memory(script, filling):
+    script.run(f"""
+import tracemalloc
+table = dict()
+def load():
+    global table
+    rows = ((n, (n, "a")) for n in range(200_000))
+    {filling}
+    tracemalloc.start()
+def look_up(key):
+    return table[key], tracemalloc.get_traced_memory()[1]
+""")
+    with ClusterExecutor(1, initializer=script.load) as pool:
+        row, peak = pool.submit(script.look_up, 7).result()
+    assert row == (7, "a")
+    assert peak < 1_000_000
 
 
 def test_a_global_does_not_travel_because_a_class_in_a_task_has_a_property_of_its_name(pool, script):

@@ -49,14 +49,36 @@ class Initializer:
         """Call it, and note its changes."""
         if self._function is None:
             return
-        before = {(owner, name): (value, _content(owner, value)) for owner, name, value in _variables()}
+        before = {(owner, name): _Snapshot(owner, value) for owner, name, value in _variables()}
         self._function(*self._args)
         changed: dict[str, dict[str, Any]] = {scopes.MAIN: {}}
         for owner, name, value in _variables():
             earlier = before.get((owner, name))
-            if earlier is None or earlier[0] is not value or earlier[1] != _content(owner, value):
+            if earlier is None or earlier.differs_from(value):
                 changed.setdefault(owner, {})[name] = value
         scopes.initialized.update(changed)
+
+
+class _Snapshot:
+    """A variable before the initializer has run."""
+
+    def __init__(self, owner: str, value: object) -> None:
+        self._owner = owner
+        self._value = value
+        self._length = _length(value)
+        self._content = _content(owner, value)
+
+    def differs_from(self, value: object) -> bool:
+        """Return whether the initializer has assigned the variable, or has changed it in place."""
+        if value is not self._value:
+            return True
+        if _length(value) != self._length:
+            return True  # Pickling a table that it has filled would take as much memory again.
+        return _content(self._owner, value) != self._content
+
+
+def _length(value: object) -> int | None:
+    return len(value) if isinstance(value, (dict, list, set)) else None
 
 
 def _variables() -> Iterator[tuple[str, str, object]]:

@@ -20,13 +20,6 @@ def names_in(code: CodeType) -> Iterator[str]:
 
 
 @lru_cache(maxsize=1024)
-def globals_read_by(code: CodeType) -> frozenset[str]:
-    """Return the globals that functions read."""
-    instructions = (each for nested in _with_nested(code) for each in dis.get_instructions(nested))
-    return frozenset(each.argval for each in instructions if each.opname == "LOAD_GLOBAL")
-
-
-@lru_cache(maxsize=1024)
 def globals_of_class_bodies(code: CodeType) -> tuple[str, ...]:
     """Return the names that class bodies may read before they assign them. cloudpickle overlooks these globals."""
     names = []

@@ -5,7 +5,6 @@ from __future__ import annotations
 import enum
 import gc
 import logging
-import math
 from collections.abc import Callable, Iterable, Iterator
 from types import FunctionType, ModuleType
 from typing import Any
@@ -16,10 +15,8 @@ from .caches import CachedFunction
 _DEFINITIONS = (type, ModuleType, FunctionType, CachedFunction, enum.Enum, logging.Logger)
 
 
-def reachable(
-    start: Iterable[object], parts_of: Callable[[Any], Iterable[object]] = lambda _: (), limit: float = math.inf
-) -> Iterator[object]:
-    """Yield objects, and all to which they lead, until ``limit`` references are known. The nearest come first.
+def reachable(start: Iterable[object], parts_of: Callable[[Any], Iterable[object]] = lambda _: ()) -> Iterator[object]:
+    """Yield objects, and all to which they lead. The nearest come first.
 
     A definition only leads to its ``parts_of``.
     """
@@ -29,8 +26,7 @@ def reachable(
         if type(value) not in (str, int, float) and id(value) not in seen:
             seen.add(id(value))
             yield value
-            if len(unread) < limit:
-                unread += parts_of(value) if issubclass(type(value), _DEFINITIONS) else gc.get_referents(value)
+            unread += parts_of(value) if issubclass(type(value), _DEFINITIONS) else gc.get_referents(value)
 
 
 def kept_parts(definition: Any) -> Iterator[object]:

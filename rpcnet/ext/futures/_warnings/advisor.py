@@ -11,7 +11,6 @@ from rpcnet.ext.futures._files import FileRange
 from rpcnet.ext.futures._pickles import Pickle
 from rpcnet.ext.futures._script.picklers import Contents
 
-from .initialized import Unseen
 from .modules import Modules
 from .remedies import largest_global
 from .watches import WATCHED_TASKS, Advanced, Overwritten, Refilled, Report, Setting, name_of
@@ -116,9 +115,6 @@ class Advisor:
                 case Setting(module, name):
                     text = "the script has changed %s.%s, but tasks see the value from the module's file; %s"
                     self.warn((module, name), text, module, name, "set it in an initializer, or pass it as an argument")
-                case Unseen(name):
-                    text = "a task has changed the global %r, but the initializer's objects use another copy of it; %s"
-                    self.warn(report, text, name, "pass the value to them as an argument")
 
     def _note_generator(self, report: Advanced, contents: Contents) -> None:
         if len(self._advanced) >= _MAX_STATES:

@@ -24,8 +24,6 @@ from typing import Any, NamedTuple, TypeAlias
 
 from rpcnet.ext.futures._script import scopes
 
-from .initialized import InitializerWatch, Unseen
-
 WATCHED_TASKS = 4
 SHARED_ARRAY = -1
 """The serials of arrays are at most this."""
@@ -72,7 +70,7 @@ class Setting(NamedTuple):
     default: Any
 
 
-Report: TypeAlias = Advanced | Refilled | Overwritten | Setting | Unseen
+Report: TypeAlias = Advanced | Refilled | Overwritten | Setting
 
 # --- in the script
 
@@ -115,7 +113,7 @@ class Watch:
         self._scope = scopes.current
         self._globals = self._scope.namespaces.get(scopes.MAIN, {})
         self._empty = [name for name, value in self._globals.items() if value is None]
-        self._settings, self._initializer = settings, InitializerWatch()
+        self._settings = settings
         values = list(itertools.islice((scopes.initial.watched | self._scope.watched).items(), _MAX_VALUES))
         if any(serial <= SHARED_ARRAY for serial, _ in values) and next(_array_checks) >= _CHECKED_ARRAY_TASKS:
             values = [each for each in values if each[0] > SHARED_ARRAY]
@@ -124,7 +122,6 @@ class Watch:
     def reports(self) -> list[Report]:
         """Return what the task has done."""
         found: list[Report] = [each for each in self._settings if has_default(each)]
-        found += self._initializer.reports()
         for serial, value, before in self._values:
             if (after := _state(serial, value)) != before:
                 found.append(Overwritten(value.shape) if serial <= SHARED_ARRAY else Advanced(serial, before, after))
