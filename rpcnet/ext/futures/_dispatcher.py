@@ -453,7 +453,10 @@ class Dispatcher:
             target = remote.target.changed(where=all_but(avoided), hold_verdict=verdict.hold)
             remote = RemoteMethod.of(remote.caller, target, remote.config)
         limits = group.limits(self.workers)._replace(
-            digest=function.digest, settings=group.settings, may_repeat=self._may_repeat(chunk)
+            digest=function.digest,
+            settings=group.settings,
+            may_repeat=self._may_repeat(chunk),
+            supplements=[task.supplement for task in tasks],
         )
         parts = pack([task.arguments for task in tasks], limits)
         request = prepare_call(remote, (self._function_parts(chunk), parts), {})

@@ -141,7 +141,8 @@ class Map(Group):
 
     def _pickle(self, args: tuple[Any, ...], tasks: list[Task]) -> None:
         try:
-            pickled = self._pickler.captured(args if self._repeats is None else self._repeats.put_first(args))
+            ordered = args if self._repeats is None else self._repeats.put_first(args)
+            pickled, supplement = self._pickler.item(ordered)
             self.function = self._pickler.function.result
             check_size(pickled.size + self.function.size)
         except Exception as error:  # noqa: BLE001 - pickling runs code of the application
@@ -155,7 +156,7 @@ class Map(Group):
         if len(self.contents.imported) != self._checked_imports:
             self._checked_imports = len(self.contents.imported)
             self.settings = self._dispatcher.advisor.check_modules(self.contents)
-        tasks.append(Task(self._taken, pickled))
+        tasks.append(Task(self._taken, pickled, supplement))
 
     def _add(self, tasks: list[Task]) -> None:
         try:

@@ -22,6 +22,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
+from itertools import zip_longest
 from typing import Any, NamedTuple
 
 import attrs
@@ -65,6 +66,8 @@ class Limits(NamedTuple):
     settings: Sequence[Setting] = ()
     may_repeat: bool = False
     """Whether a task that fails may get a second run on another host."""
+    supplements: Sequence[int | None] = ()
+    """For each task, the position of a further pickle of the function that it needs."""
 
 
 class Stage(enum.Enum):
@@ -197,8 +200,8 @@ class _RunningChunk:
         """Run the first tasks."""
         self._begun, self._copied_bytes = time.perf_counter(), function.copied_bytes
         until, room = self._begun + self.limits.seconds, self.limits.result_bytes
-        for task in self._tasks:
-            result = copy_context().run(self._run_task, function, task)
+        for task, supplement in zip_longest(self._tasks, self.limits.supplements):
+            result = copy_context().run(self._run_task, function, task, supplement)
             room -= result.size
             is_last = task is self._tasks[-1] or room <= 0 or time.perf_counter() >= until
             if is_last or not self._journal.append(result):
@@ -206,16 +209,24 @@ class _RunningChunk:
                 return
             self._results.append(result.captured())  # the next task may change an array that this one has returned
 
-    def _run_task(self, source: Copies | KeptFunction, task: Pickle) -> Pickle:
+    def _load(self, source: Copies | KeptFunction, task: Pickle, supplement: int | None) -> tuple[Any, tuple[Any, ...]]:
+        """Return the function of a task, and its arguments."""
+        self.stage = Stage.LOADING_FUNCTION
+        parts = source.load(() if supplement is None else (supplement,), is_last=task is self._tasks[-1])
+        function = next(parts)
+        self.stage = Stage.LOADING_ARGUMENTS  # other tasks may not need this supplement
+        list(parts)
+        args = task.load()
+        if type(args) is tuple:
+            return function, args
+        own_function, args, keywords = args
+        return partial(function if own_function is None else own_function, **keywords), args
+
+    def _run_task(self, source: Copies | KeptFunction, task: Pickle, supplement: int | None) -> Pickle:
         if self.decimals is not None:
             decimal.setcontext(self.decimals.copy())
         begun, modules = time.perf_counter(), len(sys.modules)
-        self.stage = Stage.LOADING_FUNCTION
-        function = source.load(is_last=task is self._tasks[-1])
-        self.stage = Stage.LOADING_ARGUMENTS
-        args = task.load()
-        if type(args) is not tuple:
-            function, args = partial(function if args[0] is None else args[0], **args[2]), args[1]
+        function, args = self._load(source, task, supplement)
         loaded = time.perf_counter()
         if len(sys.modules) == modules:
             self._copy_seconds += loaded - begun

@@ -20,6 +20,7 @@ import pytest
 
 from rpcnet.ext.futures import ClusterExecutor, WorkerLost, _pickles
 from rpcnet.ext.futures._dispatcher import Dispatcher
+from rpcnet.ext.futures._script import functions
 from rpcnet.ext.futures._script.kept import MAX_FUNCTIONS, MAX_KEPT_BYTES, Kept
 from rpcnet.ext.futures._warnings import advisor
 
@@ -665,3 +666,72 @@ def test_large_globals_of_earlier_tasks_do_not_wait_for_the_usual_collections(sc
     exec(IN_A_CYCLE, vars(script))
     with ClusterExecutor(1, initializer=gc.set_threshold, initargs=[10**9]) as pool:
         assert max(pool.map(script.freed, range(4))) >= 2
+
+
+LARGE_GLOBALS = """
+import gc
+from pathlib import Path
+table = np.zeros(1_000_000)
+def megabytes():
+    return int(Path("/proc/self/status").read_text().split("RssAnon:")[1].split()[0]) // 1000
+def assign(number):
+    global grid
+    grid = np.full(1_000_000, number)
+    return megabytes()
+def overwrite(number):
+    table[:] = number
+    return megabytes()
+def grow_old(number):
+    gc.collect(1)
+    return assign(number)
+class Simulation:
+    def __call__(self, number):
+        vars(os)["simulation"] = self
+        return assign(number)
+stored = Simulation()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("task", "limit"), [("assign", 50), ("overwrite", 50), ("grow_old", 200), ("stored", 200)])
+def test_what_tasks_store_in_their_globals_does_not_pile_up(pool, script, task, limit):
+    script.run(LARGE_GLOBALS)
+    function = getattr(script, task)
+    sizes = [*pool.map(function, range(60)), *(pool.submit(function, number).result() for number in range(30))]
+    assert max(sizes) - sizes[0] < limit
+
+
+def test_a_function_that_outlasts_its_task_keeps_its_globals(pool, script):
+    script.run(LARGE_GLOBALS + "def leave(): assign(7); os.left = lambda: grid[0]")
+    pool.submit(script.leave).result()
+    list(pool.map(script.assign, range(8)))
+    assert pool.submit(lambda: vars(os).pop("left")()).result() == 7
+
+
+MIXED_CLASSES = """
+table, steps = [Counted()], []
+alias = steps
+class Lookup:
+    def run(self):
+        alias.append(len(table))
+class Sum:
+    def run(self):
+        steps.append("table" in globals())
+def apply(jobs):
+    return [job.run() for job in jobs] and steps
+"""
+
+
+def test_a_task_loads_only_the_classes_of_its_own_item_and_each_set_is_pickled_once(pool, script):
+    script.run(MIXED_CLASSES)
+    items = [[script.Lookup()], [script.Sum()], [script.Sum(), script.Lookup()]]
+    assert list(pool.map(script.apply, items * 5)) == [[1], [False], [True, 1]] * 5
+    assert len(script.pickled) == 2
+
+
+@pytest.mark.parametrize("limit", ["_MAX_PICKLES", "_MAX_SUPPLEMENT_BYTES"])
+def test_items_beyond_the_room_for_supplements_still_share_their_globals(pool, script, monkeypatch, limit):
+    monkeypatch.setattr(functions, limit, 1)
+    script.run(MIXED_CLASSES)
+    items = [[script.Sum()], [script.Lookup()], [script.Sum(), script.Lookup()]]
+    assert list(pool.map(script.apply, items * 2)) == [[False], [1], [True, 1]] * 2

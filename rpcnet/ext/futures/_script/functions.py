@@ -2,12 +2,15 @@
 
 The rules of this file:
 
-* An item may need a class that the function lacks. Pickling it for each item would take longer than a short task. If it
-  uses mutable globals, it becomes a *supplement*: a further pickle by the function's pickler, which refers to the
-  objects of the earlier ones. A task loads all supplements before its own, so other classes get *independent* pickles.
+* An item may need classes that the function lacks. Pickling them for each item would take longer than a short task. So
+  a class without mutable globals gets an *independent* pickle, which a task loads when its item refers to it.
+* The other classes of an item form its *supplement*: a pickle that continues that of the function, and so shares its
+  objects. Items with the same classes have the same supplement, and a task loads no other.
+* When there is no room for further pickles, an item brings its classes itself.
 * A function in an item is pickled with that item. If its globals share a mutable object with the mapped function,
   the task is pickled as a whole, as by ``submit``.
-* With ``keep_globals``, all classes and top-level functions are supplements, so that their globals are kept too.
+* With ``keep_globals``, all classes and top-level functions are in supplements, so that their globals are kept too. A
+  worker loads all of these once, so each continues the previous one.
 * Equal objects must not share what their tasks change. So the digest of a kept function includes whose method it is.
 * With ``keep_globals``, ``submit`` remembers large functions. It misses only what a forked pool misses too: changes in
   place to globals. Whatever that pool would pickle, such as the arguments of a ``partial``, is compared each time.
@@ -15,10 +18,11 @@ The rules of this file:
 
 from __future__ import annotations
 
+import io
 import itertools
+import pickle
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from enum import Enum
 from functools import partial
 from logging import Logger
@@ -37,7 +41,10 @@ from .picklers import Contents, DataPickler, TaskPickler, has_identity, is_defin
 from .reducers import Reduced
 from .scopes import Namespace
 
-_MAX_SUPPLEMENTS = 64
+_MAX_PICKLES = 64
+"""Beside that of the function."""
+_MAX_SUPPLEMENT_BYTES = 256 << 20
+"""Several supplements may have the same large global, and each chunk carries all of them."""
 _MISSING = object()
 _WITHOUT_STATE = (
     int,
@@ -63,8 +70,16 @@ class FunctionPickles(NamedTuple):
     size: int = 0
     digest: bytes | None = None
     """Under which the workers keep it, if they do."""
-    independent: tuple[int, ...] = ()
-    """The positions of the pickles that are not supplements."""
+    independent: tuple[tuple[int, int], ...] = ()
+    """The number of each independent class, with the position of its pickle."""
+
+
+class Item(NamedTuple):
+    """The arguments of one task."""
+
+    pickled: Pickle
+    supplement: int | None = None
+    """The position of the pickle that the task has to load between its function and its arguments."""
 
 
 class FunctionPickler(TaskPickler):
@@ -81,10 +96,13 @@ class FunctionPickler(TaskPickler):
         super().__init__(contents, in_files=in_files)
         self.result = FunctionPickles(digest=identity)
         """It is replaced instead of changed, because another thread reads it."""
-        self.numbers: dict[int, int] = {}
-        """Of the definitions, by address."""
-        self.independent: dict[int, int] = {}
-        """The positions of the independent classes, by address."""
+        self.included: set[int] = set()
+        """The addresses of the definitions that each task gets with the function."""
+        self._numbers: dict[int, tuple[int, object]] = {}
+        """By the address of each definition, which it keeps alive."""
+        self._is_independent: dict[int, bool] = {}
+        self._supplements: dict[frozenset[int], int] = {}
+        """Their positions, by the addresses of their classes."""
         self.original = function
         self.globals: dict[int, Namespace] = {}
         """The values that were pickled, by the address of their namespace."""
@@ -92,31 +110,76 @@ class FunctionPickler(TaskPickler):
         self._variables: list[tuple[Callable[[], object], object]] = []
         """How to read each global, class attribute and variable of a closure, and what it was."""
         self._addresses: set[int] = set()
-        self._room = _MAX_SUPPLEMENTS
+        self._room = _MAX_PICKLES
         self._attributes: list[tuple[object, set[str]]] = []
         self._append(self.pickled(function))
 
-    def add(self, definition: object) -> None:
-        """Pickle a definition for all items, if there is room."""
+    def number_of(self, definition: object) -> int:
+        """Return the number by which all pickles of this function refer to a definition."""
+        return self._numbers.setdefault(id(definition), (len(self._numbers), definition))[0]
+
+    def include(self, definition: object) -> None:
+        """Make a definition a part of a kept function, if there is room."""
         if not self._room:
             return
         self._room -= 1
-        if self.result.digest is None:
-            with suppress(_NotIndependent):
-                pickled = _IndependentPickler(self).pickled(definition)
-                self.independent[id(definition)] = len(self.result.pickles)
-                self._append(pickled)
-                return
-        before = dict(self.numbers), {key: dict(each) for key, each in self.globals.items()}
+        included = set(self.included)
+        variables = {key: dict(namespace) for key, namespace in self.globals.items()}
         try:
             self._append(self.pickled(definition))
         except BaseException:
             self._room = 0  # its memo has objects that no worker will get
-            self.numbers, self.globals = before
+            self.included = included
+            self.globals = variables
             raise
 
+    def offers(self, cls: type) -> bool:
+        """Return whether a class has an independent pickle, or may join a supplement. The first call decides that."""
+        if id(cls) not in self._is_independent and self._room:
+            self._is_independent[id(cls)] = self._add_independent(cls)
+        return id(cls) in self._is_independent
+
+    def is_independent(self, cls: type) -> bool:
+        """Return whether a class that the function offers has a pickle of its own."""
+        return self._is_independent[id(cls)]
+
+    def _add_independent(self, cls: type) -> bool:
+        number = self.number_of(cls)
+        try:
+            pickled = _IndependentPickler(self).pickled(cls)
+        except _NotIndependent:
+            return False
+        self._room -= 1
+        position = self._append(pickled)
+        self.result = self.result._replace(independent=(*self.result.independent, (number, position)))
+        return True
+
+    def supplement_with(self, classes: list[type]) -> int | None:
+        """Return the position of the supplement with exactly these classes; None if there is no room for it."""
+        key = frozenset(map(id, classes))
+        if key not in self._supplements and self._room:
+            self._room -= 1
+            pickled = self._continued_with(classes)
+            size = pickled.size + sum(self.result.pickles[position].size for position in self._supplements.values())
+            if self._supplements and size > _MAX_SUPPLEMENT_BYTES:
+                self._room = 0
+            else:
+                self._supplements[key] = self._append(pickled)
+        return self._supplements.get(key)
+
+    def _continued_with(self, classes: list[type]) -> Pickle:
+        """Pickle classes, and then forget them, so that no later pickle refers to their objects."""
+        included = set(self.included)
+        backup: Any = pickle.Pickler(io.BytesIO())
+        backup.memo = self.memo  # this copies the table, without an object for each entry
+        try:
+            return self.pickled(classes)
+        finally:
+            self.included = included
+            self.memo = backup.memo
+
     def addresses(self) -> set[int]:
-        """Return those of all objects that the function and its supplements have."""
+        """Return those of all objects that the function has."""
         self._addresses = self._addresses or set(self.memo.copy())
         return self._addresses
 
@@ -125,12 +188,14 @@ class FunctionPickler(TaskPickler):
         is_assigned = any(read() is not value for read, value in self._variables)
         return is_assigned or any(not names.issuperset(vars(each)) for each, names in self._attributes)
 
-    def _append(self, pickled: Pickle) -> None:
-        earlier, size, digest, _ = self.result
-        self._addresses.clear()
-        digest = None if digest is None else digest_of(pickled, digest)
+    def _append(self, pickled: Pickle) -> int:
+        """Add a pickle to the result, and return its position."""
+        earlier, size, digest, independent = self.result
+        if digest is not None:
+            digest = digest_of(pickled, digest)
         pickled = pickled.captured(in_files=self.in_files).for_sending(in_files=self.in_files)
-        self.result = FunctionPickles((*earlier, pickled), size + pickled.size, digest, (*self.independent.values(),))
+        self.result = FunctionPickles((*earlier, pickled), size + pickled.size, digest, independent)
+        return len(earlier)
 
     def _forget_values(self) -> None:
         pass
@@ -150,7 +215,8 @@ class FunctionPickler(TaskPickler):
         if type(definition) is FunctionType:
             namespace, names = definition.__globals__, names_in(definition.__code__)
             self._note(partial(namespace.get, name, _MISSING) for name in names if name not in namespace)
-        return self.numbers.setdefault(id(definition), len(self.numbers))
+        self.included.add(id(definition))
+        return self.number_of(definition)
 
     def _note(self, readers: Iterable[Callable[[], object]]) -> None:
         if self.result.digest is not None:
@@ -171,28 +237,51 @@ class ItemPickler(TaskPickler):
         super().__init__(function.contents, in_files=function.in_files)
         self.function = function
         self._is_kept = function.result.digest is not None
-        self._shared: list[int] = []
-        """The addresses of an item's mutable globals; once it is pickled, of what it shares with the function."""
+        self._classes: list[type] = []
+        """Those of an item that need a supplement."""
+        self._globals: list[int] = []
+        """The addresses of the mutable globals that the item has itself."""
+        self._shares_objects = False
 
-    def captured(self, value: object) -> Pickle:
-        pickled = self.pickled(value)
-        if self._shared:
-            self._shared.clear()
-            pickled = TaskPickler(self.contents, in_files=self.in_files).pickled([self.function.original, value, {}])
-        return pickled if pickled.size < SHARED_BYTES else pickled.captured(in_files=self.in_files)
+    def item(self, args: object) -> Item:
+        """Pickle arguments so that they stay the same if the values change."""
+        self._classes.clear()
+        self._globals.clear()
+        pickled = self.pickled(args)
+        if self._shares_objects:
+            return self._whole(args)
+        supplement = None
+        if self._classes:
+            supplement = self.function.supplement_with(self._classes)
+            if supplement is None:
+                return self._whole(args)
+        return Item(pickled.captured(in_files=self.in_files), supplement)
+
+    def _whole(self, args: object) -> Item:
+        pickler = TaskPickler(self.contents, in_files=self.in_files)
+        return Item(pickler.captured([self.function.original, args, {}]))
 
     def _reduce_definition(self, value: Any) -> Reduced:
-        function, key = self.function, id(value)
-        if key in self.contents.imported:
+        if id(value) in self.contents.imported:
             return NotImplemented
-        with function.lock:
-            if key not in function.numbers and key not in function.independent and self._is_for_all_items(value):
-                function.add(value)
-            if key in function.independent:
-                return scopes.independent_class, (function.independent[key],)
-            if key in function.numbers:
-                return scopes.definition, (function.numbers[key],)
+        with self.function.lock:
+            if id(value) in self.function.included or self._leave_to_function(value):
+                return scopes.definition, (self.function.number_of(value),)
             return super()._reduce_definition(value)
+
+    def _leave_to_function(self, value: Any) -> bool:
+        """Have a definition pickled once for all items, and return whether that was possible."""
+        function = self.function
+        if not self._is_for_all_items(value):
+            return False
+        if self._is_kept:
+            function.include(value)
+            return id(value) in function.included
+        if not function.offers(value):
+            return False
+        if not function.is_independent(value):
+            self._classes.append(value)
+        return True
 
     def _is_for_all_items(self, value: Any) -> bool:
         is_top_level = type(value) is FunctionType and value.__globals__.get(value.__qualname__, _MISSING) is value
@@ -205,14 +294,22 @@ class ItemPickler(TaskPickler):
         known = self.function.globals.get(id(namespace), {})
         if self._is_kept:
             return {name: value for name, value in variables.items() if name not in known}
-        self._shared += [id(value) for value in variables.values() if _is_mutable(value)]
+        self._globals += [id(value) for value in variables.values() if _is_mutable(value)]
         return variables
 
     def _forget_values(self) -> None:
-        if self._shared:
-            inside = [key for key, (_, value) in self.memo.copy().items() if has_identity(value)]
-            self._shared = [*self.function.addresses().intersection(self._shared + inside)]
+        self._shares_objects = bool(self._globals) and self._may_share_objects()
         super()._forget_values()
+
+    def _may_share_objects(self) -> bool:
+        """Return whether the task could get two copies of one object, because its item has mutable globals."""
+        if self._classes:
+            return True  # The objects of a supplement are not known.
+        addresses = self.function.addresses()
+        if not addresses.isdisjoint(self._globals):
+            return True
+        objects = self.memo.copy()
+        return any(has_identity(objects[address][1]) for address in objects.keys() & addresses)
 
 
 class _NotIndependent(Exception):
@@ -227,8 +324,8 @@ class _IndependentPickler(TaskPickler):
         self._function = function
 
     def _reduce_definition(self, value: Any) -> Reduced:
-        if id(value) in self._function.numbers:
-            return scopes.definition, (self._function.numbers[id(value)],)
+        if id(value) in self._function.included:
+            return scopes.definition, (self._function.number_of(value),)
         return super()._reduce_definition(value)
 
     def _shares(self, namespace: Namespace) -> bool:
@@ -289,7 +386,7 @@ class RememberedFunctions:
             pickler = self._picklers.get(key)
         if pickler is None or pickler.is_outdated():
             pickler = self.pickler(function, contents, in_files=in_files)
-        pickled = ItemPickler(pickler).captured(args)
+        pickled = ItemPickler(pickler).item(args).pickled
         with self._lock:
             if pickler.result.size >= SHARED_BYTES:
                 self._picklers.put(key, pickler, pickler.result.size)

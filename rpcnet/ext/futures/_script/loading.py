@@ -11,15 +11,16 @@ from __future__ import annotations
 import gc
 import io
 import pickle
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
+from rpcnet.ext.futures._blocks import Reader
 from rpcnet.ext.futures._files import Original
 from rpcnet.ext.futures._pickles import Pickle, aligned, unpack
 
 from . import scopes
+from .garbage import collector
 from .kept import Kept
 from .scopes import Scope
 
@@ -27,24 +28,32 @@ _COPIED_BYTES = 2 << 20
 """A task that writes to all of a mapped array pays six times as much as for a copy. So small ones are copied."""
 _COLLECTED_BYTES = 8 << 20
 """Functions and their globals form cycles, and the garbage collector does not count bytes."""
-_LARGE_COPY_BYTES, _GARBAGE_BYTES = 1 << 20, 64 << 20
-"""The same without ``keep_globals``. The usual collections are frequent enough for smaller copies."""
 
 
-class _Garbage:
-    """The copies that earlier tasks have left. Collecting them takes at most a tenth of the time."""
+class _Source:
+    """One pickle of a function, which can be loaded several times."""
 
-    def __init__(self) -> None:
-        self._bytes, self._due = 0, 0.0
-
-    def add(self, size: int) -> None:
-        self._bytes += size
-        if self._bytes > _GARBAGE_BYTES and (begun := time.perf_counter()) >= self._due:
-            gc.collect()
-            self._bytes, self._due = 0, begun + 10 * (time.perf_counter() - begun)
+    def __init__(self, pickled: Pickle) -> None:
+        self.pieces = pickled.pieces
+        self.originals: Sequence[Original] = pickled.buffers
+        if sum(original.size for original in self.originals) <= _COPIED_BYTES:
+            self.originals = [Original(original.private(is_last=True), maps=False) for original in self.originals]
 
 
-_garbage = _Garbage()
+def _load(sources: list[_Source], *, is_last: bool) -> Iterator[Any]:
+    """Yield the values of pickles, each of which continues the previous one."""
+    buffers = (aligned(original.private(is_last=is_last)) for source in sources for original in source.originals)
+    pieces = [piece for source in sources for piece in source.pieces]
+    if len(pieces) == 1:
+        yield pickle.loads(pieces[0], buffers=buffers)  # noqa: S301 - from the worker's own script
+        return
+    unpickler = pickle.Unpickler(io.BufferedReader(Reader(pieces)), buffers=buffers)  # noqa: S301 - as above
+    for _ in sources:
+        yield unpickler.load()
+
+
+def _load_class(source: _Source) -> Any:
+    return next(_load([source], is_last=False))
 
 
 class Copies:
@@ -52,35 +61,18 @@ class Copies:
 
     def __init__(self, parts: Sequence[memoryview]) -> None:
         pickles, independent = unpack(parts, buffer_from=Original)
-        chained = [each for index, each in enumerate(pickles) if index not in independent]
-        self._stream = b"".join([piece for each in chained for piece in each.pieces])
-        self._originals: list[Original] = [buffer for each in chained for buffer in each.buffers]
-        self._supplements = len(chained) - 1
-        self._classes = {index: partial(_load_class, pickles[index]) for index in independent}
-        self.size = sum(each.size for each in pickles)
-        if sum(each.size for each in self._originals) <= _COPIED_BYTES:
-            self._originals = [Original(each.private(is_last=True), maps=False) for each in self._originals]
-        self.copied_bytes = sum(each.copied_bytes for each in self._originals)
-        """What each task but the last has to copy, because it is not mapped."""
+        self._sources = [_Source(pickled) for pickled in pickles]
+        self._classes = {number: partial(_load_class, self._sources[position]) for number, position in independent}
+        self.further_positions = range(1, len(pickles))
+        self.size = sum(pickled.size for pickled in pickles)
+        self.copied_bytes = sum(original.copied_bytes for source in self._sources for original in source.originals)
+        """The most that each task but the last has to copy, because it is not mapped."""
 
-    def load(self, *, is_last: bool) -> Callable[..., Any]:
-        """Return the function in a new scope, which becomes the current one."""
-        scope = scopes.current = Scope(self._classes)
-        if (size := len(self._stream) + self.copied_bytes) >= _LARGE_COPY_BYTES:
-            _garbage.add(size)
-        buffers = self._originals and (aligned(each.private(is_last=is_last)) for each in self._originals)
-        function: Callable[..., Any]
-        if not self._supplements:
-            function = pickle.loads(self._stream, buffers=buffers)  # noqa: S301 - from the worker's own script
-            return function
-        unpickler = pickle.Unpickler(io.BytesIO(self._stream), buffers=buffers)  # noqa: S301 - as above
-        function = unpickler.load()
-        scope.supplements = (unpickler.load() for _ in range(self._supplements))
-        return function
-
-
-def _load_class(pickled: Pickle) -> Any:
-    return pickled._replace(buffers=[each.private(is_last=False) for each in pickled.buffers]).load()
+    def load(self, supplements: Sequence[int], *, is_last: bool) -> Iterator[Any]:
+        """Make a new scope the current one. Return an iterator that loads the function, and then each supplement."""
+        scopes.current = Scope(self._classes)
+        collector.collect_if_grown()
+        return _load([self._sources[position] for position in (0, *supplements)], is_last=is_last)
 
 
 class KeptFunction:
@@ -89,16 +81,16 @@ class KeptFunction:
     copied_bytes = 0
 
     def __init__(self, copies: Copies) -> None:
-        self._function, self.scope = copies.load(is_last=True), scopes.current
-        list(self.scope.supplements)
+        self._function, *_ = copies.load(copies.further_positions, is_last=True)
+        self.scope = scopes.current
         self._watched, self._classes = dict(self.scope.watched), dict(self.scope.classes)
         self._caches = dict(self.scope.caches)
 
-    def load(self, *, is_last: bool) -> Callable[..., Any]:
-        """Return the function, and make its scope the current one, without what earlier items have brought."""
+    def load(self, supplements: Sequence[int], *, is_last: bool) -> Iterator[Any]:
+        """Yield the function, and make its scope the current one, without what earlier items have brought."""
         scope = scopes.current = self.scope
         scope.watched, scope.classes, scope.caches = self._watched.copy(), self._classes.copy(), self._caches.copy()
-        return self._function
+        yield self._function
 
 
 class KeptFunctions:

@@ -13,12 +13,14 @@ from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from types import FunctionType, MappingProxyType, ModuleType
 from typing import Any, TypeAlias
 
 from rpcnet.ext.futures._project import paths
+
+from .garbage import collector
 
 MAIN = "__main__"
 Namespace: TypeAlias = dict[str, Any]
@@ -31,7 +33,7 @@ class Scope:
 
     def __init__(self, independent: Mapping[int, Callable[[], Any]] = MappingProxyType({})) -> None:
         self.independent = independent
-        """Each loads a class of the items that shares nothing with the function."""
+        """By the number of a class that shares nothing with the function: how to load it."""
         self.namespaces: dict[NamespaceKey, Namespace] = {}
         self.classes: dict[str, type] = {}
         """By their keys. The script keeps these alive until it has loaded the results."""
@@ -39,8 +41,6 @@ class Scope:
         """The definitions of the script, by their qualified names."""
         self.numbered: dict[int, Any] = {}
         """The definitions that came with the function, to which its items refer."""
-        self.supplements: Iterator[object] = iter(())
-        """Each step loads a further one of those."""
         self.caches: dict[object, Any] = {}
         """See ``caches.py``."""
         self.watched: dict[int, Any] = {}
@@ -87,6 +87,8 @@ def set_function_state(function: FunctionType, state: tuple[Any, ...]) -> None:
             variables = {name: value for name, value in variables.items() if name not in initialized[MAIN]}
             vars(function).update(initialized.get(function.__qualname__, ()))
     function.__globals__.update(variables)
+    if current is not initial:
+        collector.functions.add(function)
     if paths.tree:
         paths.move_script(function.__globals__)
     if number is not None:
@@ -128,14 +130,9 @@ def returned_class(key: str) -> type:
 
 def definition(number: int) -> Any:
     """Return a function or a class that came with the function of the task."""
-    while number not in current.numbered:
-        next(current.supplements)
-    return current.numbered[number]
-
-
-def independent_class(index: int) -> Any:
-    """Return a class that has a pickle of its own."""
-    return current.independent[index]()
+    if number in current.numbered:
+        return current.numbered[number]
+    return current.independent[number]()
 
 
 def watched(serial: int, make: Callable[..., Any], args: tuple[Any, ...]) -> Any:

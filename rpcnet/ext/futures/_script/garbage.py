@@ -1,0 +1,82 @@
+"""Frees the globals of finished tasks.
+
+A function refers to its globals, and those refer to the functions that it calls. Only the garbage collector frees such
+a cycle, but it counts objects instead of bytes: a worker could hold the arrays of hundreds of tasks. The globals cannot
+simply be cleared, because a thread, an exit handler or a module may still use a function of the task.
+
+So a worker collects before a task if its memory has grown, and functions of earlier tasks still exist.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import math
+import sys
+import time
+import weakref
+from contextlib import suppress
+from mmap import PAGESIZE
+from pathlib import Path
+
+_CHECK_INTERVAL = 0.002
+"""Asking for the size of the process takes as long as a short task."""
+_GROWTH_BYTES = 16 << 20
+_URGENT_BYTES = 128 << 20
+"""Below this growth, full collections take at most a tenth of the time."""
+
+
+class Collector:
+    """Decides when a worker runs the garbage collector."""
+
+    def __init__(self) -> None:
+        self.functions: weakref.WeakSet[object] = weakref.WeakSet()
+        """Those that tasks have brought."""
+        self._clean_bytes = math.inf
+        """The size of the process when it last had no garbage."""
+        self._next_check = 0.0
+        self._next_full_collection = 0.0
+
+    def collect_if_grown(self) -> None:
+        """Free what earlier tasks have left, if that is worth its time."""
+        now = time.perf_counter()
+        if now < self._next_check:
+            return
+        self._next_check = now + _CHECK_INTERVAL
+        size = _private_bytes()
+        if not self.functions or size < self._clean_bytes:
+            self._clean_bytes = size
+        if size - self._clean_bytes < _GROWTH_BYTES:
+            return
+        gc.collect(1)  # the young objects take little time, and are usually enough
+        _return_free_memory()
+        growth = _private_bytes() - self._clean_bytes
+        if self.functions and growth >= _GROWTH_BYTES:
+            if growth < _URGENT_BYTES and now < self._next_full_collection:
+                return
+            gc.collect()
+            _return_free_memory()
+            self._next_full_collection = now + 10 * (time.perf_counter() - now)
+        self._clean_bytes = _private_bytes()
+
+
+collector = Collector()
+
+
+def _private_bytes() -> int:
+    """Return the resident memory of this process without mapped files; where there is no ``/proc``, its peak."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+    with suppress(OSError):
+        _, resident, shared, *_ = Path("/proc/self/statm").read_bytes().split()
+        return (int(resident) - int(shared)) * PAGESIZE
+    import resource  # noqa: PLC0415 - Windows has no worker processes, but imports this file
+
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return peak if sys.platform == "darwin" else peak * 1024
+
+
+def _return_free_memory() -> None:
+    """Make glibc give up free memory, in which the garbage of further tasks would pile up unnoticed."""
+    with suppress(AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)
