@@ -152,7 +152,7 @@ class Tasks:
         if self._initialized_variables is None:
             before = copy_context()
             chunk.stage = Stage.LOADING_INITIALIZER
-            initializer = Initializer(self._grant.initializer.reveal())
+            initializer = scopes.with_complete_classes(Initializer, self._grant.initializer.reveal())
             chunk.stage = Stage.INITIALIZING
             initializer.run()
             after = copy_context().items()
@@ -226,7 +226,7 @@ class _RunningChunk:
         if self.decimals is not None:
             decimal.setcontext(self.decimals.copy())
         begun, modules = time.perf_counter(), len(sys.modules)
-        function, args = self._load(source, task, supplement)
+        function, args = scopes.with_complete_classes(self._load, source, task, supplement)
         loaded = time.perf_counter()
         if len(sys.modules) == modules:
             self._copy_seconds += loaded - begun

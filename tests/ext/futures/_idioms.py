@@ -763,3 +763,39 @@ import numpy as np
 from scipy.spatial.transform import Rotation
 print(run(np.shape, [Rotation.identity(count).as_matrix() for count in (1, 20_000)]))
 """)
+
+add("methods_that_read_instances_of_their_class")("""
+from dataclasses import dataclass
+@dataclass(frozen=True)
+class Cell:
+    x: int
+    def describe(self):
+        return self in WALLS, COSTS.get((self, "up")), self in self.corners
+class Door(Cell): ...
+WALLS, COSTS, Cell.corners = {Cell(0), Door(1)}, {(Cell(0), "up"): 5}, frozenset([Cell(0)])
+class Unit:
+    def __getstate__(self):
+        return {"text": "3"}
+    def __setstate__(self, state):
+        self.size = int(state["text"])
+    def describe(self):
+        return DEFAULT.size
+DEFAULT = Unit()
+DEFAULT.size = 3
+def describe(value):
+    return value.describe()
+print(run(Cell.describe, [Cell(0), Door(1), Cell(2)]), run(describe, [Unit(), Cell(0)]))
+""")
+
+add("named_tuple_in_a_set_that_its_method_reads")("""
+from typing import NamedTuple
+class Cell(NamedTuple):
+    x: int
+    y: int
+    def is_wall(self):
+        return self in WALLS
+WALLS = {Cell(0, 0)}
+def is_blocked(cell: Cell):
+    return cell.is_wall()
+print(run(is_blocked, [Cell(0, 0), Cell(0, 1)]))
+""")

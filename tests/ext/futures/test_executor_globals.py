@@ -735,3 +735,38 @@ def test_items_beyond_the_room_for_supplements_still_share_their_globals(pool, s
     script.run(MIXED_CLASSES)
     items = [[script.Sum()], [script.Lookup()], [script.Sum(), script.Lookup()]]
     assert list(pool.map(script.apply, items * 2)) == [[False], [1], [True, 1]] * 2
+
+
+WALLS = """
+import dataclasses
+@dataclasses.dataclass(frozen=True)
+class Cell:
+    x: int
+    def is_wall(self):
+        return self in WALLS
+WALLS = {Cell(0)}
+def with_class(cell: Cell):
+    return cell.is_wall()
+def without_class(cell):
+    return cell.is_wall()
+def prepare():
+    global found
+    found = Cell(0).is_wall()
+"""
+
+
+@pytest.mark.parametrize("function", ["with_class", "without_class"])
+@pytest.mark.parametrize("executor", ["isolating", "keeping"])
+def test_the_first_task_finds_an_object_in_a_set_that_its_class_reads(request, script, executor, function):
+    pool = request.getfixturevalue(executor)
+    script.run(WALLS)
+    assert list(pool.map(getattr(script, function), map(script.Cell, [0, 1, 0]))) == [True, False, True]
+    script.run(WALLS)
+    assert pool.submit(getattr(script, function), script.Cell(0)).result()
+
+
+@pytest.mark.slow
+def test_the_initializer_finds_an_object_in_a_set_that_its_class_reads(script):
+    script.run(WALLS + "def read(): return found")
+    with ClusterExecutor(1, initializer=script.prepare) as pool:
+        assert pool.submit(script.read).result()

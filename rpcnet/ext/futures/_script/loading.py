@@ -113,7 +113,7 @@ class KeptFunctions:
 
     def add(self, digest: bytes, copies: Copies) -> KeptFunction:
         """Load a function that ``activate`` has not found."""
-        self._active = KeptFunction(copies)
+        self._active = scopes.with_complete_classes(KeptFunction, copies)
         self._dropped_bytes += self._functions.put(digest, self._active, copies.size)
         if self._dropped_bytes > _COLLECTED_BYTES:
             self._dropped_bytes = 0

@@ -15,7 +15,7 @@ import enum
 import mmap
 import pickle
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial, reduce
 from types import CellType, CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
@@ -193,6 +193,16 @@ class _Globals(dict[str, Any]):
         return scopes.namespace, (self.key, dict(self))
 
 
+class _Hook:
+    """Calls a function when the pickler reaches it, and loads as the truth value of the result."""
+
+    def __init__(self, function: Callable[..., object], *args: object) -> None:
+        self._call = partial(function, *args)
+
+    def __reduce__(self) -> Reduced:
+        return bool, (self._call(),)
+
+
 class TaskPickler(Pickler):
     """Pickles functions and arguments in the script.
 
@@ -205,6 +215,8 @@ class TaskPickler(Pickler):
         super().__init__()
         self.contents = Contents() if contents is None else contents
         self.in_files = in_files
+        self._open_classes: dict[type, bool] = {}
+        """Those whose attributes are being pickled, and whether these have led to an instance."""
 
     def captured(self, value: object) -> Pickle:
         """Return a pickle that stays the same if the value changes."""
@@ -235,7 +247,9 @@ class TaskPickler(Pickler):
 
     def _reduce_class(self, cls: type, reduced: ReducedClass) -> Reduced:
         self.contents.classes[reduced.key] = scopes.own_classes[reduced.key] = cls
-        state = reduced.set_state, reduced.state, reduced.key, self._number(cls, ())
+        self._open_classes[cls] = False
+        has_instances = _Hook(self._open_classes.pop, cls, None)
+        state = reduced.set_state, reduced.state, reduced.key, self._number(cls, ()), has_instances
         return *reduced.empty, state, None, None, scopes.set_class_state
 
     def _shares(self, namespace: Namespace) -> bool:
@@ -259,6 +273,9 @@ class TaskPickler(Pickler):
         return reduce_cache(cached, Version(id(cached), digest, tuple(sorted(pickler.contents.globals))))
 
     def _reduce_value(self, value: Any, kind: type) -> Reduced:
+        if self._open_classes:
+            for cls in self._open_classes.keys() & kind.__mro__:
+                self._open_classes[cls] = True
         if kind is ModuleType:
             if sys.modules.get(value.__name__) is value:
                 self.contents.imported[id(value)] = value

@@ -62,9 +62,18 @@ def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], 
         body["__slots__"], attributes["__slots__"] = tuple(made), vars(cls)["__slots__"]
         for name in made:
             attributes.pop(name, None)
+    if issubclass(cls, tuple) and {"_fields", "__new__"} <= attributes.keys():
+        # An instance may be loaded before the attributes, and the constructor of `tuple` takes no fields.
+        make, args = _make_named_tuple, (make, args)
     if is_model := _PYDANTIC_COMPLETE in vars(cls):  # cloudpickle drops the flag if a base class has the same
         attributes[_PYDANTIC_COMPLETE] = vars(cls)[_PYDANTIC_COMPLETE]
     return ReducedClass(key, (_make_model if is_model else make_class, (key, make, args)), set_state, state)
+
+
+def _make_named_tuple(make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+    cls = make(*args)
+    cls.__new__ = staticmethod(lambda kind, *fields: tuple.__new__(kind, fields))
+    return cls
 
 
 def _make_model(key: str, make: Callable[..., type], args: tuple[Any, ...]) -> type:

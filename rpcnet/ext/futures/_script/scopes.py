@@ -5,6 +5,8 @@ The pickles of ``picklers.py`` call the functions of this file while they are lo
 * Each task has a new scope. With ``keep_globals``, all tasks of one function have the same.
 * A class exists once in a process, so that objects which outlive a task stay its instances. Loading it again sets its
   attributes, and so binds its methods to the current scope.
+* A class is empty until its attributes have been loaded, and those may lead to its instances, as through a global set
+  that a method reads. Such instances would lack ``__hash__`` and ``__setstate__``, so the load starts again.
 * What the initializer has set takes the place of the script's globals, and of the attributes of its definitions.
 * Nothing that a worker returns changes a class of the script.
 """
@@ -16,12 +18,13 @@ import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from types import FunctionType, MappingProxyType, ModuleType
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 from rpcnet.ext.futures._project import paths
 
 from .garbage import collector
 
+_T = TypeVar("_T")
 MAIN = "__main__"
 Namespace: TypeAlias = dict[str, Any]
 NamespaceKey: TypeAlias = str | int
@@ -68,6 +71,7 @@ initialized: dict[str, Namespace] = {}
 own_classes: weakref.WeakValueDictionary[str, type] = weakref.WeakValueDictionary()
 """In the script: the classes that it has sent."""
 _made_classes: weakref.WeakValueDictionary[str, type] = weakref.WeakValueDictionary()
+_complete_classes: weakref.WeakSet[type] = weakref.WeakSet()
 
 
 def namespace(key: NamespaceKey, start: Namespace) -> Namespace:
@@ -105,7 +109,7 @@ def make_class(key: str, make: Callable[..., type], args: tuple[Any, ...]) -> ty
 
 def set_class_state(cls: type, state: tuple[Any, ...]) -> None:
     """Complete a class of a task."""
-    set_state, rest, key, number = state
+    set_state, rest, key, number, has_instances = state
     set_state(cls, rest)
     for name, value in initialized.get(key, {}).items():
         setattr(cls, name, value)
@@ -114,6 +118,24 @@ def set_class_state(cls: type, state: tuple[Any, ...]) -> None:
         current.named[cls.__qualname__] = cls
     if number is not None:
         current.numbered[number] = cls
+    if cls not in _complete_classes:
+        _complete_classes.add(cls)
+        if has_instances:
+            raise _LoadAgain
+
+
+class _LoadAgain(Exception):
+    """Objects were loaded while their class was empty. It is complete now."""
+
+
+def with_complete_classes(load: Callable[..., _T], *args: object) -> _T:
+    """Call a function that loads pickles of a task. Each new class can cause one repetition."""
+    classes: list[type] = []
+    while True:
+        try:
+            return load(*args)
+        except _LoadAgain:
+            classes += current.classes.values()  # the garbage collector must not take them meanwhile
 
 
 def set_returned_class_state(cls: type, state: tuple[Any, ...]) -> None:
