@@ -33,6 +33,7 @@ from ._interrupts import InterruptibleFuture
 from ._map import Map
 from ._pickles import Pickle, check_size
 from ._project.files import ProjectFiles
+from ._script.generators import GeneratorCopies
 from ._script.initializers import pickled_initializer
 from ._script.picklers import Contents, TaskPickler
 from ._service import Grant, Tasks
@@ -199,6 +200,7 @@ class ClusterExecutor(Executor):
         return group
 
     def _pickle(self, group: Submission, fn: object, args: object, kwargs: object) -> Pickle:
+        fn, args, kwargs = GeneratorCopies().in_call(fn, args, kwargs)
         dispatcher, repeats = self._dispatcher, None
         if (previous := self._latest_long_task()) is not None:
             repeats, previous.repeats = previous.repeats, None

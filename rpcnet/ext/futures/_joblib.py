@@ -32,6 +32,7 @@ from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBacken
 
 from ._dispatcher import Dispatcher
 from ._groups import Submission, chunk_seconds
+from ._script.generators import GeneratorCopies
 from ._warnings.watches import Overwritten
 
 _LEAST_SECONDS = 0.1
@@ -117,6 +118,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         return size
 
     def submit(self, func: object, callback: Callback | None = None) -> Future[Any]:
+        _copy_generators(func)
         future = Future[Any]()
         future.add_done_callback(partial(self._hand_over, callback))
         self._waiting.append((future, func))
@@ -185,6 +187,14 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             batch = self._waiting.popleft()
             self._running[batch[0]] = None
             return batch
+
+
+def _copy_generators(batch: Any) -> None:
+    """Treat the arguments of a batch's jobs like those of a task."""
+    copies = GeneratorCopies()
+    for part in batch.batches if isinstance(batch, _MergedBatch) else [batch]:
+        if hasattr(part, "items"):
+            part.items = [copies.in_call(*job) for job in part.items]
 
 
 def _for_kept_function(batch: Any) -> tuple[object, tuple[object, ...]]:

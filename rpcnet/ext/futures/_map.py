@@ -23,6 +23,7 @@ from ._errors import is_ctrl_c, summary_of
 from ._groups import Group, Outcome, Task, value_of
 from ._pickles import check_size
 from ._script.functions import FunctionPickler, ItemPickler
+from ._script.generators import GeneratorCopies, has_global_generator
 from ._script.picklers import Contents
 from ._warnings.remedies import explain_pickling
 
@@ -49,7 +50,7 @@ class Map(Group):
         contents, begun = Contents(), time.perf_counter()
         try:
             make = dispatcher.remembered.pickler if dispatcher.keeps_globals else FunctionPickler
-            pickler = make(function, contents, in_files=dispatcher.uses_files)
+            pickler = make(GeneratorCopies().in_function(function), contents, in_files=dispatcher.uses_files)
         except Exception as error:
             explain_pickling(error, contents)
             raise
@@ -141,6 +142,8 @@ class Map(Group):
 
     def _pickle(self, args: tuple[Any, ...], tasks: list[Task]) -> None:
         try:
+            if has_global_generator(args):
+                args = tuple(map(GeneratorCopies().of, args))
             ordered = args if self._repeats is None else self._repeats.put_first(args)
             pickled, supplement = self._pickler.item(ordered)
             self.function = self._pickler.function.result

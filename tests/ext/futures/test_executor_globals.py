@@ -1,11 +1,13 @@
 """``keep_globals``, the memory of waiting tasks, large arrays and memmaps, and the warnings about them."""
 
 import contextvars
+import copy
 import decimal
 import gc
 import importlib
 import os
 import pickle
+import random
 import subprocess
 import sys
 import time
@@ -770,3 +772,21 @@ def test_the_initializer_finds_an_object_in_a_set_that_its_class_reads(script):
     script.run(WALLS + "def read(): return found")
     with ClusterExecutor(1, initializer=script.prepare) as pool:
         assert pool.submit(script.read).result()
+
+
+@pytest.mark.parametrize("module", [random, np.random], ids=["random", "numpy"])
+@pytest.mark.parametrize("executor", ["isolating", "keeping"])
+def test_a_global_generator_that_is_an_argument_arrives_with_its_state(request, executor, module):
+    def draw(generator, _=None):
+        return generator.random()
+
+    pool = request.getfixturevalue(executor)
+    generator = module.uniform.__self__
+    numbers = [
+        pool.submit(draw, generator).result(),
+        pool.submit(draw, generator=generator).result(),
+        *pool.map(draw, [generator]),
+        *pool.map(partial(draw, generator), [0]),
+        *joblib.Parallel(-1, pool.joblib_backend())([joblib.delayed(draw)(generator)]),
+    ]
+    assert numbers == [copy.deepcopy(generator).random()] * 5

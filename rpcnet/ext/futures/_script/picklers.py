@@ -29,7 +29,7 @@ from rpcnet.ext.futures._files import FileRange
 from rpcnet.ext.futures._pickles import Pickle, check_size, digest_of
 from rpcnet.ext.futures._warnings.watches import SHARED_ARRAY, is_generator, serial_of
 
-from . import memmaps, reducers, scopes
+from . import generators, memmaps, reducers, scopes
 from .caches import CachedFunction, Version, reduce_cache
 from .names import globals_of_class_bodies
 from .reducers import Reduced, ReducedClass
@@ -127,7 +127,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return reduce_cache(cached, None)
 
     def _reduce_value(self, value: Any, kind: type) -> Reduced:
-        return reducers.generator_by_name(value) if kind.__name__ in ("Random", "RandomState") else NotImplemented
+        return generators.reduce_by_name(value) if kind.__name__ in generators.CLASS_NAMES else NotImplemented
 
 
 def _can_travel(value: object, pickler: type[Pickler] | None = None) -> bool:
@@ -282,7 +282,7 @@ class TaskPickler(Pickler):
         elif kind.__name__ in ("ndarray", "memmap") and kind.__module__.startswith("numpy"):
             return NotImplemented if value.base is None else self._reduce_view(value)
         elif is_generator(kind):
-            by_name = reducers.generator_by_name(value)
+            by_name = generators.reduce_by_name(value)
             return _watched(value, serial_of(value)) if by_name is NotImplemented else by_name
         return NotImplemented
 

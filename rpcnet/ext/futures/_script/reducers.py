@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import enum
 import functools
-import importlib
 import marshal
 import sys
 import typing
@@ -23,8 +22,6 @@ from .scopes import MAIN, make_class, own_classes
 
 Reduced: TypeAlias = Any
 SINGLE_DISPATCH_CODE: CodeType = typing.cast("Any", functools.singledispatch(id)).__code__
-GENERATORS = ("random", "numpy.random")
-"""The modules with a global generator. A copy of it would give every task the same numbers."""
 _SIMPLE_BASES: tuple[Any, ...] = (object, int, float, str, bytes)
 _DISPATCH_ATTRIBUTES = ("register", "dispatch", "registry", "_clear_cache")
 _PYDANTIC_COMPLETE = "__pydantic_complete__"
@@ -149,19 +146,6 @@ def _set_dispatch_state(function: Any, state: tuple[dict[type, Any], dict[str, A
     vars(function).update(state[1])
     for cls, implementation in state[0].items():
         function.register(cls, implementation)
-
-
-def global_generator(module: str) -> Any:
-    """Return the generator behind the functions of one of the ``GENERATORS``."""
-    return importlib.import_module(module).uniform.__self__
-
-
-def generator_by_name(value: object) -> Reduced:
-    """Reduce a generator if it is a global one."""
-    for module in GENERATORS:
-        if value is getattr(getattr(sys.modules.get(module), "uniform", None), "__self__", None):
-            return global_generator, (module,)
-    return NotImplemented
 
 
 def _cached_property(value: Any) -> Reduced:
