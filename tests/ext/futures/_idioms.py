@@ -799,3 +799,12 @@ def is_blocked(cell: Cell):
     return cell.is_wall()
 print(run(is_blocked, [Cell(0, 0), Cell(0, 1)]))
 """)
+
+add("generator_seeded_as_it_was_created")("""
+import random
+rng = random.Random(0)
+def trial(scale):
+    rng.seed(0)
+    return scale * rng.random()
+print(run(trial, range(12)))
+""")

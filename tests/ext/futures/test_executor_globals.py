@@ -790,3 +790,28 @@ def test_a_global_generator_that_is_an_argument_arrives_with_its_state(request, 
         *joblib.Parallel(-1, pool.joblib_backend())([joblib.delayed(draw)(generator)]),
     ]
     assert numbers == [copy.deepcopy(generator).random()] * 5
+
+
+@pytest.mark.slow
+def test_only_a_global_that_is_loaded_lazily_leads_to_keep_globals(pool, script, caplog):
+    script.run("""
+best = model = None
+def search(start):
+    global best, model
+    if model is None:
+        model = time.sleep(0.06) or abs
+    best = None
+    for value in map(model, range(start, start + 5)):
+        if best is None or value < best:
+            best = value
+    return best
+""")
+    assert list(pool.map(script.search, range(8), chunksize=1)) == [*range(8)]
+    [message] = caplog.messages
+    assert "each task fills the global 'model' again" in message
+
+
+def test_the_warning_about_copies_pickles_nothing(pool, script, caplog):
+    pool._dispatcher.advisor._patience = 0.005
+    list(pool.map(script.count, range(40)))
+    assert (len(caplog.messages), len(script.pickled)) == (1, 1)

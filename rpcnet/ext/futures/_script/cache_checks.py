@@ -20,6 +20,7 @@ from types import FunctionType
 from typing import Any
 
 from rpcnet.ext.futures._pickles import digest_of
+from rpcnet.ext.futures._warnings.watches import SLOW_TASK
 
 from . import scopes
 from .caches import Cache
@@ -27,8 +28,6 @@ from .picklers import Pickler, has_identity
 from .references import kept_parts, reachable
 
 _MAX_ENTRY_OBJECTS = 100_000
-_SLOW_TASK = 0.05
-"""Seconds. A new cache for each shorter task is not worth a warning."""
 
 
 class CacheUse:
@@ -51,7 +50,7 @@ class CacheUse:
             if cache.cached.cache_info().misses != misses:
                 cache.check_seconds += seconds
                 cache.is_lasting = cache.is_lasting and self._may_last(cache, function)
-                if seconds > _SLOW_TASK and not cache.is_lasting and cache.cached.cache_info().currsize == 1:
+                if seconds > SLOW_TASK and not cache.is_lasting and cache.cached.cache_info().currsize == 1:
                     lost.append(getattr(function, "__qualname__", ""))
         return [name for name in lost if name.isidentifier()]  # that of a method belongs to its object anyway
 

@@ -17,7 +17,7 @@ import pickle
 import sys
 from collections.abc import Callable, Iterable
 from functools import partial, reduce
-from types import CellType, CodeType, FunctionType, ModuleType, SimpleNamespace
+from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 import attrs
@@ -36,6 +36,7 @@ from .reducers import Reduced, ReducedClass
 from .scopes import MAIN, Namespace
 
 PROTOCOL = 5
+_WITHOUT_DATA = (int, float, type(None), type, ModuleType, FunctionType, BuiltinFunctionType, CachedFunction)
 
 
 class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -177,6 +178,8 @@ class Contents:
     """Those that were pickled by value. They must live until the results have been loaded."""
     globals: set[str] = attrs.field(factory=set)
     """The names of those of the script."""
+    largest_global: tuple[int, str] = (0, "")
+    """Its bytes, to within a frame of 64 KiB, and its name."""
     code: set[CodeType] = attrs.field(factory=set)
     imported: dict[int, object] = attrs.field(factory=dict)
     """The modules, functions and classes that were pickled by name."""
@@ -203,6 +206,38 @@ class _Hook:
         return bool, (self._call(),)
 
 
+class _Meter:
+    """Notes how many bytes a pickler writes for each global, so that a warning can name the largest one."""
+
+    def __init__(self, contents: Contents, written: list[Any], buffers: list[Any]) -> None:
+        self._contents = contents
+        self._written = written
+        self._buffers = buffers
+        self._starts: list[int] = []
+
+    def around(self, variables: Namespace) -> list[object]:
+        """Return the values of some globals, with hooks around those that may be large."""
+        steps: list[object] = []
+        for name, value in variables.items():
+            if issubclass(type(value), _WITHOUT_DATA):
+                steps.append(value)
+            else:
+                steps += _Hook(self._begin), value, _Hook(self._end, name)
+        return steps
+
+    def _begin(self) -> None:
+        self._starts.append(self._position())
+
+    def _end(self, name: str) -> None:
+        size = self._position() - self._starts.pop()
+        if size > self._contents.largest_global[0]:
+            self._contents.largest_global = size, name
+
+    def _position(self) -> int:
+        stream_bytes = sum(memoryview(piece).nbytes for piece in self._written)
+        return stream_bytes + sum(len(buffer) for buffer in self._buffers if not isinstance(buffer, FileRange))
+
+
 class TaskPickler(Pickler):
     """Pickles functions and arguments in the script.
 
@@ -217,6 +252,7 @@ class TaskPickler(Pickler):
         self.in_files = in_files
         self._open_classes: dict[type, bool] = {}
         """Those whose attributes are being pickled, and whether these have led to an instance."""
+        self._meter = _Meter(self.contents, self._written, self._buffers)
 
     def captured(self, value: object) -> Pickle:
         """Return a pickle that stays the same if the value changes."""
@@ -242,7 +278,7 @@ class TaskPickler(Pickler):
         own, state[1]["__globals__"] = self._choose_globals(namespace, variables), {}
         number = self._number(function, function.__closure__ or ())
         # The globals come first, so that closures with the same globals have pickles that begin alike.
-        state = own, set_state, state, number
+        state = self._meter.around(own), own, set_state, state, number
         return make, (code, start, *others), state, None, None, scopes.set_function_state
 
     def _reduce_class(self, cls: type, reduced: ReducedClass) -> Reduced:

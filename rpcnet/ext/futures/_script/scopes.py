@@ -83,7 +83,7 @@ def namespace(key: NamespaceKey, start: Namespace) -> Namespace:
 
 def set_function_state(function: FunctionType, state: tuple[Any, ...]) -> None:
     """Complete a function of a task."""
-    variables, set_state, rest, number = state
+    _, variables, set_state, rest, number = state
     set_state(function, rest)
     if function.__globals__ is current.namespaces.get(MAIN):
         current.named[function.__qualname__] = function

@@ -9,10 +9,10 @@ from contextlib import suppress
 
 from rpcnet.ext.futures._files import FileRange
 from rpcnet.ext.futures._pickles import Pickle
+from rpcnet.ext.futures._script.names import names_in
 from rpcnet.ext.futures._script.picklers import Contents
 
 from .modules import Modules
-from .remedies import largest_global
 from .watches import WATCHED_TASKS, Advanced, Overwritten, Refilled, Report, Setting, name_of
 
 log = logging.getLogger("rpcnet.client")
@@ -20,6 +20,8 @@ COPY_SECONDS = 3.0
 WAITING_BYTES = 2 << 30
 _LARGE_BYTES = 32 << 10
 """Copying less is not what makes a task slow."""
+_MEASURED_BYTES = 100_000
+"""A smaller global may only seem large, because it has completed a frame of the pickle."""
 _MAX_WARNINGS = 100
 _MAX_STATES = 1024
 _LEAST_REFILLS = 4
@@ -83,11 +85,11 @@ class Advisor:
         if self._copy_seconds < self._patience:
             return
         if self._copy_seconds > self._run_seconds:
-            size, name = largest_global(contents)
-            if size >= max(sum(sizes) / 8, _LARGE_BYTES):
+            size, name = contents.largest_global
+            if size >= max(sum(sizes) / 8, _MEASURED_BYTES):
                 self._warn_of_copies(f"the largest global is {name!r}", size)
             elif sizes[0] > sizes[1]:
-                self._warn_of_copies("most of it is in the function's closure, object or fixed arguments", sizes[0])
+                self._warn_of_copies("most of it comes with the function", sizes[0])
             self._patience *= 2
         self._copy_seconds = self._run_seconds = 0
 
@@ -124,10 +126,7 @@ class Advisor:
             return
         same.append(report)
         with suppress(Exception):  # loading a generator may run code of the application
-            may_seed = any("seed" in code.co_names for code in contents.code.copy())
-            if (same == [report] * WATCHED_TASKS and not may_seed) or (
-                len(same) > 1 and sum(map(Advanced.has_drawn, same)) > 1
-            ):
+            if _draw_equal_numbers(same, contents):
                 name = name_of(report.serial)
                 self.warn(
                     Advanced,
@@ -135,3 +134,14 @@ class Advisor:
                     "and create the generator there",
                     "one generator" if name is None else f"the generator {name!r}",
                 )
+
+
+def _draw_equal_numbers(reports: list[Advanced], contents: Contents) -> bool:
+    """Judge tasks that have got equal copies of one generator."""
+    if len(reports) < 2:
+        return False
+    names = {name for code in contents.code.copy() for name in names_in(code)}
+    if reports[0].can_be_seeded_by(names):
+        return False  # Equal seeds give equal numbers in a plain loop too.
+    have_ended_alike = reports == [reports[0]] * WATCHED_TASKS
+    return have_ended_alike or sum(map(Advanced.has_drawn, reports)) > 1

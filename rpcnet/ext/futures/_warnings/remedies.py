@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator
 from contextlib import suppress
-from types import FunctionType
 
-from rpcnet.ext.futures._script.caches import CachedFunction
 from rpcnet.ext.futures._script.picklers import Contents, DataPickler
 from rpcnet.ext.futures._script.scopes import MAIN
 
@@ -16,26 +13,22 @@ MOVE = "if a function or a class of the script is the cause, move it into a modu
 _QUOTED = re.compile(r"'(\w+)'")
 
 
-def _sizes(contents: Contents) -> Iterator[tuple[str, int | None]]:
-    """Yield the script's globals in some pickles, with their sizes; None for one that cannot be pickled."""
+def _unpicklable_global(contents: Contents) -> str | None:
+    """Return the name of a global of the script for which pickling has failed."""
     for name in sorted(contents.globals.copy()):
-        value, size = vars(sys.modules[MAIN]).get(name), None
-        if type(value) not in (FunctionType, CachedFunction):
-            with suppress(Exception):
-                size = DataPickler(in_files=True).pickled(value).size
-            yield name, size
-
-
-def largest_global(contents: Contents) -> tuple[int, str]:
-    """Return the size and the name."""
-    return max(((size or 0, name) for name, size in _sizes(contents)), default=(0, ""))
+        value = vars(sys.modules[MAIN]).get(name)
+        try:
+            DataPickler(in_files=True).pickled(value)
+        except Exception:  # noqa: BLE001 - pickling runs code of the application
+            return name
+    return None
 
 
 def explain_pickling(error: Exception, contents: Contents) -> None:
     """Add a note to the error of a pickler."""
     if isinstance(error, ValueError) and "the limit is" in str(error):
         return
-    name = next((name for name, size in _sizes(contents) if size is None), None)
+    name = _unpicklable_global(contents)
     if "through inheritance" in str(error):
         remedy = "workers are not forked: return the values, or use a lock or a queue from multiprocessing.Manager()"
     elif name is not None:

@@ -15,18 +15,23 @@ import pickle
 import random
 import sys
 import threading
-import zlib
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import lru_cache
 from types import CodeType, FunctionType
 from typing import Any, NamedTuple, TypeAlias
 
+import xxhash
+
 from rpcnet.ext.futures._script import scopes
 
 WATCHED_TASKS = 4
+SLOW_TASK = 0.05
+"""Seconds. What each shorter task computes again is not worth a warning."""
 SHARED_ARRAY = -1
 """The serials of arrays are at most this."""
+_SEEDING = {"seed", "manual_seed", "setstate", "set_state", "bit_generator"}
 _MAX_VALUES = 8
 _MAX_SERIALS = 1024
 _SEARCHED_BYTES = 1 << 20
@@ -40,6 +45,11 @@ class Advanced(NamedTuple):
     serial: int
     before: bytes
     after: bytes
+
+    def can_be_seeded_by(self, names: set[str]) -> bool:
+        """Return whether one of some names is a method that sets the state of this generator."""
+        generator = pickle.loads(self.before)  # noqa: S301 - from the script's worker
+        return any(hasattr(generator, name) for name in names & _SEEDING)
 
     def has_drawn(self) -> bool:
         """Return whether the task has certainly drawn numbers. Otherwise it has set a seed, or has drawn very many."""
@@ -118,6 +128,7 @@ class Watch:
         if any(serial <= SHARED_ARRAY for serial, _ in values) and next(_array_checks) >= _CHECKED_ARRAY_TASKS:
             values = [each for each in values if each[0] > SHARED_ARRAY]
         self._values = [(serial, value, _state(serial, value)) for serial, value in values]
+        self._begun = time.perf_counter()
 
     def reports(self) -> list[Report]:
         """Return what the task has done."""
@@ -125,11 +136,18 @@ class Watch:
         for serial, value, before in self._values:
             if (after := _state(serial, value)) != before:
                 found.append(Overwritten(value.shape) if serial <= SHARED_ARRAY else Advanced(serial, before, after))
-        for name in self._empty:
-            if self._globals.get(name) is not None:
-                code = (each.__code__ for each in self._scope.named.values() if type(each) is FunctionType)
-                found += [Refilled(f"the global {name!r}")] * any(name in _tested_globals(each) for each in code)
+        if time.perf_counter() - self._begun > SLOW_TASK:
+            found += [Refilled(f"the global {name!r}") for name in self._empty if self._was_loaded_lazily(name)]
         return found
+
+    def _was_loaded_lazily(self, name: str) -> bool:
+        if self._globals.get(name) is None:
+            return False
+        functions = [value for value in self._scope.named.values() if type(value) is FunctionType]
+        uses = [_global_uses(function.__code__) for function in functions]
+        # A second assignment means that the task resets or updates it, so keeping it would save nothing.
+        is_assigned_once = sum(use.assigned.count(name) for use in uses) == 1
+        return is_assigned_once and any(name in use.tested for use in uses)
 
 
 def has_default(setting: Setting) -> bool:
@@ -142,16 +160,23 @@ def has_default(setting: Setting) -> bool:
 
 def _state(serial: int, value: Any) -> bytes:
     with suppress(Exception):  # a generator may have parts that only cloudpickle accepts
-        return b"%d" % zlib.crc32(value.ravel("K").view("B")) if serial <= SHARED_ARRAY else pickle.dumps(value)
+        return xxhash.xxh3_64_digest(value.ravel("K").view("B")) if serial <= SHARED_ARRAY else pickle.dumps(value)
     return b""
 
 
+class _GlobalUses(NamedTuple):
+    tested: set[str]
+    """The globals in conditions like ``if model is None``."""
+    assigned: list[str]
+
+
 @lru_cache(maxsize=256)
-def _tested_globals(code: CodeType) -> set[str]:
-    """Return the globals in conditions like ``if model is None``. Each task may set the others for itself."""
-    return {
+def _global_uses(code: CodeType) -> _GlobalUses:
+    instructions = [each for each in dis.get_instructions(code) if "ARG" not in each.opname]
+    tested = {
         first.argval
-        for first, then in itertools.pairwise(each for each in dis.get_instructions(code) if "ARG" not in each.opname)
+        for first, then in itertools.pairwise(instructions)
         if first.opname == "LOAD_GLOBAL"
         and ("JUMP" in then.opname or then.opname in ("TO_BOOL", "COPY") or then.argrepr == "None")
     }
+    return _GlobalUses(tested, [each.argval for each in instructions if each.opname == "STORE_GLOBAL"])
