@@ -101,6 +101,7 @@ INSPECTING_FILES = {
     "rpcnet/ext/futures/_warnings/watches.py": "warns of a global that each task loads again",
     "rpcnet/ext/futures/_script/references.py": "finds the functions that a cache has stored",
     "rpcnet/ext/futures/_script/picklers.py": "pickles a function with its closure",
+    "rpcnet/ext/futures/_script/type_hints.py": "copies a function whose annotations cannot be read",
     "rpcnet/ext/futures/_script/names.py": "finds the globals that a pickled function needs",
     "rpcnet/ext/futures/_script/functions.py": "tells equal closures apart",
     "rpcnet/ext/futures/_script/caches.py": "saves recomputing a cache whose entries refer to no task",

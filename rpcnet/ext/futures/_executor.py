@@ -36,6 +36,7 @@ from ._project.files import ProjectFiles
 from ._script.generators import GeneratorCopies
 from ._script.initializers import pickled_initializer
 from ._script.picklers import Contents, TaskPickler
+from ._script.type_hints import despite_annotations
 from ._service import Grant, Tasks
 from ._statistics import ExecutorStatistics
 from ._warnings.remedies import explain_pickling
@@ -187,7 +188,7 @@ class ClusterExecutor(Executor):
         group, begun = Submission(future), time.perf_counter()
         group.failures = failures or Failures(is_read=True)  # joblib reads its own
         try:
-            pickled = self._pickle(group, fn, args, kwargs)
+            pickled = despite_annotations(self._pickle, group, fn, args, kwargs)
         except Exception as error:  # noqa: BLE001 - pickling runs code of the application
             error.add_note("the function or the arguments of the task cannot be pickled")
             explain_pickling(error, group.contents)

@@ -25,6 +25,7 @@ from ._pickles import check_size
 from ._script.functions import FunctionPickler, ItemPickler
 from ._script.generators import GeneratorCopies, has_global_generator
 from ._script.picklers import Contents
+from ._script.type_hints import despite_annotations
 from ._warnings.remedies import explain_pickling
 
 
@@ -50,7 +51,9 @@ class Map(Group):
         contents, begun = Contents(), time.perf_counter()
         try:
             make = dispatcher.remembered.pickler if dispatcher.keeps_globals else FunctionPickler
-            pickler = make(GeneratorCopies().in_function(function), contents, in_files=dispatcher.uses_files)
+            pickler = despite_annotations(
+                make, GeneratorCopies().in_function(function), contents, in_files=dispatcher.uses_files
+            )
         except Exception as error:
             explain_pickling(error, contents)
             raise
@@ -145,7 +148,7 @@ class Map(Group):
             if has_global_generator(args):
                 args = tuple(map(GeneratorCopies().of, args))
             ordered = args if self._repeats is None else self._repeats.put_first(args)
-            pickled, supplement = self._pickler.item(ordered)
+            pickled, supplement = despite_annotations(self._pickler.item, ordered)
             self.function = self._pickler.function.result
             check_size(pickled.size + self.function.size)
         except Exception as error:  # noqa: BLE001 - pickling runs code of the application

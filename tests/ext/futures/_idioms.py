@@ -26,6 +26,7 @@ class Idiom(NamedTuple):
     """Whether the result must be the same despite a message."""
     starts_executor: bool = False
     needs: str = "numpy"
+    python: tuple[int, int] = (3, 11)
 
 
 IDIOMS = {}
@@ -807,4 +808,86 @@ def trial(scale):
     rng.seed(0)
     return scale * rng.random()
 print(run(trial, range(12)))
+""")
+
+add("typed_decorator")("""
+from typing import Callable, Concatenate, Generic, ParamSpec, TypeVarTuple
+P, Shape = ParamSpec("P"), TypeVarTuple("Shape")
+class Job(Generic[P]): ...
+def retry(function: Callable[Concatenate[int, P], tuple[*Shape]], *args: P.args, **kwargs: P.kwargs) -> Job[P]:
+    return function(*args, **kwargs)
+def work(n):
+    return retry(abs, n), str(retry.__annotations__["args"])
+print(run(work, [-1]))
+""")
+
+add("annotations_that_cannot_be_pickled")("""
+import dataclasses, threading
+class Database:
+    lock = threading.Lock()
+@dataclasses.dataclass
+class Row:
+    size: int
+    source: Database | None = None
+def typed(row: Row, database: Database = None):
+    return row, typed.__annotations__["row"] is Row, dataclasses.fields(row)[0].type
+print(run(typed, [Row(1)]), run(repr, [Row(2), Row(3)]))
+""")
+
+add("annotations_of_a_plain_class")("""
+import typing
+class Options:
+    size: int = 1
+def hints(_):
+    return typing.get_type_hints(Options)
+print(run(hints, [0]))
+""")
+
+add("type_statements", python=(3, 12))("""
+import pydantic
+type Tree = int | list[Tree]
+type Pair[T] = tuple[T, T]
+type Nested[T] = T | list[Nested[T]]
+type Unknown = Missing
+class Box[T, *Shape, **P]:
+    content: Pair[T]
+def parse[T](text: T, box: Box = None) -> Tree:
+    return pydantic.TypeAdapter(Pair[Tree]).validate_json(text), Tree.__name__
+def unread(n: Nested[int]) -> Unknown:
+    return n
+print(run(parse, ['["1", [["2"]]]']), run(unread, [1]))
+""")
+
+add("deferred_annotations", python=(3, 14))("""
+import dataclasses, functools, typing
+if typing.TYPE_CHECKING:
+    from decimal import Decimal
+@dataclasses.dataclass
+class Link:
+    value: Decimal
+    rest: Link | None = None
+class Row(typing.NamedTuple):
+    price: list[Decimal]
+class Options(typing.TypedDict):
+    price: Decimal
+@functools.cache
+def cached(n: Decimal):
+    return n
+@functools.singledispatch
+def dispatched(n: Decimal):
+    return n
+def work(n: Decimal, *, more: int = 1) -> Link:
+    return Link(cached(n), Link(dispatched(more))), Row(n), Options(price=n)
+print(run(work, range(2)))
+""")
+
+add("lazy_imports", python=(3, 15))("""
+lazy import colorsys, no_such_module
+lazy import xml.dom.minidom
+lazy from fractions import Fraction
+def work(n):
+    if n < 0:
+        no_such_module.plot()
+    return colorsys.ONE_THIRD, Fraction(n, 2), xml.dom.minidom.parseString("<a/>").firstChild.tagName
+print(run(work, range(2)))
 """)

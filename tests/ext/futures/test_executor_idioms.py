@@ -33,7 +33,8 @@ def is_acceptable(idiom, arguments, expected, actual):
     ],
 )
 def test_scripts_behave_as_with_a_forked_pool(arguments, forms, tmp_path):
-    cases = [(name, form) for name, each in IDIOMS.items() if importlib.util.find_spec(each.needs) for form in forms]
+    names = [name for name, idiom in IDIOMS.items() if sys.version_info >= idiom.python]
+    cases = [(name, form) for name in names if importlib.util.find_spec(IDIOMS[name].needs) for form in forms]
     command = [sys.executable, Path(__file__).with_name("_idiom_runner.py"), json.dumps([arguments, cases])]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")

@@ -18,6 +18,7 @@ from rpcnet.ext.futures._pickles import digest_of, pack, unpack
 from . import scopes
 from .caches import CachedFunction
 from .picklers import Contents, ResultPickler, TaskPickler
+from .type_hints import despite_annotations
 
 _USUAL_DECIMALS = decimal.Context(28, decimal.ROUND_HALF_EVEN, -999_999, 999_999)
 
@@ -29,7 +30,7 @@ def pickled_initializer(initializer: object, args: Iterable[object], contents: C
     call = initializer, () if initializer is None else tuple(args)
     decimals = {name: getattr(decimal.getcontext(), name) for name in ("prec", "rounding", "Emin", "Emax")}
     changed = {name: value for name, value in decimals.items() if value != getattr(_USUAL_DECIMALS, name)}
-    pickled = TaskPickler(contents).pickled(call).for_sending(in_files=False)
+    pickled = despite_annotations(TaskPickler(contents).pickled, call).for_sending(in_files=False)
     return list(map(bytes, pack([pickled], (changed, sys.getrecursionlimit()))))
 
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import dis
 import inspect
+import types
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import lru_cache
-from types import CodeType
+from types import CodeType, FunctionType
 
+LAZY_IMPORT: type | None = getattr(types, "LazyImportType", None)
 _LOADS_IN_CLASSES = ("LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
 _IMPLICIT = ("__name__", "__annotations__")
 """The compiler makes class bodies read these."""
@@ -36,6 +39,15 @@ def globals_of_class_bodies(code: CodeType) -> tuple[str, ...]:
             elif instruction.opname in _LOADS_IN_CLASSES and instruction.argval not in assigned:
                 names.append(instruction.argval)
     return tuple(dict.fromkeys(names))
+
+
+def resolve_lazy_imports(function: FunctionType) -> None:
+    """Import what a function names, and its script has imported with the ``lazy import`` of Python 3.15."""
+    namespace = function.__globals__
+    for name in names_in(function.__code__):
+        if type(namespace.get(name)) is LAZY_IMPORT:
+            with suppress(ImportError):  # the task may not need it
+                namespace[name] = namespace[name].resolve()
 
 
 def _with_nested(code: CodeType) -> Iterator[CodeType]:

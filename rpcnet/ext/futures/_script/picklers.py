@@ -29,9 +29,9 @@ from rpcnet.ext.futures._files import FileRange
 from rpcnet.ext.futures._pickles import Pickle, check_size, digest_of
 from rpcnet.ext.futures._warnings.watches import SHARED_ARRAY, is_generator, serial_of
 
-from . import generators, memmaps, reducers, scopes
+from . import generators, memmaps, reducers, scopes, type_hints
 from .caches import CachedFunction, Version, reduce_cache
-from .names import globals_of_class_bodies
+from .names import LAZY_IMPORT, globals_of_class_bodies, resolve_lazy_imports
 from .reducers import Reduced, ReducedClass
 from .scopes import MAIN, Namespace
 
@@ -97,18 +97,34 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         """Return how to pickle a function or a class; ``NotImplemented`` if its name is enough."""
         if type(value) is CachedFunction:
             return self._reduce_cache(value) if is_definition(value) else NotImplemented
-        reduced = super().reducer_override(value)
+        reduced = self._reduce_by_cloudpickle(value)
         if reduced is NotImplemented or len(reduced) < 6:
             return reduced
         if type(value) is not FunctionType:
+            type_hints.correct_class(value, reduced[2][0], self._can_annotate)
             return self._reduce_class(value, reducers.corrected_class(value, reduced, _can_travel))
         if value.__code__ is reducers.SINGLE_DISPATCH_CODE:
             return reducers.single_dispatch(value)
-        self._add_overlooked_globals(value, reduced[2][1]["__globals__"])
+        slots = reduced[2][1]
+        slots["__annotations__"] = type_hints.travelling(slots["__annotations__"], self._can_annotate)
+        if LAZY_IMPORT is not None:  # one that has failed raises NameError in the tasks that really use it
+            variables = slots["__globals__"].items()
+            slots["__globals__"] = {name: found for name, found in variables if type(found) is not LAZY_IMPORT}
+        self._add_overlooked_globals(value, slots["__globals__"])
         if value.__closure__:
             make, (*others, empty), *rest = reduced
             reduced = make, (*others, tuple(map(self._cells.setdefault, map(id, value.__closure__), empty))), *rest
         return self._reduce_function(value, reduced)
+
+    def _reduce_by_cloudpickle(self, value: Any) -> Reduced:
+        if sys.version_info >= (3, 14) and type(value) is FunctionType and is_definition(value):
+            resolve_lazy_imports(value)
+            if not type_hints.are_readable(value):
+                value = type_hints.readable_copy(value)
+        return super().reducer_override(value)
+
+    def _can_annotate(self, annotation: object) -> bool:
+        return _can_travel(annotation, _TrialPickler)
 
     def _add_overlooked_globals(self, function: FunctionType, variables: Namespace) -> None:
         """Add the globals of class bodies. One that cannot travel only fails the tasks that really read it."""
@@ -361,6 +377,9 @@ class _TrialPickler(_VersionPickler):
 
     def _add_overlooked_globals(self, function: FunctionType, variables: Namespace) -> None:
         """Leave them out, because each gets its own trial."""
+
+    def _can_annotate(self, annotation: object) -> bool:
+        return False  # as above
 
     def _reduce_class(self, cls: type, reduced: ReducedClass) -> Reduced:
         return *reduced.empty, reduced.state  # without recording it as sent

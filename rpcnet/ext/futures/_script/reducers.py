@@ -18,7 +18,8 @@ from typing import Any, NamedTuple, TypeAlias
 from rpcnet._services.layout import in_file
 from rpcnet.ext.futures._project import paths
 
-from .scopes import MAIN, make_class, own_classes
+from . import type_hints
+from .scopes import make_class, own_classes
 
 Reduced: TypeAlias = Any
 SINGLE_DISPATCH_CODE: CodeType = typing.cast("Any", functools.singledispatch(id)).__code__
@@ -152,14 +153,9 @@ def _cached_property(value: Any) -> Reduced:
     return type(value), (value.func,), {name: each for name, each in vars(value).items() if name != "lock"}
 
 
-def _new_type(value: Any) -> Reduced:
-    by_value = typing.NewType, (value.__qualname__, value.__supertype__), {"__module__": MAIN}
-    return by_value if value.__module__ == MAIN else NotImplemented
-
-
 BY_TYPE: dict[type, Callable[[Any], Reduced]] = {
     PosixPath: paths.reduce_path,
     CodeType: _code,
     functools.cached_property: _cached_property,
-    typing.NewType: _new_type,
+    **type_hints.REDUCERS,
 }

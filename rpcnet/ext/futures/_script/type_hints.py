@@ -1,0 +1,153 @@
+"""Keeps the annotations of a script from failing its tasks, most of which never read them.
+
+The rules of this file:
+
+* Libraries such as pydantic do read them. So an annotation travels as an object if it can.
+* One that cannot travels as text, as with ``from __future__ import annotations``. Trying each would slow down all
+  programs, so that happens only in a second attempt, after a pickle has failed.
+* From Python 3.14 on, annotations are evaluated when they are read, and may name what only a type checker imports.
+"""
+
+from __future__ import annotations
+
+import copy
+import sys
+import typing
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
+from types import FunctionType
+from typing import Any, ParamSpec, TypeAlias, TypeVar
+
+from .scopes import MAIN, Namespace
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+_CanTravel: TypeAlias = Callable[[object], bool]
+_is_second_attempt = ContextVar("is_second_attempt", default=False)
+
+
+def despite_annotations(pickle: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+    """Call a function that pickles. If it fails, call it again with text for the annotations that cannot travel."""
+    try:
+        return pickle(*args, **kwargs)
+    except Exception:  # noqa: BLE001 - any other cause fails the second attempt too
+        token = _is_second_attempt.set(True)
+    try:
+        return pickle(*args, **kwargs)
+    finally:
+        _is_second_attempt.reset(token)
+
+
+def travelling(annotations: Namespace, can_travel: _CanTravel) -> Namespace:
+    """Return the annotations to pickle for a function or a class."""
+    if not _is_second_attempt.get():
+        return annotations
+    return {name: _or_text(annotation, can_travel) for name, annotation in annotations.items()}
+
+
+def _or_text(annotation: object, can_travel: _CanTravel) -> object:
+    if can_travel(annotation):
+        return annotation
+    return annotation.__qualname__ if isinstance(annotation, type) else repr(annotation)
+
+
+def correct_class(cls: type, attributes: Namespace, can_travel: _CanTravel) -> None:
+    """Put the annotations of a class among the attributes that are pickled."""
+    if vars(cls).get("__annotate_func__") or vars(cls).get("__annotations_cache__"):
+        attributes["__annotations_cache__"] = travelling(_evaluated(cls), can_travel)  # cloudpickle may drop them
+    if type(attributes.get("__annotations__")) is dict:
+        attributes["__annotations__"] = travelling(attributes["__annotations__"], can_travel)
+    if _is_second_attempt.get() and "__dataclass_fields__" in attributes:
+        fields = {name: copy.copy(field) for name, field in attributes["__dataclass_fields__"].items()}
+        for field in fields.values():
+            field.type = _or_text(field.type, can_travel)
+        attributes["__dataclass_fields__"] = fields
+
+
+def are_readable(function: FunctionType) -> bool:
+    """Return whether cloudpickle can read the annotations of a function."""
+    try:
+        return function.__annotations__ is not None
+    except Exception:  # noqa: BLE001 - they may be any expression
+        return False
+
+
+def readable_copy(function: FunctionType) -> FunctionType:
+    """Return a function that differs only in having forward references for the names that do not exist."""
+    twin = FunctionType(function.__code__, function.__globals__, closure=function.__closure__)
+    for name in "__name__", "__qualname__", "__module__", "__doc__", "__defaults__", "__kwdefaults__", "__dict__":
+        setattr(twin, name, getattr(function, name))
+    twin.__annotations__ = _evaluated(function)
+    return twin
+
+
+def _evaluated(definition: Any) -> Namespace:
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format, get_annotations  # noqa: PLC0415 - older versions lack it
+
+        for form in Format.FORWARDREF, Format.STRING:
+            with suppress(Exception):
+                return get_annotations(definition, format=form)
+    return {}
+
+
+# --- Objects of `typing` that pickle sends by name, although a worker does not have the script's names.
+
+
+def _is_importable(value: Any) -> bool:
+    return value.__module__ != MAIN and getattr(sys.modules.get(value.__module__), value.__name__, None) is value
+
+
+def _reduce_parameter(parameter: Any) -> Any:
+    return NotImplemented if _is_importable(parameter) else (type(parameter), (parameter.__name__,))
+
+
+def _reduce_new_type(value: Any) -> Any:
+    if _is_importable(value):
+        return NotImplemented
+    return typing.NewType, (value.__qualname__, value.__supertype__), {"__module__": value.__module__}
+
+
+def _reduce_forward_reference(reference: Any) -> Any:
+    """Leave out the namespaces in which it would be evaluated, which may hold anything."""
+    make = partial(typing.ForwardRef, module=reference.__forward_module__, is_class=reference.__forward_is_class__)
+    return make, (reference.__forward_arg__,)
+
+
+def _reduce_alias(alias: Any) -> Any:
+    if _is_importable(alias):
+        return NotImplemented
+    if alias.__type_params__:
+        return partial(type(alias), type_params=alias.__type_params__), (alias.__name__, alias.__value__)
+    # The value comes last, because it may contain the alias, as in `type Tree = list[Tree]`.
+    holder: list[object] = []
+    return _make_alias, (alias.__name__, holder), (holder, alias.__value__), None, None, _set_alias_value
+
+
+def _make_alias(name: str, holder: list[object]) -> object:
+    """Return an alias that reads its value later. Only the statement can create one."""
+    code = compile("type Alias = holder[0]", "<alias>", "exec")
+    constants = tuple(name if constant == "Alias" else constant for constant in code.co_consts)
+    namespace = {"__name__": MAIN, "holder": holder}
+    exec(code.replace(co_consts=constants), namespace)  # noqa: S102 - the text above
+    return namespace["Alias"]
+
+
+def _set_alias_value(_: object, state: tuple[list[object], object]) -> None:
+    holder, value = state
+    holder.append(value)
+
+
+REDUCERS: dict[type, Callable[[Any], Any]] = {
+    typing.NewType: _reduce_new_type,
+    typing.ParamSpec: _reduce_parameter,
+    typing.ParamSpecArgs: lambda args: (getattr, (args.__origin__, "args")),
+    typing.ParamSpecKwargs: lambda kwargs: (getattr, (kwargs.__origin__, "kwargs")),
+    typing.TypeVarTuple: _reduce_parameter,
+}
+if sys.version_info >= (3, 12):
+    REDUCERS[typing.TypeAliasType] = _reduce_alias
+if sys.version_info >= (3, 14):
+    REDUCERS[typing.ForwardRef] = _reduce_forward_reference
