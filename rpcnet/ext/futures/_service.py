@@ -43,7 +43,7 @@ from ._script.cache_checks import CacheUse
 from ._script.initializers import Initializer
 from ._script.loading import Copies, KeptFunction, KeptFunctions
 from ._script.picklers import ResultPickler
-from ._warnings.remedies import MOVE
+from ._warnings.remedies import MOVE, explain_empty_bodies
 from ._warnings.watches import WATCHED_TASKS, Refilled, Report, Setting, Watch
 
 
@@ -252,6 +252,8 @@ class _RunningChunk:
                 error.add_note(self.stage.value)
             if self.stage in LOADING and not isinstance(error, (ImportError, OSError, MemoryError)):
                 error.add_note(MOVE)
+            if self.stage is Stage.RUNNING:
+                explain_empty_bodies(error)
             if isinstance(error, ModuleNotFoundError) and layout.current is not None:
                 error.add_note(INSTALL)
         failure, pickled = failure_of(error, self._pickler)

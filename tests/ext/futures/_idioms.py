@@ -5,6 +5,12 @@ from typing import NamedTuple
 SEEDS, KEEP, MODULE, RETURN = "pass a different seed", "keep_globals=True", "move it into a module", "return the values"
 MODULES = {
     "settings": "FACTOR = 1",
+    "framework": """
+class Declared(type):
+    def __init__(cls, name, bases, body):
+        cls.options = globals()[name + "Options"] = type(name + "Options", (), body.get("options", {}))
+class Rule(metaclass=Declared): ...
+""",
     "tools": """
 import settings
 _squares = {}
@@ -890,4 +896,13 @@ def work(n):
         no_such_module.plot()
     return colorsys.ONE_THIRD, Fraction(n, 2), xml.dom.minidom.parseString("<a/>").firstChild.tagName
 print(run(work, range(2)))
+""")
+
+add("metaclass_that_reads_the_body", remedy=MODULE, kept_remedy=MODULE)("""
+from framework import Rule
+class Average(Rule):
+    options = {"window": 30}
+def window(rule):
+    return rule.options.window
+print(run(window, [Average]))
 """)

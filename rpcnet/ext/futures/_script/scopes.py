@@ -71,6 +71,8 @@ initialized: dict[str, Namespace] = {}
 own_classes: weakref.WeakValueDictionary[str, type] = weakref.WeakValueDictionary()
 """In the script: the classes that it has sent."""
 _made_classes: weakref.WeakValueDictionary[str, type] = weakref.WeakValueDictionary()
+built_from_empty_body: weakref.WeakSet[type] = weakref.WeakSet()
+"""Classes to which a library has added helper classes here. These lack whatever it reads from a class body."""
 _complete_classes: weakref.WeakSet[type] = weakref.WeakSet()
 
 
@@ -104,7 +106,10 @@ def make_class(key: str, make: Callable[..., type], args: tuple[Any, ...]) -> ty
     for known in own_classes, _made_classes:
         if (cls := known.get(key)) is not None:
             return cls
-    return _made_classes.setdefault(key, make(*args))
+    cls = _made_classes.setdefault(key, make(*args))
+    if any(isinstance(value, type) and name[0] != "_" for name, value in vars(cls).items()):
+        built_from_empty_body.add(cls)
+    return cls
 
 
 def set_class_state(cls: type, state: tuple[Any, ...]) -> None:

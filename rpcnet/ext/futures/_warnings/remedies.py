@@ -6,6 +6,7 @@ import re
 import sys
 from contextlib import suppress
 
+from rpcnet.ext.futures._script import scopes
 from rpcnet.ext.futures._script.picklers import Contents, DataPickler
 from rpcnet.ext.futures._script.scopes import MAIN
 
@@ -37,6 +38,15 @@ def explain_pickling(error: Exception, contents: Contents) -> None:
         remedy = MOVE if contents.code or contents.classes else ""
     if remedy:
         error.add_note(remedy if name is None else f"the global {name!r} cannot be pickled; {remedy}")
+
+
+def explain_empty_bodies(error: BaseException) -> None:
+    """Add a note in a worker if a task may have missed what a metaclass reads, such as the ``params`` of backtrader."""
+    if not isinstance(error, (AttributeError, KeyError, TypeError)):
+        return
+    names = [cls.__qualname__ for cls in scopes.current.classes.values() if cls in scopes.built_from_empty_body]
+    if names:
+        error.add_note(f"in the worker, a library has seen an empty class body for {', '.join(names)}; {MOVE}")
 
 
 def explain_missing_name(error: BaseException, summary: str, traceback: str) -> None:
