@@ -160,12 +160,14 @@ test-aioquic-%: $(VENV)/.installed
 	PYTHONPATH=$(VENV)/aioquic-$* $(BIN)/python -c 'import aioquic; assert aioquic.__version__ == "$*", aioquic'
 	RPCNET_ENGINE=aioquic PYTHONPATH=$(VENV)/aioquic-$* $(PYTEST) $(QUIC_TESTS) $(ARGS)
 
-test-uncapped: prepare ## Try the newest Trio and aioquic, beyond their upper bounds
+test-uncapped: prepare ## Try the newest Trio, aioquic and cloudpickle, beyond their upper bounds
 	rm -rf $(VENV)/uncapped
-	$(PIP) --no-warn-conflicts --target $(VENV)/uncapped trio aioquic
-	@ls -d $(VENV)/uncapped/trio-* $(VENV)/uncapped/aioquic-*
+	$(PIP) --no-warn-conflicts --target $(VENV)/uncapped trio aioquic cloudpickle
+	@ls -d $(VENV)/uncapped/trio-* $(VENV)/uncapped/aioquic-* $(VENV)/uncapped/cloudpickle-*
 	RPCNET_ENGINE=aioquic PYTHONPATH=$(CURDIR)/$(VENV)/uncapped $(PYTEST) --short $(QUIC_TESTS) \
 		tests/util/test_trio_internals.py tests/handlers tests/sim/simulator tests/ext/test_guest_turns.py $(ARGS)
+	PYTHONPATH=$(CURDIR)/$(VENV)/uncapped $(PYTEST) tests/ext/futures/test_executor.py \
+		tests/ext/futures/test_executor_globals.py tests/ext/futures/test_executor_idioms.py $(ARGS)
 
 # The package changes the log of every instrumented program, and needs its own version of the SDK.
 test-log-export: $(VENV)/.installed ## Test the log with OpenTelemetry's logging instrumentation
