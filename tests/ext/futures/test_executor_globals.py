@@ -707,7 +707,7 @@ def test_a_function_that_outlasts_its_task_keeps_its_globals(pool, script):
     script.run(LARGE_GLOBALS + "def leave(): assign(7); os.left = lambda: grid[0]")
     pool.submit(script.leave).result()
     list(pool.map(script.assign, range(8)))
-    assert pool.submit(lambda: vars(os).pop("left")()).result() == 7
+    assert pool.submit(lambda name: vars(os).pop(name)(), "left").result() == 7
 
 
 MIXED_CLASSES = """

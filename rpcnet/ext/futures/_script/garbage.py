@@ -51,13 +51,13 @@ class Collector:
         gc.collect(1)  # the young objects take little time, and are usually enough
         _return_free_memory()
         growth = _private_bytes() - self._clean_bytes
-        if self.functions and growth >= _GROWTH_BYTES:
-            if growth < _URGENT_BYTES and now < self._next_full_collection:
-                return
+        if not self.functions or growth < _GROWTH_BYTES:
+            return
+        if growth >= _URGENT_BYTES or now >= self._next_full_collection:
             gc.collect()
             _return_free_memory()
+            self._clean_bytes = _private_bytes()
             self._next_full_collection = now + 10 * (time.perf_counter() - now)
-        self._clean_bytes = _private_bytes()
 
 
 collector = Collector()
