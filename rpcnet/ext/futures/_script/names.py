@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import dis
+import importlib
 import inspect
+import sys
 import types
 from collections.abc import Iterator
 from contextlib import suppress
@@ -44,10 +46,17 @@ def globals_of_class_bodies(code: CodeType) -> tuple[str, ...]:
 def resolve_lazy_imports(function: FunctionType) -> None:
     """Import what a function names, and its script has imported with the ``lazy import`` of Python 3.15."""
     namespace = function.__globals__
-    for name in names_in(function.__code__):
+    names = set(names_in(function.__code__))
+    for name in sorted(names):
         if type(namespace.get(name)) is LAZY_IMPORT:
             with suppress(ImportError):  # the task may not need it
                 namespace[name] = namespace[name].resolve()
+    # After `lazy import xml.dom`, that has only imported `xml`.
+    for module in sorted(getattr(sys, "lazy_modules", ())):
+        package, *inner = module.split(".")
+        if inner and package in namespace and names.issuperset([package, *inner]):
+            with suppress(ImportError):
+                importlib.import_module(module)
 
 
 def _with_nested(code: CodeType) -> Iterator[CodeType]:

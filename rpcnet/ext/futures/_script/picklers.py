@@ -118,7 +118,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def _reduce_by_cloudpickle(self, value: Any) -> Reduced:
         if sys.version_info >= (3, 14) and type(value) is FunctionType and is_definition(value):
-            resolve_lazy_imports(value)
+            if LAZY_IMPORT is not None:
+                resolve_lazy_imports(value)
             if not type_hints.are_readable(value):
                 value = type_hints.readable_copy(value)
         return super().reducer_override(value)
