@@ -11,15 +11,15 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import io
 import math
 import sys
 import time
 import weakref
 from contextlib import suppress
 from mmap import PAGESIZE
-from pathlib import Path
 
-_CHECK_INTERVAL = 0.002
+_CHECK_INTERVAL = 0.005
 """Asking for the size of the process takes as long as a short task."""
 _GROWTH_BYTES = 16 << 20
 _URGENT_BYTES = 128 << 20
@@ -67,8 +67,8 @@ def _private_bytes() -> int:
     """Return the resident memory of this process without mapped files; where there is no ``/proc``, its peak."""
     if sys.platform == "win32":
         raise NotImplementedError
-    with suppress(OSError):
-        _, resident, shared, *_ = Path("/proc/self/statm").read_bytes().split()
+    with suppress(OSError), io.FileIO("/proc/self/statm") as file:
+        _, resident, shared, *_ = file.read(256).split()
         return (int(resident) - int(shared)) * PAGESIZE
     import resource  # noqa: PLC0415 - Windows has no worker processes, but imports this file
 
