@@ -211,11 +211,14 @@ class _RunningChunk:
 
     def _load(self, source: Copies | KeptFunction, task: Pickle, supplement: int | None) -> tuple[Any, tuple[Any, ...]]:
         """Return the function of a task, and its arguments."""
-        self.stage = Stage.LOADING_FUNCTION
-        parts = source.load(() if supplement is None else (supplement,), is_last=task is self._tasks[-1])
-        function = next(parts)
-        self.stage = Stage.LOADING_ARGUMENTS  # other tasks may not need this supplement
-        list(parts)
+        is_last = task is self._tasks[-1]
+        if supplement is None:
+            self.stage = Stage.LOADING_FUNCTION
+            function = source.load((), is_last=is_last)
+            self.stage = Stage.LOADING_ARGUMENTS
+        else:
+            self.stage = Stage.LOADING_ARGUMENTS  # a host that cannot load this supplement may run other items
+            function = source.load((supplement,), is_last=is_last)
         args = task.load()
         if type(args) is tuple:
             return function, args

@@ -11,8 +11,7 @@ from __future__ import annotations
 import gc
 import io
 import pickle
-from collections.abc import Iterator, Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from rpcnet.ext.futures._blocks import Reader
@@ -39,21 +38,24 @@ class _Source:
         if sum(original.size for original in self.originals) <= _COPIED_BYTES:
             self.originals = [Original(original.private(is_last=True), maps=False) for original in self.originals]
 
+    def buffers(self, *, is_last: bool) -> list[Any]:
+        """Return those for one copy."""
+        return [aligned(original.private(is_last=is_last)) for original in self.originals]
 
-def _load(sources: list[_Source], *, is_last: bool) -> Iterator[Any]:
-    """Yield the values of pickles, each of which continues the previous one."""
-    buffers = (aligned(original.private(is_last=is_last)) for source in sources for original in source.originals)
-    pieces = [piece for source in sources for piece in source.pieces]
-    if len(pieces) == 1:
-        yield pickle.loads(pieces[0], buffers=buffers)  # noqa: S301 - from the worker's own script
-        return
-    unpickler = pickle.Unpickler(io.BufferedReader(Reader(pieces)), buffers=buffers)  # noqa: S301 - as above
-    for _ in sources:
-        yield unpickler.load()
-
-
-def _load_class(source: _Source) -> Any:
-    return next(_load([source], is_last=False))
+    def load(self, supplements: Sequence[_Source] = (), *, is_last: bool = False) -> Any:
+        """Return the value, after loading the pickles that continue it."""
+        buffers = self.buffers(is_last=is_last) if self.originals else []
+        if len(self.pieces) == 1 and not supplements:
+            return pickle.loads(self.pieces[0], buffers=buffers)  # noqa: S301 - from the worker's own script
+        pieces = list(self.pieces)
+        for supplement in supplements:
+            pieces += supplement.pieces
+            buffers += supplement.buffers(is_last=is_last)
+        unpickler = pickle.Unpickler(io.BufferedReader(Reader(pieces)), buffers=buffers)  # noqa: S301 - as above
+        value = unpickler.load()
+        for _ in supplements:
+            unpickler.load()
+        return value
 
 
 class Copies:
@@ -62,17 +64,19 @@ class Copies:
     def __init__(self, parts: Sequence[memoryview]) -> None:
         pickles, independent = unpack(parts, buffer_from=Original)
         self._sources = [_Source(pickled) for pickled in pickles]
-        self._classes = {number: partial(_load_class, self._sources[position]) for number, position in independent}
+        self._classes = {number: self._sources[position].load for number, position in independent}
         self.further_positions = range(1, len(pickles))
         self.size = sum(pickled.size for pickled in pickles)
         self.copied_bytes = sum(original.copied_bytes for source in self._sources for original in source.originals)
         """The most that each task but the last has to copy, because it is not mapped."""
 
-    def load(self, supplements: Sequence[int], *, is_last: bool) -> Iterator[Any]:
-        """Make a new scope the current one. Return an iterator that loads the function, and then each supplement."""
+    def load(self, supplements: Sequence[int], *, is_last: bool) -> Callable[..., Any]:
+        """Return the function in a new scope, which becomes the current one, with the supplements at some positions."""
         scopes.current = Scope(self._classes)
         collector.collect_if_grown()
-        return _load([self._sources[position] for position in (0, *supplements)], is_last=is_last)
+        further = [self._sources[position] for position in supplements]
+        function: Callable[..., Any] = self._sources[0].load(further, is_last=is_last)
+        return function
 
 
 class KeptFunction:
@@ -81,16 +85,16 @@ class KeptFunction:
     copied_bytes = 0
 
     def __init__(self, copies: Copies) -> None:
-        self._function, *_ = copies.load(copies.further_positions, is_last=True)
+        self._function = copies.load(copies.further_positions, is_last=True)
         self.scope = scopes.current
         self._watched, self._classes = dict(self.scope.watched), dict(self.scope.classes)
         self._caches = dict(self.scope.caches)
 
-    def load(self, supplements: Sequence[int], *, is_last: bool) -> Iterator[Any]:
-        """Yield the function, and make its scope the current one, without what earlier items have brought."""
+    def load(self, supplements: Sequence[int], *, is_last: bool) -> Callable[..., Any]:
+        """Return the function, and make its scope the current one, without what earlier items have brought."""
         scope = scopes.current = self.scope
         scope.watched, scope.classes, scope.caches = self._watched.copy(), self._classes.copy(), self._caches.copy()
-        yield self._function
+        return self._function
 
 
 class KeptFunctions:
