@@ -90,7 +90,9 @@ def values_of(text, script, package):
                     exec(compile(example.source, "example", "single"), vars(script))
                 values += [value for name, value in vars(script).items() if not name.startswith("__")]
     guard.is_on = False
-    return list({id(value): value for value in values if value is not None and not inspect.ismodule(value)}.values())
+    unique = {id(value): value for value in values if value is not None and not inspect.ismodule(value)}
+    unique.pop(id(vars(script)), None)  # sending a global changes the result of `globals()`
+    return list(unique.values())
 
 
 def pickle_if_carried(value):

@@ -859,8 +859,11 @@ class Box[T, *Shape, **P]:
     content: Pair[T]
 def parse[T](text: T, box: Box = None) -> Tree:
     return pydantic.TypeAdapter(Pair[Tree]).validate_json(text), Tree.__name__
-def unread(n: Nested[int]) -> Unknown:
-    return n
+class Bounded[T: Missing]: ...
+def unread(n):
+    def inner(n: Nested[int]) -> Unknown:
+        return n
+    return Bounded() and inner(n)
 print(run(parse, ['["1", [["2"]]]']), run(unread, [1]))
 """)
 
@@ -905,4 +908,31 @@ class Average(Rule):
 def window(rule):
     return rule.options.window
 print(run(window, [Average]))
+""")
+
+add("classes_with_slots_in_a_set_that_their_method_reads")("""
+import attrs, dataclasses
+for decorate in attrs.frozen, dataclasses.dataclass(frozen=True, slots=True):
+    @decorate
+    class Cell:
+        x: int
+        def is_wall(self):
+            return self in WALLS
+    WALLS = {Cell(0)}
+    def is_blocked(cell: Cell):
+        return cell.is_wall()
+    print(run(is_blocked, [Cell(0), Cell(1)]))
+""")
+
+add("hash_that_reads_a_changed_global")("""
+class Cell(int):
+    def __hash__(self):
+        return self * WIDTH
+    def is_wall(self):
+        return self in WALLS
+def is_blocked(cell: Cell):
+    return cell.is_wall()
+for WIDTH in 3, 5, 7:
+    WALLS = {Cell(1)}
+    print(run(is_blocked, [Cell(1)] * 4))
 """)

@@ -5,6 +5,7 @@ import copy
 import decimal
 import gc
 import importlib
+import itertools
 import os
 import pickle
 import random
@@ -325,11 +326,11 @@ def work(number):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("filling", ["table = dict(rows)", "table.update(rows)"])
+@pytest.mark.parametrize("filling", ["table = dict(rows)", "table.update(rows)", "table[0] = dict(rows)"])
 def test_the_table_of_an_initializer_needs_no_further_memory(script, filling):
     script.run(f"""
 import tracemalloc
-table = dict()
+table = dict([(0, None), (7, (7, "a"))])
 def load():
     global table
     rows = ((n, (n, "a")) for n in range(200_000))
@@ -815,3 +816,17 @@ def test_the_warning_about_copies_pickles_nothing(pool, script, caplog):
     pool._dispatcher.advisor._patience = 0.005
     list(pool.map(script.count, range(40)))
     assert (len(caplog.messages), len(script.pickled)) == (1, 1)
+
+
+def test_many_combinations_of_classes_and_a_function_in_each_item_leave_the_mapped_function_alone(pool, script):
+    script.run("""
+options, names = {"step": 1}, ["loss"]
+steps = [type("Step", (), {"run": lambda self: options["step"]})() for _ in range(8)]
+def metric():
+    return names[0]
+def evaluate(steps, metric):
+    return token and sum(step.run() for step in steps), metric()
+""")
+    subsets = list(itertools.combinations(script.steps, 4))
+    assert list(pool.map(script.evaluate, subsets, itertools.repeat(script.metric))) == [(4, "loss")] * 70
+    assert len(script.pickled) == 1

@@ -6,7 +6,8 @@ The rules of this file:
   a class without mutable globals gets an *independent* pickle, which a task loads when its item refers to it.
 * The other classes of an item form its *supplement*: a pickle that continues that of the function, and so shares its
   objects. Items with the same classes have the same supplement, and a task loads no other.
-* When there is no room for further pickles, an item brings its classes itself.
+* A few classes have many combinations. So after the first ones, an item takes a supplement with further classes. When
+  there is no room for that either, its task is pickled as a whole, as by ``submit``.
 * A function in an item is pickled with that item. If its globals share a mutable object with the mapped function,
   the task is pickled as a whole, as by ``submit``.
 * With ``keep_globals``, all classes and top-level functions are in supplements, so that their globals are kept too. A
@@ -43,7 +44,9 @@ from .scopes import Namespace
 
 _MAX_PICKLES = 64
 """Beside that of the function."""
-_MAX_SUPPLEMENT_BYTES = 256 << 20
+_EXACT_SUPPLEMENTS = 16
+_EXACT_SUPPLEMENT_BYTES = 64 << 20
+_MAX_SUPPLEMENT_BYTES = 512 << 20
 """Several supplements may have the same large global, and each chunk carries all of them."""
 _MISSING = object()
 _WITHOUT_STATE = (
@@ -101,8 +104,9 @@ class FunctionPickler(TaskPickler):
         self._numbers: dict[int, tuple[int, object]] = {}
         """By the address of each definition, which it keeps alive."""
         self._is_independent: dict[int, bool] = {}
-        self._supplements: dict[frozenset[int], int] = {}
-        """Their positions, by the addresses of their classes."""
+        self._supplements: dict[frozenset[type], int] = {}
+        """Their positions, by their classes."""
+        self._class_picklers: dict[type, FunctionPickler] = {}
         self.original = function
         self.globals: dict[int, Namespace] = {}
         """The values that were pickled, by the address of their namespace."""
@@ -123,24 +127,23 @@ class FunctionPickler(TaskPickler):
         if not self._room:
             return
         self._room -= 1
-        included = set(self.included)
+        restore = self._checkpoint()
         variables = {key: dict(namespace) for key, namespace in self.globals.items()}
         try:
             self._append(self.pickled(definition))
         except BaseException:
-            self._room = 0  # its memo has objects that no worker will get
-            self.included = included
+            restore()
             self.globals = variables
             raise
 
-    def offers(self, cls: type) -> bool:
-        """Return whether a class has an independent pickle, or may join a supplement. The first call decides that."""
+    def try_to_add(self, cls: type) -> bool:
+        """Give a class an independent pickle, or admit it to supplements. Return False if there is no room."""
         if id(cls) not in self._is_independent and self._room:
             self._is_independent[id(cls)] = self._add_independent(cls)
         return id(cls) in self._is_independent
 
     def is_independent(self, cls: type) -> bool:
-        """Return whether a class that the function offers has a pickle of its own."""
+        """Return whether a class that was added has a pickle of its own."""
         return self._is_independent[id(cls)]
 
     def _add_independent(self, cls: type) -> bool:
@@ -154,34 +157,53 @@ class FunctionPickler(TaskPickler):
         self.result = self.result._replace(independent=(*self.result.independent, (number, position)))
         return True
 
-    def supplement_with(self, classes: list[type]) -> int | None:
-        """Return the position of the supplement with exactly these classes; None if there is no room for it."""
-        key = frozenset(map(id, classes))
-        if key not in self._supplements and self._room:
-            self._room -= 1
-            pickled = self._continued_with(classes)
-            size = pickled.size + sum(self.result.pickles[position].size for position in self._supplements.values())
-            if self._supplements and size > _MAX_SUPPLEMENT_BYTES:
-                self._room = 0
-            else:
-                self._supplements[key] = self._append(pickled)
-        return self._supplements.get(key)
+    def supplement_with(self, classes: Iterable[type]) -> int | None:
+        """Return the position of a supplement with some classes; None if there is no room for it."""
+        wanted = frozenset(classes)
+        if wanted in self._supplements:
+            return self._supplements[wanted]
+        size = sum(self.result.pickles[position].size for position in self._supplements.values())
+        if len(self._supplements) >= _EXACT_SUPPLEMENTS or size > _EXACT_SUPPLEMENT_BYTES:
+            for present, position in self._supplements.items():
+                if wanted <= present:
+                    return position
+            wanted = wanted.union(*self._supplements)
+        if not self._room:
+            return None
+        self._room -= 1
+        restore = self._checkpoint()
+        try:
+            pickled = self.pickled(sorted(wanted, key=self.number_of))
+        finally:
+            restore()
+        if self._supplements and self.result.size + pickled.size > _MAX_SUPPLEMENT_BYTES:
+            self._room = 0
+            return None
+        self._supplements[wanted] = self._append(pickled)
+        return self._supplements[wanted]
 
-    def _continued_with(self, classes: list[type]) -> Pickle:
-        """Pickle classes, and then forget them, so that no later pickle refers to their objects."""
+    def _checkpoint(self) -> Callable[[], None]:
+        """Return a function that forgets what has been pickled since, so that no later pickle refers to it."""
         included = set(self.included)
         backup: Any = pickle.Pickler(io.BytesIO())
         backup.memo = self.memo  # this copies the table, without an object for each entry
-        try:
-            return self.pickled(classes)
-        finally:
+
+        def restore() -> None:
             self.included = included
             self.memo = backup.memo
+
+        return restore
 
     def addresses(self) -> set[int]:
         """Return those of all objects that the function has."""
         self._addresses = self._addresses or set(self.memo.copy())
         return self._addresses
+
+    def addresses_in(self, cls: type) -> set[int]:
+        """Return those of all objects that a class of a supplement has."""
+        if cls not in self._class_picklers:
+            self._class_picklers[cls] = FunctionPickler(cls, self.contents, in_files=self.in_files)
+        return self._class_picklers[cls].addresses()
 
     def is_outdated(self) -> bool:
         """Return whether the script has assigned to a variable that was pickled, or has added one."""
@@ -277,7 +299,7 @@ class ItemPickler(TaskPickler):
         if self._is_kept:
             function.include(value)
             return id(value) in function.included
-        if not function.offers(value):
+        if not function.try_to_add(value):
             return False
         if not function.is_independent(value):
             self._classes.append(value)
@@ -297,19 +319,19 @@ class ItemPickler(TaskPickler):
         self._globals += [id(value) for value in variables.values() if _is_mutable(value)]
         return variables
 
-    def _forget_values(self) -> None:
-        self._shares_objects = bool(self._globals) and self._may_share_objects()
-        super()._forget_values()
+    def dump(self, value: object) -> None:
+        super().dump(value)
+        self._shares_objects = bool(self._globals) and self._may_share_objects()  # while the memo has the item
 
     def _may_share_objects(self) -> bool:
         """Return whether the task could get two copies of one object, because its item has mutable globals."""
-        if self._classes:
-            return True  # The objects of a supplement are not known.
-        addresses = self.function.addresses()
-        if not addresses.isdisjoint(self._globals):
-            return True
         objects = self.memo.copy()
-        return any(has_identity(objects[address][1]) for address in objects.keys() & addresses)
+        for addresses in self.function.addresses(), *map(self.function.addresses_in, self._classes):
+            if not addresses.isdisjoint(self._globals):
+                return True
+            if any(has_identity(objects[address][1]) for address in objects.keys() & addresses):
+                return True
+        return False
 
 
 class _NotIndependent(Exception):

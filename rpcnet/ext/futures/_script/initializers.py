@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import builtins
 import decimal
+import math
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import FunctionType, ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 from rpcnet.ext.futures._pickles import digest_of, pack, unpack
 
@@ -66,20 +67,21 @@ class _Snapshot:
     def __init__(self, owner: str, value: object) -> None:
         self._owner = owner
         self._value = value
-        self._length = _length(value)
         self._content = _content(owner, value)
 
     def differs_from(self, value: object) -> bool:
         """Return whether the initializer has assigned the variable, or has changed it in place."""
         if value is not self._value:
             return True
-        if _length(value) != self._length:
-            return True  # Pickling a table that it has filled would take as much memory again.
-        return _content(self._owner, value) != self._content
+        if self._content is None:
+            return False
+        # A table that the initializer has filled would take as much memory again, so a longer pickle is given up.
+        return _content(self._owner, value, self._content.size) != self._content
 
 
-def _length(value: object) -> int | None:
-    return len(value) if isinstance(value, (dict, list, set)) else None
+class _Content(NamedTuple):
+    size: int
+    digest: object
 
 
 def _variables() -> Iterator[tuple[str, str, object]]:
@@ -94,12 +96,20 @@ def _variables() -> Iterator[tuple[str, str, object]]:
                 yield owner, name, value
 
 
-def _content(owner: str, value: object) -> object:
+def _content(owner: str, value: object, max_bytes: float = math.inf) -> _Content | None:
     """Return something that differs once a value has been changed in place."""
     is_method = owner != scopes.MAIN and hasattr(type(value), "__get__")
     if isinstance(value, (ModuleType, type, FunctionType, CachedFunction)) or is_method or value is vars(builtins):
         return None
+
+    def check_length(piece: Any) -> None:
+        nonlocal max_bytes
+        max_bytes -= memoryview(piece).nbytes
+        if max_bytes < 0:
+            raise OverflowError
+
     try:
-        return digest_of(ResultPickler().pickled(value))
-    except Exception:  # noqa: BLE001 - it holds a connection now, for example
-        return object()
+        pickled = ResultPickler(check_length).pickled(value)
+    except Exception:  # noqa: BLE001 - it has grown, or holds a connection now
+        return _Content(0, object())
+    return _Content(pickled.size, digest_of(pickled))

@@ -18,7 +18,7 @@ import sys
 from collections.abc import Callable, Iterable
 from functools import partial, reduce
 from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleType, SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import attrs
 import cloudpickle
@@ -40,9 +40,13 @@ _WITHOUT_DATA = (int, float, type(None), type, ModuleType, FunctionType, Builtin
 
 
 class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Pickles one value after another, because making a pickler takes longer than a small value."""
+    """Pickles one value after another, because making a pickler takes longer than a small value.
 
-    def __init__(self) -> None:
+    Args:
+        on_write: gets each piece of the stream, and may raise to end the pickle.
+    """
+
+    def __init__(self, on_write: Callable[[Any], None] | None = None) -> None:
         written: list[Any] = []
         buffers: list[Any] = []
         ranges: dict[int, FileRange] = {}
@@ -52,10 +56,15 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 buffers.append(part)
             return len(part) < SHARED_BYTES
 
+        def write(piece: Any) -> None:
+            if on_write is not None:
+                on_write(piece)
+            written.append(piece)
+
         self._written, self._buffers, self._ranges = written, buffers, ranges
         self._cells: dict[int, CellType] = {}
         """An empty cell for each variable of a closure, by its address. The memo keeps those alive."""
-        super().__init__(SimpleNamespace(write=written.append), PROTOCOL, is_in_band)
+        super().__init__(SimpleNamespace(write=write), PROTOCOL, is_in_band)
 
     def pickled(self, value: object) -> Pickle:
         """Return a pickle whose buffers are still the memory of the value.
@@ -213,7 +222,7 @@ class _Globals(dict[str, Any]):
         return scopes.namespace, (self.key, dict(self))
 
 
-class _Hook:
+class _Callback:
     """Calls a function when the pickler reaches it, and loads as the truth value of the result."""
 
     def __init__(self, function: Callable[..., object], *args: object) -> None:
@@ -221,6 +230,16 @@ class _Hook:
 
     def __reduce__(self) -> Reduced:
         return bool, (self._call(),)
+
+
+class _Hooks(NamedTuple):
+    """Loading it sets some attributes of a class."""
+
+    cls: type
+    attributes: Namespace
+
+    def __reduce__(self) -> Reduced:
+        return scopes.set_hooks, tuple(self)
 
 
 class _Meter:
@@ -233,13 +252,13 @@ class _Meter:
         self._starts: list[int] = []
 
     def around(self, variables: Namespace) -> list[object]:
-        """Return the values of some globals, with hooks around those that may be large."""
+        """Return the values of some globals, with callbacks around those that may be large."""
         steps: list[object] = []
         for name, value in variables.items():
             if issubclass(type(value), _WITHOUT_DATA):
                 steps.append(value)
             else:
-                steps += _Hook(self._begin), value, _Hook(self._end, name)
+                steps += _Callback(self._begin), value, _Callback(self._end, name)
         return steps
 
     def _begin(self) -> None:
@@ -301,8 +320,10 @@ class TaskPickler(Pickler):
     def _reduce_class(self, cls: type, reduced: ReducedClass) -> Reduced:
         self.contents.classes[reduced.key] = scopes.own_classes[reduced.key] = cls
         self._open_classes[cls] = False
-        has_instances = _Hook(self._open_classes.pop, cls, None)
-        state = reduced.set_state, reduced.state, reduced.key, self._number(cls, ()), has_instances
+        has_instances = _Callback(self._open_classes.pop, cls, None)
+        # A tuple is pickled in order: the hooks before the other attributes, and the callback after all of them.
+        hooks = _Hooks(cls, reduced.hooks) if reduced.hooks else None
+        state = hooks, reduced.set_state, reduced.state, reduced.key, self._number(cls, ()), has_instances
         return *reduced.empty, state, None, None, scopes.set_class_state
 
     def _shares(self, namespace: Namespace) -> bool:

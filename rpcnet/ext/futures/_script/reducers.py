@@ -24,6 +24,7 @@ from .scopes import make_class, own_classes
 Reduced: TypeAlias = Any
 SINGLE_DISPATCH_CODE: CodeType = typing.cast("Any", functools.singledispatch(id)).__code__
 _SIMPLE_BASES: tuple[Any, ...] = (object, int, float, str, bytes)
+_HOOKS = ("__new__", "__setstate__", "__dataclass_fields__", "__hash__", "__eq__")
 _DISPATCH_ATTRIBUTES = ("register", "dispatch", "registry", "_clear_cache")
 _PYDANTIC_COMPLETE = "__pydantic_complete__"
 _REUSING_PYDANTIC_CORES = ("2.33.0", "2.33.1")
@@ -38,6 +39,8 @@ class ReducedClass(NamedTuple):
     empty: tuple[Callable[..., type], tuple[Any, ...]]
     set_state: Callable[[Any, Any], object]
     state: Any
+    hooks: dict[str, Any]
+    """The attributes that loading an instance may use."""
 
 
 def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], bool]) -> ReducedClass:
@@ -60,18 +63,10 @@ def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], 
         body["__slots__"], attributes["__slots__"] = tuple(made), vars(cls)["__slots__"]
         for name in made:
             attributes.pop(name, None)
-    if issubclass(cls, tuple) and {"_fields", "__new__"} <= attributes.keys():
-        # An instance may be loaded before the attributes, and the constructor of `tuple` takes no fields.
-        make, args = _make_named_tuple, (make, args)
     if is_model := _PYDANTIC_COMPLETE in vars(cls):  # cloudpickle drops the flag if a base class has the same
         attributes[_PYDANTIC_COMPLETE] = vars(cls)[_PYDANTIC_COMPLETE]
-    return ReducedClass(key, (_make_model if is_model else make_class, (key, make, args)), set_state, state)
-
-
-def _make_named_tuple(make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
-    cls = make(*args)
-    cls.__new__ = staticmethod(lambda kind, *fields: tuple.__new__(kind, fields))
-    return cls
+    hooks = {name: attributes[name] for name in _HOOKS if name in attributes and not issubclass(cls, enum.Enum)}
+    return ReducedClass(key, (_make_model if is_model else make_class, (key, make, args)), set_state, state, hooks)
 
 
 def _make_model(key: str, make: Callable[..., type], args: tuple[Any, ...]) -> type:

@@ -112,9 +112,21 @@ def make_class(key: str, make: Callable[..., type], args: tuple[Any, ...]) -> ty
     return cls
 
 
+def set_hooks(cls: type, hooks: Namespace) -> None:
+    """Prepare a class for instances that come before its other attributes."""
+    if cls in _complete_classes:
+        names = list(hooks)  # Those that it has would read the globals of an earlier task.
+    elif "__slots__" in vars(cls) or issubclass(cls, tuple):
+        names = [name for name in hooks if name not in ("__hash__", "__eq__")]  # Pickle cannot fill these by itself.
+    else:
+        return  # They may call methods that it still lacks, and the load will start again anyway.
+    for name in names:
+        setattr(cls, name, hooks[name])
+
+
 def set_class_state(cls: type, state: tuple[Any, ...]) -> None:
     """Complete a class of a task."""
-    set_state, rest, key, number, has_instances = state
+    _, set_state, rest, key, number, has_instances = state
     set_state(cls, rest)
     for name, value in initialized.get(key, {}).items():
         setattr(cls, name, value)

@@ -104,6 +104,14 @@ def _reduce_parameter(parameter: Any) -> Any:
     return NotImplemented if _is_importable(parameter) else (type(parameter), (parameter.__name__,))
 
 
+def _reduce_type_variable(variable: Any) -> Any:
+    try:
+        _ = variable.__bound__, variable.__constraints__
+    except NameError:  # only a type checker imports it
+        return TypeVar, (variable.__name__,)
+    return NotImplemented
+
+
 def _reduce_new_type(value: Any) -> Any:
     if _is_importable(value):
         return NotImplemented
@@ -112,18 +120,28 @@ def _reduce_new_type(value: Any) -> Any:
 
 def _reduce_forward_reference(reference: Any) -> Any:
     """Leave out the namespaces in which it would be evaluated, which may hold anything."""
-    make = partial(typing.ForwardRef, module=reference.__forward_module__, is_class=reference.__forward_is_class__)
+    make = partial(type(reference), module=reference.__forward_module__, is_class=reference.__forward_is_class__)
     return make, (reference.__forward_arg__,)
 
 
 def _reduce_alias(alias: Any) -> Any:
     if _is_importable(alias):
         return NotImplemented
+    try:
+        value = alias.__value__
+    except NameError as error:  # only a type checker imports it
+        value = error.name
     if alias.__type_params__:
-        return partial(type(alias), type_params=alias.__type_params__), (alias.__name__, alias.__value__)
+        if _contains(value, alias):
+            value = repr(value)  # The constructor needs the value before the alias exists.
+        return partial(type(alias), type_params=alias.__type_params__), (alias.__name__, value)
     # The value comes last, because it may contain the alias, as in `type Tree = list[Tree]`.
     holder: list[object] = []
-    return _make_alias, (alias.__name__, holder), (holder, alias.__value__), None, None, _set_alias_value
+    return _make_alias, (alias.__name__, holder), (holder, value), None, None, _set_alias_value
+
+
+def _contains(hint: object, alias: object) -> bool:
+    return typing.get_origin(hint) is alias or any(_contains(inner, alias) for inner in typing.get_args(hint))
 
 
 def _make_alias(name: str, holder: list[object]) -> object:
@@ -149,5 +167,6 @@ REDUCERS: dict[type, Callable[[Any], Any]] = {
 }
 if sys.version_info >= (3, 12):
     REDUCERS[typing.TypeAliasType] = _reduce_alias
+    REDUCERS[TypeVar] = _reduce_type_variable
 if sys.version_info >= (3, 14):
     REDUCERS[typing.ForwardRef] = _reduce_forward_reference
