@@ -120,7 +120,7 @@ def _reduce_new_type(value: Any) -> Any:
 
 def _reduce_forward_reference(reference: Any) -> Any:
     """Leave out the namespaces in which it would be evaluated, which may hold anything."""
-    make = partial(type(reference), module=reference.__forward_module__, is_class=reference.__forward_is_class__)
+    make = partial(reference.__class__, module=reference.__forward_module__, is_class=reference.__forward_is_class__)
     return make, (reference.__forward_arg__,)
 
 
@@ -134,7 +134,7 @@ def _reduce_alias(alias: Any) -> Any:
     if alias.__type_params__:
         if _contains(value, alias):
             value = repr(value)  # The constructor needs the value before the alias exists.
-        return partial(type(alias), type_params=alias.__type_params__), (alias.__name__, value)
+        return partial(alias.__class__, type_params=alias.__type_params__), (alias.__name__, value)
     # The value comes last, because it may contain the alias, as in `type Tree = list[Tree]`.
     holder: list[object] = []
     return _make_alias, (alias.__name__, holder), (holder, value), None, None, _set_alias_value
