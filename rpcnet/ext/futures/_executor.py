@@ -19,6 +19,7 @@ from rpcnet._hosts.roster import Roster
 from rpcnet._hosts.selection import find_project
 from rpcnet._hosts.variables import Env
 from rpcnet._util.checks import is_number, is_whole_number
+from rpcnet._util.garbage import is_collecting
 from rpcnet._util.hidden import Hidden, hides_variables
 from rpcnet.errors import ConfigError
 from rpcnet.ext.sync import Host
@@ -259,7 +260,7 @@ class ClusterExecutor(Executor):
         Raises:
             OSError: files of ``mirror`` have not come back, or are in a conflict that no result has raised.
         """
-        self._dispatcher.shut_down(waits=wait, cancels=cancel_futures)
+        self._dispatcher.shut_down(waits=wait and not is_collecting(), cancels=cancel_futures)
 
     def statistics(self) -> ExecutorStatistics:
         """Count the tasks that are ``waiting``, ``running``, ``finished`` and ``failed``, and list the ``hosts``."""

@@ -101,6 +101,8 @@ class OwnConnection:
                     thread = ClientThread(self._opener, self._peer, skips_pauses=self._skips_pauses)
                     thread.start()
                     self._thread = thread
+            if self._is_closed:  # `close` may have come too early to see this thread
+                thread.stop()
         return thread.opened(until)
 
     async def _opened_in_simulation(self, until: float) -> tuple[ThreadBridge, Any]:
@@ -110,10 +112,9 @@ class OwnConnection:
         return TurnBridge(run.token, run.thread, run.pid), await self._simulated.opened(until)
 
     def close(self) -> None:
-        if sys.is_finalizing():  # the thread has been stopped, perhaps while it held the lock
+        if sys.is_finalizing():  # the thread has been stopped
             return
-        with process().lock:
-            self._is_closed = True
+        self._is_closed = True  # without the lock, whose holder may be waiting for a thread that runs this finalizer
         if self._simulated is not None:
             self._simulated.close()
         if self._thread is not None:

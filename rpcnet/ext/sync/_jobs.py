@@ -28,6 +28,7 @@ import trio
 
 from rpcnet._clients.timeouts import CallTimeout
 from rpcnet._util.context import call_maker, served_call, serving_run, while_calling
+from rpcnet._util.garbage import is_collecting
 from rpcnet._util.threads import current_turn
 from rpcnet._util.tracebacks import clear_own_frames, drop_own_frames
 from rpcnet.errors import DeadlineExceeded, Internal, Unavailable
@@ -127,9 +128,14 @@ class ThreadBridge:
             RuntimeError: it would wait forever.
         """
         if get_ident() == self._thread:
-            raise RuntimeError("a blocking call would stop the event loop that has to make it: use an async client")
+            raise own_thread_error()
         if self.is_inherited:
             raise RuntimeError("this belongs to the parent process: after a fork, only clients and their stubs work")
+
+    @property
+    def can_be_awaited(self) -> bool:
+        """Whether the run is sure to go on while the current thread waits."""
+        return get_ident() != self._thread and not self.is_inherited and not is_collecting()
 
     @property
     def is_inherited(self) -> bool:
@@ -372,6 +378,11 @@ class BridgedTask(Job):
     def start(self) -> None:
         self.start_task(self._function)
         del self._function  # it holds the arguments
+
+
+def own_thread_error() -> RuntimeError:
+    """Return the error of a call that would wait for its own thread."""
+    return RuntimeError("a blocking call would stop the event loop that has to make it: use an async client")
 
 
 def closed_error() -> Unavailable:

@@ -25,6 +25,7 @@ from rpcnet._clients.scatter_window import MIN_WINDOW, LatestResult, ScatterWind
 from rpcnet._clients.stubs import RemoteMethod
 from rpcnet._core.balancing.resilience import RetryPolicy
 from rpcnet._core.codec.shared_parts import expect_repeats
+from rpcnet._util.garbage import is_collecting
 from rpcnet._util.tracebacks import drop_own_frames
 from rpcnet.errors import ConfigError, Internal, RpcNetError
 from rpcnet.selectors import Selector
@@ -192,6 +193,10 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
 
     def _leave(self, *, has_raised: bool) -> None:
         self._close()
+        if is_collecting():  # each of the later steps waits for a thread or a lock
+            if isinstance(self._called, FunctionThreads):
+                self._called.stop()
+            return
         if isinstance(self._called, FunctionThreads):
             self._called.join()
         if not has_raised:

@@ -53,6 +53,10 @@ class FunctionThreads(ThreadBridge):
             self._simulated -= 1
             self._ended.put(None)
 
+    def stop(self) -> None:
+        """Let each thread end after its function, without waiting for that."""
+        self._executor.shutdown(wait=False)
+
     def join(self) -> None:
         """Wait until all functions have ended."""
         self._executor.shutdown()

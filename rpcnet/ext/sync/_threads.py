@@ -29,10 +29,11 @@ from rpcnet._clients.timeouts import CallTimeout
 from rpcnet._net.environment import set_environment
 from rpcnet._net.ports import DatagramPort
 from rpcnet._net.udp.udp import HasDescriptor, RealEnvironment, UdpPort
+from rpcnet._util.garbage import is_collecting
 from rpcnet._util.trio_internals import forget_idle_threads
 from rpcnet.errors import ConfigError, JoinError, StatusError, Unavailable
 
-from ._jobs import ThreadBridge, closed_error, next_wait
+from ._jobs import ThreadBridge, closed_error, next_wait, own_thread_error
 from ._pauses import PausingClock
 
 log = logging.getLogger("rpcnet.client")
@@ -98,6 +99,11 @@ class ClientThread:
         """Whether it is connecting or connected, in this process."""
         return not self._is_over and self._pid == os.getpid()
 
+    def check_not_current(self) -> None:
+        """Raise ``RuntimeError`` in the thread itself, where a ``__del__`` method may try to make a call."""
+        if self._thread is threading.current_thread():
+            raise own_thread_error()
+
     def opened(self, until: float) -> tuple[ThreadBridge, Any]:
         """Wait until the block has been entered; return the run and the async client.
 
@@ -105,6 +111,7 @@ class ClientThread:
             RpcNetError: connecting has failed, or the deadline has passed.
         """
         while (opened := self._opened) is None:
+            self.check_not_current()
             seconds = next_wait(until)
             if not self._settled.wait(seconds) and not seconds:
                 raise CallTimeout(f"the deadline passed while connecting to {self._peer}", never_ran=True)
@@ -119,7 +126,9 @@ class ClientThread:
             self._bridge.run_soon(self._scope.cancel)
 
     def join(self) -> None:
-        """Wait until the thread has ended."""
+        """Wait until the thread has ended, unless the garbage collector is closing its client."""
+        if is_collecting():
+            return
         if self._pid == os.getpid() and self._thread.is_alive() and self._thread is not threading.current_thread():
             self._thread.join(_CLOSE_TIMEOUT)
 
@@ -209,7 +218,7 @@ class Process:
         self.pid = os.getpid()
         self.threads: set[ClientThread] = set()
         self.lock = threading.RLock()
-        """Held while a client starts or stops its thread."""
+        """Held while a client starts its thread."""
         self.forks: dict[int, threading.Event] = {}
         """The forks that are under way, by thread; each event is set when its fork is over."""
         self.successors: dict[int, Process] = {}

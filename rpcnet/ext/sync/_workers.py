@@ -60,6 +60,10 @@ class _OwnWorkers(OwnConnection):
     def __getstate__(self) -> NoReturn:
         raise TypeError(_NO_PICKLE)
 
+    def opened(self, until: float) -> tuple[ThreadBridge, Any]:
+        self._node.check_not_current()
+        return super().opened(until)
+
     def close(self) -> None:
         try:
             super().close()

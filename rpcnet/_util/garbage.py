@@ -1,0 +1,30 @@
+"""Tells whether the garbage collector is running the current code.
+
+If a generator is dropped inside a ``with`` block, and is part of a reference cycle, the collector leaves that block. It
+does so in whichever thread happens to allocate memory, with all the locks that this thread holds. So the block must not
+wait for another thread then: it may have interrupted that very thread, or hold a lock that the thread needs.
+
+``GeneratorExit`` does not identify this case. A program that closes the generator itself may rely on the wait, and a
+``__del__`` method leaves its blocks without an exception.
+"""
+
+from __future__ import annotations
+
+import gc
+import threading
+from functools import partial
+
+# The collector calls its callbacks with "start" or "stop", and a new dictionary. Ours are built-in functions, because
+# Python would raise a pending KeyboardInterrupt in any other, and then ignore it.
+_calls_in_thread = threading.local()
+"""The dictionaries of the latest calls in each thread, as the attributes ``start`` and ``stop``."""
+_latest_call = Exception("stop", {})
+"""Never raised. Its ``__init__`` stores the arguments of the latest call in any thread."""
+gc.callbacks.append(partial(setattr, _calls_in_thread))
+gc.callbacks.append(partial(Exception.__init__, _latest_call))
+
+
+def is_collecting() -> bool:
+    """Return whether a collection has started in the current thread, and has not stopped."""
+    own_start = getattr(_calls_in_thread, "start", None)
+    return own_start is _latest_call.args[1]
