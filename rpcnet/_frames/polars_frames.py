@@ -167,10 +167,13 @@ def _detached(table: Any, message_bytes: int) -> Any:
     """Copy the small columns out of their message; see ``memory.py``."""
     if not table.num_rows or not is_small_part(0, message_bytes):
         return table
-    columns = [
-        pa.concat_arrays(column.chunks) if is_small_part(column.get_total_buffer_size(), message_bytes) else column
-        for column in table.columns
-    ]
+    # Arrow's own allocator keeps freed memory. A worker would hold the copies from the first call with a repeated frame
+    # during all later ones, which share that frame.
+    allocator = pa.system_memory_pool()
+    columns = table.columns
+    for position, column in enumerate(columns):
+        if is_small_part(column.get_total_buffer_size(), message_bytes):
+            columns[position] = pa.concat_arrays(column.chunks, memory_pool=allocator)
     return pa.table(columns, schema=table.schema)
 
 
