@@ -140,7 +140,7 @@ class Board:
     def sample(self, now: float) -> None:
         """Add a sample of the current call rates."""
         services = sorted(self.calls.of_services().items(), key=lambda item: (-item[1].calls, item[0]))
-        rows = {name: rates.row() for name, rates in services[:MOST_SERVICES]}
+        rows = {name: rates.service_row() for name, rates in services[:MOST_SERVICES]}
         every = [rates for _, rates in services]
         total = every[0] if len(every) == 1 else sum(every[1:], every[0]) if every else None
         data = {"time": round(now, 1), "all": total.row() if total else None, "services": rows}

@@ -23,6 +23,14 @@ from rpcnet._handlers.call_listing import CallReport
 from rpcnet.errors import Status
 
 _NO_FAULT = (Status.OK, Status.CANCELLED)  # cancelling a call is not an error
+SERVER_ERRORS = (
+    Status.INTERNAL,
+    Status.UNKNOWN,
+    Status.UNAVAILABLE,
+    Status.DEADLINE_EXCEEDED,
+    Status.RESOURCE_EXHAUSTED,
+)
+"""The statuses that show a problem of a service, as in ``alerts.yml``. A healthy one also responds with the others."""
 ERROR_WINDOW = 60.0
 """Seconds for which errors are listed."""
 _RECENT_RUNS = 100
@@ -39,6 +47,8 @@ class Rates:
     """Calls that failed."""
     positions: tuple[float, ...] = (0.0,) * (len(DURATIONS) + 1)
     """For each bucket, its calls times their mean position in it, from 0 at its start to 1 at its end."""
+    server_errors: float = 0.0
+    """Calls that failed with one of ``SERVER_ERRORS``."""
 
     @property
     def calls(self) -> float:
@@ -48,7 +58,8 @@ class Rates:
     def __add__(self, other: Self) -> Rates:
         """Return the sum of both."""
         durations, positions = map(add, self.durations, other.durations), map(add, self.positions, other.positions)
-        return Rates(tuple(durations), self.errors + other.errors, tuple(positions))
+        server_errors = self.server_errors + other.server_errors
+        return Rates(tuple(durations), self.errors + other.errors, tuple(positions), server_errors)
 
     def quantile(self, share: float) -> float | None:
         """Return the duration in seconds that this share of the calls did not exceed; None if there were no calls."""
@@ -69,6 +80,10 @@ class Rates:
     def row(self) -> list[float | None]:
         """Return calls per second, the median and the 99th percentile in seconds, and errors per second."""
         return [rounded(value) for value in (self.calls, self.quantile(0.5), self.quantile(0.99), self.errors)]
+
+    def service_row(self) -> list[float | None]:
+        """Return :meth:`row`, followed by the server errors per second, which the headline reports."""
+        return [*self.row(), rounded(self.server_errors)]
 
 
 def rounded(value: float | None) -> float | None:
@@ -113,7 +128,9 @@ class CallBook:
             durations, position, faults = _difference(last[1].get(name), method)
             seconds = now - last[0]
             per_second = tuple([calls / seconds for calls in durations])
-            rates = Rates(per_second, faults.total() / seconds, tuple([calls * position for calls in per_second]))
+            positions = tuple([calls * position for calls in per_second])
+            server_errors = sum(faults[status] for status in SERVER_ERRORS)
+            rates = Rates(per_second, faults.total() / seconds, positions, server_errors / seconds)
             services[service] = services.get(service, Rates()) + rates
             errors.update({(name, status): calls for status, calls in faults.items()})
         self._rates[node_id] = services

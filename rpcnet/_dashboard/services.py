@@ -78,7 +78,7 @@ def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
                 "run": rounded(run),
                 # Little's law: a node cannot measure the wait at callers.
                 "wait": rounded(waiting[service] * run / running) if run and running else None,
-                "figures": rates.get(service, Rates()).row() if is_measured else None,
+                "figures": rates.get(service, Rates()).service_row() if is_measured else None,
             }
         )
     return rows

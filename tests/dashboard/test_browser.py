@@ -144,18 +144,20 @@ async def test_the_first_screen_shows_the_problems_of_services(chromium: str, mo
     served = WorldAdmin.served
 
     async def served_with_failures(admin: WorldAdmin) -> object:
-        world.fail_calls("worker-2", f"thumbnails.{markup}", Status.NOT_FOUND)
+        world.fail_calls("worker-2", f"thumbnails.{markup}", Status.INTERNAL)
+        world.fail_calls("worker-2", "thumbnails.find", Status.NOT_FOUND)
         return await served(admin)
 
     def see(page: Page) -> None:
         verdict, services = page.locator("#verdict"), page.locator("#services")
-        expect(verdict).to_have_text("100% of the calls to thumbnails fail.")
+        expect(verdict).to_have_text("50% of the calls to thumbnails fail.")  # NotFound is a response
         expect(services.locator("tbody th")).to_have_text(
             ["All services", "billing", "printing", "search", "thumbnails"]
         )
         cells = ["2", "0", "0", "7", "3 of 4", *"–" * 4]  # noqa: RUF001 - the dash for a missing figure
         expect(services.get_by_role("row", name="search").locator("td")).to_have_text(cells)
-        expect(page.locator("#errors tbody tr")).to_have_text(re.compile(rf"thumbnails\.{markup}NotFound\d+"))
+        errors = [re.compile(rf"thumbnails\.{markup}Internal\d+"), re.compile(r"thumbnails\.findNotFound\d+")]
+        expect(page.locator("#errors tbody tr")).to_have_text(errors)
         expect(page.locator("#pools tbody tr > *")).to_have_text([markup, "1 of 2 ready, 1 down", "2"])
         expect(page.locator("#avoided tbody tr > *")).to_have_text(["worker-1", markup, "slow"])
         for table in ("#services", "#errors", "#pools"):

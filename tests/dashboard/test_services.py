@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
 from random import Random
 
 import attrs
@@ -99,6 +101,17 @@ async def test_errors_are_listed_for_a_minute_without_cancelled_and_earlier_call
     del world.members[world.id_of("b")]
     assert (await look(world, book, ERROR_WINDOW - 1))["errors"] == expected
     assert (await look(world, book, 2))["errors"] == []
+
+
+async def test_the_headline_counts_the_same_errors_as_the_alert(autojump_clock):
+    alerts = (Path(__file__).parents[2] / "deploy/prometheus/alerts.yml").read_text("utf-8")
+    alerted = re.search(r'rpcnet_server_calls_total\{status=~"(.+?)"', alerts)[1].split("|")
+    world, book = world_of(a=[status.name for status in Status]), CallBook()
+    await look(world, book)
+    for status in Status:
+        world.fail_calls("a", f"{status.name}.call", status)
+    rows = (await look(world, book))["rows"]
+    assert {row["name"] for row in rows if row["figures"][4]} == set(alerted)
 
 
 async def test_a_process_and_its_replacement_count_once(autojump_clock):

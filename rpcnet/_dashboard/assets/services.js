@@ -4,7 +4,9 @@ import { Charts } from "./charts.js";
 import { ago, arrange, counted, duration, glyph, make, number, percent, setText } from "./words.js";
 
 const EVERYTHING = "All services"; // the name of a service has no space
-const NOTHING = [null, null, null, null];
+const NOTHING = [null, null, null, null, null];
+const CALLS = 0; // positions in the figures of a service
+const SERVER_ERRORS = 4; // without ordinary responses such as NotFound
 const NOT_READY = { starting: "starting", stalled: "blocked", stopping: "stopping", down: "down" };
 const NOTICEABLE = 0.01; // the share of failing calls that the headline reports
 const STEADY = 20; // seconds over which that share is taken, so that the headline does not flicker
@@ -14,7 +16,7 @@ const figuresIn = ({ services }, name) => (Object.hasOwn(services, name) ? servi
 function shareFailing({ name, figures }, samples) {
   const recent = samples.map((sample) => figuresIn(sample, name)).filter(Boolean);
   const sum = (at) => (recent.length ? recent : [figures ?? NOTHING]).reduce((total, each) => total + each[at], 0);
-  return sum(0) ? sum(3) / sum(0) : 0;
+  return sum(CALLS) ? sum(SERVER_ERRORS) / sum(CALLS) : 0;
 }
 
 /** Return the problems of the services as sentences, the worst first. */
