@@ -304,7 +304,9 @@ class ClusterFollower(ClientPorts):
     def _log_failure(self, route: Route, answer: str, *, is_usual: bool = False) -> None:
         if not self._has_result.is_set():
             self.answers[route.address] = answer
-        level = logging.DEBUG if is_usual or self._is_closing else logging.INFO
+        # A worker process loses its own node at each shutdown of a host, and the node reports any other reason.
+        is_worker_process = self.begins_after is not None
+        level = logging.DEBUG if is_usual or is_worker_process or self._is_closing else logging.INFO
         log.log(level, "the cluster is not followed through %s: %s", route.name or route.address, answer)
 
     def _apply(self, news: ClusterReport, source: str) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import functools
+import hashlib
 import json
 import os
 import re
@@ -98,6 +99,13 @@ class Distribution:
         if "vcs_info" in origin:
             url = f"{origin['vcs_info']['vcs']}+{url}@{origin['vcs_info']['commit_id']}"
         return url + (f"#subdirectory={origin['subdirectory']}" if "subdirectory" in origin else "")
+
+    @property
+    def build(self) -> str:
+        """A digest that tells two builds of one version apart."""
+        # The origin has the commit or the hash of the archive. uv may omit the latter, but RECORD hashes each file.
+        recorded = self._read("direct_url.json") + self._read("RECORD")
+        return hashlib.sha256(recorded.encode()).hexdigest()
 
     @property
     def is_copied(self) -> bool:

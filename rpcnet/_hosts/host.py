@@ -60,7 +60,7 @@ class Host:
     tags: Mapping[str, str] = attrs.field(factory=dict, kw_only=True, hash=False)
     """The tags of the host's node, which ``where=`` selects."""
     command: Sequence[str] | None = attrs.field(default=None, kw_only=True, converter=_as_words)
-    """A command in place of ssh, such as ``["kubectl", "exec", "-i", "my-pod", "--"]``. ``sh`` is appended to it."""
+    """A command in place of ssh, such as ``["kubectl", "exec", "-i", "my-pod", "--"]``. ``/bin/sh`` is appended."""
     start_timeout: float = attrs.field(default=30.0, kw_only=True)
     """Seconds for the command to start Python on the host."""
     setup_timeout: float | None = attrs.field(default=None, kw_only=True)

@@ -2,7 +2,7 @@
 
 The rules of this file:
 
-* The only argument that is appended to a command is ``sh``, which reads the rest from its input. So nothing needs
+* The only argument that is appended to a command is a shell, which reads the rest from its input. So nothing needs
   quoting, whether the command passes its arguments to a login shell, as ssh does, or not, as ``srun`` does.
 * The command has a session of its own. So it has no terminal on which it could prompt, and neither Ctrl-C nor Ctrl-Z
   reaches it.
@@ -66,7 +66,7 @@ def is_activated() -> bool:
 def command_of(host: Host) -> list[str]:
     """Return the command that starts a shell on a host."""
     if not uses_ssh(host):
-        return [*_unbuffered(host.command or ()), "sh"]
+        return [*_unbuffered(host.command or ()), "/bin/sh"]  # there may be no PATH, as with `srun --export=NONE`
     options = {
         "BatchMode": "yes",
         "RemoteCommand": "none",
@@ -103,7 +103,8 @@ def shell_input(host: Host, *, prefers_same_version: bool) -> bytes:
     same = ["python{}.{}".format(*sys.version_info)] if prefers_same_version else []
     names = [sys.executable, *same, "python3", "python"] if host.python is None else [host.python]
     words = " ".join(f'"$HOME"{shlex.quote(name[1:])}' if name[:2] == "~/" else shlex.quote(name) for name in names)
-    start = f'command -v "$python" >/dev/null && exec "$python" -c {shlex.quote(_GREET_AND_LOAD)}'
+    # Without a PATH, Python only knows its own executable if it is started by its full path.
+    start = f'python=$(command -v "$python") && exec "$python" -c {shlex.quote(_GREET_AND_LOAD)}'
     return os.fsencode(f"for python in {words}; do {start}; done; echo {_NO_PYTHON} as {words} >&2; exit 127\n")
 
 

@@ -84,6 +84,7 @@ def installation(own_files: Iterable[Path], added: Iterable[str] = ()) -> Instal
         rpcnet_digest=digest.hexdigest(),
         platform=this_platform(),
         compiled=closure.compiled,
+        builds=list(closure.builds()),
     )
 
 

@@ -128,6 +128,14 @@ class Closure:
             elif each.source is not Source.COPIED:
                 yield _with_markers(_pin(each), self._reached[name, ""])
 
+    def builds(self) -> Iterator[str]:
+        """Yield the script's build of each distribution that a host fetches, and that can change within a version."""
+        for name in sorted({name for name, _ in self._reached} - {"rpcnet"}):
+            distribution = self._installed[name]
+            is_listed_local = distribution.source is Source.LOCAL and name in self.replaced
+            if distribution.source is Source.URL or is_listed_local:
+                yield distribution.build
+
     def private(self) -> list[tuple[str, str, str]]:
         """Return the name, the version and perhaps the URL of each distribution that must not come from an index."""
         return [("rpcnet", __version__, "")] + [

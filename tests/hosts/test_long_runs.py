@@ -27,8 +27,7 @@ from rpcnet._clients import waiting
 from rpcnet._hosts import client, launcher
 from rpcnet._hosts.code import Code
 from rpcnet._hosts.keeper.copies import pack
-from rpcnet.ext.futures import ClusterExecutor, WorkerLost
-from rpcnet.ext.sync import Host
+from rpcnet.ext.futures import ClusterExecutor, ExecutorStatistics, Host, WorkerLost
 
 pytestmark = [pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX"), pytest.mark.untraced]
 slow = pytest.mark.slow
@@ -361,6 +360,34 @@ def test_without_an_activated_environment_a_host_keeps_the_python_of_its_system(
     with ClusterExecutor(1, hosts=[Host("a", command=["env"])]) as pool:
         assert pool.submit(shutil.which, "python3").result() == str(tmp_path / "python3")
         assert str(Path(sys.executable).parent) in pool.submit(os.get_exec_path).result()
+
+
+@slow
+def test_a_host_starts_with_a_command_that_has_no_path():
+    """Like ``srun --export=NONE``, it searches no directory for its program, and passes on no variable."""
+    command = [sys.executable, "-c", "import os, sys; os.execve(sys.argv[1], sys.argv[1:], {})"]
+    with ClusterExecutor(1, hosts=[Host("a", command=command)]) as pool:
+        assert pool.submit(here).result() == "a"
+    assert pool.statistics() == ExecutorStatistics(waiting=0, running=0, finished=1, failed=0, hosts={"a": "stopped"})
+
+
+@slow
+def test_a_host_that_cannot_reach_a_manager_says_that_managers_are_local():
+    with multiprocessing.get_context("spawn").Manager() as manager, ClusterExecutor(1, hosts=[host("a")]) as pool:
+        lock = manager.Lock()
+        for future in pool.submit(id, lock), pool.submit(lambda: id(lock)):
+            assert "Manager() work only on the script's machine" in future.exception().__notes__[-1]
+        assert "Manager" not in str(vars(pool.submit(open, "missing").exception()))
+
+
+@slow
+def test_a_normal_shutdown_reports_no_lost_connection(caplog, capfd):
+    caplog.set_level(logging.INFO)
+    with ClusterExecutor(1, hosts=["localhost"]) as pool:
+        pool.submit(logging.getLogger("rpcnet.client").info, "the level applies").result()
+    output = capfd.readouterr().err
+    assert "the level applies" in output
+    assert "not followed" not in output
 
 
 @slow

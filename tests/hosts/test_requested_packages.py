@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 import sysconfig
+import threading
+from functools import partial
+from http.server import HTTPServer, SimpleHTTPRequestHandler
 
 import pytest
 from _wheels import command_with_index, files_of, metadata, publish, write
@@ -135,6 +139,50 @@ def test_pip_reproduces_a_stale_pin_and_installs_no_namesake_of_the_project(tmp_
         assert script.on("new", "__import__('plugin').VERSION, __import__('base').VERSION") == ["1.0", "1.0"]
         assert not list((tmp_path / "cache").rglob("stranger.py"))
         assert script.end() == 0
+
+
+@pytest.mark.parametrize("added", [[], ["mine @ https://example.org/mine.whl"]])
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"direct_url.json": '{"url": "https://example.org/mine.whl", "archive_info": {"hash": "sha256=02"}}'},
+        {"RECORD": "mine.py,sha256=02,1"},
+    ],
+    ids=["hash of the archive", "only the hashes of files"],
+)
+def test_another_build_from_the_same_url_is_noticed(change, added, tmp_path, closure):
+    write(tmp_path, installed('{"url": "https://example.org/mine.whl"}'))
+    before = list(closure(["mine"], added).builds())
+    assert list(closure(["mine"], added).builds()) == before
+    write(tmp_path / "site-packages/mine-1.0.dist-info", change)
+    assert list(closure(["mine"], added).builds()) != before
+
+
+class CachedFiles(SimpleHTTPRequestHandler):
+    def end_headers(self):
+        self.send_header("Cache-Control", "max-age=3600")
+        super().end_headers()
+
+
+@pytest.mark.slow
+@pytest.mark.untraced
+def test_jobs_and_their_subprocesses_get_a_package_that_was_rebuilt_at_its_url(tmp_path, request):
+    server = HTTPServer(("127.0.0.1", 0), partial(CachedFiles, directory=tmp_path / "builds"))
+    threading.Thread(target=server.serve_forever).start()
+    request.addfinalizer(server.server_close)
+    request.addfinalizer(server.shutdown)
+    url = f"http://127.0.0.1:{server.server_port}/mine-1.0-py3-none-any.whl"
+    command = [*command_with_index(tmp_path), "PIP_TRUSTED_HOST=127.0.0.1"]  # pip caches no other plain HTTP
+    in_subprocess = "__import__('subprocess').getoutput('python3 -c \"import mine; print(mine.BUILD)\"')"
+    for build in "12":
+        modules = {"mine.py": f"BUILD = {build!r}"}
+        publish(tmp_path / "builds", "mine", modules=modules)
+        write(tmp_path, installed(json.dumps({"url": url, "archive_info": {"hash": f"sha256={build}"}}), modules))
+        not_activated = {"PATH": os.defpath, "PYTHONPATH": str(tmp_path / "site-packages")}
+        with running_script(tmp_path / "project", **not_activated) as script:
+            script(f"start(hosts=[Host('new', command={command})], install=['mine'])")
+            assert script.on("new", f"__import__('mine').BUILD, {in_subprocess}") == [build, build]
+            assert script.end() == 0
 
 
 @pytest.mark.release

@@ -55,6 +55,8 @@ class Installation(NamedTuple):
     """That of the script, and so of its native engine."""
     compiled: Sequence[str] = ()
     """The requirements whose wheels for another system may require more than the script's."""
+    builds: Sequence[str] = ()
+    """Digests of the script's packages that are not from an index. With another build, it is another environment."""
 
 
 def this_platform() -> tuple[str, str]:
@@ -192,14 +194,21 @@ class Environment:
 
 def _pip_arguments(installation: Installation, scratch: Path) -> Iterator[list[str]]:
     """Yield the arguments of each ``pip install``."""
-    yield ["--no-deps", "--", *installation.requirements]
+    # pip caches downloads and built wheels by their URL, so its cache may have an earlier build.
+    uncached = ["--no-cache-dir"] if installation.builds else []
+    from_urls = [line for line in installation.requirements if " @ " in line]
+    from_index = [line for line in installation.requirements if line not in from_urls]
+    if from_index:
+        yield ["--no-deps", "--", *from_index]
+    if from_urls:
+        yield [*uncached, "--no-deps", "--", *from_urls]
     if installation.added:
         # pip asks no index for a name that a constraint ties to a URL.
         lines = [
             f"{name} @ {url or _empty_wheel(name, version, scratch)}" for name, version, url in installation.private
         ]
         (constraints := scratch / "constraints.txt").write_text("\n".join(lines), encoding="utf-8")
-        yield ["--constraint", str(constraints), "--", *installation.added]
+        yield [*uncached, "--constraint", str(constraints), "--", *installation.added]
 
 
 def _empty_wheel(name: str, version: str, directory: Path) -> str:

@@ -212,7 +212,8 @@ class Keeper:
         self._clean(settings.predecessor)
         python = sys.executable if settings.installation is None else self._install(settings.installation)
         if not settings.is_local:
-            _add_programs(python, first=settings.is_activated)
+            # After an installation, no other Python of the host has the script's packages.
+            _add_programs(python, first=settings.is_activated or settings.installation is not None)
         self._send(Kind.STEP, Step.STORE.name)
         if settings.installation is None:
             _check_rpcnet(settings.version)

@@ -4,9 +4,12 @@
 and only between a program and the workers that it has started.
 """
 
+from rpcnet.ext.sync import Host as Host
+
 from ._errors import WorkerLost as WorkerLost
 from ._executor import ClusterExecutor as ClusterExecutor
+from ._statistics import ExecutorStatistics as ExecutorStatistics
 
-__all__ = ["ClusterExecutor", "WorkerLost"]
+__all__ = ["ClusterExecutor", "ExecutorStatistics", "Host", "WorkerLost"]
 
-ClusterExecutor.__module__ = WorkerLost.__module__ = __name__
+ClusterExecutor.__module__ = ExecutorStatistics.__module__ = WorkerLost.__module__ = __name__

@@ -17,6 +17,10 @@ from ._warnings.remedies import explain_missing_name
 
 _OWN_FILES = str(Path(__file__).parent) + os.sep
 OF_A_HOST = (OSError, ImportError)
+LOCAL_MANAGERS = (
+    "the objects of a multiprocessing.Manager() work only on the script's machine, without hosts or on 'localhost': "
+    "return the values instead, and combine them in the script"
+)
 _MAX_TEXT = 100_000
 _WITHOUT_SOURCE = re.compile(r'^  File "(.+)", line (\d+), in .+\n(?!    )', re.MULTILINE)
 
@@ -32,6 +36,11 @@ class RemoteTraceback(Exception):
 def is_ctrl_c(error: BaseException) -> bool:
     """Return whether the script was interrupted. A ``KeyboardInterrupt`` that a task raises is only its outcome."""
     return isinstance(error, KeyboardInterrupt) and not isinstance(error.__cause__, RemoteTraceback)
+
+
+def is_from_manager_proxy(error: BaseException) -> bool:
+    """Return whether loading the proxy of a ``multiprocessing.Manager`` has failed, which connects to that manager."""
+    return any(frame.name == "RebuildProxy" for frame in traceback.extract_tb(error.__traceback__))
 
 
 class Failure(NamedTuple):

@@ -32,7 +32,7 @@ from rpcnet._handlers.processes import journals
 from rpcnet._services import layout
 from rpcnet._util.hidden import Hidden
 
-from ._errors import OF_A_HOST, Failure, failure_of
+from ._errors import LOCAL_MANAGERS, OF_A_HOST, Failure, failure_of, is_from_manager_proxy
 from ._journal import Journal
 from ._nested import keep_joblib_in_threads, leave_shared_memory_to_script
 from ._pickles import Pickle, pack, unpack
@@ -253,7 +253,9 @@ class _RunningChunk:
         with suppress(Exception):  # the class may be frozen
             if self.stage.value:
                 error.add_note(self.stage.value)
-            if self.stage in LOADING and not isinstance(error, (ImportError, OSError, MemoryError)):
+            if layout.current is not None and is_from_manager_proxy(error):
+                error.add_note(LOCAL_MANAGERS)
+            elif self.stage in LOADING and not isinstance(error, (ImportError, OSError, MemoryError)):
                 error.add_note(MOVE)
             if self.stage is Stage.RUNNING:
                 explain_empty_bodies(error)

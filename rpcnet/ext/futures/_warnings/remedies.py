@@ -31,7 +31,10 @@ def explain_pickling(error: Exception, contents: Contents) -> None:
         return
     name = _unpicklable_global(contents)
     if "through inheritance" in str(error):
-        remedy = "workers are not forked: return the values, or use a lock or a queue from multiprocessing.Manager()"
+        remedy = (
+            "workers are not forked: return the values, or use a lock or a queue from multiprocessing.Manager(), "
+            "which works only on the script's machine"
+        )
     elif name is not None:
         remedy = "move it into a module, or leave it None in the script and create it in an initializer"
     else:
