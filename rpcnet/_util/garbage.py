@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import gc
 import threading
-from functools import partial
+from functools import cache, partial
 
 # The collector calls its callbacks with "start" or "stop", and a new dictionary. Ours are built-in functions, because
 # Python would raise a pending KeyboardInterrupt in any other, and then ignore it.
@@ -20,8 +20,13 @@ _calls_in_thread = threading.local()
 """The dictionaries of the latest calls in each thread, as the attributes ``start`` and ``stop``."""
 _latest_call = Exception("stop", {})
 """Never raised. Its ``__init__`` stores the arguments of the latest call in any thread."""
-gc.callbacks.append(partial(setattr, _calls_in_thread))
-gc.callbacks.append(partial(Exception.__init__, _latest_call))
+
+
+@cache
+def watch_collections() -> None:
+    """Make :func:`is_collecting` work from now on. An import alone must not change the collector."""
+    gc.callbacks.append(partial(setattr, _calls_in_thread))
+    gc.callbacks.append(partial(Exception.__init__, _latest_call))
 
 
 def is_collecting() -> bool:

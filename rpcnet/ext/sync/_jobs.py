@@ -28,7 +28,7 @@ import trio
 
 from rpcnet._clients.timeouts import CallTimeout
 from rpcnet._util.context import call_maker, served_call, serving_run, while_calling
-from rpcnet._util.garbage import is_collecting
+from rpcnet._util.garbage import is_collecting, watch_collections
 from rpcnet._util.threads import current_turn
 from rpcnet._util.tracebacks import clear_own_frames, drop_own_frames
 from rpcnet.errors import DeadlineExceeded, Internal, Unavailable
@@ -115,6 +115,7 @@ class ThreadBridge:
     def __init__(
         self, token: trio.lowlevel.TrioToken, thread: int, pid: int, clock: PausingClock | None = None
     ) -> None:
+        watch_collections()
         self.token, self.clock = token, clock
         self._thread = thread
         self._pid = pid

@@ -20,6 +20,7 @@ from queue import Empty
 from rpcnet._clients.scatter_farm import Farm, current_farm
 from rpcnet._clients.scatter_function import ScatteredFunction
 from rpcnet._util.context import while_calling
+from rpcnet._util.garbage import watch_collections
 from rpcnet._util.threads import current_turn, run_with_portal
 
 from ._jobs import NEVER, Job, Mailbox, ThreadBridge, before_waiting, new_mailbox
@@ -33,6 +34,7 @@ class FunctionThreads(ThreadBridge):
     """Starts jobs in threads, in place of a run."""
 
     def __init__(self, function: ScatteredFunction, farm: Farm, max_threads: int) -> None:
+        watch_collections()
         self.function, self.farm = function, farm
         self._thread, self._pid, self.clock = 0, os.getpid(), None
         self._executor = ThreadPoolExecutor(max_threads, f"rpcnet scatter {function.name}")

@@ -12,7 +12,7 @@ from functools import partial
 import pytest
 from _shop import PATIENCE, Shop, node
 
-from rpcnet._util.garbage import is_collecting
+from rpcnet._util.garbage import is_collecting, watch_collections
 from rpcnet.ext import sync
 from rpcnet.ext.sync import _threads
 from rpcnet.ext.sync._jobs import NEVER
@@ -98,6 +98,7 @@ each_place = pytest.mark.parametrize("collect", [collect_in_own_thread, collect_
 
 
 def test_only_the_collecting_thread_counts_as_collecting():
+    watch_collections()
     seen = []
     with ThreadPoolExecutor(1) as other:
         other.submit(gc.collect).result()
