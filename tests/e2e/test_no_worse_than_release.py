@@ -46,6 +46,9 @@ def test_each_kind_of_random_history_keeps_the_guarantees(kind, release, checkou
         ("no prefetching", "short jobs far away", "seconds"),
         ("proof pauses no node", "a broken node", "runs"),
         ("two attempts", "passing errors", "lost"),
+        ("the first caller keeps its turn", "two callers", "seconds"),
+        ("no upload overlaps a job", "large arguments", "seconds"),
+        ("a small window", "256 slots", "seconds"),
     ],
 )
 def test_the_fixed_farms_notice_a_planted_harm(harm, farm, figure, release, tmp_path):
