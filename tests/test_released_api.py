@@ -49,6 +49,14 @@ COMPATIBLE = {
 """Changes that are reported but affect no program: the new default means the same, unless a new setting is used."""
 
 
+def last_release_and(*older: str) -> list[object]:
+    """Return the parameters of a test that runs the last release in CI, and some older ones before a release."""
+    return [
+        *(pytest.param(commit, marks=pytest.mark.release) for commit in older),
+        pytest.param(RELEASES[-1], marks=pytest.mark.slow),
+    ]
+
+
 def unpack_release(release: str, folder: Path, *, will_run: bool = True) -> None:
     """Write the package of a release to a folder.
 

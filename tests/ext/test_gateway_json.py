@@ -39,7 +39,7 @@ from _stepping import PATIENCE
 from rpcnet._builtin.reflection import ReflectionService
 from rpcnet._json import gateway_codec
 from rpcnet.ext.gateway import Gateway
-from test_released_api import ROOT, unpack_release
+from test_released_api import ROOT, last_release_and, unpack_release
 
 Nested = TypeAliasType("Nested", "int | list[Nested]")
 Rights = enum.Flag("Rights", "READ WRITE")
@@ -549,9 +549,9 @@ async def test_the_default_style_is_the_json_that_older_nodes_give(monkeypatch, 
 
 
 @posix
-@pytest.mark.release
+@pytest.mark.parametrize("commit", last_release_and("6dd17168"))
 @pytest.mark.untraced
-def test_gateways_and_nodes_of_the_last_release_work_with_these(tmp_path):
+def test_gateways_and_nodes_of_a_release_work_with_these(commit, tmp_path):
     def start(package, *arguments):
         environment = ENVIRONMENT | {"PYTHONPATH": f"{package}:{Path(__file__).parent}", "RPCNET_ENGINE": "aioquic"}
         command = [sys.executable, "-m", "rpcnet", *arguments, "--bind", "127.0.0.1:0"]
@@ -568,19 +568,24 @@ def test_gateways_and_nodes_of_the_last_release_work_with_these(tmp_path):
     def users(http):
         return [http.post("/Accounts/me", json={}).json() for _ in range(20)]
 
-    unpack_release("6dd17168", tmp_path)
+    unpack_release(commit, tmp_path)
     with ExitStack() as stack:
         seed = json.loads(start(tmp_path, "run", "_accounts:Accounts", "--json"))["address"]
         new_gateway = gateway(ROOT)
-        assert {user["password_hash"] for user in users(new_gateway)} == {HIDDEN}
+        if commit == "6dd17168":  # its nodes do not say what their models hide
+            assert {user["password_hash"] for user in users(new_gateway)} == {HIDDEN}
+            warnings = 1
+        else:
+            assert users(new_gateway) == [shown()] * 20
+            warnings = 0
         assert new_gateway.get("/openapi.json").is_success
-        assert (tmp_path / "log").read_text().count("cannot know what the models of Accounts hide") == 1
+        assert (tmp_path / "log").read_text().count("cannot know what the models of Accounts hide") == warnings
 
         seed = json.loads(start(ROOT, "run", "_accounts:Accounts", "--json", "--seed", seed))["address"]
         until = time.monotonic() + PATIENCE
         while users(new_gateway)[-1] != shown():
             assert time.monotonic() < until
-        assert users(new_gateway) == [shown()] * 20  # the older node gets none of them
+        assert users(new_gateway) == [shown()] * 20  # a node that cannot hide fields gets none of them
 
         seed = json.loads(start(ROOT, "run", "_accounts:Accounts", "--json"))["address"]
         assert {user["name"] for user in users(gateway(tmp_path))} == {"ann"}

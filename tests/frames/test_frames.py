@@ -26,7 +26,7 @@ from rpcnet._core.schemas.schema import describe_method, read_description
 from rpcnet._frames.arrow_tables import encode_table
 from rpcnet._json.values import InvalidInput
 from rpcnet.cli._method import _frame_readers
-from test_released_api import unpack_release
+from test_released_api import RELEASES, unpack_release
 
 
 def sales():
@@ -382,11 +382,15 @@ def test_libraries_are_imported_on_demand_and_a_registration_wins():
     assert "extra 'polars'" in run("-c", PROGRAM)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     ("release", "program"),
-    [("cb6e9977", "_two_versions.py"), ("90f23570", "_two_versions.py"), ("90f23570", "_frames_between_versions.py")],
-    ids=["fields without their frames, 0.4.0", "fields without their scalars, 0.5.0", "frames, 0.5.0"],
+    [
+        pytest.param("cb6e9977", "_two_versions.py", marks=pytest.mark.release),
+        pytest.param("90f23570", "_two_versions.py", marks=pytest.mark.release),
+        pytest.param("90f23570", "_frames_between_versions.py", marks=pytest.mark.release),
+        pytest.param(RELEASES[-1], "_frames_between_versions.py", marks=pytest.mark.slow),
+    ],
+    ids=["fields without their frames, 0.4.0", "fields without their scalars, 0.5.0", "frames, 0.5.0", "frames, last"],
 )
 def test_values_cross_to_a_release_and_back(tmp_path, release, program):
     unpack_release(release, tmp_path)

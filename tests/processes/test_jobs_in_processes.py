@@ -18,7 +18,7 @@ import rpcnet
 from rpcnet._core.codec.typed_arrays import ReceivedParts
 from rpcnet._handlers.processes import jobs, supervisor
 from rpcnet.service import Shape
-from test_released_api import unpack_release
+from test_released_api import last_release_and, unpack_release
 
 pytestmark = [needs_workers, pytest.mark.slow]
 
@@ -283,9 +283,9 @@ with connect_cluster([sys.argv[1]], config=rpcnet.RpcConfig(connect_timeout=60))
 """
 
 
-@pytest.mark.release
-async def test_a_released_client_waits_for_the_slot_of_a_service(tmp_path_factory):
-    unpack_release("cb6e9977", release := tmp_path_factory.mktemp("release"))
+@pytest.mark.parametrize("commit", last_release_and("cb6e9977"))
+async def test_a_released_client_waits_for_the_slot_of_a_service(commit, tmp_path_factory):
+    unpack_release(commit, release := tmp_path_factory.mktemp("release"))
 
     async def run_client():
         arguments = [sys.executable, "-c", RELEASED_CLIENT, node.address, release]

@@ -14,7 +14,7 @@ from _pools import PATIENCE, config, needs_workers, pids, serving, sign, states,
 from _worker_apps import folder
 
 import rpcnet
-from test_released_api import RELEASES, unpack_release
+from test_released_api import last_release_and, unpack_release
 
 pytestmark = [needs_workers, pytest.mark.slow]
 
@@ -197,15 +197,16 @@ async def test_calls_that_wait_for_the_owner_of_their_key_leave_other_slots_free
 
 
 RELEASED = """
-import pathlib, sys, time
+import inspect, pathlib, sys, time
 import rpcnet, trio
 
 seed, folder = sys.argv[1], pathlib.Path(sys.argv[2])
 assert pathlib.Path(rpcnet.__file__).is_relative_to(pathlib.Path.cwd())
+slots = {"concurrency": 1} if "concurrency" in inspect.signature(rpcnet.rpc).parameters else {}
 
 @rpcnet.service
 class Farm:
-    @rpcnet.rpc(idempotent=True)
+    @rpcnet.rpc(idempotent=True, **slots)
     def job(self, name: str) -> str:
         with (folder / name).open("a") as starts:
             print("released", file=starts)
@@ -226,10 +227,10 @@ trio.run(main)
 """
 
 
-@pytest.mark.release
-async def test_a_released_node_and_its_client_share_a_busy_farm(tmp_path_factory, monkeypatch):
+@pytest.mark.parametrize("commit", last_release_and("567a3fd3"))
+async def test_a_released_node_and_its_client_share_a_busy_farm(commit, tmp_path_factory, monkeypatch):
     monkeypatch.setenv("RPCNET_SECRET", "a secret for one test only, long enough")
-    unpack_release("567a3fd3", release := tmp_path_factory.mktemp("release"))
+    unpack_release(commit, release := tmp_path_factory.mktemp("release"))
     served_by = []
 
     async def call(name):
@@ -245,7 +246,8 @@ async def test_a_released_node_and_its_client_share_a_busy_farm(tmp_path_factory
         async with trio.open_nursery() as calls:
             for number in range(20):
                 calls.start_soon(call, f"new{number}")
-            await until(lambda: node.statistics().waiting_calls["Farm"] > 9 and any(folder().glob("new*")))
+            # The caller reports its waiting calls to only one node, which may be the released one.
+            await until(lambda: node.client.statistics().reported_calls and any(folder().glob("new*")))
             (folder() / "go").touch()
         await sign("done")
         processes.cancel_scope.cancel()
@@ -290,8 +292,8 @@ trio.run(main)
 
 @pytest.mark.parametrize(
     "commit",
-    [pytest.param("90f23570", marks=pytest.mark.release), RELEASES[-1]],
-    ids=["without tentative calls", "last"],
+    last_release_and("90f23570", "468156b7"),
+    ids=["without tentative calls", "0.6.0", "last"],
 )
 async def test_large_jobs_pass_between_a_release_and_a_worker_process(commit, tmp_path_factory, monkeypatch):
     monkeypatch.setenv("RPCNET_SECRET", "a secret for one test only, long enough")

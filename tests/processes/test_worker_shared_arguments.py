@@ -16,7 +16,7 @@ import rpcnet
 import rpcnet.ext.asyncio
 import rpcnet.ext.sync
 from rpcnet._net.rpc import sealed_parts
-from test_released_api import unpack_release
+from test_released_api import last_release_and, unpack_release
 
 if sys.platform != "linux":
     pytest.skip("reads /proc", allow_module_level=True)
@@ -142,9 +142,9 @@ with sync.connect(sys.argv[1], config=rpcnet.RpcConfig(connect_timeout=60, silen
 """
 
 
-@pytest.mark.release
-async def test_nodes_and_clients_of_a_release_without_sharing_get_the_same_results(tmp_path):
-    unpack_release("cb6e9977", tmp_path)
+@pytest.mark.parametrize("commit", last_release_and("cb6e9977"), ids=["without sharing", "last"])
+async def test_nodes_and_clients_of_a_release_get_the_same_results(commit, tmp_path):
+    unpack_release(commit, tmp_path)
     data, released = DATA[:20_000], partial(command, directory=tmp_path, environment={"RPCNET_ENGINE": "aioquic"})
     async with released("-m", "rpcnet", "run", "_sweep_app:Sweep") as started, connected(*started) as connection:
         assert await sweep(partial(connection.stub(Sweep).fit, data)) == totals(data)
