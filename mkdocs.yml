@@ -17,12 +17,14 @@ nav:
       - The core: trio.md
       - comparison.md
       - Examples: source/examples/README.md
-  - Use cases:
+  - Scripts:
       - executor.md
-      - pipelines.md
+      - porting.md
       - hosts.md
       - project-files.md
       - long-runs.md
+  - Use cases:
+      - pipelines.md
       - job-farm.md
       - availability.md
       - autoscaling.md

@@ -66,6 +66,7 @@ SEARCHES = {
     "SQLAlchemy": "middleware",
     "Sentry": "observability",
     "canary": "operations",
+    "multiprocessing": "porting",
 }
 """Terms that readers search for, and the guide that must be among the first three results."""
 

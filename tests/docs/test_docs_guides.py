@@ -25,5 +25,5 @@ def test_the_index_lists_every_guide() -> None:
 
 
 def test_every_guide_has_a_tested_example() -> None:
-    for_looking_up = {"index.md", "install.md", "comparison.md", "troubleshooting.md"}
+    for_looking_up = {"install.md", "comparison.md", "troubleshooting.md"}
     assert {guide for guide in GUIDES if not read_sections(DOCS / guide)} <= for_looking_up
