@@ -154,8 +154,13 @@ def _least_bytes(value: Any) -> int:
 
 def _decode(stream: memoryview) -> Any:
     table = decode_table(stream).replace_schema_metadata()
-    # Of a shared frame, only columns below a quarter of the average are copied: each job would pay for more.
-    size = memory_bytes(stream) or 2 * stream.nbytes // max(table.num_columns, 2)
+    size = memory_bytes(stream)
+    is_shared = size == 0
+    if is_shared:
+        # Only columns below a quarter of the average are copied: each job would pay for more.
+        size = 2 * stream.nbytes // max(table.num_columns, 2)
+        # The first call has copied the columns, before the frame was known to repeat. Arrow would keep that memory.
+        pa.default_memory_pool().release_unused()
     if len(set(table.column_names)) < table.num_columns:
         raise ValueError("two columns have the same name")
     return _naming_columns(
@@ -167,13 +172,10 @@ def _detached(table: Any, message_bytes: int) -> Any:
     """Copy the small columns out of their message; see ``memory.py``."""
     if not table.num_rows or not is_small_part(0, message_bytes):
         return table
-    # Arrow's own allocator keeps freed memory. A worker would hold the copies from the first call with a repeated frame
-    # during all later ones, which share that frame.
-    allocator = pa.system_memory_pool()
-    columns = table.columns
-    for position, column in enumerate(columns):
-        if is_small_part(column.get_total_buffer_size(), message_bytes):
-            columns[position] = pa.concat_arrays(column.chunks, memory_pool=allocator)
+    columns = [
+        pa.concat_arrays(column.chunks) if is_small_part(column.get_total_buffer_size(), message_bytes) else column
+        for column in table.columns
+    ]
     return pa.table(columns, schema=table.schema)
 
 
