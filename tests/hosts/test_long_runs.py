@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import faulthandler
 import logging
 import multiprocessing
 import os
@@ -297,6 +298,36 @@ def test_a_task_that_hangs_is_stopped_and_not_repeated_and_its_successor_has_its
     assert "which holds the GIL" in str(hung.__cause__)
     assert take_runs() == [(2, "local")]
     assert attrs.astuple(pool.statistics()) == (0, 0, 2, 1, {})
+
+
+@slow
+@pytest.mark.parametrize(("seconds", "chunksize"), [(3600, 1), (3600, 4), (1.1, 4)])
+def test_a_task_that_cancels_the_timer_of_faulthandler_still_times_out(seconds, chunksize):
+    def like_pytest(number):
+        work(number)
+        faulthandler.cancel_dump_traceback_later()
+        if number == 2:
+            time.sleep(seconds)
+        return number
+
+    with ClusterExecutor(1, task_timeout=1, idempotent=True) as pool:
+        outcomes = pool.map(like_pytest, range(4), chunksize=chunksize)
+        eventually(lambda: attrs.astuple(pool.statistics())[:4] == (0, 0, 3, 1))
+        assert [next(outcomes), next(outcomes)] == [0, 1]
+        with pytest.raises(TimeoutError, match="after task_timeout, 1 s"):
+            next(outcomes)
+    assert take_runs() == [(number, "local") for number in range(4)]
+
+
+@slow
+def test_the_deadline_of_a_task_does_not_apply_to_pickling_its_result():
+    class SlowToPickle:
+        def __reduce__(self):
+            time.sleep(1.5)
+            return int, (7,)
+
+    with ClusterExecutor(1, task_timeout=0.5) as pool:
+        assert pool.submit(SlowToPickle).result() == 7
 
 
 @slow

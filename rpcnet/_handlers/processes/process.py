@@ -61,6 +61,9 @@ _CALL_IDS = 1 << 32
 _WARNING_INTERVAL = 60.0
 _EXIT_TIMEOUT = 5.0
 """Seconds for which a worker process may live on after it has closed its socket without being asked to."""
+_KILLED = -9
+"""The exit code after SIGKILL."""
+_OVERDUE = "was killed, because its task did not end within task_timeout"
 
 
 class NotStarted(RpcNetError):
@@ -339,6 +342,11 @@ class WorkerProcess:
         if self._process is not None and self._process.returncode is None:
             self._kill_group()
 
+    def check_deadline(self) -> None:
+        """Kill the process if it has missed the deadline in its journal."""
+        if self._journal is not None and journals.is_overdue(self._journal):
+            self.kill(_OVERDUE)
+
     def _kill_group(self) -> None:
         if sys.platform != "win32" and self._process is not None:  # pragma: no branch: for mypy
             with contextlib.suppress(OSError):  # nothing is left of it
@@ -346,6 +354,9 @@ class WorkerProcess:
 
     def _end(self, code: int, node: object) -> None:
         self.state = State.ENDED
+        if self.failure == _OVERDUE and code != _KILLED:
+            self.failure = ""  # It had ended by itself, while the node was too busy to notice.
+        has_timed_out = self.failure == _OVERDUE
         self.failure = self.failure or _cause_of_exit(code)
         self.take_back()
         self._take_metrics(None)
@@ -353,8 +364,10 @@ class WorkerProcess:
         self.lost = [sent.route for sent in self.calls.values()]
         for call_id in list(self.calls):
             error = Unavailable(f"{self} {cause} (on {node})")
-            journal = self._journal if len(self.lost) == 1 else None
-            if journal is not None and (result := journals.as_result(journal, error.message)):
+            result = None
+            if self._journal is not None and len(self.lost) == 1:
+                result = journals.as_result(self._journal, error.message, has_timed_out=has_timed_out)
+            if result is not None:
                 self._end_call(call_id, error).succeed(result)
             else:
                 self._end_call(call_id, error).fail(error)

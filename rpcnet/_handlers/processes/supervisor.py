@@ -686,6 +686,7 @@ class PoolSupervisor:
                 if process.calls or process.stalled_since is not None or process.is_frozen:
                     self._check_stall(process, now)
                     self._check_cancelled(process, now)
+                    process.check_deadline()
                 if process.needs_successor and self._can_stop_early(process):
                     self._retire(process)
                 if process.state is State.STOPPING and not process.calls:

@@ -9,21 +9,27 @@ The rules of this file:
 * A single task leaves the file empty when it crashes, so that the farm sees an error, and may retry it.
 * A task that hangs may hold the GIL and block signals. The watchdog of ``faulthandler`` needs neither: it appends the
   stacks to the file, and ends the process.
+* A process has only one such watchdog, and a task may cancel it, as pytest does. So the node keeps the deadline too.
+* A task that returns after its deadline ends the process. A kill by the node could otherwise hit the next task.
 """
 
 from __future__ import annotations
 
 import faulthandler
 import io
+import os
 import pickle
 import re
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from rpcnet._handlers.processes.journals import NO_DEADLINE, TIMED_OUT, set_deadline
+
 from ._pickles import Pickle
 
-_BEGUN, _TIMED_OUT = b"chunk\n", b"Timeout ("
+_BEGUN = b"chunk\n"
 _FRAMES_OF_TASK = re.compile(r"^((?:  File .*\n)*?)  File .*_service\.py.* in _run_task$", re.MULTILINE)
 
 
@@ -33,6 +39,10 @@ class Journal:
     def __init__(self, file: io.FileIO, task_timeout: float | None) -> None:
         self._file, self._task_timeout = file, task_timeout
         self._has_begun = False
+        self._deadline = NO_DEADLINE
+        self._pid = os.getpid()
+        self._now = time.monotonic
+        """A task may replace the module's function, as freezegun does."""
 
     def begin(self) -> None:
         """Begin a chunk of several tasks. If nothing can be written, as with ``ulimit -f``, it runs all the same."""
@@ -51,11 +61,18 @@ class Journal:
 
     def start_clock(self) -> None:
         if self._task_timeout is not None:
+            self._deadline = self._now() + self._task_timeout
+            set_deadline(self._file, self._deadline)
             faulthandler.dump_traceback_later(self._task_timeout, file=self._file, exit=True)
 
     def stop_clock(self) -> None:
-        if self._task_timeout is not None:
-            faulthandler.cancel_dump_traceback_later()
+        if self._task_timeout is None or os.getpid() != self._pid:  # a fork of the task shares the file
+            return
+        faulthandler.cancel_dump_traceback_later()
+        set_deadline(self._file, NO_DEADLINE)
+        if self._now() >= self._deadline:
+            self._write(TIMED_OUT)
+            os._exit(1)
 
 
 class Remains(NamedTuple):
@@ -80,7 +97,7 @@ class Remains(NamedTuple):
                 while content.startswith(pickle.PROTO, end := file.tell()):
                     results.append(Pickle(*pickle.load(file)))  # noqa: S301 - from the program's own worker
         return cls(
-            str(response[1], "utf-8"), results, _stack(content[end:]) if content.startswith(_TIMED_OUT, end) else None
+            str(response[1], "utf-8"), results, _stack(content[end:]) if content.startswith(TIMED_OUT, end) else None
         )
 
 
