@@ -85,7 +85,7 @@ class ProcessPool:
     _passes_warning_filters = False
     """Whether the processes get the warning filters of this program, and not only its option ``-W``."""
     _is_internal = False
-    """Whether it serves a class of rpcnet, whose name would mean nothing in a message."""
+    """Whether it belongs to an executor. The name of its class would mean nothing in a message."""
     _launcher: Any = None
     """A ``Launcher`` that replaces the usual one."""
 

@@ -160,7 +160,12 @@ class PoolSupervisor:
         self._random_states = RandomStates(settings.app)
         self._room_since: dict[WorkerProcess, dict[str, float]] = {}
         self._processes: list[WorkerProcess] = []
-        self._takers = PoolTakers(self._processes, self._is_spent, config.rpc.max_running_handlers <= settings.workers)
+        self._takers = PoolTakers(
+            self._processes,
+            self._is_spent,
+            is_exclusive=config.rpc.max_running_handlers <= settings.workers,
+            waits_for_exit=settings._is_internal,  # noqa: SLF001 - as above
+        )
         self._json, self._jobs = JsonDescriptions(self._processes), PoolJobs(self._takers)
         self._services: Sequence[Described] | None = None
         self._ready: dict[str, bool] = {}

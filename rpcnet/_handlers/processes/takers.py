@@ -8,6 +8,7 @@ The rules of this file:
 * A call that starts or ends changes the share of its own process, which is counted again at the next question.
 * Other changes are rare, as when a process starts, stalls or stops. After one, everything is recounted.
 * A slot belongs to a process. One that is worn out or frozen passes a slot to its successor when the job in it ends.
+  In the pool of an executor, it keeps the slot until it has exited: only that frees what a task has taken of a GPU.
 """
 
 from __future__ import annotations
@@ -33,6 +34,8 @@ class PoolTakers:
     """Returns whether a process gets no further job."""
     is_exclusive: bool
     """Whether each call gets a process of its own."""
+    waits_for_exit: bool
+    """Whether a process gets no job while an earlier one with its number exists."""
     _by_number: dict[int, Takers] = attrs.Factory(dict)
 
     def of(self, route: Route) -> Takers:
@@ -67,6 +70,7 @@ class Takers:
         self._worn = {
             each.index: each for each in pool.processes if each.needs_successor and each.state is State.STOPPING
         }
+        self._oldest = {process.index: process for process in reversed(pool.processes)}
         self.threads = self.vacant = self.places = self.places_of_service = 0
         """The busy threads, the takers without a call, and the jobs that run or could start."""
         self._shares = dict.fromkeys(pool.processes, (0, 0, 0, 0))
@@ -107,5 +111,7 @@ class Takers:
 
     def _left(self, process: WorkerProcess, key: int | str, slots: int) -> int:
         """Return by how much a process is below the limit of a method or of a service."""
+        if self._pool.waits_for_exit and process is not self._oldest[process.index]:
+            return 0
         predecessor = self._worn.get(process.index)
         return max(slots - process.jobs_of[key] - (0 if predecessor is None else predecessor.jobs_of[key]), 0)

@@ -1,6 +1,7 @@
 """``ClusterExecutor`` with real worker processes. Most tests share one executor, which must survive all of them."""
 
 import asyncio
+import atexit
 import contextvars
 import dataclasses
 import decimal
@@ -524,6 +525,19 @@ def test_a_failing_initializer_breaks_the_executor():
 def test_max_tasks_per_child_counts_the_items_of_a_map():
     with ClusterExecutor(1, max_tasks_per_child=3) as pool:
         assert list(Counter(pool.map(lambda _: os.getpid(), range(7))).values()) == [3, 3, 1]
+
+
+@pytest.mark.slow
+def test_a_task_starts_only_when_the_replaced_process_has_ended(tmp_path):
+    def take_device(_):
+        device = tmp_path / os.environ["RPCNET_WORKER_INDEX"]
+        device.touch(exist_ok=False)
+        atexit.register(device.unlink)
+        atexit.register(time.sleep, 0.7)  # like a framework that shuts down
+        return os.getpid()
+
+    with ClusterExecutor(1, max_tasks_per_child=1) as pool:
+        assert len(set(pool.map(take_device, range(2)))) == 2
 
 
 # --- all features together
