@@ -31,7 +31,7 @@ from rpcnet.service import definition_of
 from .layout import source_of
 
 MAX_FILES = 2000
-_BEGAN_AT = time.time_ns()
+_began_at = time.time_ns()
 """A worker process imports this module before its application."""
 _MAIN = ("__main__", "__mp_main__")
 _FOREIGN = frozenset({"rpcnet", "sitecustomize", "usercustomize"})
@@ -87,6 +87,12 @@ class _Source(NamedTuple):
 _sources: dict[str, _Source] = {}
 
 
+def note_start() -> None:
+    """Record that this process begins now, because it is a fork of one that has imported this module earlier."""
+    global _began_at  # noqa: PLW0603 - it describes the process
+    _began_at = time.time_ns()
+
+
 def code_of(services: Iterable[object], *, is_worker: bool = False) -> Code | None:
     """Return the code of this process; None if none of these service objects belongs to the application."""
     own = [each for each in services if type(each).__module__.partition(".")[0] != "rpcnet"]
@@ -96,7 +102,7 @@ def code_of(services: Iterable[object], *, is_worker: bool = False) -> Code | No
     files = {}
     for name in _own_modules(packages):
         if (source := _source_of(name)) is not None:
-            if is_worker and _BEGAN_AT < source.stamp[-1] <= time.time_ns():  # it may have imported either version
+            if is_worker and _began_at < source.stamp[-1] <= time.time_ns():  # it may have imported either version
                 source = _sources[name] = source._replace(digest=_digest(source.digest.encode()), stamp=())
             files[_file_of(name)] = source.digest
     places = {definition_of(each).name: f"{_file_of(type(each).__module__)}:{type(each).__qualname__}" for each in own}

@@ -6,6 +6,8 @@ The rules of this file:
 * The numerical libraries of all worker processes share the processors, unless the user has chosen a number of threads.
 * If the node was started in a directory that ``PWD`` names through a symbolic link, each worker process starts where
   the link points at that time, as in gunicorn. It then stays with that release, even for later imports.
+* The processes of a script's own pool are forks of a fork server, if they have no variables of their own. Any variable
+  might be one that the loader, the interpreter or an import reads.
 """
 
 from __future__ import annotations
@@ -26,11 +28,12 @@ from rpcnet._util.instruments import auto_instrumentation_path
 from rpcnet._util.processors import usable_processors
 from rpcnet.errors import ConfigError
 
-from . import journals, open_files
+from . import forking, journals, open_files
 from .claims import ClaimIssuer
 
 _MAIN = "rpcnet._assembly.run_worker"
 """A running node still starts this module after an upgrade has replaced the files of rpcnet."""
+_FORK_SERVER = "rpcnet._assembly.run_fork_server"
 _THREAD_VARIABLES = ("OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS")
 """OpenBLAS, MKL, BLIS, numexpr and PyTorch read the first, unless a variable of their own is set."""
 
@@ -50,6 +53,12 @@ class Launch:
     child: Child | None = None
     """The process, if it runs already."""
     has_journal: bool = False
+    forker: forking.Forker | None = None
+    """None if it must be spawned."""
+
+    def turn(self) -> contextlib.AbstractAsyncContextManager[None]:
+        """Return the block in which to create the descriptors of the process, and to start it."""
+        return contextlib.nullcontext() if self.forker is None else self.forker.turn
 
 
 class Child:
@@ -57,28 +66,39 @@ class Child:
 
     def __init__(self, *, has_journal: bool = False) -> None:
         self.process: trio.Process | None = None
+        """None unless it was spawned."""
         with contextlib.ExitStack() as stack:
             pairs = [[stack.enter_context(end) for end in socket.socketpair()] for _ in range(4)]
             (self.calls, self.log, self.inspection, self.parts), self._theirs = zip(*pairs, strict=True)
             self.claims = stack.enter_context(contextlib.closing(ClaimIssuer()))
             self.journal = stack.enter_context(journals.create()) if has_journal else None
-            self.close = stack.pop_all().close
+            self._stack = stack.pop_all()
 
-    async def spawn(self, launch: Launch) -> trio.Process:
-        """Start the process, unless it runs already."""
-        if self.process is None:
-            descriptors = [end.fileno() for end in self._theirs]
-            descriptors.insert(2, self.claims.pipe)
-            command, environment = [*launch.command, *map(str, descriptors)], launch.environment
-            if self.journal is not None:
-                descriptors.append(self.journal.fileno())
-                environment = environment | {journals.VARIABLE: str(descriptors[-1])}
-            self.process = await spawn(
+    def close(self) -> None:
+        """Close the descriptors."""
+        self._stack.close()
+
+    async def start(self, launch: Launch) -> trio.Process | forking.ForkedProcess:
+        """Fork or spawn the process, unless it runs already."""
+        if self.process is not None:
+            return self.process
+        descriptors = [end.fileno() for end in self._theirs]
+        descriptors.insert(2, self.claims.pipe)
+        command = [*launch.command, *map(str, descriptors)]
+        environment = launch.environment
+        if self.journal is not None:
+            descriptors.append(self.journal.fileno())
+            environment = environment | {journals.VARIABLE: str(descriptors[-1])}
+        process: trio.Process | forking.ForkedProcess | None = None
+        if launch.forker is not None:
+            process = await launch.forker.fork(descriptors, launch.environment, launch.directory, self._stack)
+        if process is None:
+            process = self.process = await spawn(
                 command, stdin=subprocess.DEVNULL, env=environment, cwd=launch.directory, pass_fds=descriptors
             )
-            for end in self._theirs:
-                end.close()
-        return self.process
+        for end in self._theirs:
+            end.close()
+        return process
 
 
 class Launcher:
@@ -138,7 +158,7 @@ class Launcher:
 
 
 class EagerLauncher(Launcher):
-    """Starts the processes of a program's only pool before its node, so that their imports overlap with the node's.
+    """Starts the fork server or the processes of a program's only pool before its node, so that their imports overlap.
 
     A replacement gets what the first process got. Otherwise a relative path would mean different files in different
     processes, once the program has changed its directory.
@@ -166,6 +186,11 @@ class EagerLauncher(Launcher):
             attrs.evolve(self._launch(index, variables(index)), has_journal=has_journals)
             for index in range(n_processes)
         ]
+        self._forker: forking.Forker | None = None
+        if forking.is_available() and not any(map(variables, range(n_processes))):
+            first = self._launches[0]
+            command = [_FORK_SERVER if word == _MAIN else word for word in first.command]
+            self._forker = forking.Forker(command, first.environment, spawn)
         self._children: dict[int, Child] = {}
         self._directory: Path | None = None
         with contextlib.suppress(OSError):  # it was deleted
@@ -174,24 +199,33 @@ class EagerLauncher(Launcher):
     def launch(self, index: int) -> Launch:
         """Return how to start the worker process with a number, or hand over the one that runs."""
         directory = self._directory if self._directory and self._directory.is_dir() else None
-        return attrs.evolve(self._launches[index], directory=directory, child=self._children.pop(index, None))
+        child = self._children.pop(index, None)
+        return attrs.evolve(self._launches[index], directory=directory, child=child, forker=self._forker)
 
     @contextlib.asynccontextmanager
     async def started(self) -> AsyncGenerator[None, None]:
-        """Start the processes, and kill those that the node has not taken over by the end of a block."""
+        """Start the fork server or the processes. After a block, end all that the node has not taken over."""
         try:
-            with contextlib.suppress(OSError):  # the node tries again, and reports it
-                for index, launch in enumerate(self._launches if sys.platform != "win32" else ()):
-                    child = self._children[index] = Child(has_journal=launch.has_journal)
-                    await child.spawn(launch)
+            if self._forker is None:
+                await self._spawn_all()
+            else:
+                await self._forker.start(self._directory)
             yield
         finally:
+            if self._forker is not None:
+                await self._forker.stop()
             for child in self._children.values():
                 child.close()
                 if child.process is not None:
                     child.process.kill()
                     with trio.CancelScope(shield=True):
                         await child.process.wait()
+
+    async def _spawn_all(self) -> None:
+        with contextlib.suppress(OSError):  # the node tries again, and reports it
+            for index, launch in enumerate(self._launches if sys.platform != "win32" else ()):
+                child = self._children[index] = Child(has_journal=launch.has_journal)
+                await child.start(launch)
 
 
 async def spawn(command: Sequence[str], **options: Any) -> trio.Process:

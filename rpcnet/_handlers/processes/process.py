@@ -9,7 +9,7 @@ before that, it is killed. It can exit or be killed in any state. A stall is ind
 
 The rules of this file:
 
-* A worker process is spawned, in a session of its own. So Ctrl-C only reaches the node, which drains first, and the
+* A worker process runs in a session of its own. So Ctrl-C only reaches the node, which drains first, and the
   processes that a handler has started are killed together with their worker process.
 * The command line has only the name of the application and descriptors. Settings and secrets go through the socket.
 * A call counts until the worker process has answered it, even if it was cancelled.
@@ -50,6 +50,7 @@ from .app_metrics import Family
 from .claims import ClaimIssuer
 from .counters import Batches, ClientCounts, Loaded, read_batches
 from .described import Described
+from .forking import UNKNOWN_CODE, ForkedProcess
 from .inspection import Inspector
 from .launching import Child, Launch
 from .logs import log_received
@@ -143,7 +144,7 @@ class WorkerProcess:
     ) -> None:
         self.app, self.index, self._window = app, index, window
         self._on_message, self._on_job_end, self._on_change = on_message, on_job_end, on_change
-        self._process: trio.Process | None = None
+        self._process: trio.Process | ForkedProcess | None = None
         self._socket: ProcessSocket
         self._claims: ClaimIssuer
         self._journal: IO[bytes] | None = None
@@ -201,8 +202,8 @@ class WorkerProcess:
 
     @property
     def has_stopped_on_request(self) -> bool:
-        """Whether it was told to stop, and has exited with code 0."""
-        return self._was_told_to_stop and self._process is not None and self._process.returncode == 0
+        """Whether it was told to stop, and has exited with code 0 as far as anyone knows."""
+        return self._was_told_to_stop and self._process is not None and self._process.returncode in (0, UNKNOWN_CODE)
 
     def has_current_files(self) -> bool:
         """Return whether the files on disk are those that it has imported, so that a successor should start too."""
@@ -286,7 +287,8 @@ class WorkerProcess:
         """
         with contextlib.ExitStack() as stack:
             try:
-                process, log_socket = await self._spawn(launch, stack)
+                async with launch.turn():
+                    process, log_socket = await self._spawn(launch, stack)
             except OSError as error:
                 self.state, self.failure = State.ENDED, f"could not be spawned: {error}"
                 if error.errno == errno.EMFILE:
@@ -313,14 +315,16 @@ class WorkerProcess:
                     self._socket.receive_rest(self._take)
                 self._end(code, settings["name"])
 
-    async def _spawn(self, launch: Launch, stack: contextlib.ExitStack) -> tuple[trio.Process, ProcessSocket]:
+    async def _spawn(
+        self, launch: Launch, stack: contextlib.ExitStack
+    ) -> tuple[trio.Process | ForkedProcess, ProcessSocket]:
         child = stack.enter_context(contextlib.closing(launch.child or Child(has_journal=launch.has_journal)))
         self._journal = child.journal
         self._socket, self._claims = ProcessSocket(child.calls, waits=False), child.claims
         self.inspector.open(child.inspection, stack)
         child.parts.settimeout(0)
         self._parts_socket = child.parts
-        self._process = await child.spawn(launch)
+        self._process = await child.start(launch)
         return self._process, ProcessSocket(child.log, waits=False)
 
     async def _receive(self, sock: ProcessSocket) -> None:
@@ -354,7 +358,7 @@ class WorkerProcess:
 
     def _end(self, code: int, node: object) -> None:
         self.state = State.ENDED
-        if self.failure == _OVERDUE and code != _KILLED:
+        if self.failure == _OVERDUE and code not in (_KILLED, UNKNOWN_CODE):
             self.failure = ""  # It had ended by itself, while the node was too busy to notice.
         has_timed_out = self.failure == _OVERDUE
         self.failure = self.failure or _cause_of_exit(code)
@@ -594,6 +598,8 @@ class WorkerProcess:
 
 
 def _cause_of_exit(code: int) -> str:
+    if code == UNKNOWN_CODE:
+        return "has ended, and its exit code was lost with the fork server"
     if code >= 0:
         return f"exited with code {code}"
     try:

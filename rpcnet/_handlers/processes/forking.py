@@ -1,0 +1,204 @@
+"""The node's side of a fork server, whose protocol is in ``fork_server.py``.
+
+The rules of this file:
+
+* Forking only saves time. Whenever it does not work, the caller spawns the process instead.
+* A spawned process inherits the current state of the program, and a fork the state at the server's start. So nothing
+  is forked while the two differ, as after the program has redirected its output or dropped its privileges.
+* Worker processes outlive a killed server, and only their exit codes are lost. The next start replaces the server,
+  unless it has never forked anything.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import re
+import socket
+import subprocess
+import sys
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from pathlib import Path
+
+import trio
+
+from .fork_server import EXITED, REPORT, STARTED
+
+log = logging.getLogger("rpcnet.node")
+UNKNOWN_CODE = 256
+"""Stands for the exit code of a process whose server was lost. No real code is that high."""
+_SWITCH_FOR_TESTS = "_RPCNET_NO_FORK_SERVER"
+_OWN_VARIABLES = re.compile(r"RPCNET_(?!ENGINE$).*")
+"""Only a fork gets these, such as its number and a cluster's secret. The engine decides what the server imports."""
+_INHERITED_STATUS = re.compile(
+    rb"^(?:Umask|[UG]id|Groups|SigBlk|SigIgn|Cap\w+|NoNewPrivs|Seccomp\w*|\w+_allowed):.*", re.MULTILINE
+)
+_ORPHAN_INTERVAL = 0.05
+_EXIT_TIMEOUT = 1.0
+
+
+def is_available() -> bool:
+    """Return whether worker processes can be forked. On macOS, system libraries crash in a fork."""
+    return sys.platform == "linux" and not os.environ.get(_SWITCH_FOR_TESTS)
+
+
+class ForkedProcess:
+    """A child of the fork server, with the part of the interface of ``trio.Process`` that a node needs."""
+
+    def __init__(self, pid: int, status: socket.socket) -> None:
+        self.pid = pid
+        self.returncode: int | None = None
+        self._status = status
+        self._started_at = _start_time(pid)
+
+    async def wait(self) -> int:
+        """Wait until the process is gone, and return its exit code. A checkpoint, and safe to cancel."""
+        while (code := await _receive(self._status, EXITED)) is not None:
+            self.returncode = code
+            self._status.shutdown(socket.SHUT_WR)
+        if self.returncode is None:  # The server was lost, and only a parent can wait for a process.
+            while self._is_running():  # noqa: ASYNC110 - older kernels and some builds of Python have no pidfd
+                await trio.sleep(_ORPHAN_INTERVAL)
+            self.returncode = UNKNOWN_CODE
+        return self.returncode
+
+    def _is_running(self) -> bool:
+        return self._started_at is not None and _start_time(self.pid) == self._started_at
+
+
+class Forker:
+    """Runs the fork server of one pool.
+
+    Args:
+        command: that of the server, without its last two arguments.
+        environment: that of any worker process.
+        spawn: starts a process in a new session.
+    """
+
+    def __init__(
+        self, command: Sequence[str], environment: Mapping[str, str], spawn: Callable[..., Awaitable[trio.Process]]
+    ) -> None:
+        self._command = command
+        self._environment = {name: value for name, value in environment.items() if not _OWN_VARIABLES.match(name)}
+        self._spawn = spawn
+        self._server: trio.Process | None = None
+        self._requests: socket.socket
+        self._state_at_start: object = None
+        self._has_forked = False
+        self.turn = trio.Lock()
+        """Held during each start, because a process needs twice as many descriptors until it runs."""
+
+    async def start(self, directory: Path | None) -> None:
+        """Start the server if that is possible, and do not wait for its imports."""
+        self._has_forked = False
+        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+            self._state_at_start = _inherited_state(directory)
+            self._requests, theirs = _socket_pair()
+            stack.enter_context(self._requests)
+            with theirs:
+                self._server = await self._spawn(
+                    [*self._command, str(theirs.fileno()), str(os.getpid())],
+                    stdin=subprocess.DEVNULL,
+                    env=self._environment,
+                    cwd=directory,
+                    pass_fds=[theirs.fileno()],
+                )
+            stack.pop_all()
+
+    async def fork(
+        self,
+        descriptors: Sequence[int],
+        environment: Mapping[str, str],
+        directory: Path | None,
+        stack: contextlib.ExitStack,
+    ) -> ForkedProcess | None:
+        """Return a new worker process, which ends at the latest with a stack; None if it must be spawned."""
+        if self._server is not None and self._server.returncode is not None and self._has_forked:
+            log.info("the fork server has ended with code %d, and is replaced", self._server.returncode)
+            await self.stop()
+            await self.start(directory)
+        variables = {name: value for name, value in environment.items() if _OWN_VARIABLES.match(name)}
+        with contextlib.suppress(OSError):
+            if self._server is not None and _inherited_state(directory) == self._state_at_start:
+                return await self._request(descriptors, variables, stack)
+        return None
+
+    async def _request(
+        self, descriptors: Sequence[int], variables: Mapping[str, str], stack: contextlib.ExitStack
+    ) -> ForkedProcess | None:
+        if sys.platform != "linux":
+            raise NotImplementedError
+        with contextlib.ExitStack() as attempt:
+            status, theirs = _socket_pair()
+            attempt.callback(_hang_up, status)
+            with theirs:
+                status.send(json.dumps(variables).encode())
+                socket.send_fds(self._requests, [b"."], [theirs.fileno(), *descriptors])
+            pid = await _receive(status, STARTED)
+            if pid is None:
+                return None
+            self._has_forked = True
+            stack.push(attempt.pop_all())
+        return ForkedProcess(pid, status)
+
+    async def stop(self) -> None:
+        """End the server, and wait for it, even if cancelled."""
+        if (server := self._server) is None:
+            return
+        self._server = None
+        _hang_up(self._requests)
+        with trio.CancelScope(shield=True):
+            if self._has_forked:  # otherwise it may still be importing, and has nothing to reap
+                with trio.move_on_after(_EXIT_TIMEOUT):
+                    await server.wait()
+            server.kill()
+            await server.wait()
+
+
+def _socket_pair() -> tuple[socket.socket, socket.socket]:
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    ours.settimeout(0)
+    theirs.settimeout(None)  # the program may have set a default
+    return ours, theirs
+
+
+def _hang_up(sock: socket.socket) -> None:
+    """Close a socket so that its peer notices, even if a fork of the program has a copy."""
+    with sock, contextlib.suppress(OSError):
+        sock.shutdown(socket.SHUT_RDWR)
+
+
+async def _receive(status: socket.socket, expected: bytes) -> int | None:
+    """Return the number in the next report; None if that is of another kind, or at the end of the stream."""
+    await trio.lowlevel.wait_readable(status)
+    with contextlib.suppress(ConnectionError):
+        if report := status.recv(REPORT.size):
+            kind, number = REPORT.unpack(report)
+            if kind == expected:
+                return int(number)
+    return None
+
+
+def _start_time(pid: int) -> bytes | None:
+    """Return what tells a process from a later one with its id; None if it has ended. See proc_pid_stat(5)."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    except OSError:
+        return None
+    return None if fields[0] == b"Z" else fields[19]
+
+
+def _inherited_state(directory: Path | None) -> object:
+    """Return what a process would inherit from this thread now, or raise ``OSError``."""
+    if sys.platform != "linux":
+        raise NotImplementedError
+    thread = Path("/proc/thread-self")
+    files = (os.fstat(1), os.fstat(2), (directory or Path()).stat())
+    return (
+        [(file.st_dev, file.st_ino) for file in files],
+        _INHERITED_STATUS.findall((thread / "status").read_bytes()),
+        [(thread / name).read_bytes() for name in ("limits", "cgroup", "oom_score_adj")],
+        os.getpriority(os.PRIO_PROCESS, 0),
+    )
