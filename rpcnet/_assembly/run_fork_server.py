@@ -33,17 +33,21 @@ def main(app: str, requests: int, node: int) -> int:
     if not fork_server.can_fork(requests):  # already now, so that the node need not wait for the imports
         os._exit(0)
     gc.disable()  # it would slow down these imports, and find nothing to free
-    from rpcnet._assembly import run_worker  # noqa: PLC0415 - after the check
+    from rpcnet._assembly import run_worker, worker_process  # noqa: PLC0415 - after the check
     from rpcnet._handlers.processes import journals  # noqa: PLC0415 - as above
     from rpcnet._services import code  # noqa: PLC0415 - as above
 
+    worker_process.warm_up()
+    generators = [found for found in gc.get_objects() if type(found) is random.Random]  # Trio has its own
+    # A collection in a fork would copy all pages with these objects. The next modules are not frozen, because they will
+    # hold objects of the application, which must be finalized at the exit.
+    gc.freeze()
     with suppress(ImportError):  # cloudpickle may only be on the path that a worker process gets later
         importlib.import_module(_EXECUTOR if app.startswith(f"{_EXECUTOR}.") else _START_WORKERS)
+    gc.collect()  # into the oldest generation
+    gc.enable()
     if not fork_server.can_fork(requests):
         os._exit(0)
-    generators = [found for found in gc.get_objects() if type(found) is random.Random]  # Trio has its own
-    gc.freeze()  # a collection in a fork would copy all pages with these objects
-    gc.enable()
 
     forked = fork_server.ForkServer(requests, node).serve()
     if forked is None:

@@ -12,8 +12,10 @@ from typing import Any
 import attrs
 import trio
 
+from rpcnet._builtin.cluster import Cluster
 from rpcnet._builtin.health import HealthState
 from rpcnet._core.registry.readiness import ALL_SERVICES
+from rpcnet._core.schemas.contracts import contract_of
 from rpcnet._handlers.arguments import home_of_validators
 from rpcnet._handlers.handler_table import HandlerTable, place_of
 from rpcnet._handlers.handlers import Handler
@@ -29,6 +31,8 @@ from rpcnet._handlers.processes.serving import ProcessServer, header_of, report_
 from rpcnet._handlers.processes.wear import Wear
 from rpcnet._handlers.service_lifetimes import ServiceLifetimes
 from rpcnet._json.app_arguments import converted_arguments
+from rpcnet._json.services import JsonService, write_json_service
+from rpcnet._net.quic.engines import native_codec
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.security.identity import import_security
 from rpcnet._services.application import Arguments, import_middleware, make_services
@@ -40,7 +44,7 @@ from rpcnet._util.log_text import trace_id_of
 from rpcnet._util.threads import enter_run
 from rpcnet.call import CallHost, Peer, ServerCall
 from rpcnet.client import ClientHost, ClusterClient
-from rpcnet.config import RpcConfig
+from rpcnet.config import HIGHEST_MESSAGE_BYTES, RpcConfig
 from rpcnet.service import definition_of
 
 from .client import ClientAssembly
@@ -49,6 +53,14 @@ from .common import check_seeds
 _OF_THE_CLIENT = ("stub", "open_nursery", "workers", "registry", "events")
 _COMPARES_SEEDS_SINCE = 3
 """A ``SOCKET_VERSION``."""
+
+
+def warm_up() -> None:
+    """Fill the caches that every worker process needs, whatever it serves. That is a third of the start of a fork."""
+    write_json_service(JsonService())
+    contract = contract_of(definition_of(Cluster))  # through which it follows its node's registry
+    contract.codecs(RpcConfig().max_depth, HIGHEST_MESSAGE_BYTES, native_codec())
+    _ = contract.hashes
 
 
 async def services_of_pool(
