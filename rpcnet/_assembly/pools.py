@@ -102,6 +102,7 @@ class ProcessPools:
                     about_node=about_node,
                     draining=draining,
                     on_described=self._serve,
+                    offer_slots=lambda: self._table.offer_slots(),  # noqa: PLW0108 - it is set when the node serves
                     set_ready=self._health.set_ready,
                     is_ready_elsewhere=self._is_ready_elsewhere,
                 )

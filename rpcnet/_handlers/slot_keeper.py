@@ -262,6 +262,11 @@ class SlotKeeper:
 
     # --- the timer
 
+    def advance_soon(self) -> None:
+        """Let the timer fire now, because a slot may have become free although no call has ended."""
+        for slots in self.contended:
+            self._watch(slots, 0.0)
+
     def _watch(self, slots: MethodSlots, delay: float = _FIRST_INTERVAL) -> None:
         self.contended[slots], self._interval = None, _FIRST_INTERVAL
         self._due = min(self._due, self._now() + delay)

@@ -24,6 +24,8 @@ The rules of this file:
 * Such a process is *spent*, and gets no further job, if its jobs have the time to wait for the successor. Once it is
   idle, it stops without waiting for its turn, unless it is the last one, or its keys would have to move. If its files
   have changed, it waits too: the new code may not start, and a process that has stopped cannot be brought back.
+* An executor may replace a process after each task, and the next task waits for that. So an idle process that has
+  a successor stops immediately, and its slot is offered as soon as it has ended.
 """
 
 from __future__ import annotations
@@ -129,6 +131,7 @@ class PoolSupervisor:
         about_node: what a process needs to know before it enters its services.
         draining: set when the node rejects new calls.
         on_described: called once with the services, before the node starts.
+        offer_slots: tells the node that a process may have become free.
         set_ready: takes whether a service is ready, and its name.
         is_ready_elsewhere: returns whether another node is ready for a service.
     """
@@ -143,6 +146,7 @@ class PoolSupervisor:
         about_node: Mapping[str, object],
         draining: trio.Event,
         on_described: Callable[[PoolSupervisor, Sequence[Described]], None],
+        offer_slots: Callable[[], None],
         set_ready: Callable[[bool, str], None],
         is_ready_elsewhere: Callable[[str], bool],
     ) -> None:
@@ -153,7 +157,9 @@ class PoolSupervisor:
         self._on_described, self._set_ready = on_described, set_ready
         self._is_ready_elsewhere = is_ready_elsewhere
         self._slots = [_Slot(index) for index in range(settings.workers)]
-        self._shown_app = "" if settings._is_internal else settings.app  # noqa: SLF001 - they are one component
+        self._offer_slots = offer_slots
+        self._is_executor = settings._is_internal  # noqa: SLF001 - they are one component
+        self._shown_app = "" if self._is_executor else settings.app
         self._failing: set[_Slot] = set()
         """Those whose last start has failed, or whose start in progress has taken so long that it may hang."""
         self._placement = Placement(settings.workers)
@@ -164,7 +170,7 @@ class PoolSupervisor:
             self._processes,
             self._is_spent,
             is_exclusive=config.rpc.max_running_handlers <= settings.workers,
-            waits_for_exit=settings._is_internal,  # noqa: SLF001 - as above
+            waits_for_exit=self._is_executor,
         )
         self._json, self._jobs = JsonDescriptions(self._processes), PoolJobs(self._takers)
         self._services: Sequence[Described] | None = None
@@ -318,6 +324,8 @@ class PoolSupervisor:
     def _retire(self, process: WorkerProcess) -> None:
         """Give a process no more calls, and stop it when it has none."""
         if process.retire():
+            if self._is_executor and not process.calls:
+                self._stop(process)
             self._idle.unpark()
             self._note_change()
 
@@ -331,6 +339,8 @@ class PoolSupervisor:
         self._room.unpark_all()
         if self._node is None or self._is_closing:
             return
+        if self._is_executor:
+            self._offer_slots()
         serving = [process for process in self._processes if process.state is State.READY and not process.is_frozen]
         for name, was_ready in self._ready.items():
             is_ready = self._ready[name] = any(name not in process.not_ready for process in serving)
