@@ -47,3 +47,12 @@ def test_sleeping_jobs_are_no_faster_than_their_ideal():
     )
     assert ran.returncode == 0, ran.stderr
     assert 0 < int(ran.stdout.partition("| 2 | 200 | ")[2].split()[0]) <= 200
+
+
+@pytest.mark.release
+@pytest.mark.skipif(sys.platform != "linux", reason="benchmarks need Linux")
+@pytest.mark.parametrize(("replacements", "unit", "rows"), [(0, "MiB", 6), (3, "tasks/s", 3)])
+def test_the_start_of_each_pool_is_measured(replacements, unit, rows):
+    options = ["--workers=1", "--rounds=1", f"--replace={replacements}"]
+    output = subprocess.check_output([sys.executable, BENCHMARKS / "pool_start.py", *options], text=True)
+    assert output.count(unit) == rows

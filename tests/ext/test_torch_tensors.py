@@ -9,6 +9,7 @@ import trio.testing
 
 import rpcnet
 from rpcnet._core.schemas.contracts import contract_of
+from rpcnet.ext.futures import ClusterExecutor
 from rpcnet.service import definition_of
 
 torch = pytest.importorskip("torch", reason="torch is not installed; `make test-torch` runs these tests")
@@ -155,3 +156,17 @@ async def test_a_batched_method_may_return_a_tensor(annotation, columns, kind):
         found = [result async for result in results]
     assert {type(result) for result in found} == {kind}
     assert [torch.as_tensor(result).tolist() for result in found] == [[one, 2 * one][columns] for one in range(12)]
+
+
+@pytest.mark.slow
+def test_each_worker_of_an_executor_trains_with_its_own_random_numbers():
+    def gradient(_):
+        weights = torch.rand(200, 200, requires_grad=True)
+        for batch in torch.utils.data.DataLoader(torch.ones(400, 200), batch_size=200, num_workers=1):
+            (batch @ weights).square().sum().backward()
+        return weights.grad[0].tolist()
+
+    (torch.rand(500, 500) @ torch.rand(500, 500)).sum()  # starts threads, which a fork of this process would lack
+    with ClusterExecutor(1, max_tasks_per_child=1) as pool:
+        first, second = pool.map(gradient, range(2))
+    assert first != second

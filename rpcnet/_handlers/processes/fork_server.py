@@ -116,6 +116,7 @@ if sys.platform == "linux":  # pragma: no branch: for mypy
                         os.close(descriptor)
             for pid in list(self._statuses):
                 self._reap(pid)
+            self._requests.close()
             return None
 
         def _wait(self) -> set[int]:

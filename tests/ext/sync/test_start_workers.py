@@ -257,7 +257,8 @@ def test_a_change_of_directory_gives_no_process_other_code_or_other_files(here):
 
 
 @pytest.mark.slow
-def test_processes_start_before_their_node_and_end_if_it_cannot(monkeypatch):
+@pytest.mark.parametrize(("switch", "count"), [("", 1), ("1", 2)], ids=["fork server", "spawned"])
+def test_processes_start_before_their_node_and_end_if_it_cannot(monkeypatch, switch, count):
     async def spawn(*args, real=launching.spawn, **kwargs):
         started.append(await real(*args, **kwargs))
         return started[-1]
@@ -266,11 +267,12 @@ def test_processes_start_before_their_node_and_end_if_it_cannot(monkeypatch):
         raise MemoryError
 
     started = []
+    monkeypatch.setenv("_RPCNET_NO_FORK_SERVER", switch)
     monkeypatch.setattr(launching, "spawn", spawn)
     monkeypatch.setattr(rpcnet.Node, "__init__", fail)
     with pytest.raises(MemoryError):
         start_workers(Pids, workers=2)
-    assert [process.returncode for process in started] == [-signal.SIGKILL] * 2
+    assert [process.returncode for process in started] == [-signal.SIGKILL] * count
 
 
 @pytest.mark.slow
@@ -342,8 +344,9 @@ class Jobs:
     @rpcnet.rpc
     def work(self, number: int) -> int:
         if number == 1:
-            os.kill(os.getppid(), signal.Signals[sys.argv[1]])
-            threading.Timer(6, os.kill, (os.getppid(), signal.SIGCONT)).start()
+            script = int(os.environ["SCRIPT_PID"])
+            os.kill(script, signal.Signals[sys.argv[1]])
+            threading.Timer(6, os.kill, (script, signal.SIGCONT)).start()
         return number
 
     @rpcnet.rpc
@@ -351,6 +354,7 @@ class Jobs:
         time.sleep(200)
 
 if __name__ == "__main__":
+    os.environ["SCRIPT_PID"] = str(os.getpid())
     signal.signal(signal.SIGUSR1, lambda *_: ctypes.PyDLL(None).sleep(6))  # holds the GIL
     config = rpcnet.RpcConfig(idle_timeout=3, silence_timeout=3, queue_timeout=5)
     with start_workers(Jobs, workers=1, config=config) as cluster:

@@ -1,0 +1,386 @@
+"""Workers that are forks of a fork server: what a program sees of them, and what happens when a process is killed."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from _scripted_hosts import PATIENCE, eventually
+
+pytestmark = [pytest.mark.untraced, pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a fork server")]
+slow = pytest.mark.slow
+SPAWNED = {"_RPCNET_NO_FORK_SERVER": "1"}
+PRELUDE = """
+import atexit, ctypes, gc, json, multiprocessing, os, random, resource, signal, socket, sys, threading, time
+from pathlib import Path
+from rpcnet.ext.futures import ClusterExecutor
+
+def is_forked():
+    return "rpcnet._assembly.run_fork_server" in sys.orig_argv
+
+def show(*values):
+    print(json.dumps(values), flush=True)
+
+def run(function, *args):
+    return pool.submit(function, *args).result()
+
+def wait_for(name):
+    while not os.path.exists(name):
+        time.sleep(0.01)
+
+def children(pid="self"):
+    return [int(child) for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split()]
+"""
+
+
+@pytest.fixture(autouse=True)
+def in_empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in (*SPAWNED, "COVERAGE_PROCESS_START", "COVERAGE_PROCESS_CONFIG"):
+        monkeypatch.delenv(name, raising=False)
+
+
+def shown_by(program, *, exit_code=0, **variables):
+    """Return what a script shows. All processes that have its output must end with it."""
+    Path("script.py").write_text(PRELUDE + program)
+    command = [sys.executable, "-W", "error::ResourceWarning", "script.py"]
+    done = subprocess.run(
+        command, env=os.environ | variables, capture_output=True, text=True, timeout=PATIENCE, check=False
+    )
+    assert done.returncode == exit_code, done.stderr
+    assert "Traceback" not in done.stderr
+    assert "ResourceWarning" not in done.stderr
+    return [json.loads(line) for line in done.stdout.splitlines()]
+
+
+def has_ended(pid):
+    try:
+        return ") Z " in Path(f"/proc/{pid}/stat").read_text()
+    except OSError:
+        return True
+
+
+# --- what a program sees
+
+
+def test_workers_are_forks_of_one_process_and_a_crash_has_its_cause():
+    program = """
+with ClusterExecutor(1) as pool:
+    server = run(os.getppid)
+    show(str(pool.submit(signal.raise_signal, signal.SIGUSR1).exception()), str(pool.submit(os._exit, 3).exception()))
+    show(run(is_forked), run(os.getppid) == server, len(os.listdir(f"/proc/{server}/task")), len(children(server)))
+show(*children())
+"""
+    (signalled, exited), server, left = shown_by(program)
+    assert "was killed by SIGUSR1" in signalled
+    assert "exited with code 3" in exited
+    assert server == [True, True, 1, 1]
+    assert left == []
+
+
+@slow
+def test_a_fork_has_the_state_and_the_exit_of_a_spawned_process():
+    program = """
+class Resource:
+    def __del__(self, write=os.write):
+        write(1, b'["finalized"]\\n')
+
+def initialize():
+    global held, unflushed
+    if os.environ["RPCNET_WORKER_INDEX"] == "1":
+        held = Resource()
+        unflushed = open("unflushed", "w")
+        unflushed.write("kept")
+        atexit.register(unflushed.close)
+        atexit.register(show, "exit handler")
+        threading.Thread(target=lambda: (threading.main_thread().join(), show("thread")), daemon=False).start()
+
+def state():
+    if os.environ["RPCNET_WORKER_INDEX"] != "1":  # the second fork could have descriptors of the first
+        return None
+    links = [link for link in Path("/proc/self/fd").iterdir() if link.is_symlink()]
+    status = Path("/proc/self/status").read_text().splitlines()
+    return is_forked(), {
+        "variables": {name: value for name, value in os.environ.items() if name != "_RPCNET_NO_FORK_SERVER"},
+        "descriptors": sorted((os.readlink(link).split(":")[0], os.get_inheritable(int(link.name))) for link in links),
+        "status": [line for line in status if line.startswith(("Umask", "SigBlk", "SigIgn", "SigCgt", "Cpus"))],
+        "limits": Path("/proc/self/limits").read_text(),
+        "process": (os.getcwd(), os.nice(0), os.getsid(0) == os.getpid(), signal.set_wakeup_fd(-1)),
+        "interpreter": (sys.argv, sys.path, str(sys.flags), sys.warnoptions, gc.isenabled()),
+        "thread": (threading.current_thread().name, threading.current_thread().native_id == os.getpid()),
+    }
+
+os.umask(0o27)
+os.nice(1)
+socket.setdefaulttimeout(30)
+signal.signal(signal.SIGUSR2, signal.SIG_IGN)
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1})
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+with ClusterExecutor(2, initializer=initialize) as pool:
+    while (found := run(state)) is None:
+        pass
+    show(*found)
+show(Path("unflushed").read_text())
+"""
+    (is_forked, state), *ending = shown_by(program)
+    assert is_forked
+    assert [[False, state], *ending] == shown_by(program, **SPAWNED)
+    assert ending[:2] == [["thread"], ["exit handler"]]
+    assert ending[-1] == ["kept"]
+
+
+@slow
+def test_forks_on_a_host_share_no_random_state_and_their_server_has_no_secret():
+    program = """
+import ssl, uuid
+from rpcnet.ext.sync import Host
+
+def drawn(_):
+    gc.unfreeze()
+    generators = [found for found in gc.get_objects() if type(found) is random.Random]
+    keys = [ssl.RAND_bytes(16), uuid.uuid4().bytes, multiprocessing.current_process().authkey]
+    return [hash(generator.getstate()[1][:-1]) for generator in generators] + [key.hex() for key in keys]
+
+def secret():
+    return os.environ["RPCNET_SECRET"], b"RPCNET_SECRET" in Path(f"/proc/{os.getppid()}/environ").read_bytes()
+
+with ClusterExecutor(1, hosts=[Host("a", command=["env"])], max_tasks_per_child=1) as pool:
+    show(run(is_forked), *pool.map(drawn, range(2)))
+with ClusterExecutor(1) as pool:
+    show(*run(secret))
+"""
+    secret = "kh2OhM8AnJ0b7vIfVxyDzqEEJ3n5pJ5C"
+    (is_forked, first, second), found = shown_by(program, RPCNET_SECRET=secret)
+    assert is_forked
+    assert set(first) & set(second) == set()
+    assert found == [secret, False]
+
+
+@slow
+def test_a_fork_of_start_workers_imports_the_current_application_and_knows_its_version():
+    Path("jobs.py").write_text("""
+import sys, rpcnet
+from rpcnet._services import code
+
+@rpcnet.service(concurrency=1)
+class Jobs:
+    @rpcnet.rpc
+    def about(self) -> tuple[str, str, bool]:
+        return "old", sys.modules["__main__"].__spec__.name, code.has_changed(code.stamps())
+
+    @rpcnet.rpc
+    def edit(self) -> None:
+        with open(__file__, "r+") as file:
+            text = file.read().replace('"old"', '"newer"', 1)
+            file.seek(0)
+            file.write(text)
+""")
+    program = """
+from jobs import Jobs
+from rpcnet.ext.sync import start_workers
+
+with start_workers(Jobs, workers=1, max_calls=2) as cluster:
+    cluster.call(Jobs.edit)
+    while (about := cluster.call(Jobs.about))[0] == "old":
+        pass
+    show(*about)
+"""
+    assert shown_by(program) == [["newer", "rpcnet._assembly.run_fork_server", False]]
+
+
+@slow
+def test_a_task_starts_pools_of_its_own():
+    program = """
+def nested():
+    with ClusterExecutor(1) as inner:
+        results = [is_forked(), inner.submit(abs, -1).result()]
+    for method in ("fork", "spawn", "forkserver"):
+        with multiprocessing.get_context(method).Pool(1) as inner:
+            results.append(inner.apply(abs, (-2,)))
+    return results
+
+with ClusterExecutor(1) as pool:
+    show(*run(nested))
+"""
+    assert shown_by(program) == [[True, 1, 2, 2, 2]]
+
+
+@slow
+@pytest.mark.parametrize(
+    ("library", "draw"),
+    [
+        ("numpy", "(numpy.random.rand(200, 200) @ numpy.ones((200, 200))).sum()"),
+        ("polars", "polars.int_range(10**6, eager=True).sample(10**5).sort().sum()"),
+    ],
+    ids=["numpy", "polars"],
+)
+def test_tasks_use_a_library_whose_threads_run_in_the_script(library, draw):
+    if find_spec(library) is None:
+        pytest.skip(f"{library} is not installed")
+    program = f"""
+import {library}
+{draw}
+with ClusterExecutor(1, max_tasks_per_child=1) as pool:
+    show(run(is_forked), len(set(pool.map(lambda _: {draw}, range(2)))))
+"""
+    assert shown_by(program) == [[True, 2]]
+
+
+# --- where a fork would differ
+
+
+@slow
+def test_a_worker_with_its_own_variables_is_spawned():
+    program = """
+with ClusterExecutor(env={"PYTHONOPTIMIZE": ["2"]}) as pool:
+    show(run(is_forked), run(lambda: sys.flags.optimize))
+"""
+    assert shown_by(program) == [[False, 2]]
+
+
+@slow
+def test_a_worker_has_the_thread_of_a_sitecustomize(tmp_path):
+    Path("sitecustomize.py").write_text(
+        "import threading\nagent = threading.Thread(target=threading.Event().wait, daemon=True)\nagent.start()"
+    )
+    program = """
+with ClusterExecutor(1) as pool:
+    show(run(is_forked), run(lambda: sys.modules["sitecustomize"].agent.is_alive()))
+"""
+    path = os.pathsep.join([str(tmp_path), *sys.path])
+    assert shown_by(program, PYTHONPATH=path) == [[False, True]]
+
+
+@slow
+@pytest.mark.parametrize(
+    ("hook", "expected"),
+    [
+        ("", True),
+        ("import _thread, time; _thread.start_new_thread(time.sleep, (600,))", False),
+        ("log = open('log', 'w')", False),
+        ("os.environ['OMP_NUM_THREADS'] = '1'; import numpy", False),
+        ("import usercustomize", False),
+    ],
+)
+def test_the_server_refuses_what_its_forks_would_share_or_lose(hook, expected):
+    Path("usercustomize.py").touch()
+    lines = [
+        "import os",
+        hook,
+        "from rpcnet._handlers.processes.fork_server import can_fork",
+        "print(can_fork(os.dup(0)))",
+    ]
+    output = subprocess.check_output([sys.executable, "-c", "\n".join(lines)], stdin=subprocess.DEVNULL, text=True)
+    assert output == f"{expected}\n"
+
+
+@slow
+@pytest.mark.parametrize(
+    ("change", "is_seen"),
+    [
+        ("os.umask(0o71)", "os.umask(0) == 0o71"),
+        ("os.dup2(os.open('log', os.O_CREAT | os.O_WRONLY), 2)", "os.path.samefile('log', '/dev/stderr')"),
+        ("resource.setrlimit(resource.RLIMIT_CPU, (999, 999))", "resource.getrlimit(resource.RLIMIT_CPU)[0] == 999"),
+    ],
+    ids=["umask", "output", "limit"],
+)
+def test_a_replacement_inherits_what_the_script_has_changed(change, is_seen):
+    program = f"""
+with ClusterExecutor(1) as pool:
+    {change}
+    pool.submit(os._exit, 1).exception()
+    show(run(lambda: {is_seen}))
+"""
+    assert shown_by(program) == [[True]]
+
+
+# --- killed processes
+
+
+@slow
+def test_a_pool_survives_its_fork_server():
+    program = """
+def outlive_server():
+    server = os.getppid()
+    os.kill(server, signal.SIGKILL)
+    while os.getppid() == server:
+        time.sleep(0.01)
+    return os.getpid()
+
+with ClusterExecutor(1) as pool:
+    server = run(os.getppid)
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        os.kill(server, number)
+    pool.submit(os._exit, 1).exception()
+    show(run(os.getppid) == server, run(outlive_server) == run(os.getpid))
+    show(str(pool.submit(os._exit, 1).exception()), run(is_forked))
+    run(lambda: atexit.register(lambda: (time.sleep(0.2), show("exit handler"))) and None)
+    orphan = run(outlive_server)
+show(orphan, children())
+"""
+    survivors, (cause, has_new_server), ending, (orphan, left) = shown_by(program)
+    assert survivors == [True, True]
+    assert "its exit code was lost with the fork server" in cause
+    assert has_new_server
+    assert ending == ["exit handler"]
+    assert has_ended(orphan)
+    assert left == []
+
+
+@slow
+def test_a_pool_starts_if_its_fork_server_is_killed_with_a_request_unread():
+    program = """
+def send_and_kill(*args, send=socket.send_fds):
+    socket.send_fds = send
+    [server] = [pid for pid in children() if b"fork_server" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+    os.kill(server, signal.SIGSTOP)
+    send(*args)
+    os.kill(server, signal.SIGKILL)
+
+socket.send_fds = send_and_kill
+with ClusterExecutor(2) as pool:
+    show(run(is_forked))
+show(*children())
+"""
+    assert shown_by(program) == [[False], []]
+
+
+@slow
+@pytest.mark.parametrize(
+    "before",
+    [
+        "",
+        "os.kill(server, signal.SIGKILL)",
+        "if os.fork() == 0: os.closerange(1, 3); wait_for('over'); os._exit(0)",
+    ],
+    ids=["alone", "after its server", "with a fork that keeps its sockets"],
+)
+def test_nothing_outlives_a_killed_script(before):
+    program = f"""
+def hang():
+    os.posix_spawnp("sleep", ["sleep", "600"], os.environ)
+    Path("hangs").touch()
+    ctypes.PyDLL(None).sleep(600)  # holds the GIL
+
+def descendants(pid):
+    return [found for child in children(pid) for found in (child, *descendants(child))]
+
+pool = ClusterExecutor(2)
+server = run(os.getppid)
+pool.submit(hang)
+wait_for("hangs")
+show(*descendants("self"))
+{before}
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+    try:
+        [pids] = shown_by(program, exit_code=-signal.SIGKILL)
+        assert len(pids) == 5  # with the reaper
+        eventually(lambda: all(map(has_ended, pids)))
+    finally:
+        Path("over").touch()
