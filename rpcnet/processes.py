@@ -84,7 +84,7 @@ class ProcessPool:
     """A shorter ``kill_after`` that only applies to cancelled handlers."""
     _passes_warning_filters = False
     """Whether the processes get the warning filters of this program, and not only its option ``-W``."""
-    _is_internal = False
+    _is_executor = False
     """Whether it belongs to an executor. The name of its class would mean nothing in a message."""
     _launcher: Any = None
     """A ``Launcher`` that replaces the usual one."""

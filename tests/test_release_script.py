@@ -165,7 +165,7 @@ def opened():
         ("rpcnet/_json/__init__.py", "extras unfiltered gateway lowest newest"),
         ("rpcnet/_frames/__init__.py", "extras unfiltered frames lowest_jobs"),
         ("rpcnet/_clients/attempt.py", "extras unfiltered compare jobs"),
-        ("rpcnet/_handlers/processes/supervisor.py", "extras unfiltered executor workers newest_jobs"),
+        ("rpcnet/_handlers/processes/supervisor.py", "extras unfiltered executor spawned workers newest_jobs"),
         ("rpcnet/_hosts/keeper/main.py", "extras unfiltered executor ssh slurm lowest_jobs newest_jobs"),
         ("rpcnet/_core/membership/swim.py", "extras unfiltered coverage cluster net"),
         ("rpcnet/_dashboard/server.py", "extras unfiltered dashboard"),

@@ -31,11 +31,11 @@ class LocalPool(ProcessPool):
         app: Any,
         *,
         warning_filters: bool = False,
-        is_internal: bool = False,
+        is_executor: bool = False,
         has_journals: bool = False,
         **options: Any,
     ) -> None:
-        self._passes_warning_filters, self._is_internal, self._has_journals = warning_filters, is_internal, has_journals
+        self._passes_warning_filters, self._is_executor, self._has_journals = warning_filters, is_executor, has_journals
         super().__init__(app, **options)
 
     def __getstate__(self) -> dict[str, object]:

@@ -11,10 +11,11 @@
 The rules of this file:
 
 * The server reads nothing but descriptors, so it has no secret that it could pass on to another process.
-* It reaps a process only when the node says so. Until then, no other process can get the id that the node may kill.
+* It reaps a process only when the node says so. So the id stays reserved until the node knows of the exit.
 * If a fork would differ from a new interpreter, the server exits. The node then spawns the processes.
 * A fork undoes all that the server has set up, and returns from :meth:`ForkServer.serve`. So it ends like any program,
   with its threads and exit handlers.
+* A signal that a fork sends to its parent is meant for the node, and goes there.
 * Only the node ends the server, or the death of the node. The server takes its forks with it.
 """
 
@@ -23,11 +24,13 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import select
 import signal
 import socket
 import struct
 import sys
+from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import NamedTuple
 
@@ -35,11 +38,14 @@ REPORT = struct.Struct("ci")
 """A message to the node: its kind, and a number."""
 STARTED = b"S"
 EXITED = b"E"
-MAX_VARIABLES_BYTES = 1 << 16
+_MAX_VARIABLES_BYTES = 1 << 16
 _MAX_DESCRIPTORS = 16
-_NODE_CHECK_MILLISECONDS = 1000
-_BOUND_TO_PROCESS = ("numpy", "coverage")
-"""numpy seeds its generator only once, and coverage.py writes one file for each process that it has seen start."""
+_NODE_CHECK_INTERVAL = 1.0
+_HARMLESS_MODULES = re.compile(
+    r"rpcnet|__main__|_sysconfigdata.*|sitecustomize|apport_python_hook"
+    r"|_virtualenv|_distutils_hack|editables|_.*editable.*|_cuda_bindings_redirector"
+)
+"""What Python and Debian import at the start, and the hooks in ``.pth`` files that only help to find modules."""
 
 
 class Forked(NamedTuple):
@@ -49,29 +55,52 @@ class Forked(NamedTuple):
     variables: dict[str, str]
 
 
-def can_fork(requests: int) -> bool:
-    """Return whether forks of this process would equal new interpreters. Hooks, as in ``.pth`` files, can prevent that.
+def find_pickler(path: list[str]) -> str:
+    """Return the file of cloudpickle, the only library that a spawned process imports from its program's path."""
+    spec = PathFinder.find_spec("cloudpickle", path)
+    return "" if spec is None else spec.origin or ""
+
+
+def is_customized() -> bool:
+    """Return whether the user has a ``sitecustomize``, which expects to run in each process."""
+    standard_library = Path(contextlib.__file__).parent  # where Debian has its own
+    for name in ("sitecustomize", "usercustomize"):
+        spec = PathFinder.find_spec(name)
+        if spec is not None and Path(spec.origin or "").parent != standard_library:
+            return True
+    return False
+
+
+def has_run_hooks() -> bool:
+    """Return whether this new interpreter has run unknown code, which may have drawn an id or noted the process id."""
+    imported = {
+        name.partition(".")[0] for name, module in sys.modules.copy().items() if getattr(module, "__file__", None)
+    }
+    return is_customized() or not all(map(_HARMLESS_MODULES.fullmatch, imported - sys.stdlib_module_names))
+
+
+def has_threads_or_files(requests: int) -> bool:
+    """Return whether this process has a thread that its forks would lack, or a file that they would share.
 
     Args:
         requests: the only descriptor that it should have besides the standard streams.
     """
-    if len(list(Path("/proc/self/task").iterdir())) > 1:
-        return False  # A fork would lack the other threads, and might inherit a lock that one of them holds.
-    descriptors = {int(link.name) for link in Path("/proc/self/fd").iterdir() if link.is_symlink()}
-    if descriptors != {0, 1, 2, requests}:
-        return False  # All forks would share a file or a connection.
-    if any(name in sys.modules for name in _BOUND_TO_PROCESS):
-        return False
-    return not any(map(_is_from_user, ("sitecustomize", "usercustomize")))  # It expects to run in each process.
-
-
-def _is_from_user(module: str) -> bool:
-    """Return whether a module was imported, and not from the standard library, to which Debian adds its own hook."""
-    file = getattr(sys.modules.get(module), "__file__", None)
-    return file is not None and Path(file).parent != Path(contextlib.__file__).parent
+    threads = list(Path("/proc/self/task").iterdir())
+    links = list(Path("/proc/self/fd").iterdir())
+    descriptors = {int(link.name) for link in links if link.is_symlink()}  # that of the listing is closed by now
+    return len(threads) > 1 or descriptors != {0, 1, 2, requests}
 
 
 if sys.platform == "linux":  # pragma: no branch: for mypy
+    import fcntl
+
+    _FOR_NODE = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
+    _AWAITED = {signal.SIGCHLD, signal.SIGIO, *_FOR_NODE}
+
+    def _signal_when_readable(sock: socket.socket) -> None:
+        """Ask for SIGIO. The server waits with ``sigtimedwait``, because only that tells who has sent a signal."""
+        fcntl.fcntl(sock, fcntl.F_SETOWN, os.getpid())
+        fcntl.fcntl(sock, fcntl.F_SETFL, os.O_ASYNC)
 
     class ForkServer:
         """The loop of the server.
@@ -88,20 +117,15 @@ if sys.platform == "linux":  # pragma: no branch: for mypy
             """The status socket of each fork that has not been reaped, by its process id."""
             self._running: set[int] = set()
             """The forks whose exit has not been reported."""
-            self._wakeups, self._wakeup_writer = os.pipe2(os.O_NONBLOCK)
-            signal.set_wakeup_fd(self._wakeup_writer, warn_on_full_buffer=False)
-            self._inherited_handler = signal.signal(signal.SIGCHLD, lambda *_: None)
-            # systemd and Slurm signal every process of a job, and the program may go on for a while.
-            self._inherited_mask = signal.pthread_sigmask(
-                signal.SIG_SETMASK, {signal.SIGTERM, signal.SIGINT, signal.SIGHUP}
-            )
+            self._inherited_handler = signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # SIG_IGN would drop exit codes
+            self._inherited_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED)
+            _signal_when_readable(self._requests)
 
         def serve(self) -> Forked | None:
             """Fork on request. This returns in each fork, and with None in the server when its work is over."""
             while os.getppid() == self._node:  # a fork of a killed node would keep the sockets open
-                readable = self._wait()
-                if self._wakeups in readable:
-                    self._report_exits()
+                readable = self._readable()
+                self._take_signal(timeout=0 if readable else _NODE_CHECK_INTERVAL)
                 for pid, status in list(self._statuses.items()):
                     if status.fileno() in readable:
                         self._reap(pid)
@@ -119,13 +143,23 @@ if sys.platform == "linux":  # pragma: no branch: for mypy
             self._requests.close()
             return None
 
-        def _wait(self) -> set[int]:
+        def _take_signal(self, timeout: float) -> None:
+            received = signal.sigtimedwait(_AWAITED, timeout)
+            if received is None:
+                return
+            if received.si_signo == signal.SIGCHLD:
+                self._report_exits()
+            # Other senders do not count: systemd and Slurm signal every process of a job, including the node.
+            elif received.si_signo in _FOR_NODE and received.si_pid in self._statuses:
+                with contextlib.suppress(OSError):
+                    os.kill(self._node, received.si_signo)
+
+        def _readable(self) -> set[int]:
             poller = select.poll()
             poller.register(self._requests, select.POLLIN)
-            poller.register(self._wakeups, select.POLLIN)
             for status in self._statuses.values():
                 poller.register(status, select.POLLRDHUP)  # its data is for the fork
-            return {descriptor for descriptor, _ in poller.poll(_NODE_CHECK_MILLISECONDS)}
+            return {descriptor for descriptor, _ in poller.poll(0)}
 
         def _fork(self, status_descriptor: int, descriptors: list[int]) -> Forked | None:
             with contextlib.ExitStack() as stack:
@@ -139,6 +173,7 @@ if sys.platform == "linux":  # pragma: no branch: for mypy
                     self._leave()
                     return Forked(descriptors, _greet_node(status))
                 stack.pop_all()
+            _signal_when_readable(status)
             self._statuses[pid] = status
             self._running.add(pid)
             return None
@@ -146,16 +181,12 @@ if sys.platform == "linux":  # pragma: no branch: for mypy
         def _leave(self) -> None:
             """Turn a fork into what the node would have spawned."""
             os.setsid()
-            signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGCHLD, self._inherited_handler)
             signal.pthread_sigmask(signal.SIG_SETMASK, self._inherited_mask)
-            os.close(self._wakeups)
-            os.close(self._wakeup_writer)
             for sock in (self._requests, *self._statuses.values()):
                 sock.close()
 
         def _report_exits(self) -> None:
-            os.read(self._wakeups, 4096)
             for pid in list(self._running):
                 ended = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
                 if ended is None:
@@ -177,7 +208,7 @@ if sys.platform == "linux":  # pragma: no branch: for mypy
 def _greet_node(status: socket.socket) -> dict[str, str]:
     """Return the variables of this fork. It reports its start itself, because the server could die before it does."""
     try:
-        variables: dict[str, str] = json.loads(status.recv(MAX_VARIABLES_BYTES))
+        variables: dict[str, str] = json.loads(status.recv(_MAX_VARIABLES_BYTES))
         status.send(REPORT.pack(STARTED, os.getpid()))
     except (OSError, ValueError):  # the node has given up, or the variables are too long and it will spawn the process
         os._exit(1)

@@ -24,13 +24,13 @@ from pathlib import Path
 
 import trio
 
-from .fork_server import EXITED, REPORT, STARTED
+from .fork_server import EXITED, REPORT, STARTED, is_customized
 
 log = logging.getLogger("rpcnet.node")
 UNKNOWN_CODE = 256
 """Stands for the exit code of a process whose server was lost. No real code is that high."""
 _SWITCH_FOR_TESTS = "_RPCNET_NO_FORK_SERVER"
-_OWN_VARIABLES = re.compile(r"RPCNET_(?!ENGINE$).*")
+_OWN_VARIABLES = re.compile(r"_?RPCNET_(?!ENGINE$)")
 """Only a fork gets these, such as its number and a cluster's secret. The engine decides what the server imports."""
 _INHERITED_STATUS = re.compile(
     rb"^(?:Umask|[UG]id|Groups|SigBlk|SigIgn|Cap\w+|NoNewPrivs|Seccomp\w*|\w+_allowed):.*", re.MULTILINE
@@ -41,7 +41,7 @@ _EXIT_TIMEOUT = 1.0
 
 def is_available() -> bool:
     """Return whether worker processes can be forked. On macOS, system libraries crash in a fork."""
-    return sys.platform == "linux" and not os.environ.get(_SWITCH_FOR_TESTS)
+    return sys.platform == "linux" and not os.environ.get(_SWITCH_FOR_TESTS) and not is_customized()
 
 
 class ForkedProcess:
@@ -51,21 +51,33 @@ class ForkedProcess:
         self.pid = pid
         self.returncode: int | None = None
         self._status = status
-        self._started_at = _start_time(pid)
+        self._started_at: bytes | None = None
+        """Tells it from a later process with its id."""
+        self._is_running()  # which notes that time
 
     async def wait(self) -> int:
         """Wait until the process is gone, and return its exit code. A checkpoint, and safe to cancel."""
-        while (code := await _receive(self._status, EXITED)) is not None:
-            self.returncode = code
-            self._status.shutdown(socket.SHUT_WR)
+        if self.returncode is None:
+            self.returncode = await _receive(self._status, EXITED)
         if self.returncode is None:  # The server was lost, and only a parent can wait for a process.
             while self._is_running():  # noqa: ASYNC110 - older kernels and some builds of Python have no pidfd
                 await trio.sleep(_ORPHAN_INTERVAL)
             self.returncode = UNKNOWN_CODE
+        self._status.shutdown(socket.SHUT_WR)
+        await trio.lowlevel.wait_readable(self._status)  # the server closes it when it has reaped the process
         return self.returncode
 
     def _is_running(self) -> bool:
-        return self._started_at is not None and _start_time(self.pid) == self._started_at
+        try:
+            fields = Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b")")[2].split()  # see proc_pid_stat(5)
+        except (FileNotFoundError, ProcessLookupError):
+            return False
+        except OSError:
+            return True  # The program may be out of descriptors for a moment.
+        state, threads, started_at = fields[0], int(fields[17]), fields[19]
+        self._started_at = self._started_at or started_at
+        has_exited = state == b"Z" and threads <= 1
+        return started_at == self._started_at and not has_exited
 
 
 class Forker:
@@ -84,9 +96,11 @@ class Forker:
         self._environment = {name: value for name, value in environment.items() if not _OWN_VARIABLES.match(name)}
         self._spawn = spawn
         self._server: trio.Process | None = None
+        """None if processes are spawned."""
         self._requests: socket.socket
         self._state_at_start: object = None
         self._has_forked = False
+        """Whether the latest server has proved to work."""
         self.turn = trio.Lock()
         """Held during each start, because a process needs twice as many descriptors until it runs."""
 
@@ -115,18 +129,36 @@ class Forker:
         stack: contextlib.ExitStack,
     ) -> ForkedProcess | None:
         """Return a new worker process, which ends at the latest with a stack; None if it must be spawned."""
-        if self._server is not None and self._server.returncode is not None and self._has_forked:
-            log.info("the fork server has ended with code %d, and is replaced", self._server.returncode)
-            await self.stop()
-            await self.start(directory)
+        await self._replace_lost_server(directory)
+        if self._server is None:
+            return None
         variables = {name: value for name, value in environment.items() if _OWN_VARIABLES.match(name)}
-        with contextlib.suppress(OSError):
-            if self._server is not None and _inherited_state(directory) == self._state_at_start:
-                return await self._request(descriptors, variables, stack)
+        try:
+            if _inherited_state(directory) == self._state_at_start:
+                return await self._request(self._server, descriptors, variables, stack)
+            log.debug("a worker process is spawned, because the program has changed what its children inherit")
+        except OSError as error:
+            log.debug("a worker process is spawned, because it cannot be forked: %s", error)
         return None
 
+    async def _replace_lost_server(self, directory: Path | None) -> None:
+        if self._server is None or (code := self._server.returncode) is None:
+            return
+        await self.stop()
+        if self._has_forked:
+            log.info("the fork server has ended with code %d, and is replaced", code)
+            await self.start(directory)
+        elif code == 0:
+            log.info("worker processes are spawned, because a hook runs at the start of Python, as from a .pth file")
+        else:
+            log.info("worker processes are spawned, because the fork server has ended with code %d", code)
+
     async def _request(
-        self, descriptors: Sequence[int], variables: Mapping[str, str], stack: contextlib.ExitStack
+        self,
+        server: trio.Process,
+        descriptors: Sequence[int],
+        variables: Mapping[str, str],
+        stack: contextlib.ExitStack,
     ) -> ForkedProcess | None:
         if sys.platform != "linux":
             raise NotImplementedError
@@ -136,7 +168,7 @@ class Forker:
             with theirs:
                 status.send(json.dumps(variables).encode())
                 socket.send_fds(self._requests, [b"."], [theirs.fileno(), *descriptors])
-            pid = await _receive(status, STARTED)
+            pid = await _wait_for_start(status, server)
             if pid is None:
                 return None
             self._has_forked = True
@@ -181,13 +213,19 @@ async def _receive(status: socket.socket, expected: bytes) -> int | None:
     return None
 
 
-def _start_time(pid: int) -> bytes | None:
-    """Return what tells a process from a later one with its id; None if it has ended. See proc_pid_stat(5)."""
-    try:
-        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-    except OSError:
-        return None
-    return None if fields[0] == b"Z" else fields[19]
+async def _wait_for_start(status: socket.socket, server: trio.Process) -> int | None:
+    """Return the id of a requested process; None if it has not started and never will."""
+
+    async def end_with_server() -> None:
+        # A fork of the program may have the server's socket, which keeps an unread request and its status socket open.
+        await server.wait()
+        status.shutdown(socket.SHUT_RD)  # An earlier report can still be read. A later one fails, and ends its process.
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(end_with_server)
+        pid = await _receive(status, STARTED)
+        nursery.cancel_scope.cancel()
+    return pid
 
 
 def _inherited_state(directory: Path | None) -> object:
@@ -201,4 +239,5 @@ def _inherited_state(directory: Path | None) -> object:
         _INHERITED_STATUS.findall((thread / "status").read_bytes()),
         [(thread / name).read_bytes() for name in ("limits", "cgroup", "oom_score_adj")],
         os.getpriority(os.PRIO_PROCESS, 0),
+        sorted(link.readlink() for link in (thread / "ns").iterdir()),
     )

@@ -30,6 +30,7 @@ from rpcnet.errors import ConfigError
 
 from . import forking, journals, open_files
 from .claims import ClaimIssuer
+from .fork_server import find_pickler
 
 _MAIN = "rpcnet._assembly.run_worker"
 """A running node still starts this module after an upgrade has replaced the files of rpcnet."""
@@ -65,8 +66,8 @@ class Child:
     """A worker process that may not run yet, with the node's ends of its descriptors."""
 
     def __init__(self, *, has_journal: bool = False) -> None:
-        self.process: trio.Process | None = None
-        """None unless it was spawned."""
+        self.spawned: trio.Process | None = None
+        """None for a fork."""
         with contextlib.ExitStack() as stack:
             pairs = [[stack.enter_context(end) for end in socket.socketpair()] for _ in range(4)]
             (self.calls, self.log, self.inspection, self.parts), self._theirs = zip(*pairs, strict=True)
@@ -79,9 +80,9 @@ class Child:
         self._stack.close()
 
     async def start(self, launch: Launch) -> trio.Process | forking.ForkedProcess:
-        """Fork or spawn the process, unless it runs already."""
-        if self.process is not None:
-            return self.process
+        """Fork or spawn the process, unless it was spawned before its node."""
+        if self.spawned is not None:
+            return self.spawned
         descriptors = [end.fileno() for end in self._theirs]
         descriptors.insert(2, self.claims.pipe)
         command = [*launch.command, *map(str, descriptors)]
@@ -91,9 +92,9 @@ class Child:
             environment = environment | {journals.VARIABLE: str(descriptors[-1])}
         process: trio.Process | forking.ForkedProcess | None = None
         if launch.forker is not None:
-            process = await launch.forker.fork(descriptors, launch.environment, launch.directory, self._stack)
+            process = await launch.forker.fork(descriptors, environment, launch.directory, self._stack)
         if process is None:
-            process = self.process = await spawn(
+            process = self.spawned = await spawn(
                 command, stdin=subprocess.DEVNULL, env=environment, cwd=launch.directory, pass_fds=descriptors
             )
         for end in self._theirs:
@@ -190,7 +191,7 @@ class EagerLauncher(Launcher):
         if forking.is_available() and not any(map(variables, range(n_processes))):
             first = self._launches[0]
             command = [_FORK_SERVER if word == _MAIN else word for word in first.command]
-            self._forker = forking.Forker(command, first.environment, spawn)
+            self._forker = forking.Forker([*command, find_pickler(first.path)], first.environment, spawn)
         self._children: dict[int, Child] = {}
         self._directory: Path | None = None
         with contextlib.suppress(OSError):  # it was deleted
@@ -216,10 +217,10 @@ class EagerLauncher(Launcher):
                 await self._forker.stop()
             for child in self._children.values():
                 child.close()
-                if child.process is not None:
-                    child.process.kill()
+                if child.spawned is not None:
+                    child.spawned.kill()
                     with trio.CancelScope(shield=True):
-                        await child.process.wait()
+                        await child.spawned.wait()
 
     async def _spawn_all(self) -> None:
         with contextlib.suppress(OSError):  # the node tries again, and reports it

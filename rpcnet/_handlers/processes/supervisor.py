@@ -158,7 +158,7 @@ class PoolSupervisor:
         self._is_ready_elsewhere = is_ready_elsewhere
         self._slots = [_Slot(index) for index in range(settings.workers)]
         self._offer_slots = offer_slots
-        self._is_executor = settings._is_internal  # noqa: SLF001 - they are one component
+        self._is_executor = settings._is_executor  # noqa: SLF001 - they are one component
         self._shown_app = "" if self._is_executor else settings.app
         self._failing: set[_Slot] = set()
         """Those whose last start has failed, or whose start in progress has taken so long that it may hang."""

@@ -130,7 +130,7 @@ class ClusterExecutor(Executor):
             "exclude": project.exclude,
             "mirror": files.mirror,
         }
-        pool |= {"is_internal": True, "has_journals": True}
+        pool |= {"is_executor": True, "has_journals": True}
         sent |= {"needs_same_python": True, "roster": (roster := Roster())}
         cluster = start_pool((Tasks,), max_workers, pool, hosts, sent, env=env)
         try:

@@ -2,9 +2,11 @@
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
+import venv
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -45,10 +47,10 @@ def in_empty_directory(tmp_path, monkeypatch):
         monkeypatch.delenv(name, raising=False)
 
 
-def shown_by(program, *, exit_code=0, **variables):
+def shown_by(program, *, python=sys.executable, exit_code=0, **variables):
     """Return what a script shows. All processes that have its output must end with it."""
     Path("script.py").write_text(PRELUDE + program)
-    command = [sys.executable, "-W", "error::ResourceWarning", "script.py"]
+    command = [python, "-W", "error::ResourceWarning", "script.py"]
     done = subprocess.run(
         command, env=os.environ | variables, capture_output=True, text=True, timeout=PATIENCE, check=False
     )
@@ -194,6 +196,19 @@ with start_workers(Jobs, workers=1, max_calls=2) as cluster:
 
 
 @slow
+def test_a_signal_from_a_task_to_its_parent_reaches_the_script():
+    program = """
+with ClusterExecutor(1) as pool:
+    for number in (signal.SIGTERM, signal.SIGUSR1):
+        signal.signal(number, lambda received, _: Path(str(received)).touch())
+        run(lambda: os.kill(os.getppid(), number))
+        wait_for(str(number))
+    show(run(is_forked))
+"""
+    assert shown_by(program) == [[True]]
+
+
+@slow
 def test_a_task_starts_pools_of_its_own():
     program = """
 def nested():
@@ -260,23 +275,27 @@ with ClusterExecutor(1) as pool:
 @pytest.mark.parametrize(
     ("hook", "expected"),
     [
-        ("", True),
+        ("import os", True),
         ("import _thread, time; _thread.start_new_thread(time.sleep, (600,))", False),
-        ("log = open('log', 'w')", False),
-        ("os.environ['OMP_NUM_THREADS'] = '1'; import numpy", False),
-        ("import usercustomize", False),
+        ("import os; os.open(os.devnull, os.O_RDONLY)", False),
+        ("import agent", False),
     ],
+    ids=["harmless", "thread", "file", "unknown module"],
 )
-def test_the_server_refuses_what_its_forks_would_share_or_lose(hook, expected):
-    Path("usercustomize.py").touch()
-    lines = [
-        "import os",
-        hook,
-        "from rpcnet._handlers.processes.fork_server import can_fork",
-        "print(can_fork(os.dup(0)))",
-    ]
-    output = subprocess.check_output([sys.executable, "-c", "\n".join(lines)], stdin=subprocess.DEVNULL, text=True)
-    assert output == f"{expected}\n"
+def test_workers_are_spawned_if_forks_would_share_or_lose_what_a_pth_file_has_made(tmp_path, hook, expected):
+    venv.create("environment", symlinks=True)
+    [packages] = Path("environment/lib").glob("*/site-packages")
+    (packages / "agent.py").write_text("import os\nID = os.urandom(8)")
+    (packages / "hook.pth").write_text("\n".join([*sys.path, hook]))
+    program = "with ClusterExecutor(1) as pool: show(run(is_forked))"
+    assert shown_by(program, python=tmp_path / "environment/bin/python") == [[expected]]
+
+
+@slow
+def test_a_fork_imports_cloudpickle_from_the_path_of_its_script(tmp_path):
+    shutil.copytree(Path(find_spec("cloudpickle").origin).parent, "cloudpickle")
+    program = "with ClusterExecutor(1) as pool: show(run(is_forked), run(lambda: sys.modules['cloudpickle'].__path__))"
+    assert shown_by(program) == [[True, [str(tmp_path / "cloudpickle")]]]
 
 
 @slow
@@ -342,12 +361,41 @@ def send_and_kill(*args, send=socket.send_fds):
     send(*args)
     os.kill(server, signal.SIGKILL)
 
+def pair_that_stays_open(*, create=socket.socketpair, **options):  # as in a fork that another thread makes just then
+    pair = create(**options)
+    if options.get("type") == socket.SOCK_SEQPACKET:
+        socket.socketpair = create
+        os.dup(pair[1].fileno())
+    return pair
+
 socket.send_fds = send_and_kill
+socket.socketpair = pair_that_stays_open
 with ClusterExecutor(2) as pool:
     show(run(is_forked))
 show(*children())
 """
     assert shown_by(program) == [[False], []]
+
+
+@slow
+@pytest.mark.parametrize(("name", "exit_code"), [("SIGKILL", -9), ("SIGINT", 0)])
+def test_nothing_outlives_a_script_that_ends_while_it_waits_for_a_fork(name, exit_code):
+    program = f"""
+def send_and_end(*args, send=socket.send_fds):
+    socket.send_fds = send
+    show(*children())
+    send(*args)
+    os.kill(os.getpid(), signal.{name})
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+socket.send_fds = send_and_end
+try:
+    ClusterExecutor(2)
+except KeyboardInterrupt:
+    assert not children()
+"""
+    [pids] = shown_by(program, exit_code=exit_code)
+    eventually(lambda: all(map(has_ended, pids)))
 
 
 @slow
