@@ -56,7 +56,7 @@ _COMPARES_SEEDS_SINCE = 3
 
 
 def warm_up() -> None:
-    """Fill the caches that every worker process needs, whatever it serves. That is a third of the start of a fork."""
+    """Fill the caches that every worker process needs, whatever it serves. Forks then inherit them."""
     write_json_service(JsonService())
     contract = contract_of(definition_of(Cluster))  # through which it follows its node's registry
     contract.codecs(RpcConfig().max_depth, HIGHEST_MESSAGE_BYTES, native_codec())
