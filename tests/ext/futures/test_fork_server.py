@@ -208,7 +208,7 @@ with ClusterExecutor(1) as pool:
     assert shown_by(program) == [[True]]
 
 
-@slow
+@pytest.mark.release
 def test_a_task_starts_pools_of_its_own():
     program = """
 def nested():
@@ -225,7 +225,7 @@ with ClusterExecutor(1) as pool:
     assert shown_by(program) == [[True, 1, 2, 2, 2]]
 
 
-@slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("library", "draw"),
     [
