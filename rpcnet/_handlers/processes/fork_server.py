@@ -41,11 +41,12 @@ EXITED = b"E"
 _MAX_VARIABLES_BYTES = 1 << 16
 _MAX_DESCRIPTORS = 16
 _NODE_CHECK_INTERVAL = 1.0
+_STANDARD_LIBRARY = Path(contextlib.__file__).parent
+"""It also has the modules that a build of Python generates, and Debian's own ``sitecustomize``."""
 _HARMLESS_MODULES = re.compile(
-    r"rpcnet|__main__|_sysconfigdata.*|sitecustomize|apport_python_hook"
-    r"|_virtualenv|_distutils_hack|editables|_.*editable.*|_cuda_bindings_redirector"
+    r"rpcnet|__main__|apport_python_hook|_virtualenv|_distutils_hack|editables|_.*editable.*|_cuda_bindings_redirector"
 )
-"""What Python and Debian import at the start, and the hooks in ``.pth`` files that only help to find modules."""
+"""This program, Ubuntu's crash reporter, and the hooks in ``.pth`` files that only help to find modules."""
 
 
 class Forked(NamedTuple):
@@ -63,20 +64,24 @@ def find_pickler(path: list[str]) -> str:
 
 def is_customized() -> bool:
     """Return whether the user has a ``sitecustomize``, which expects to run in each process."""
-    standard_library = Path(contextlib.__file__).parent  # where Debian has its own
     for name in ("sitecustomize", "usercustomize"):
         spec = PathFinder.find_spec(name)
-        if spec is not None and Path(spec.origin or "").parent != standard_library:
+        if spec is not None and Path(spec.origin or "").parent != _STANDARD_LIBRARY:
             return True
     return False
 
 
 def has_run_hooks() -> bool:
     """Return whether this new interpreter has run unknown code, which may have drawn an id or noted the process id."""
-    imported = {
-        name.partition(".")[0] for name, module in sys.modules.copy().items() if getattr(module, "__file__", None)
-    }
-    return is_customized() or not all(map(_HARMLESS_MODULES.fullmatch, imported - sys.stdlib_module_names))
+    for name, module in sys.modules.copy().items():
+        file = getattr(module, "__file__", None)
+        if file is None:
+            continue  # It is built in, or a namespace package.
+        package = name.partition(".")[0]
+        is_standard = package in sys.stdlib_module_names or Path(file).parent == _STANDARD_LIBRARY
+        if not (is_standard or _HARMLESS_MODULES.fullmatch(package)):
+            return True
+    return is_customized()
 
 
 def has_threads_or_files(requests: int) -> bool:

@@ -13,8 +13,13 @@ from pathlib import Path
 import pytest
 
 from _scripted_hosts import PATIENCE, eventually
+from rpcnet._handlers.processes.fork_server import is_customized
 
-pytestmark = [pytest.mark.untraced, pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a fork server")]
+pytestmark = [
+    pytest.mark.untraced,
+    pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a fork server"),
+    pytest.mark.skipif(is_customized(), reason="this Python has a sitecustomize"),
+]
 slow = pytest.mark.slow
 SPAWNED = {"_RPCNET_NO_FORK_SERVER": "1"}
 PRELUDE = """
