@@ -12,7 +12,7 @@ from ._core.detector.detector import DetectorSnapshot
 from ._core.partition.partition import PartitionSnapshot
 from ._core.registry.snapshots import RegistrySnapshot
 from ._tasks.bus import Bus
-from ._tasks.channels.snapshots import MembershipSnapshot, RefusedAddress, nodes_of
+from ._tasks.channels.snapshots import MembershipSnapshot, RefusedAddress, nodes_of, partition_of
 from .events import NodeInfo, NodeState, PartitionStatus
 
 __all__ = ["ClusterHealth", "ClusterMembership", "NodeRegistry", "PartitionView", "WorkerRegistry"]
@@ -152,8 +152,12 @@ class ClusterMembership:
         nodes fail to refute a suspicion, and True again when enough have been back for a while. It is also False before
         the node runs and after it has left. rpcnet only reports this: the application decides what a node that is not
         writable rejects.
+
+        With ``StaticQuorum`` and ``LeaseQuorum``, it is only True while the quorum has answered recently. Each read
+        checks that against the clock, so read it immediately before each write.
         """
-        last, membership = self._bus.latest(PartitionSnapshot), self._bus.latest(MembershipSnapshot)
+        last = partition_of(self._bus)
+        membership = self._bus.latest(MembershipSnapshot)
         has_left = membership is None or membership.local.state is NodeState.LEFT
         return last is not None and last.writable and not has_left
 
@@ -163,7 +167,7 @@ class ClusterMembership:
         nodes, partition, refused = self.members(), self.partition, self._bus.latest(RefusedAddress)
         states = Counter(node.state for node in nodes)
         slow = [node.name for node in nodes if node.state is NodeState.ALIVE and node.is_degraded]
-        last = self._bus.latest(PartitionSnapshot)
+        last = partition_of(self._bus)
         return ClusterHealth(
             alive=states[NodeState.ALIVE],
             suspect=states[NodeState.SUSPECT],

@@ -42,7 +42,9 @@ from rpcnet._core.membership.swim import (
     SendDatagram,
     SwimMachine,
 )
+from rpcnet._core.partition.lease_prover import LeaseProver
 from rpcnet._core.partition.partition import PartitionMachine, PartitionSnapshot
+from rpcnet._core.partition.proof_messages import PROOF_KINDS, AskProof, ProofAnswer, decode_proof_message
 from rpcnet._core.partition.standings import STANDING_KINDS, AskStanding, Standing, decode_standing
 from rpcnet._core.signals import (
     AddressRefused,
@@ -88,7 +90,14 @@ from rpcnet.quorum import LeaseQuorum
 
 from .bus import Bus
 from .channels.commands import CommandChannel
-from .channels.routes import PARTITION_EVENTS, announce_halt, membership_routes, renews_voters
+from .channels.routes import (
+    PARTITION_EVENTS,
+    announce_halt,
+    make_prover,
+    membership_routes,
+    renews_voters,
+    route_proof_message,
+)
 from .channels.snapshots import MembershipSnapshot, RefusedAddress, nodes_of
 
 log = logging.getLogger("rpcnet.membership")
@@ -156,6 +165,7 @@ class MembershipTask:
         self._watch = PartitionWatch(bus=bus, swim=self._swim, config=config, rearm=self._rearm)
         self._timer = DeadlineTimer(self._next_timer, bus.membership_time.measured(self._on_timer))
         self._receive_measured = bus.membership_time.measured(self._receive)
+        self._proof_messages: list[tuple[AskProof | ProofAnswer, str]] = []  # each with its source
         self._streams: dict[Hashable, None] = {}
         self._nursery: trio.Nursery | None = None
         self._has_room = trio.Event()
@@ -346,6 +356,7 @@ class MembershipTask:
             self._send_user(private, now)
         self._post()
         self._bus.publish(*events, *self._watch.take(events, now))
+        self._route_proof_messages(now)
         self._announce_halt(now)
         if self._swim.is_leave_spread:
             self._port.left.set()
@@ -356,6 +367,13 @@ class MembershipTask:
         for event in events:
             if isinstance(event, AddressRefused):
                 self._report_refusal(event.at)
+
+    def _route_proof_messages(self, now: float) -> None:
+        """Process the strings about proofs, after the watch has taken the news that came with them."""
+        for message, source in self._proof_messages:
+            for answer in route_proof_message(self._swim, self._watch.machine.prover, message, source, now):
+                self._port.send(answer.address, answer.payload)
+        self._proof_messages.clear()
 
     def _announce_halt(self, now: float) -> None:
         seen = self._bus.latest(PartitionSnapshot)
@@ -372,6 +390,9 @@ class MembershipTask:
                     continue
                 if text[0:1] in STANDING_KINDS:
                     self._watch.hear(text)
+                    continue
+                if text[0:1] in PROOF_KINDS:
+                    self._proof_messages.append((decode_proof_message(text), delivery.source))
                     continue
                 effects = self._user.handle(text, delivery.source, now)
             except MessageError as error:
@@ -527,6 +548,7 @@ class PartitionWatch:
             gossip=config.gossip,
             now=now,
             last=last,
+            prover=make_prover(lambda: swim.roster, config, now, None if last is None else last.proof),
         )
         self._pending = self._post(self.machine.reset(nodes_of(bus), now) if last is not None else [], now)
 
@@ -559,20 +581,19 @@ class PartitionWatch:
     @enable_ki_protection
     async def run(self) -> None:
         """Request the lease while it is needed, until cancelled; return immediately for other strategies."""
-        if not isinstance(self._strategy, LeaseQuorum):
+        prover = self.machine.prover
+        if not (isinstance(self._strategy, LeaseQuorum) and isinstance(prover, LeaseProver)):
             return
         while True:
             await self._lease_wanted.wait()
             began = trio.current_time()
-            self._report_lease(has_lease=await self._acquire(self._strategy))
+            prover.begin_request(began)
+            has_lease = await self._acquire(self._strategy)
+            now = trio.current_time()
+            prover.end_request(now, has_lease=has_lease)
+            self._bus.publish(*self._post(self.machine.lease(now, has_lease=has_lease), now))
+            self._rearm()
             await trio.sleep_until(began + self._strategy.renew_interval)
-            if trio.current_time() > began + self._strategy.renew_interval + self._strategy.timeout:
-                self._report_lease(has_lease=False)  # this node was paused, and its lease may have expired
-
-    def _report_lease(self, *, has_lease: bool) -> None:
-        now = trio.current_time()
-        self._bus.publish(*self._post(self.machine.lease(now, has_lease=has_lease), now))
-        self._rearm()
 
     async def _acquire(self, strategy: LeaseQuorum) -> bool:
         try:  # outside the scope: only here is an error that is raised during the cancellation an ordinary error
@@ -592,6 +613,10 @@ class PartitionWatch:
         self._bus.post(snapshot)
         if before is not None and snapshot.writable != before.writable:
             found = [*found, WritableChanged(writable=snapshot.writable, at=now)]
+        elif before is not None and before.writable and now >= before.valid_until:
+            # The proof had expired for readers before this late task could renew it.
+            lapse = WritableChanged(writable=False, at=now)
+            found = [*found, lapse, WritableChanged(writable=True, at=now)]
         if machine.wants_lease:
             self._lease_wanted.set()
         elif self._lease_wanted.is_set():
@@ -626,6 +651,6 @@ def _describe(event: ClusterEvent, snapshot: PartitionSnapshot) -> str:
         case WritableChanged(writable=True):
             return "this node is writable"
         case WritableChanged():
-            return f"this node is not writable: {snapshot.halt_reason}"
+            return f"this node is not writable: {snapshot.halt_reason or 'its quorum has answered too late'}"
         case _:
             return type(event).__name__

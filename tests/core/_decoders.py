@@ -73,6 +73,13 @@ from rpcnet._core.membership.messages import (
 )
 from rpcnet._core.membership.metadata import digest_of
 from rpcnet._core.membership.swim import Emit, SendDatagram, SwimMachine
+from rpcnet._core.partition.proof_messages import (
+    AskProof,
+    NamedWitness,
+    ProofAnswer,
+    decode_proof_message,
+    encode_proof_message,
+)
 from rpcnet._core.partition.standings import AskStanding, Standing, Tally, decode_standing, encode_standing
 from rpcnet._core.scheduling.messages import decode_demand, decode_offer
 from rpcnet._services.keys import KeyRule
@@ -420,6 +427,14 @@ DECODERS: Mapping[str, Decoder] = {
             encode_standing(AskStanding("ab" * 16, 2.0, (b"a digest", b"the next"))),
             encode_standing(Standing("ab" * 16, 2.0, 7.0)),
             encode_standing(Standing("ab" * 16, 2.0, 7.0, tally=Tally(True, 0.1, ((b"a digest", 9),), b"\x01\xff"))),
+        ],
+        (MessageError,),
+    ),
+    "proofs": Decoder(
+        decode_proof_message,
+        [
+            encode_proof_message(AskProof("ab" * 16, 1, 2.0, b"strategy", b"a digest")),
+            encode_proof_message(ProofAnswer("ab" * 16, 1, 2, 3.0, 4.0, named=(NamedWitness("cd" * 16, 5, 6.0),))),
         ],
         (MessageError,),
     ),

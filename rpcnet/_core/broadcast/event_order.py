@@ -266,6 +266,11 @@ class EventRepair:
         self._kept[kept.number] = kept
         self._frozen = None
 
+    def forget_own(self) -> None:
+        """Drop the events that this node has published."""
+        self._kept.clear()
+        self._frozen = None
+
     def keep_of_others(self, identity: Identity, data: bytes) -> None:
         """Keep an event from another node, and drop the oldest if there are too many."""
         self._others[identity] = data

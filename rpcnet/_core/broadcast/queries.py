@@ -264,7 +264,6 @@ class SentQueries:
     Args:
         local: returns this node's current information.
         members: returns every known node, including this one.
-        boot_id: the boot id in the queries' identities.
         config: the gossip settings.
         queue: the queue of strings to gossip.
         known: the open queries of an earlier instance in this process.
@@ -276,7 +275,6 @@ class SentQueries:
         *,
         local: Callable[[], NodeInfo],
         members: Callable[[], Sequence[NodeInfo]],
-        boot_id: int,
         config: GossipConfig,
         queue: UserQueue,
         known: Sequence[SentQuery],
@@ -284,7 +282,6 @@ class SentQueries:
     ) -> None:
         self._local = local
         self._members = members
-        self._boot_id = boot_id
         self._config = config
         self._queue = queue
         self._open = {sent.identity.number: _reopened(sent, now) for sent in known}
@@ -305,7 +302,7 @@ class SentQueries:
             ConfigError: the query is too large. Nothing has changed.
         """
         local = self._local()
-        identity, where = Identity(local.id, self._boot_id, command.number), Selector.parse(command.where)
+        identity, where = Identity(local.id, local.boot_id, command.number), Selector.parse(command.where)
         query = Query(identity, command.deadline - now, local.address, where, command.name, command.payload)
         expected = tuple(node.id for node in self._members() if node.is_usable and where.matches(node.tags))
         sent = SentQuery(command, identity, encode_query(query), expected)
@@ -332,8 +329,9 @@ class SentQueries:
         """
         identity, node, is_answer = reply.identity, reply.node, reply.payload is not None
         ack = [Send(node, source, encode_reply_ack(ReplyAck(identity, node, for_answer=is_answer)))]
-        is_ours = identity.boot_id == self._boot_id
-        entry = self._open.get(identity.number) if is_ours else None
+        entry = self._open.get(identity.number)
+        if entry is not None and entry.sent.identity != identity:
+            entry = None  # The reply is for an earlier process, whose query had the same number.
         if entry is None or (node not in entry.receipts and len(entry.receipts) >= self._most_replies()):
             self.late += is_answer
             return ack, []
@@ -407,7 +405,6 @@ class QueryMachine:
     Args:
         local: returns this node's current information.
         members: returns every known node, including this one.
-        boot_id: the boot id in the queries' identities.
         config: the gossip settings.
         rng: the source of randomness.
         queue: the queue of strings to gossip.
@@ -420,7 +417,6 @@ class QueryMachine:
         *,
         local: Callable[[], NodeInfo],
         members: Callable[[], Sequence[NodeInfo]],
-        boot_id: int,
         config: GossipConfig,
         rng: random.Random,
         queue: UserQueue,
@@ -432,7 +428,6 @@ class QueryMachine:
         self._sent = SentQueries(
             local=local,
             members=members,
-            boot_id=boot_id,
             config=config,
             queue=queue,
             known=known.sent,

@@ -81,7 +81,7 @@ class UserState:
     """The state that outlives the machine, and that the node reads."""
 
     boot_id: int
-    """The boot id under which this process publishes and asks, even if its member record changes later."""
+    """The boot id of the events in ``recent``."""
     number: int = 0
     """The number of the last published event."""
     waiting: tuple[tuple[Key, Waiting], ...] = ()
@@ -144,7 +144,6 @@ class UserEventMachine:
         self._queries = QueryMachine(
             local=local,
             members=members,
-            boot_id=known.boot_id,
             config=config,
             rng=rng,
             queue=self._queue,
@@ -262,7 +261,13 @@ class UserEventMachine:
 
     def publish(self, command: Publish, now: float) -> list[UserEffect]:
         """Publish an event to all nodes; the name and the payload must be valid."""
-        identity = Identity(self._local().id, self._boot_id, self._number + 1)
+        local = self._local()
+        if local.boot_id != self._boot_id:
+            # The node has outbid an earlier process whose clock was ahead. Receivers ignore lower boot ids, and would
+            # wait in vain for the earlier numbers under the new one.
+            self._boot_id = local.boot_id
+            self._repair.forget_own()
+        identity = Identity(local.id, self._boot_id, self._number + 1)
         event = Event(identity, self._repair.behind(identity.number, now), command.name, command.payload)
         data = encode_event(event)
         self._number = identity.number

@@ -61,6 +61,9 @@ RENEWING_EPOCH = FIRST_EPOCH + 2**30
 TALLYING_EPOCH = RENEWING_EPOCH + 2**29
 """The first epoch of a node that also shares the answers of its voters, which nodes up to version 0.6 do not."""
 
+PROVING_EPOCH = TALLYING_EPOCH + 2**28
+"""The first epoch of a node that also answers questions for a proof, which nodes up to version 0.7 do not."""
+
 MAX_TEXT_BYTES = 255
 """Limit for a name or address in UTF-8: its length is sent in one byte."""
 
@@ -99,7 +102,7 @@ class Vitals:
 NO_VITALS = Vitals()
 """The vitals of a node that has not reported any."""
 
-FIRST_VITALS = Vitals(TALLYING_EPOCH)
+FIRST_VITALS = Vitals(PROVING_EPOCH)
 """The vitals with which a node starts."""
 
 

@@ -47,7 +47,7 @@ from .members import (
     MAX_BOOT_ID,
     MAX_EPOCH,
     MAX_INCARNATION,
-    TALLYING_EPOCH,
+    PROVING_EPOCH,
     MemberRecord,
     Vitals,
     check_metadata,
@@ -320,5 +320,5 @@ def _with_new_boot(record: MemberRecord) -> MemberRecord:
     """Return the record with the next boot id, used when a 32-bit number is exhausted; the last boot id stays."""
     if record.boot_id == MAX_BOOT_ID:
         return record
-    vitals = attrs.evolve(record.vitals, epoch=record.vitals.epoch & TALLYING_EPOCH)
+    vitals = attrs.evolve(record.vitals, epoch=record.vitals.epoch & PROVING_EPOCH)
     return attrs.evolve(record, boot_id=record.boot_id + 1, incarnation=0, meta_version=0, vitals=vitals)

@@ -564,6 +564,10 @@ class SwimMachine:
             return self._builder.private(where, texts)
         return [self._builder.send(where, None, now, private=texts)]
 
+    def send_bare(self, address: str, text: bytes) -> list[SendDatagram]:
+        """Send a string of user data without any news, because the address may belong to another cluster."""
+        return [] if self.has_lost_name else self._builder.private(address, [text])
+
     # --- timers
 
     def next_timer(self) -> float | None:

@@ -29,6 +29,8 @@ The rules of this file:
   the cluster, or was cut off since it last saw the cluster whole, follows the halted nodes (``halt_follower.py``).
   ``StaticQuorum`` does not need this: its number decides. With ``LeaseQuorum``, a new node that follows others requests
   the lease itself and obeys the answer.
+* With ``StaticQuorum`` and ``LeaseQuorum``, a node is also halted while it has no valid proof (``prover.py``). The
+  rules above can then only halt it earlier, or for longer.
 
 The outcome for N members of which k are lost, with ``KeepMajority``:
 
@@ -76,6 +78,8 @@ from rpcnet.selectors import Selector
 
 from .generations import Generations
 from .halt_follower import HaltFollower, Trust
+from .lease_prover import LeaseProver
+from .prover import Proof, Prover
 from .renewal import Renewal
 from .sides import Side, decide
 from .standings import AskStanding, Standing
@@ -124,7 +128,7 @@ class PartitionSnapshot:
     has_quorum: bool
     """Whether this side may continue, judging only by the nodes that are reachable now."""
     writable: bool
-    """Whether this side may continue, all things considered."""
+    """Whether this side may continue, all things considered, when the snapshot was taken."""
     is_halted: bool
     """What this node publishes: whether it may not continue. Always False without a strategy."""
     is_following: bool
@@ -137,6 +141,21 @@ class PartitionSnapshot:
     """The ids of the suspect voters that may still refute."""
     is_renewing: bool = False
     """Whether the voters have generations."""
+    proof: Proof | None = None
+    """The state of the prover, if the strategy has one."""
+    valid_until: float = math.inf
+    """The Trio time at which the proof expires, and ``writable`` with it."""
+
+    def at(self, now: float) -> PartitionSnapshot:
+        """Return the state at a later time, if the machine has not run since."""
+        if now < self.valid_until or not self.writable:
+            return self
+        return attrs.evolve(self, writable=False, is_halted=True)
+
+    @property
+    def lacks_only_proof(self) -> bool:
+        """Whether the node is halted although the failure detector has no objection."""
+        return not self.writable and self.has_quorum and not self.is_held_back
 
     @property
     def halt_reason(self) -> str:
@@ -147,6 +166,10 @@ class PartitionSnapshot:
             return "it reaches hardly any other node; check its network"
         if self.follower.is_outdated:
             return f"other members have continued without it, and it must reach a writable one. {_LAST_RESORT}"
+        if self.lacks_only_proof:
+            if self.proof is not None and self.proof.lost:
+                return "members may still run in another part of the network, and it does not have the lease"
+            return "its quorum has not answered recently; check the network, and whether nodes are paused or overloaded"
         if self.has_quorum:
             return "enough voters are back; it becomes writable when the members stop changing"
         if names := sorted(node.name for node in self.lost if self.generations.has_vote(node.id)):
@@ -179,6 +202,7 @@ class PartitionMachine:
         now: Trio time.
         renews: returns whether the node with an id has generations of voters.
         last: the state of an earlier machine of this process; :meth:`reset` must follow.
+        prover: keeps the proof, if the strategy needs one.
     """
 
     def __init__(
@@ -191,7 +215,10 @@ class PartitionMachine:
         now: float,
         renews: Callable[[str], bool],
         last: PartitionSnapshot | None = None,
+        prover: Prover | None = None,
     ) -> None:
+        self.prover = prover
+        self._now = now  # the time of the latest input
         self._config, self._detector, self._gossip = config, detector, gossip
         selector = Selector.parse(config.strategy.where if isinstance(config.strategy, StaticQuorum) else None)
         boots, strategy, pause = {local.id: local.boot_id}, config.strategy, detector.pause_tolerance
@@ -233,7 +260,9 @@ class PartitionMachine:
         voters = self._voters
         counts_enough = self._counts_enough()
         has_quorum = counts_enough and not self._follows
-        writable = self._config.strategy is None or (has_quorum and not self._is_held_back)
+        valid_until = self._valid_until()
+        is_proven = self._now < valid_until
+        writable = self._config.strategy is None or (has_quorum and not self._is_held_back and is_proven)
         return PartitionSnapshot(
             status=self._status,
             since=self._since,
@@ -246,12 +275,21 @@ class PartitionMachine:
             has_quorum=has_quorum,
             writable=writable,
             is_halted=not writable,
-            is_following=not writable and counts_enough and not self._is_held_back,
+            is_following=not writable and self._follows and counts_enough and not self._is_held_back,
             follower=self._voters.follower,
             isolated_until=self._isolated_until,
             suspected=tuple(voters.suspected),
             is_renewing=self._is_renewing,
+            proof=None if self.prover is None else self.prover.proof(),
+            valid_until=valid_until,
         )
+
+    def _valid_until(self) -> float:
+        if self.prover is None:
+            return math.inf
+        if isinstance(self.prover, LeaseProver) and self._depends_on_lease:
+            return self.prover.leased_until  # Answers from before the failure do not outlast a short lease.
+        return self.prover.valid_until
 
     def _counts_enough(self) -> bool:
         return self._quorum(self._missing()) is True and self._isolated_until is None
@@ -271,6 +309,10 @@ class PartitionMachine:
     @property
     def wants_lease(self) -> bool:
         """Whether :meth:`lease` should be called, now and regularly, with whether this side holds the lease."""
+        return self._depends_on_lease or (isinstance(self.prover, LeaseProver) and self.prover.wants_lease)
+
+    @property
+    def _depends_on_lease(self) -> bool:
         is_by_lease = isinstance(self._config.strategy, LeaseQuorum)
         return is_by_lease and (self._voters.follower.follows or bool(self._voters.failed()))
 
@@ -286,6 +328,10 @@ class PartitionMachine:
             first = earlier(first, self._isolated_until)
         if self._has_generations:
             first = earlier(first, min(self._renewal.at, self._renewal.confirmations.round_at))
+        if self.prover is not None:
+            first = earlier(first, self.prover.at)
+            if self._now < (expiry := self._valid_until()):
+                first = earlier(first, expiry)
         return earlier(first, next(iter(suspected.values())) + self._spreading_time()) if suspected else first
 
     def _stable_at(self) -> float | None:
@@ -307,7 +353,9 @@ class PartitionMachine:
 
     def handle(self, event: ClusterEvent, now: float) -> list[ClusterEvent]:
         """Process an event about a node, or that this one is cut off or slow; return the resulting partition events."""
-        self._notice_pause(now)
+        self._advance(now)
+        if self.prover is not None:
+            self.prover.handle(event, now)
         if isinstance(event, ProbesSlowed):
             self._renewal.notice_slow_probes(now, by_mass_join=event.by_mass_join)
             if event.by_mass_join:
@@ -361,7 +409,8 @@ class PartitionMachine:
         return self._conclude(now, 0)
 
     def lease(self, now: float, *, has_lease: bool) -> list[ClusterEvent]:
-        """Process whether this side holds the lease."""
+        """Process whether this side holds the lease; the prover must already know it."""
+        self._advance(now)
         if not self.wants_lease:
             return []
         self._lease = has_lease
@@ -370,7 +419,7 @@ class PartitionMachine:
 
     def hear(self, message: AskStanding | Standing, now: float) -> list[ClusterEvent]:
         """Process a message of another node; see :meth:`take_messages`."""
-        self._notice_pause(now)
+        self._advance(now)
         if isinstance(message, AskStanding):
             self._renewal.answer(message, now, is_writable=self._is_writable())
             return []
@@ -382,8 +431,10 @@ class PartitionMachine:
         return self._conclude(now, 0)
 
     def on_timer(self, now: float) -> list[ClusterEvent]:
-        """Count unrefuted suspicions as losses, renew the voters and settle a stable point, if due."""
-        self._notice_pause(now)
+        """Count unrefuted suspicions as losses, renew the proof and the voters, and settle a stable point."""
+        self._advance(now)
+        if self.prover is not None and now >= self.prover.at:
+            self.prover.step(now)
         if self._isolated_until is not None and now >= self._isolated_until:
             self._isolated_until = None
             if self._changed_at is None:
@@ -410,7 +461,8 @@ class PartitionMachine:
         elif now < self._unstable_since + _MINUTE:
             self._changed_at = now
 
-    def _notice_pause(self, now: float) -> None:
+    def _advance(self, now: float) -> None:
+        self._now = now
         if self._has_generations:
             self._renewal.notice_pause(now)
 

@@ -22,14 +22,17 @@ from rpcnet._core.membership.antientropy import BucketHashes
 from rpcnet._core.membership.members import MemberRecord
 from rpcnet._core.membership.swim import Effect, SwimMachine
 from rpcnet._core.partition.partition import PartitionMachine
+from rpcnet._core.partition.proof_messages import PROOF_KINDS, decode_proof_message
 from rpcnet._core.partition.standings import STANDING_KINDS, decode_standing
 from rpcnet._core.signals import Stalled
 from rpcnet._tasks.channels.routes import (
     DETECTOR_EVENTS,
     PARTITION_EVENTS,
     announce_halt,
+    make_prover,
     membership_routes,
     renews_voters,
+    route_proof_message,
 )
 from rpcnet.config import NodeConfig
 from rpcnet.events import ClusterEvent, NodeInfo
@@ -87,6 +90,7 @@ class Machines:
             gossip=config.gossip,
             now=now,
             renews=lambda node_id: renews_voters(self.swim, node_id),
+            prover=make_prover(lambda: self.swim.roster, config, now),
         )
         if nodes:
             self.partition.reset(nodes, now)
@@ -108,11 +112,16 @@ class Machines:
         """Handle a decrypted datagram."""
         return self.swim.handle_datagram(payload, source, now)
 
-    def deliver(self, strings: Sequence[bytes], now: float) -> list[Outcome]:
-        """Handle the strings of a datagram's user section; only standings are simulated."""
+    def deliver(self, strings: Sequence[bytes], source: str, now: float) -> list[Outcome]:
+        """Handle the strings of a datagram's user section; only standings and proofs are simulated."""
         messages = [decode_standing(text) for text in strings if text[:1] in STANDING_KINDS]
         events = [event for message in messages for event in self.partition.hear(message, now)]
-        return [*events, *self._announce_halt(None, now)]
+        answers: list[Outcome] = []
+        for text in strings:
+            if text[:1] in PROOF_KINDS:
+                message = decode_proof_message(text)
+                answers += route_proof_message(self.swim, self.partition.prover, message, source, now)
+        return [*events, *answers, *self._announce_halt(None, now)]
 
     def refused(self, address: str, now: float) -> Sequence[Outcome]:
         """Handle the report that the port at an address is closed."""

@@ -529,7 +529,7 @@ class World:
             elif kind in _OVER_STREAMS:
                 self._streams.open(host, outcome)  # type: ignore[arg-type]
             elif kind is Deliver:
-                todo += machines.deliver(outcome.strings, now)  # type: ignore[union-attr]
+                todo += machines.deliver(outcome.strings, outcome.source, now)  # type: ignore[union-attr]
             else:
                 event: ClusterEvent = outcome.event if kind is Emit else outcome  # type: ignore[union-attr,assignment]
                 if isinstance(event, Signal):

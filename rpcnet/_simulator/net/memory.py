@@ -203,6 +203,10 @@ class SimulatedEnvironment:
         """Return random bytes from the seeded generator."""
         return self._rng.randbytes(size)
 
+    def simulated_time(self) -> float:
+        """Return the Trio time of this host, also outside its tasks."""
+        return self.clock()
+
     def wall_clock(self) -> float:
         """Return virtual seconds since 1970; by default, a run starts in 2030."""
         return self.starts_at + self.clock() + self.offset

@@ -6,9 +6,14 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from rpcnet._core.membership.members import NO_VITALS, RENEWING_EPOCH, TALLYING_EPOCH
-from rpcnet._core.membership.swim import Effect, Emit, SwimMachine
+from rpcnet._core.membership.roster import Roster
+from rpcnet._core.membership.swim import Effect, Emit, SendDatagram, SwimMachine
+from rpcnet._core.partition.lease_prover import LeaseProver
 from rpcnet._core.partition.partition import PartitionMachine, PartitionSnapshot
+from rpcnet._core.partition.proof_messages import AskProof, ProofAnswer, encode_proof_message
+from rpcnet._core.partition.prover import Proof, Prover, bare_answer, proof_duration
 from rpcnet._core.partition.standings import AskStanding, Standing, encode_standing
+from rpcnet._core.partition.witnesses import StaticWitnesses
 from rpcnet._core.signals import (
     Accused,
     DeathConfirmed,
@@ -31,7 +36,9 @@ from rpcnet._core.signals import (
     Verdict,
     VitalsHeard,
 )
+from rpcnet.config import NodeConfig
 from rpcnet.events import ClusterEvent, NodeEvent, NodeState, SelfIsolated
+from rpcnet.quorum import LeaseQuorum, StaticQuorum
 
 DETECTOR_EVENTS = (
     NodeEvent,
@@ -81,16 +88,46 @@ def renews_voters(machine: SwimMachine, node_id: str) -> bool:
     return member.record.vitals.epoch >= RENEWING_EPOCH
 
 
+def make_prover(
+    roster: Callable[[], Roster], config: NodeConfig, now: float, last: Proof | None = None
+) -> Prover | None:
+    """Return the prover of a node, or None if its strategy needs no proof."""
+    strategy = config.partition.strategy
+    duration = proof_duration(config.detector.pause_tolerance)
+    last = last or Proof()
+    if isinstance(strategy, StaticQuorum):
+        return Prover(roster, StaticWitnesses(roster, strategy), duration=duration, last=last, now=now)
+    if isinstance(strategy, LeaseQuorum):
+        return LeaseProver(roster, strategy, config.gossip, duration=duration, last=last, now=now)
+    return None
+
+
+def route_proof_message(
+    machine: SwimMachine, prover: Prover | None, message: AskProof | ProofAnswer, source: str, now: float
+) -> list[SendDatagram]:
+    """Pass a message from the address ``source`` to the prover, and return the answer, if any."""
+    if isinstance(message, ProofAnswer):
+        if prover is not None:
+            prover.hear(message, now)
+        return []
+    answer = bare_answer(machine.local, message) if prover is None else prover.answer(message, now)
+    # The asker may not be a member here yet, or its advertised address may be unreachable.
+    return machine.send_bare(source, encode_proof_message(answer))
+
+
 def announce_halt(
     machine: SwimMachine, partition: PartitionMachine, seen: PartitionSnapshot, now: float
 ) -> list[Effect]:
-    """Tell the other nodes when this one stops or resumes being writable, and send its messages about standings."""
+    """Tell the other nodes when this one stops or resumes being writable, and send its waiting messages."""
     effects: list[Effect] = []
     reported = machine.local.vitals
     if (reported.is_halted, reported.is_following) != (seen.is_halted, seen.is_following):
         effects += machine.halted(now, is_halted=seen.is_halted, is_following=seen.is_following)
     for node_id, message in partition.take_messages():
         effects += machine.send_user(node_id, None, [_encode_for(machine, node_id, message)], now)
+    if partition.prover is not None:
+        for address, question in partition.prover.take_questions():
+            effects += machine.send_bare(address, encode_proof_message(question))
     return effects
 
 

@@ -558,10 +558,13 @@ def test_a_flood_from_one_node_is_bounded_at_the_others() -> None:
     assert machine.statistics().dropped == 199 - 16
 
 
-def test_a_machine_keeps_the_boot_id_of_its_process() -> None:
+def test_events_follow_a_raised_boot_id_without_a_gap() -> None:
     world = UserWorld(3)
     peer = world.peers[0]
+    peer.publish()
     peer.info = attrs.evolve(peer.info, boot_id=99)
     peer.crash_task()
     peer.publish()
-    assert peer.machine.state().boot_id == 1
+    (kept,) = peer.machine.state().recent
+    published = decode_user(kept.data)
+    assert (published.identity, published.behind) == (Identity(peer.info.id, 99, 2), 0)

@@ -211,3 +211,21 @@ def test_the_same_seed_gives_the_same_run() -> None:
         return seen
 
     assert heard(1) == heard(1) != heard(2)
+
+
+@pytest.mark.slow
+def test_events_and_queries_arrive_after_a_restart_with_an_earlier_clock() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        sender, receiver = await cluster.start(2)
+        await cluster.converged()
+        async with receiver.node.events(rpcnet.UserEvent, rpcnet.QueryReceived) as events:
+            for restarts in range(3):
+                with trio.fail_after(10):
+                    await sender.node.publish(f"event {restarts}")
+                    assert (await anext(events)).name == f"event {restarts}"
+                    await sender.node.query(f"query {restarts}", timeout=1)
+                    assert (await anext(events)).name == f"query {restarts}"
+                cluster.set_clock_skew(sender, offset=-60 * (restarts + 1))
+                await cluster.bounce(sender, wipe=True)
+
+    run(scenario, seed=3)

@@ -1,0 +1,124 @@
+"""The questions and answers from which a node gets its proof (``prover.py``).
+
+Nodes share no clock. An answer repeats the time of its question, and gives all other times as ages.
+
+Layout, strings of a datagram's user section, with the size of each part in bytes::
+
+    ASK_PROOF  10 | sender 16, its boot id 8, its time 8, digest of its strategy 8, digest of its witnesses 8
+    PROOF      11 | sender 16, its boot id 8, the asker's boot id 8, the asker's time 8, age of the proof 8,
+                    has the same strategy 1, is a witness 1, is presuming 1, named witnesses
+    named         | id 16, boot id 8, seconds since it was lost 4
+
+Nodes up to version 0.7 accept neither string, and are not asked.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+
+import attrs
+
+from rpcnet._core.membership.message_reader import Reader
+from rpcnet._core.membership.messages import MessageError
+
+PROOF_KINDS = _ASK, _ANSWER = b"\x0a", b"\x0b"
+"""The first bytes of the two strings."""
+
+MAX_NAMED = 32
+"""How many witnesses an answer names at most, so that it fits into a datagram."""
+
+_QUESTION = struct.Struct("!c16sQd8s8s")
+_ANSWER_HEAD = struct.Struct("!c16sQQdd???")
+_NAMED = struct.Struct("!16sQf")
+
+
+@attrs.frozen
+class AskProof:
+    sender: str
+    boot_id: int
+    asked_at: float
+    """The sender's Trio time."""
+    strategy: bytes
+    """Identifies the sender's strategy."""
+    digest: bytes
+    """Identifies the sender's witnesses."""
+
+
+@attrs.frozen
+class NamedWitness:
+    id: str
+    boot_id: int
+    lost_for: float
+    """Seconds since it was lost; 0 for a member."""
+
+
+@attrs.frozen
+class ProofAnswer:
+    """The answer to :class:`AskProof`."""
+
+    sender: str
+    boot_id: int
+    asker_boot_id: int
+    asked_at: float
+    proof_age: float = math.inf
+    """Seconds since the time of the sender's proof; infinite if it has none."""
+    has_same_strategy: bool = False
+    """Whether the sender's strategy is that of the question. If not, the other fields have their defaults."""
+    is_witness: bool = True
+    """Whether the sender counts towards the quorum. The asker may not have heard that its tags have changed."""
+    is_presuming: bool = True
+    """Whether the sender needs no proof, or is still waiting for its first one."""
+    named: tuple[NamedWitness, ...] = ()
+    """Witnesses that the asker may not know."""
+
+
+def encode_proof_message(message: AskProof | ProofAnswer) -> bytes:
+    sender = bytes.fromhex(message.sender)
+    if isinstance(message, AskProof):
+        return _QUESTION.pack(_ASK, sender, message.boot_id, message.asked_at, message.strategy, message.digest)
+    head = _ANSWER_HEAD.pack(
+        _ANSWER,
+        sender,
+        message.boot_id,
+        message.asker_boot_id,
+        message.asked_at,
+        message.proof_age,
+        message.has_same_strategy,
+        message.is_witness,
+        message.is_presuming,
+    )
+    named = [_NAMED.pack(bytes.fromhex(witness.id), witness.boot_id, witness.lost_for) for witness in message.named]
+    return head + b"".join(named)
+
+
+def decode_proof_message(text: bytes) -> AskProof | ProofAnswer:
+    """Decode a string that begins with one of ``PROOF_KINDS``.
+
+    Raises:
+        MessageError: it is malformed.
+    """
+    if text[:1] == _ASK:
+        if len(text) != _QUESTION.size:
+            raise MessageError(f"a question for a proof with {len(text)} bytes")
+        _, sender, boot_id, asked_at, strategy, digest = _QUESTION.unpack(text)
+        return AskProof(sender.hex(), boot_id, asked_at, strategy, digest)
+    _, sender, boot_id, asker_boot_id, asked_at, age, *flags = Reader(text).unpack(_ANSWER_HEAD)
+    has_same_strategy, is_witness, is_presuming = flags
+    if not age >= 0:
+        raise MessageError(f"a proof with an age of {age} s")
+    named = _decode_named(text[_ANSWER_HEAD.size :])
+    return ProofAnswer(
+        sender.hex(), boot_id, asker_boot_id, asked_at, age, has_same_strategy, is_witness, is_presuming, named
+    )
+
+
+def _decode_named(text: bytes) -> tuple[NamedWitness, ...]:
+    if len(text) % _NAMED.size or len(text) > MAX_NAMED * _NAMED.size:
+        raise MessageError(f"an answer with {len(text)} bytes of witnesses")
+    named = []
+    for node_id, boot_id, lost_for in _NAMED.iter_unpack(text):
+        if not 0 <= lost_for < math.inf:
+            raise MessageError(f"a witness that has been lost for {lost_for} s")
+        named.append(NamedWitness(node_id.hex(), boot_id, lost_for))
+    return tuple(named)

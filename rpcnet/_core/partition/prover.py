@@ -1,0 +1,282 @@
+"""The proof without which a node with ``StaticQuorum`` or ``LeaseQuorum`` is not writable.
+
+A failure detector that is late or paused reports nothing, so its silence cannot guarantee a quorum. Answers can.
+
+The rules that make it safe:
+
+* A *proof* is a time since which a quorum of witnesses (``witnesses.py``) has answered. It is valid for a fixed
+  duration. Readers compare its end with the clock, so it also expires on a node that does not run.
+* An answer is as old as its question. No delay can therefore make a proof look newer than it is.
+* An answer contains the age of its sender's proof, and the asker adopts that proof if it is newer. On a side without a
+  quorum, no node has a proof from after the cut, so none can pass one on.
+* While a rollout changes the strategy, nodes with different ones answer each other, but share no proofs.
+* A node *presumes* a quorum while it is one by itself, and while a witness is of version 0.7 or earlier, which cannot
+  answer. Afterwards, it has the duration of a proof to get one. A presumption is never passed on.
+
+The rules that make it cheap, although all nodes need the answers of up to all others:
+
+* The witness with the lowest id asks all others. The other nodes ask only that *source*, a little less often.
+* If that does not renew its proof, a node asks three sources: the lowest witnesses that are not silent. Only a node
+  with fewer than three of them below itself asks all witnesses. So nothing here waits for the failure detector.
+* With few witnesses, a node skips that stage, and asks them all.
+* If too few witnesses are members, a node only keeps in touch with its first source.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from itertools import islice
+
+import attrs
+
+from rpcnet._core.membership.members import NO_VITALS, PROVING_EPOCH, MemberRecord
+from rpcnet._core.membership.roster import Roster
+from rpcnet.events import ClusterEvent, NodeEvent, NodeState
+
+from .proof_messages import AskProof, ProofAnswer
+from .witnesses import NEVER, LostWitness, Witnesses
+
+_PAUSES_PER_PROOF = 4
+_SHORTEST_PROOF = 8.0  # seconds, as in the profile "local"
+
+# Shares of a proof's duration. The comments give the defaults.
+_RETRY = 0.025  # 0.5 s between two questions to a witness that has not answered
+_SILENT = 0.05  # 1 s without an answer, after which a source is replaced
+_COLLECT = 0.2  # 4 s: the age at which the first source renews its proof, and at which an answer is renewed
+_ADOPT = 0.3  # 6 s: the age at which the other nodes ask for a newer proof
+
+_SOURCES = 3  # One broken link keeps two nodes from collecting all answers.
+_FEW_WITNESSES = 16
+_LEAST_BATCH = 64
+_BATCHES = 4  # A thousand simultaneous answers could overflow the socket's buffer.
+_PAUSE_PER_MEMBER = 0.001  # seconds between two steps, each of which visits all members
+
+
+def proof_duration(pause_tolerance: float) -> float:
+    """Return the seconds for which a proof is valid: 20 by default."""
+    return max(_SHORTEST_PROOF, _PAUSES_PER_PROOF * pause_tolerance)
+
+
+@attrs.frozen
+class Proof:
+    """The state of a prover at one moment; after a restart of the task, a new prover continues from it."""
+
+    proven_at: float = NEVER
+    """The Trio time since which a quorum has answered."""
+    presumed_at: float = NEVER
+    """When the node last needed no proof; infinite if it needs none now."""
+    lost: Mapping[str, LostWitness] = attrs.field(factory=dict)
+    """The lost witnesses, by id."""
+    duration: float = 0.0
+    """Seconds for which a proof is valid."""
+
+    def is_provisional(self, now: float) -> bool:
+        """Return whether the node has begun to need a proof, and is still within its time to get one."""
+        return max(self.proven_at, now - self.duration) < self.presumed_at < math.inf
+
+
+def bare_answer(local: MemberRecord, question: AskProof) -> ProofAnswer:
+    """Return the answer of a node with another strategy, which only shows that it is reachable."""
+    return ProofAnswer(local.id, local.boot_id, question.boot_id, question.asked_at)
+
+
+class Prover:
+    """Keeps one node's proof recent, and answers the questions of other nodes.
+
+    Args:
+        roster: returns the member table.
+        duration: seconds for which a proof is valid.
+        last: the state of an earlier prover of this process, or an empty one.
+    """
+
+    def __init__(
+        self, roster: Callable[[], Roster], witnesses: Witnesses, *, duration: float, last: Proof, now: float
+    ) -> None:
+        self._roster = roster
+        self._witnesses = witnesses
+        self._duration = duration
+        self._proven_at = last.proven_at
+        self._presumed_at = last.presumed_at
+        self._stepped_at = NEVER
+        self._due_since = math.inf  # since when this node has been asking for a newer proof
+        self.at = now
+        """When :meth:`step` is due."""
+        self._questions: list[tuple[str, AskProof]] = []
+        for node in roster().infos():
+            witnesses.update(node, now)
+        self._review_presumption(now)
+
+    # --- reading
+
+    def proof(self) -> Proof:
+        return Proof(self._proven_at, self._presumed_at, self._witnesses.lost, self._duration)
+
+    @property
+    def valid_until(self) -> float:
+        """The Trio time from which the node is not writable, unless it gets more answers."""
+        return max(self._proven_at, self._presumed_at) + self._duration
+
+    @property
+    def _needs_proof(self) -> bool:
+        return self._presumed_at < math.inf
+
+    def take_questions(self) -> list[tuple[str, AskProof]]:
+        """Return the questions to send, each after the address of its receiver."""
+        questions = self._questions
+        self._questions = []
+        return questions
+
+    # --- input
+
+    def handle(self, event: ClusterEvent, now: float) -> None:
+        """Process an event of membership."""
+        if isinstance(event, NodeEvent):
+            was_own_quorum = self._witnesses.is_own_quorum
+            self._witnesses.update(event.node, now)
+            if was_own_quorum:
+                self._review_presumption(now)  # This cannot wait for a step, before which the node might be paused.
+        self._hasten(now)
+
+    def answer(self, question: AskProof, now: float) -> ProofAnswer:
+        """Return the answer to another node's question."""
+        local = self._roster().local
+        answer = bare_answer(local, question)
+        if question.strategy != self._witnesses.strategy:
+            return answer
+        asker = self._witnesses.present.get(question.sender)
+        if asker is not None:
+            asker.silent_since = math.inf
+        return attrs.evolve(
+            answer,
+            has_same_strategy=True,
+            proof_age=now - self._proven_at,
+            is_witness=local.id in self._witnesses.present,
+            is_presuming=not self._needs_proof or self.proof().is_provisional(now),
+        )
+
+    def hear(self, answer: ProofAnswer, now: float) -> bool:
+        """Process an answer; return whether it is that of a witness to a question of this process."""
+        witness = self._witnesses.present.get(answer.sender)
+        if witness is None or witness.boot_id != answer.boot_id:
+            return False
+        # An earlier process at this address had another clock, so the time of its question means nothing here.
+        is_own_question = answer.asker_boot_id == self._roster().local.boot_id
+        if not (is_own_question and answer.asked_at <= witness.asked_at):
+            return False
+        witness.silent_since = math.inf
+        witness.can_be_source = answer.has_same_strategy
+        if answer.is_witness:
+            witness.answered_at = max(witness.answered_at, answer.asked_at)
+        self._proven_at = max(self._proven_at, answer.asked_at - answer.proof_age)
+        self._hasten(now)
+        return True
+
+    def _hasten(self, now: float) -> None:
+        earliest = self._stepped_at + _PAUSE_PER_MEMBER * self._roster().n_present
+        self.at = min(self.at, max(now, earliest))
+
+    # --- steps
+
+    def step(self, now: float) -> None:
+        """Count the answers, and ask for more if the proof is getting old."""
+        self._stepped_at = now
+        self._review_presumption(now)
+        if not self._needs_proof:
+            self.at = now + _COLLECT * self._duration
+            return
+        self._proven_at = self._witnesses.count(self._proven_at)
+        sources = self._sources(now)
+        due_at = self._proven_at + (_ADOPT if sources else _COLLECT) * self._duration
+        if now < due_at:
+            self._due_since = math.inf
+            self.at = due_at
+            return
+        self._due_since = min(self._due_since, now)
+        self.at = now + _RETRY * self._duration
+        self._seek_proof(sources, now)
+
+    def _review_presumption(self, now: float) -> None:
+        present = self._witnesses.present
+        has_old_witness = any(_is_old(record) and record.id in present for record in self._roster().records())
+        if has_old_witness or self._witnesses.is_own_quorum:
+            self._presumed_at = math.inf
+        else:
+            self._presumed_at = min(self._presumed_at, now)
+
+    def _sources(self, now: float) -> list[str]:
+        """Return the first witnesses that are likely to answer; for a witness, only those with lower ids."""
+        roster = self._roster()
+        sources: list[str] = []
+        for record in roster.records():
+            witness = self._witnesses.present.get(record.id)
+            if witness is None:
+                continue
+            if record.id == roster.local.id or len(sources) == _SOURCES:
+                break
+            if record.state is not NodeState.ALIVE or not witness.can_be_source:
+                continue
+            is_silent = now >= witness.silent_since + _SILENT * self._duration
+            gets_another_chance = now >= witness.asked_at + self._duration
+            if not is_silent or gets_another_chance:
+                sources.append(record.id)
+        return sources
+
+    def _seek_proof(self, sources: list[str], now: float) -> None:
+        witnesses = self._witnesses
+        has_valid_proof = now < self._proven_at + self._duration
+        is_first_attempt = has_valid_proof and now < self._due_since + _RETRY * self._duration
+        if not witnesses.could_answer:
+            self._renew_answers(sources[:1], now)
+        elif sources and is_first_attempt:
+            self._ask(sources[:1], now)
+        elif len(sources) == _SOURCES and len(witnesses.present) > _FEW_WITNESSES:
+            self._ask(sources, now)
+        else:
+            longest_unasked = sorted(witnesses.present, key=lambda node_id: witnesses.present[node_id].asked_at)
+            self._renew_answers(longest_unasked, now)
+
+    def _renew_answers(self, node_ids: list[str], now: float) -> None:
+        """Ask those of these witnesses whose answers are old, or precede a new witness and cannot count with it."""
+        stale = []
+        for node_id in node_ids:
+            answered_at = self._witnesses.answered_at(node_id)
+            if answered_at + _COLLECT * self._duration <= now or answered_at < self._witnesses.grown_at:
+                stale.append(node_id)
+        self._ask(stale, now)
+
+    def _ask(self, node_ids: list[str], now: float) -> None:
+        present = self._witnesses.present
+        ready = (node_id for node_id in node_ids if self._may_ask(node_id, now))
+        for node_id in islice(ready, max(_LEAST_BATCH, len(present) // _BATCHES)):
+            witness = present[node_id]
+            witness.asked_at = now
+            witness.silent_since = min(witness.silent_since, now)
+            self._send_question(node_id, now)
+
+    def _send_question(self, node_id: str, now: float) -> None:
+        roster = self._roster()
+        member = roster.get(node_id)
+        if member is None or member.record.vitals.epoch < PROVING_EPOCH:
+            return
+        witnesses = self._witnesses
+        question = AskProof(roster.local.id, roster.local.boot_id, now, witnesses.strategy, witnesses.digest())
+        self._questions.append((member.reached_at(now), question))
+
+    def _may_ask(self, node_id: str, now: float) -> bool:
+        witnesses = self._witnesses
+        witness = witnesses.present.get(node_id)
+        if witness is None:
+            return False
+        if len(witnesses.present) <= _FEW_WITNESSES and witness.asked_at < witnesses.grown_at:
+            return True  # The new witness may complete the quorum, for which the application is waiting.
+        return now >= witness.asked_at + _RETRY * self._duration
+
+
+def _is_old(record: MemberRecord) -> bool:
+    """Return whether a member is known to be of version 0.7 or earlier."""
+    if record.vitals.epoch >= PROVING_EPOCH:
+        return False
+    # An accusation has no epoch, so the version of a process that is only known from one is open.
+    was_accused = record.state is not NodeState.ALIVE or record.incarnation > 0
+    return not (was_accused and record.vitals == NO_VITALS)

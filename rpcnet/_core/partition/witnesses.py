@@ -1,0 +1,256 @@
+"""The nodes whose answers make a proof (``prover.py``), and how many of them must answer.
+
+The voters of ``voters.py`` will not do: a node only becomes one at a stable point, and a new process starts without the
+lost ones.
+
+The rules for ``StaticQuorum``:
+
+* The *witnesses* are the members that match the selector, and ``n`` of them must answer.
+* A witness only counts for times at which it was known as one. Otherwise a node and its replacement, which never ran
+  together, would count as two.
+
+The rules for ``LeaseQuorum``:
+
+* Every member is a witness, and all must answer.
+* A witness that fails may still run beyond a cut, so it stays one, as *lost*. That ends when it returns, or is known to
+  have left or died.
+* A new process has not seen these failures. So if two nodes have different witnesses, an answer names those that its
+  sender has not heard of for longest. One lost witness is enough to make the asker depend on the lease.
+"""
+
+from __future__ import annotations
+
+import abc
+import heapq
+import math
+from collections.abc import Callable, Iterable, Mapping
+
+import attrs
+
+from rpcnet._core.membership.roster import Roster
+from rpcnet.events import NodeInfo, NodeState
+from rpcnet.quorum import StaticQuorum
+from rpcnet.selectors import Selector
+
+from .proof_messages import MAX_NAMED, NamedWitness
+from .standings import hash_of
+
+NEVER = -math.inf
+
+
+@attrs.define(eq=False)
+class Witness:
+    """A process that is a member. All times are this node's Trio time."""
+
+    boot_id: int
+    known_since: float
+    asked_at: float = NEVER
+    """The time of the latest question to it."""
+    answered_at: float = NEVER
+    """The time of the latest question that it has answered; infinite for this node itself."""
+    silent_since: float = math.inf
+    """The time of the first question since its last message."""
+    can_be_source: bool = True
+    """False once it has answered that its strategy is another one."""
+
+
+@attrs.frozen
+class LostWitness:
+    """A process that is not a member, but may still run."""
+
+    boot_id: int
+    since: float
+
+
+class Witnesses(abc.ABC):
+    """What both strategies have in common.
+
+    Args:
+        roster: returns the member table.
+        rule: describes which answers make a quorum.
+    """
+
+    def __init__(self, roster: Callable[[], Roster], rule: str) -> None:
+        self.strategy = hash_of([rule])
+        """Equal on the nodes whose proofs mean the same."""
+        self._roster = roster
+        self.present: dict[str, Witness] = {}
+        """The witnesses that are members, by id; this node may be one."""
+        self.lost: Mapping[str, LostWitness] = {}
+        """The other witnesses, by id. Never changed in place."""
+        self.grown_at = NEVER
+        """When the last witness was added."""
+
+    def _admit(self, node: NodeInfo, now: float) -> bool:
+        """Make a member a witness; return whether its process is new."""
+        known = self.present.get(node.id)
+        if known is not None and known.boot_id == node.boot_id:
+            return False
+        witness = self.present[node.id] = Witness(node.boot_id, now)
+        if node.id == self._roster().local.id:
+            witness.answered_at = math.inf
+        self.grown_at = now
+        return True
+
+    def answered_at(self, node_id: str) -> float:
+        """Return the time of the latest question that a present witness has answered."""
+        witness = self.present.get(node_id)
+        return NEVER if witness is None else witness.answered_at
+
+    def digest(self) -> bytes:
+        """Return the value by which two nodes compare their witnesses; a constant if they need not agree."""
+        return bytes(8)
+
+    @abc.abstractmethod
+    def update(self, node: NodeInfo, now: float) -> None:
+        """Process the new state of a node."""
+
+    @abc.abstractmethod
+    def count(self, proven_at: float) -> float:
+        """Return the latest time since which a quorum has answered, or ``proven_at`` if that is later."""
+
+    @property
+    @abc.abstractmethod
+    def is_own_quorum(self) -> bool:
+        """Whether this node needs no answer but its own."""
+
+    @property
+    @abc.abstractmethod
+    def could_answer(self) -> bool:
+        """Whether the present witnesses are a quorum."""
+
+
+class StaticWitnesses(Witnesses):
+    """The witnesses of ``StaticQuorum``."""
+
+    def __init__(self, roster: Callable[[], Roster], strategy: StaticQuorum) -> None:
+        super().__init__(roster, f"{strategy.n} of {strategy.where}")
+        self._needed = strategy.n
+        self._selector = Selector.parse(strategy.where)
+
+    def update(self, node: NodeInfo, now: float) -> None:
+        if node.is_usable and self._selector.matches(node.tags):
+            self._admit(node, now)
+        else:
+            self.present.pop(node.id, None)
+
+    def count(self, proven_at: float) -> float:
+        answered = [witness for witness in self.present.values() if witness.answered_at > proven_at]
+        times = sorted((witness.answered_at for witness in answered), reverse=True)
+        for time in dict.fromkeys(times[self._needed - 1 :]):
+            if sum(witness.known_since <= time <= witness.answered_at for witness in answered) >= self._needed:
+                return time
+        return proven_at
+
+    @property
+    def is_own_quorum(self) -> bool:
+        return self._needed == 1 and self._roster().local.id in self.present
+
+    @property
+    def could_answer(self) -> bool:
+        return len(self.present) >= self._needed
+
+
+class LeaseWitnesses(Witnesses):
+    """The witnesses of ``LeaseQuorum``.
+
+    Args:
+        lost: the lost witnesses of an earlier machine of this process.
+        max_lost: beyond this number of lost witnesses, no further one is recorded.
+    """
+
+    def __init__(self, roster: Callable[[], Roster], lost: Mapping[str, LostWitness], max_lost: int) -> None:
+        super().__init__(roster, "all")
+        self.lost = lost
+        self._max_lost = max_lost
+        self._dead: dict[str, int] = {}  # the boot ids of the failed members whose processes are known to be gone
+        self._digest: bytes | None = None
+
+    def update(self, node: NodeInfo, now: float) -> None:
+        if node.is_usable or node.id == self._roster().local.id:
+            self._dead.pop(node.id, None)
+            if self._admit(node, now):
+                self._digest = None
+                self._drop_lost([node.id])
+        elif self.present.pop(node.id, None) is not None:
+            self._digest = None
+            self._add_lost(node.id, LostWitness(node.boot_id, now))
+
+    def count(self, proven_at: float) -> float:
+        if self.lost:
+            return proven_at
+        return max(proven_at, min(witness.answered_at for witness in self.present.values()))
+
+    @property
+    def is_own_quorum(self) -> bool:
+        return len(self.present) == 1 and not self.lost
+
+    @property
+    def could_answer(self) -> bool:
+        return not self.lost
+
+    # --- lost witnesses
+
+    def note_death(self, node_id: str) -> None:
+        """Record that the process of a remembered node is gone."""
+        self._dead[node_id] = self._roster()[node_id].record.boot_id
+
+    def drop_ended(self) -> None:
+        """Drop the lost witnesses that cannot be running any more."""
+        roster = self._roster()
+        self._dead = {node_id: boot_id for node_id, boot_id in self._dead.items() if roster.get(node_id) is not None}
+        if not self.lost:
+            return
+        taken_addresses = {record.address for record in roster.records() if record.state is NodeState.ALIVE}
+        for record in roster.failed():
+            if record.address in taken_addresses:
+                self.note_death(record.id)
+        self._drop_lost([node_id for node_id, lost in self.lost.items() if self._has_ended(node_id, lost.boot_id)])
+
+    def forget(self, before: float) -> None:
+        """Drop the witnesses that were lost before a time."""
+        self._drop_lost([node_id for node_id, lost in self.lost.items() if lost.since <= before])
+
+    def _has_ended(self, node_id: str, boot_id: int) -> bool:
+        member = self._roster().get(node_id)
+        if member is None or member.record.boot_id < boot_id:
+            return False  # This node knows nothing about that process.
+        return member.record.state is NodeState.LEFT or self._dead.get(node_id) == member.record.boot_id
+
+    def _add_lost(self, node_id: str, witness: LostWitness) -> None:
+        if not self._has_ended(node_id, witness.boot_id) and len(self.lost) < self._max_lost:
+            self.lost = {**self.lost, node_id: witness}
+            self._digest = None
+
+    def _drop_lost(self, node_ids: Iterable[str]) -> None:
+        dropped = self.lost.keys() & node_ids
+        if dropped:
+            self.lost = {node_id: lost for node_id, lost in self.lost.items() if node_id not in dropped}
+            self._digest = None
+
+    # --- comparing with other nodes
+
+    def digest(self) -> bytes:
+        if self._digest is None:
+            self._digest = hash_of([*self.present, *self.lost])
+        return self._digest
+
+    def name_some(self, now: float) -> tuple[NamedWitness, ...]:
+        """Return the witnesses that are most likely to be beyond a cut."""
+        named = [NamedWitness(node_id, lost.boot_id, now - lost.since) for node_id, lost in self.lost.items()]
+        # A new node accepts no member that is suspect, or that nobody has heard of for long.
+        doubtful = heapq.nsmallest(
+            MAX_NAMED,
+            (member for member in self._roster().members() if member.record.is_present),
+            key=lambda member: (member.record.state is NodeState.ALIVE, member.heard_at),
+        )
+        named += [NamedWitness(member.record.id, member.record.boot_id, 0.0) for member in doubtful]
+        return tuple(named[:MAX_NAMED])
+
+    def learn(self, named: Iterable[NamedWitness], now: float) -> None:
+        """Add the witnesses of another node. Those that are not members here are lost."""
+        for witness in named:
+            known = self.lost.get(witness.id)
+            is_news = known is None or known.boot_id < witness.boot_id
+            if is_news and witness.id not in self.present:
+                self._add_lost(witness.id, LostWitness(witness.boot_id, now - witness.lost_for))

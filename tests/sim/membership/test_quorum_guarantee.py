@@ -1,0 +1,375 @@
+"""``StaticQuorum`` and ``LeaseQuorum`` keep their bound, and do not halt a healthy cluster."""
+
+import itertools
+import random
+
+import pytest
+import trio
+
+import rpcnet
+from rpcnet._core.partition.prover import Prover
+from rpcnet.testing import run
+
+BOUND = 20.0
+"""The manual's limit for two writable sides, in seconds since the network last changed."""
+each_strategy = pytest.mark.parametrize("kind", ["static", "lease"])
+
+
+class Pool:
+    """Nodes with one of the two strategies. They claim the lease as the manual says."""
+
+    def __init__(self, cluster, kind, size):
+        self.cluster = cluster
+        self.kind = kind
+        self.size = size
+        self.owner = None
+        self.owned_until = 0.0
+        self.requests = 0
+        self.halts = []
+
+    async def start(self, count=None, **options):
+        return [await self._start_one(options) for _ in range(count or self.size)]
+
+    async def _start_one(self, options):
+        number = len(self.cluster.nodes)
+
+        async def acquire():
+            self.requests += 1
+            reachable = self.cluster.nodes[number].node.membership.partition.reachable
+            claimant = min(node.id for node in reachable)
+            if self.owner == claimant or trio.current_time() >= self.owned_until:
+                self.owner = claimant
+                self.owned_until = trio.current_time() + 16
+            is_granted = self.owner == claimant
+            await trio.sleep(0.02)
+            return is_granted
+
+        strategies = {
+            "static": rpcnet.StaticQuorum(self.size // 2 + 1),
+            "lease": rpcnet.LeaseQuorum(acquire),
+            "default": rpcnet.KeepMajority(),
+        }
+        config = rpcnet.NodeConfig(partition=rpcnet.PartitionConfig(strategy=strategies[self.kind]))
+        (node,) = await self.cluster.start(1, config=config, **options)
+        return node
+
+    async def record_halts(self, node, task_status):
+        async with node.node.events(rpcnet.WritableChanged) as events:
+            task_status.started()
+            async for event in events:
+                if not event.writable:
+                    self.halts.append((node.name, event.at, node.node.membership.health.halt_reason))
+
+
+def writable(nodes):
+    return [node for node in nodes if node.is_running and node.node.membership.writable]
+
+
+def by_id(nodes):
+    return sorted(nodes, key=lambda node: node.node.id)
+
+
+async def assert_never_writable(nodes, seconds):
+    for _ in range(seconds * 10):
+        assert writable(nodes) == []
+        await trio.sleep(0.1)
+
+
+@rpcnet.service
+class Billing:
+    def __init__(self, runs):
+        self.runs = runs
+
+    @rpcnet.periodic(every=2)
+    async def bill(self) -> None:
+        self.runs.append(rpcnet.current_node().name)
+
+
+# --- the bound
+
+
+@pytest.mark.parametrize("kind", ["static", pytest.param("lease", marks=pytest.mark.slow)])
+def test_a_paused_node_that_is_cut_off_wakes_up_halted_and_starts_no_periodic_run(kind):
+    async def scenario(cluster):
+        runs = []
+        paused, *others = await Pool(cluster, kind, 3).start(services=lambda _: [Billing(runs)])
+        await trio.sleep(10)
+        assert set(runs) == {paused.name}
+        cluster.pause(paused)
+        cluster.partition(paused, others)
+        await trio.sleep(BOUND)
+        assert "has not answered recently" in paused.node.membership.health.halt_reason
+        runs.clear()
+        cluster.resume(paused)
+        await assert_never_writable([paused], 10)
+        assert set(runs) == {others[0].name}
+
+    run(scenario, seed=0)
+
+
+@pytest.mark.slow
+@each_strategy
+def test_a_late_node_halts_although_it_does_not_notice_the_cut(kind):
+    async def scenario(cluster):
+        *others, late = by_id(await Pool(cluster, kind, 3).start())
+        await trio.sleep(20)
+        cluster.set_lag(late, 3)
+        await trio.sleep(30)
+        cluster.partition(late, others)
+        await trio.sleep(BOUND)
+        await assert_never_writable([late], 60)
+        assert writable(others) == others
+        cluster.set_lag(late, 0)
+
+    run(scenario, seed=0)
+
+
+@pytest.mark.slow
+def test_a_late_node_cannot_use_the_lease_of_a_side_from_which_it_is_cut_off():
+    async def scenario(cluster):
+        *others, late, gone = by_id(await Pool(cluster, "lease", 4).start())
+        await trio.sleep(20)
+        await cluster.crash(gone)
+        await trio.sleep(40)
+        assert writable([late])
+        cluster.set_lag(late, 3)
+        await trio.sleep(30)
+        cluster.partition(late, others)
+        await trio.sleep(BOUND)
+        await assert_never_writable([late], 60)
+        assert writable(others) == others
+        cluster.set_lag(late, 0)
+
+    run(scenario, seed=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_lease", [True, False])
+def test_a_side_still_depends_on_the_lease_after_all_its_nodes_have_restarted(has_lease):
+    async def scenario(cluster):
+        pool = Pool(cluster, "lease", 3)
+        alone, *pair = await pool.start()
+        await trio.sleep(20)
+        holders, halted = (pair, [alone]) if has_lease else ([alone], pair)
+        pool.owner = by_id(holders)[0].node.id
+        pool.owned_until = trio.current_time() + 100
+        cluster.partition(alone, pair)
+        await trio.sleep(60)
+        for node, seed in itertools.permutations(pair):
+            await cluster.bounce(node, seeds=[seed.address])
+            assert writable(halted) == []
+        await assert_never_writable(halted, 60)
+        assert writable(holders) == holders
+        cluster.repair()
+        await trio.sleep(90)
+        requests = pool.requests
+        await trio.sleep(20)
+        assert (len(writable(cluster.nodes)), pool.requests) == (3, requests)
+
+    run(scenario, seed=0)
+
+
+@pytest.mark.slow
+def test_a_restarted_membership_task_keeps_the_proof_and_the_lost_witnesses(monkeypatch):
+    async def scenario(cluster):
+        pool = Pool(cluster, "lease", 2)
+        old, gone = await pool.start()
+        await trio.sleep(20)
+        await cluster.crash(gone)
+        await trio.sleep(60)
+        (new,) = await pool.start(1)
+        await cluster.stop(old)
+        pool.owner = "the other side"
+        pool.owned_until = trio.current_time() + 1000
+        await trio.sleep(11)
+
+        def fail_once(self, now):
+            monkeypatch.undo()
+            raise RuntimeError("a bug")
+
+        monkeypatch.setattr(Prover, "step", fail_once)
+        await assert_never_writable([new], 30)
+        assert new.node.statistics().restarts["membership"] == 1
+
+    run(scenario, seed=0)
+
+
+@pytest.mark.slow
+def test_answers_that_the_network_delays_do_not_renew_a_proof():
+    async def scenario(cluster):
+        late, *others = await Pool(cluster, "static", 3).start()
+        cluster.set_lag(late, 3)
+        await trio.sleep(40)
+        cluster.hold_oneway(others, late)
+        await trio.sleep(10)
+        cluster.partition_oneway(late, others)
+        await trio.sleep(BOUND)
+        cluster.release_oneway(others, late)
+        await assert_never_writable([late], 30)
+        cluster.set_lag(late, 0)
+
+    run(scenario, seed=0)
+
+
+class History:
+    """Random cuts, with nodes that are late, paused and restarted."""
+
+    def __init__(self, cluster, nodes, rng):
+        self.cluster = cluster
+        self.nodes = nodes
+        self.rng = rng
+        self.sides = [nodes]
+        self.changed_at = trio.current_time()
+
+    async def check(self):
+        while True:
+            await trio.sleep(0.1)
+            elapsed = trio.current_time() - self.changed_at
+            writers = [names for side in self.sides if (names := [node.name for node in writable(side)])]
+            assert elapsed < BOUND or len(writers) <= 1, f"{writers} after {elapsed:.1f} s"
+
+    def cut(self):
+        shuffled = self.rng.sample(self.nodes, len(self.nodes))
+        borders = sorted(self.rng.sample(range(1, len(shuffled)), self.rng.choice([1, 1, 2])))
+        self.sides = [shuffled[start:end] for start, end in itertools.pairwise([0, *borders, None])]
+        self.cluster.repair()
+        for one, other in itertools.combinations(self.sides, 2):
+            self.cluster.partition(one, other)
+        self.changed_at = trio.current_time()
+
+    async def disturb(self):
+        side = self.rng.choice(self.sides)
+        node = self.rng.choice(side)
+        fault = self.rng.choice(["lag", "pause", "restart", "restart"])
+        seeds = [peer.address for peer in side if peer is not node and not (peer.is_paused or peer.lag)]
+        if node.is_paused:
+            self.cluster.resume(node)
+        elif fault == "pause":
+            self.cluster.pause(node)
+        elif fault == "restart" and seeds:
+            self.cluster.set_lag(node, 0)
+            await self.rng.choice([self.cluster.stop, self.cluster.kill, self.cluster.crash])(node)
+            await self.cluster.bounce(node, seeds=seeds)
+        else:
+            self.cluster.set_lag(node, self.rng.choice([0, 0.5, 1, 3, 6]))
+        await trio.sleep(self.rng.uniform(0, 20))
+
+
+@pytest.mark.slow
+@each_strategy
+@pytest.mark.parametrize("seed", range(10))
+def test_no_history_has_two_writable_sides_beyond_the_bound(kind, seed):
+    async def scenario(cluster):
+        rng = random.Random(seed)
+        nodes = await Pool(cluster, kind, rng.randint(3, 7)).start()
+        await cluster.converged()
+        history = History(cluster, nodes, rng)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(history.check)
+            await history.disturb()
+            for _ in range(2):
+                history.cut()
+                for _ in range(7):
+                    await history.disturb()
+            nursery.cancel_scope.cancel()
+        cluster.repair()
+        for node in nodes:
+            cluster.set_lag(node, 0)
+            cluster.resume(node)
+        with trio.fail_after(300):
+            while writable(nodes) != nodes:  # noqa: ASYNC110 - no single event tells this
+                await trio.sleep(1)
+
+    run(scenario, seed=seed)
+
+
+# --- healthy clusters
+
+
+@pytest.mark.slow
+@each_strategy
+@pytest.mark.parametrize(("size", "seconds"), [(3, 200), (20, 45), pytest.param(200, 45, marks=pytest.mark.release)])
+def test_packet_loss_and_other_traffic_halt_no_node(kind, size, seconds):
+    async def scenario(cluster):
+        pool = Pool(cluster, kind, size)
+        nodes = await pool.start()
+        await cluster.converged(within=60)
+        await trio.sleep(1)
+        assert writable(nodes) == nodes
+        cluster.set_loss(nodes, nodes, 0.1)
+        cluster.set_duplication(nodes, nodes, 0.05)
+        async with trio.open_nursery() as nursery:
+            for node in nodes:
+                await nursery.start(pool.record_halts, node)
+            for _ in range(seconds // 5):
+                await nodes[0].node.publish("noise", bytes(400))
+                await trio.sleep(5)
+            nursery.cancel_scope.cancel()
+        assert (pool.halts, pool.requests) == ([], 0)
+
+    run(scenario, seed=0, stuck_after=None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("before", "after", "interval"),
+    [
+        *((kind, kind, interval) for kind in ("static", "lease") for interval in (0.3, 8)),
+        ("default", "static", 8),
+        ("static", "lease", 8),
+    ],
+)
+def test_a_rollout_halts_no_node_even_if_it_changes_the_strategy(before, after, interval):
+    async def scenario(cluster):
+        pool = Pool(cluster, before, 4)
+        olds = await pool.start()
+        await trio.sleep(10)
+        pool.kind = after
+        async with trio.open_nursery() as nursery:
+            for old in olds:
+                await nursery.start(pool.record_halts, old)
+            for old in olds:
+                (new,) = await pool.start(1)
+                assert writable([new])
+                await nursery.start(pool.record_halts, new)
+                await trio.sleep(interval)
+                await cluster.stop(old)
+            await trio.sleep(BOUND + 5)
+            nursery.cancel_scope.cancel()
+        assert (pool.halts, pool.requests) == ([], 0)
+
+    run(scenario, seed=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("delay", [0, 2, 30])
+def test_a_new_node_needs_no_lease_because_of_a_killed_one(delay):
+    async def scenario(cluster):
+        pool = Pool(cluster, "lease", 3)
+        *olds, killed = await pool.start()
+        await trio.sleep(10)
+        await cluster.kill(killed)
+        await trio.sleep(delay)
+        news = await pool.start(2)
+        for old in olds:
+            await cluster.stop(old)
+        await trio.sleep(2 * BOUND)
+        assert (writable(news), pool.requests) == (news, 0)
+
+    run(scenario, seed=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("drift", [-0.3, 0.3])
+def test_a_scenario_reads_writable_with_the_clock_of_the_node(drift):
+    async def scenario(cluster):
+        node, _ = await Pool(cluster, "static", 2).start()
+        cluster.set_clock_skew(node, drift=drift)
+        await trio.sleep(100)
+        assert writable([node])
+        cluster.pause(node)
+        await trio.sleep(BOUND / (1 + drift))
+        assert not writable([node])
+        cluster.resume(node)
+
+    run(scenario, seed=0)
