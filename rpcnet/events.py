@@ -242,7 +242,7 @@ class WritableChanged(ClusterEvent):
 
     It follows ``PartitionDetected`` and ``PartitionHealed`` if they cause the change. It comes alone if the loss or
     return of nodes causes it: after a loss that is not yet a partition, or if this node follows others that are not
-    writable.
+    writable. With ``StaticQuorum`` and ``LeaseQuorum``, it also reports that the quorum has not answered in time.
     """
 
     writable: bool

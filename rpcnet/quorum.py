@@ -9,6 +9,10 @@ The rules of this file:
 * A node that starts on a side that is not writable is not writable either, until it meets a side that is;
   ``StaticQuorum`` counts the node instead. Once all older nodes of that side are gone, only stopping all of its nodes
   together ends that state.
+* ``KeepMajority`` and ``KeepOldest`` are best effort: they rely on the failure detector, which may be late. With the
+  other two, a node needs recent answers. So two sides are writable for four times ``pause_tolerance`` at most, or for
+  8 s if that is more. ``docs/reference/failures.md`` lists the assumptions.
+* No strategy is a lock: a process can pause between reading ``writable`` and writing.
 * No strategy ends a process. It decides ``writable``, and the application decides what follows from that.
 """
 
@@ -35,7 +39,7 @@ class KeepMajority(QuorumStrategy):
     """The side with more than half of the members stays writable; of two equal halves, the one with the lowest node id.
 
     It needs no configured size, so it suits a cluster that grows and shrinks. If a cluster splits into three parts,
-    possibly none of them stays writable.
+    possibly none of them stays writable. It is best effort: a late or paused node may stay writable beyond a cut.
     """
 
 
@@ -43,8 +47,8 @@ class KeepMajority(QuorumStrategy):
 class StaticQuorum(QuorumStrategy):
     """A side is writable if it has at least ``n`` matching nodes; a new cluster is not writable until it has that many.
 
-    The strategy keeps no state, so no order of failures, restarts and joins can make two sides writable, as long as
-    there are never ``2 * n`` matching nodes.
+    They must have answered recently: by default within 20 s. So no order of failures, pauses, restarts and joins can
+    make two sides writable for longer, as long as there are never ``2 * n`` matching nodes.
     """
 
     n: int = attrs.field()
@@ -66,7 +70,7 @@ class KeepOldest(QuorumStrategy):
     """The side with the oldest member, by boot id, stays writable; for clusters whose oldest member has a special role.
 
     With ``down_if_alone``, an oldest member that has lost all others, at least two, is not writable. The others stay
-    writable if they have lost only that member.
+    writable if they have lost only that member. Like ``KeepMajority``, it is best effort.
     """
 
     down_if_alone: bool = attrs.field(default=True)
@@ -84,10 +88,12 @@ class LeaseQuorum(QuorumStrategy):
 
     As soon as one member has failed, every node requests the lease independently, and again every ``renew_interval``
     until the cluster is whole. A node is writable when it has the lease and nothing has changed for ``stable_after``.
-    So every crash stops writes for some seconds, and two sides never write unless the lease allows both.
+    So every crash stops writes for some seconds. Without the lease, a node is only writable if all members have
+    answered recently: by default within 20 s. It requests the lease before that time ends.
 
     All nodes of one side should get the same answer. Let ``acquire`` write the lowest id of
-    ``node.membership.partition.reachable`` as the owner, and return whether that is now the owner.
+    ``node.membership.partition.reachable`` as the owner, and return whether that is now the owner. The lease
+    only counts while that node answers.
     """
 
     acquire: Callable[[], Awaitable[bool]] = attrs.field()

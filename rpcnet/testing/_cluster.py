@@ -59,6 +59,7 @@ from rpcnet._simulator.membership.scenario import (
 from rpcnet._simulator.net.latency import AnyLatency, Latency
 from rpcnet._simulator.net.memory import MemoryNetwork
 from rpcnet._simulator.traces.recorder import Recorder
+from rpcnet._tasks.channels.snapshots import partition_of
 from rpcnet._util.checks import check_number, check_whole, checked
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, JoinError
@@ -88,6 +89,8 @@ __all__ = ["SimulatedCluster", "SimulatedNode"]
 
 T = TypeVar("T")
 _MAX_START = 10_000
+_PROOF_PATIENCE = 2.0
+_PROOF_CHECK_INTERVAL = 0.005
 _MAX_WAIT = 1e9
 _HOST_NAME = re.compile(r"[A-Za-z][\w.-]{0,62}")
 _JITTER = 0.2
@@ -361,18 +364,21 @@ class SimulatedCluster(Processes, NetworkFaults):
         """Wait until every running node sees exactly the running nodes as alive. A checkpoint.
 
         A program takes part with its first node, among the nodes with the same cluster name. One that has opened no
-        port yet is waited for, but at most once.
+        port yet is waited for, but at most once. With ``StaticQuorum`` or ``LeaseQuorum``, nodes then get up to two
+        seconds for the answers that make them writable.
 
         Raises:
             AssertionError: they do not agree within that many virtual seconds; the message shows each differing view.
         """
         self._check_goes_on()
         check_number("converged: within", within, 0.0, _MAX_WAIT)
-        with trio.move_on_after(within):
+        with trio.move_on_after(within) as waiting:
             seen_last: list[SimulatedNode] = []
             while self._silent() or self._joining() or not self._agree(seen_last):
                 await self._changed.wait()
             await trio.lowlevel.checkpoint()
+        if not waiting.cancelled_caught:
+            await self._await_proofs(min(waiting.deadline, trio.current_time() + _PROOF_PATIENCE))
             return
         silent = self._silent()
         for node in silent:
@@ -380,6 +386,14 @@ class SimulatedCluster(Processes, NetworkFaults):
         views = "\n".join(self._disagreements())
         if views or not silent:
             raise AssertionError(f"not converged within {within} virtual seconds:\n{views}")
+
+    async def _await_proofs(self, deadline: float) -> None:
+        """Wait for the round trip in which nodes that have just found their quorum get its answers."""
+        for node in self._expected():
+            bus = node.node._assembly.bus  # noqa: SLF001 - not public
+            while trio.current_time() < deadline and (seen := partition_of(bus)) and seen.lacks_only_proof:
+                with trio.move_on_at(deadline):
+                    await trio.sleep(_PROOF_CHECK_INTERVAL)
 
     def _silent(self) -> list[SimulatedNode]:
         return [node for node in self.running if node.program and node.environment.process.may_open_node]

@@ -88,7 +88,7 @@ async def test_a_thread_of_a_stopped_process_wakes_up_halted():
             with child(kind, node.address, Path(rpcnet.__file__).parents[1]) as process:
                 await next_line(process)
                 with trio.fail_after(PATIENCE):
-                    while not await is_writable(process):
+                    while not await is_writable(process):  # noqa: ASYNC110 - no event crosses the pipe
                         await trio.sleep(0.1)
                 process.send_signal(signal.SIGSTOP)
                 await trio.sleep(PROOF_DURATION + 0.5)
