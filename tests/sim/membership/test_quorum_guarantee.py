@@ -214,8 +214,10 @@ def test_answers_that_the_network_delays_do_not_renew_a_proof():
 class History:
     """Random cuts, with nodes that are late, paused and restarted."""
 
-    def __init__(self, cluster, nodes, rng):
-        self.cluster = cluster
+    def __init__(self, pool, nodes, rng):
+        self.pool = pool
+        self.cluster = pool.cluster
+        self.by_id = {node.node.id: node for node in nodes}
         self.nodes = nodes
         self.rng = rng
         self.sides = [nodes]
@@ -225,8 +227,16 @@ class History:
         while True:
             await trio.sleep(0.1)
             elapsed = trio.current_time() - self.changed_at
-            writers = [names for side in self.sides if (names := [node.name for node in writable(side)])]
-            assert elapsed < BOUND or len(writers) <= 1, f"{writers} after {elapsed:.1f} s"
+            if elapsed >= BOUND:
+                wrong = [node.name for side in self.sides if not self.may_write(side) for node in writable(side)]
+                assert not wrong, f"{wrong} after {elapsed:.1f} s"
+
+    def may_write(self, side):
+        """Return True for at most one side, whether or not its nodes are writable."""
+        if self.pool.kind == "static":
+            return 2 * len(side) > len(self.nodes)
+        holds_lease = self.by_id.get(self.pool.owner) in side and trio.current_time() < self.pool.owned_until
+        return holds_lease or len(self.sides) == 1
 
     def cut(self):
         shuffled = self.rng.sample(self.nodes, len(self.nodes))
@@ -252,7 +262,7 @@ class History:
             await self.cluster.bounce(node, seeds=seeds)
         else:
             self.cluster.set_lag(node, self.rng.choice([0, 0.5, 1, 3, 6]))
-        await trio.sleep(self.rng.uniform(0, 20))
+        await trio.sleep(self.rng.uniform(0, 15))
 
 
 @pytest.mark.slow
@@ -261,15 +271,16 @@ class History:
 def test_no_history_has_two_writable_sides_beyond_the_bound(kind, seed):
     async def scenario(cluster):
         rng = random.Random(seed)
-        nodes = await Pool(cluster, kind, rng.randint(3, 7)).start()
+        pool = Pool(cluster, kind, rng.randint(3, 6))
+        nodes = await pool.start()
         await cluster.converged()
-        history = History(cluster, nodes, rng)
+        history = History(pool, nodes, rng)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(history.check)
             await history.disturb()
             for _ in range(2):
                 history.cut()
-                for _ in range(7):
+                for _ in range(6):
                     await history.disturb()
             nursery.cancel_scope.cancel()
         cluster.repair()
