@@ -12,7 +12,8 @@ from ._core.detector.detector import DetectorSnapshot
 from ._core.partition.partition import PartitionSnapshot
 from ._core.registry.snapshots import RegistrySnapshot
 from ._tasks.bus import Bus
-from ._tasks.channels.snapshots import MembershipSnapshot, RefusedAddress, nodes_of, partition_of
+from ._tasks.channels.proofs import partition_of
+from ._tasks.channels.snapshots import MembershipSnapshot, RefusedAddress, nodes_of
 from .events import NodeInfo, NodeState, PartitionStatus
 
 __all__ = ["ClusterHealth", "ClusterMembership", "NodeRegistry", "PartitionView", "WorkerRegistry"]

@@ -41,7 +41,8 @@ from rpcnet._net.security.identity import Security, default_name, export_securit
 from rpcnet._net.seeds.seeds import SeedBook, SeedSource
 from rpcnet._net.seeds.snapshot_file import SnapshotFile, next_boot_id
 from rpcnet._tasks.bus import Bus
-from rpcnet._tasks.channels.snapshots import MembershipSnapshot, NodeTime, own_tags, partition_of
+from rpcnet._tasks.channels.proofs import NodeTime, await_first_proof
+from rpcnet._tasks.channels.snapshots import MembershipSnapshot, own_tags
 from rpcnet._tasks.channels.subscriptions import SubscriptionHub
 from rpcnet._tasks.failure_detector import FailureDetectorTask
 from rpcnet._tasks.membership import MembershipTask
@@ -65,7 +66,6 @@ from .common import check_seeds, hello_of
 from .failing import FailureAnnouncer
 from .server import ServerAssembly, ServerSettings
 
-_PROOF_CHECK_INTERVAL = 0.005  # seconds; a first proof may arrive without an event
 log = logging.getLogger("rpcnet.node")
 
 
@@ -166,6 +166,7 @@ class NodeAssembly(ServerAssembly):
     async def _assemble(self, environment: Environment, security: Security) -> None:
         self.hub.thread = self.health.thread
         # A scenario reads ``writable`` in its own task, whose time is not that of a simulated node with drift.
+        # ``Environment`` cannot require this method, because applications implement that protocol.
         read_clock = getattr(environment, "simulated_time", trio.lowlevel.current_clock().current_time)
         self.bus.post(NodeTime(read_clock))
         check_admins(self.config.admins, names_are_free=not security.name_prefix)
@@ -402,17 +403,7 @@ class NodeAssembly(ServerAssembly):
             if self._seeds:
                 raise
             log.warning("%s found none of the nodes it knew and starts alone: %s", self.name, error)
-        await self._await_first_proof()
-
-    async def _await_first_proof(self) -> None:
-        """Wait until ``writable`` tells on which side the node has joined; that usually takes one round trip."""
-        patient_until = trio.current_time() + self.config.detector.probe_interval
-        while (seen := partition_of(self.bus)) is not None and seen.proof is not None:
-            may_be_wrong = seen.writable and seen.proof.is_provisional(trio.current_time())
-            may_follow_soon = seen.lacks_only_proof and trio.current_time() < patient_until
-            if not (may_be_wrong or may_follow_soon):
-                return
-            await trio.sleep(_PROOF_CHECK_INTERVAL)
+        await await_first_proof(self.bus)
 
     # --- draining and closing
 
@@ -462,7 +453,7 @@ class NodeAssembly(ServerAssembly):
         """Join the cluster of other nodes; see :meth:`Node.join`."""
         self._check_member()
         await self._joiner.join(self._book.others(check_seeds(seeds)))
-        await self._await_first_proof()
+        await await_first_proof(self.bus)
 
     async def set_tags(self, tags: dict[str, str]) -> None:
         """Replace all tags and notify the cluster.

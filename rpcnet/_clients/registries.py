@@ -13,6 +13,7 @@ from rpcnet._core.balancing.balancing import WorkerView
 from rpcnet._core.balancing.load_estimator import ReportedLoads
 from rpcnet._core.registry.snapshots import RegistrySnapshot
 from rpcnet._tasks.bus import Bus
+from rpcnet._tasks.channels.proofs import await_proof
 from rpcnet._tasks.channels.subscriptions import EventStream, SubscriptionHub
 from rpcnet._util.blocks import Block
 from rpcnet._util.checks import flattened
@@ -43,6 +44,7 @@ class NodeRegistry:
 
     @_internal(2, "use node.registry or client.registry")
     def __init__(self, bus: Bus, hub: SubscriptionHub) -> None:
+        self._bus = bus
         self._latest = bus.latest
         self._peek: Callable[[], RegistrySnapshot | None] = partial(bus.latest, RegistrySnapshot)
         self._hub = hub
@@ -106,6 +108,7 @@ class NodeRegistry:
             while len(found := matching()) < n:
                 if await anext(events, None) is None:
                     raise RuntimeError("the node has stopped, or the client was closed")
+        await await_proof(self._bus)  # Programs wait for their quorum in this way, and then expect to be writable.
         await trio.lowlevel.checkpoint()
         return found
 

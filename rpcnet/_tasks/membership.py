@@ -90,6 +90,7 @@ from rpcnet.quorum import LeaseQuorum
 
 from .bus import Bus
 from .channels.commands import CommandChannel
+from .channels.proofs import post_partition
 from .channels.routes import (
     PARTITION_EVENTS,
     announce_halt,
@@ -610,7 +611,7 @@ class PartitionWatch:
     def _post(self, found: list[ClusterEvent], now: float) -> list[ClusterEvent]:
         machine = self.machine
         before, snapshot = self._bus.latest(PartitionSnapshot), machine.snapshot()
-        self._bus.post(snapshot)
+        post_partition(self._bus, snapshot)
         if before is not None and snapshot.writable != before.writable:
             found = [*found, WritableChanged(writable=snapshot.writable, at=now)]
         elif before is not None and before.writable and now >= before.valid_until:

@@ -59,7 +59,7 @@ from rpcnet._simulator.membership.scenario import (
 from rpcnet._simulator.net.latency import AnyLatency, Latency
 from rpcnet._simulator.net.memory import MemoryNetwork
 from rpcnet._simulator.traces.recorder import Recorder
-from rpcnet._tasks.channels.snapshots import partition_of
+from rpcnet._tasks.channels.proofs import PROOF_PATIENCE, await_proof
 from rpcnet._util.checks import check_number, check_whole, checked
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, JoinError
@@ -89,8 +89,6 @@ __all__ = ["SimulatedCluster", "SimulatedNode"]
 
 T = TypeVar("T")
 _MAX_START = 10_000
-_PROOF_PATIENCE = 2.0
-_PROOF_CHECK_INTERVAL = 0.005
 _MAX_WAIT = 1e9
 _HOST_NAME = re.compile(r"[A-Za-z][\w.-]{0,62}")
 _JITTER = 0.2
@@ -168,7 +166,9 @@ class SimulatedCluster(Processes, NetworkFaults):
                 snapshot=snapshot(name) if snapshot else None,
             )
 
-        return [await self._start(make) for _ in range(count)]
+        started = [await self._start(make) for _ in range(count)]
+        await self._await_proofs()
+        return started
 
     async def _start(self, make: Callable[[str, str, Sequence[str | SeedSource] | None], Node]) -> SimulatedNode:
         name, host = self._next_name(), self._network.next_host()
@@ -287,6 +287,7 @@ class SimulatedCluster(Processes, NetworkFaults):
         node.node, node.task = made, None
         node.scope, node.ended = trio.CancelScope(), trio.Event()
         await self._bring_up(node)
+        await self._await_proofs()
 
     async def stop(self, node: SimulatedNode) -> None:
         """Stop a node gracefully: its block exits and it says goodbye. A checkpoint.
@@ -378,7 +379,7 @@ class SimulatedCluster(Processes, NetworkFaults):
                 await self._changed.wait()
             await trio.lowlevel.checkpoint()
         if not waiting.cancelled_caught:
-            await self._await_proofs(min(waiting.deadline, trio.current_time() + _PROOF_PATIENCE))
+            await self._await_proofs()
             return
         silent = self._silent()
         for node in silent:
@@ -387,13 +388,12 @@ class SimulatedCluster(Processes, NetworkFaults):
         if views or not silent:
             raise AssertionError(f"not converged within {within} virtual seconds:\n{views}")
 
-    async def _await_proofs(self, deadline: float) -> None:
+    async def _await_proofs(self) -> None:
         """Wait for the round trip in which nodes that have just found their quorum get its answers."""
+        deadline = trio.current_time() + PROOF_PATIENCE
         for node in self._expected():
-            bus = node.node._assembly.bus  # noqa: SLF001 - not public
-            while trio.current_time() < deadline and (seen := partition_of(bus)) and seen.lacks_only_proof:
-                with trio.move_on_at(deadline):
-                    await trio.sleep(_PROOF_CHECK_INTERVAL)
+            if not node.is_paused and trio.current_time() < deadline:
+                await await_proof(node.node._assembly.bus)  # noqa: SLF001 - not public
 
     def _silent(self) -> list[SimulatedNode]:
         return [node for node in self.running if node.program and node.environment.process.may_open_node]

@@ -50,7 +50,7 @@ from .gossip import GossipQueue, GossipRounds, RefreshQueue
 from .healing import Healing
 from .load_gossip import LoadGossip
 from .members import MemberRecord, check_address, check_metadata, supersedes
-from .message_codec import decode_datagram
+from .message_codec import decode_datagram, encode_datagram, encode_head
 from .message_reader import ID_BYTES
 from .messages import (
     FIRST_CHECK_SEQ,
@@ -567,6 +567,10 @@ class SwimMachine:
     def send_bare(self, address: str, text: bytes) -> list[SendDatagram]:
         """Send a string of user data without any news, because the address may belong to another cluster."""
         return [] if self.has_lost_name else self._builder.private(address, [text])
+
+    def knock(self, address: str) -> SendDatagram:
+        """Send an empty datagram, which every version ignores, to find out whether a port is closed."""
+        return SendDatagram(address, encode_datagram(encode_head(None), (), (), ()))
 
     # --- timers
 

@@ -6,6 +6,7 @@ The rules of this file:
 * The application claims the lease for its side's *owner*, the lowest id that is listed as alive. A late node may not
   notice that the owner is beyond a cut, and would renew the other side's lease as its own. So a grant only counts
   while the owner's latest answer is as recent as a proof must be.
+* The age of that answer is passed on like a proof, so a node whose link to the owner is broken asks other nodes.
 * A node wants the lease before its proof expires, even if no member has failed. It first waits for an answer of the
   owner: a lease for a node that has just vanished would lock out the survivors.
 * Every process starts alone, and so presumes a quorum. The first answer of a node that does not presume ends that,
@@ -26,14 +27,16 @@ from rpcnet.config import GossipConfig
 from rpcnet.events import ClusterEvent, NodeState
 from rpcnet.quorum import LeaseQuorum
 
-from .proof_messages import MAX_NAMED, AskProof, ProofAnswer
+from .proof_messages import AskProof, ProofAnswer
 from .prover import Proof, Prover
 from .witnesses import NEVER, LeaseWitnesses
 
 # Shares of a proof's duration. The comments give the defaults.
 _STALE = 0.6  # 12 s: a pause of ``pause_tolerance`` ends earlier, and a request of ``timeout`` still fits
-_KNOCK_INTERVAL = 0.15  # 3 s
-_OWNER_INTERVAL = 0.025  # 0.5 s between two checks of the owner's answer
+_OWNER_OVERDUE = 0.3  # 6 s: the owner is asked every 4 s
+_OFTEN = 0.025  # 0.5 s
+_SELDOM = 0.2  # 4 s
+_LONGEST_KNOCK_PAUSE = 3.0  # a minute
 
 
 @attrs.define(eq=False)
@@ -66,7 +69,10 @@ class LeaseProver(Prover):
         self._forget_after = gossip.dead_reap_after
         self._requested: _Claim | None = None
         self._granted: _Claim | None = None
-        self._knock_at = now
+        self._owners: dict[str, float] = {}  # the latest answer of the owner, and of those in the two claims
+        self._asked_around_at = NEVER
+        self._knocked_at: dict[str, float] = {}  # by the id of a lost witness
+        self._knocks: list[str] = []
         self.leased_until = NEVER
         """The Trio time until which the lease counts."""
         self.wants_lease = False
@@ -87,17 +93,20 @@ class LeaseProver(Prover):
 
     def answer(self, question: AskProof, now: float) -> ProofAnswer:
         answer = super().answer(question, now)
-        if not answer.has_same_strategy or question.digest == self._witnesses.digest():
+        if not answer.has_same_strategy:
             return answer
-        return attrs.evolve(answer, named=self._witnesses.name_some(now))
+        if question.digest != self._witnesses.digest():
+            answer = attrs.evolve(answer, named=self._witnesses.name_some(now))
+        owner = self._owner()
+        return attrs.evolve(answer, owner=owner, owner_age=max(0.0, now - self._heard_at(owner)))
 
-    def hear(self, answer: ProofAnswer, now: float) -> bool:
-        if not super().hear(answer, now):
-            return False
+    def _accept(self, answer: ProofAnswer, now: float) -> None:
+        super()._accept(answer, now)
         self._witnesses.learn(answer.named, now)
+        if answer.owner in self._owners:
+            self._owners[answer.owner] = max(self._owners[answer.owner], answer.asked_at - answer.owner_age)
         if self._needs_proof and not answer.is_presuming:
             self._presumed_at = NEVER
-        return True
 
     def step(self, now: float) -> None:
         self._witnesses.drop_ended()
@@ -105,42 +114,66 @@ class LeaseProver(Prover):
             self._witnesses.forget(before=now - self._forget_after)
         super().step(now)
         self._extend_lease(now)
+        self._follow_owners(now)
         self._knock(now)
-        self._follow_owner(now)
+        if self._witnesses.lost and not self._sources(now):
+            self._ask_around(_SELDOM, now)  # Another node may know that they are dead.
+
+    def _ask_around(self, interval: float, now: float) -> None:
+        """Ask the other members in turns, one in each interval, which is a share of a proof's duration."""
+        present = self._witnesses.present
+        others = [node_id for node_id in present if node_id != self._roster().local.id]
+        if others and now >= self._asked_around_at + interval * self._duration:
+            self._asked_around_at = now
+            self._ask([min(others, key=lambda node_id: present[node_id].asked_at)], now)
 
     def _knock(self, now: float) -> None:
-        """Send to the witnesses that were lost lately, so that the host of a dead one reports its closed port.
+        """Send to the lost witnesses, with exponential backoff, so that the host of a dead one reports its port."""
+        knocked_at = {}
+        for node_id, lost in self._witnesses.lost.items():
+            member = self._roster().get(node_id)
+            if member is None:
+                continue
+            last = knocked_at[node_id] = self._knocked_at.get(node_id, NEVER)
+            pause = max(last - lost.since, _OFTEN * self._duration)
+            if now >= last + min(pause, _LONGEST_KNOCK_PAUSE * self._duration):
+                knocked_at[node_id] = now
+                self._knocks.append(member.record.address)
+        self._knocked_at = knocked_at
 
-        Other nodes may have had that report already. It is not repeated for a new node.
-        """
-        if now < self._knock_at:
-            return
-        self._knock_at = now + _KNOCK_INTERVAL * self._duration
-        lately_lost = [node_id for node_id, lost in self._witnesses.lost.items() if now < lost.since + self._duration]
-        for node_id in lately_lost[-MAX_NAMED:]:
-            self._send_question(node_id, now)
-
-    def _follow_owner(self, now: float) -> None:
-        """Decide whether the lease is wanted, and keep the answers of its owners recent."""
-        owners = [] if self._granted is None else [*self._granted.owners]
-        stale_at = max(self._proven_at, self._presumed_at) + _STALE * self._duration
-        if now >= stale_at:
-            owner = self._owner()
-            owners.append(owner)
-            self.wants_lease = self._witnesses.answered_at(owner) > stale_at
-            if not self.wants_lease:
-                self._ask([owner], now)
-        else:
-            self.wants_lease = False
-        if owners:
-            self._renew_answers(owners, now)
-            self.at = min(self.at, now + _OWNER_INTERVAL * self._duration)
+    def take_knocks(self) -> list[str]:
+        """Return the addresses to which an empty datagram is to be sent."""
+        knocks = self._knocks
+        self._knocks = []
+        return knocks
 
     # --- the lease
 
     def _owner(self) -> str:
         roster = self._roster()
         return next((record.id for record in roster.records() if record.state is NodeState.ALIVE), roster.local.id)
+
+    def _heard_at(self, owner: str) -> float:
+        """Return the time of an owner's latest answer, even if it has left since."""
+        return max(self._witnesses.answered_at(owner), self._owners.get(owner, NEVER))
+
+    def _follow_owners(self, now: float) -> None:
+        """Decide whether the lease is wanted, and keep the answers of its owners recent."""
+        owner = self._owner()
+        claimed = [node_id for claim in (self._requested, self._granted) if claim for node_id in claim.owners]
+        self._owners = {node_id: self._heard_at(node_id) for node_id in [owner, *claimed]}
+
+        stale_at = max(self._proven_at, self._presumed_at) + _STALE * self._duration
+        is_stale = now >= stale_at
+        self.wants_lease = is_stale and self._heard_at(owner) > stale_at
+        if not (self._needs_proof and (is_stale or claimed)):
+            return
+        self.next_step_at = min(self.next_step_at, now + _OFTEN * self._duration)
+        self._renew_answers(list(self._owners), now)
+        awaits_owner = is_stale and not self.wants_lease
+        if awaits_owner or now >= self._heard_at(owner) + _OWNER_OVERDUE * self._duration:
+            self._ask([owner], now)
+            self._ask_around(_OFTEN, now)
 
     def begin_request(self, now: float) -> None:
         """Note that the application is about to be asked for the lease."""
@@ -161,6 +194,6 @@ class LeaseProver(Prover):
         if self._granted is None or now >= self._granted.expires_at:
             self._granted = None
             return
-        answered_at = min(map(self._witnesses.answered_at, self._granted.owners))
+        answered_at = min(map(self._heard_at, self._granted.owners))
         answered_at = max(answered_at, self._presumed_at)  # An owner of an older version cannot answer.
         self.leased_until = max(self.leased_until, min(self._granted.expires_at, answered_at + self._duration))

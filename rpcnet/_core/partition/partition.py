@@ -168,7 +168,10 @@ class PartitionSnapshot:
             return f"other members have continued without it, and it must reach a writable one. {_LAST_RESORT}"
         if self.lacks_only_proof:
             if self.proof is not None and self.proof.lost:
-                return "members may still run in another part of the network, and it does not have the lease"
+                return (
+                    "failed members, which 'rpcnet members' lists, may still run in another part of the network, and "
+                    "it does not have the lease, or does not reach the member with the lowest id"
+                )
             return "its quorum has not answered recently; check the network, and whether nodes are paused or overloaded"
         if self.has_quorum:
             return "enough voters are back; it becomes writable when the members stop changing"
@@ -294,7 +297,8 @@ class PartitionMachine:
     def _counts_enough(self) -> bool:
         return self._quorum(self._missing()) is True and self._isolated_until is None
 
-    def _is_writable(self) -> bool:
+    def _voters_allow(self) -> bool:
+        """Return whether the node is writable, apart from its proof."""
         return not (self._follows or self._is_held_back) and self._counts_enough()
 
     @property
@@ -329,7 +333,7 @@ class PartitionMachine:
         if self._has_generations:
             first = earlier(first, min(self._renewal.at, self._renewal.confirmations.round_at))
         if self.prover is not None:
-            first = earlier(first, self.prover.at)
+            first = earlier(first, self.prover.next_step_at)
             if self._now < (expiry := self._valid_until()):
                 first = earlier(first, expiry)
         return earlier(first, next(iter(suspected.values())) + self._spreading_time()) if suspected else first
@@ -421,9 +425,9 @@ class PartitionMachine:
         """Process a message of another node; see :meth:`take_messages`."""
         self._advance(now)
         if isinstance(message, AskStanding):
-            self._renewal.answer(message, now, is_writable=self._is_writable())
+            self._renewal.answer(message, now, is_writable=self._voters_allow())
             return []
-        if self._is_writable():
+        if self._voters_allow():
             self._renewal.confirmations.note(message, now)
         elif self._renewal.take(message, now):
             self._is_held_back = False
@@ -433,7 +437,7 @@ class PartitionMachine:
     def on_timer(self, now: float) -> list[ClusterEvent]:
         """Count unrefuted suspicions as losses, renew the proof and the voters, and settle a stable point."""
         self._advance(now)
-        if self.prover is not None and now >= self.prover.at:
+        if self.prover is not None and now >= self.prover.next_step_at:
             self.prover.step(now)
         if self._isolated_until is not None and now >= self._isolated_until:
             self._isolated_until = None
@@ -443,7 +447,7 @@ class PartitionMachine:
         if self._has_generations and now >= self._renewal.at:
             self._renew(now)
         elif now >= self._renewal.confirmations.round_at:
-            self._renewal.ask_to_confirm(now, is_writable=self._is_writable())
+            self._renewal.ask_to_confirm(now, is_writable=self._voters_allow())
         due = self._stable_at()
         if due is None or now < due:
             return events
@@ -470,7 +474,7 @@ class PartitionMachine:
         voters = self._voters
         is_large = self._is_large(sum(map(voters.generations.has_vote, voters.lost)))
         hold, is_isolated = _MINUTE if is_large else 0.0, self._isolated_until is not None
-        self._renewal.step(now, is_writable=self._is_writable(), is_isolated=is_isolated, hold=hold)
+        self._renewal.step(now, is_writable=self._voters_allow(), is_isolated=is_isolated, hold=hold)
         if not self._is_suspected:
             voters.drop_expired(frozenset(self._detected))
         if self._follows and self._changed_at is None and not voters.halt_counts().n_halted:

@@ -6,8 +6,9 @@ Layout, strings of a datagram's user section, with the size of each part in byte
 
     ASK_PROOF  10 | sender 16, its boot id 8, its time 8, digest of its strategy 8, digest of its witnesses 8
     PROOF      11 | sender 16, its boot id 8, the asker's boot id 8, the asker's time 8, age of the proof 8,
-                    has the same strategy 1, is a witness 1, is presuming 1, named witnesses
-    named         | id 16, boot id 8, seconds since it was lost 4
+                    has the same strategy 1, is a witness 1, is presuming 1, owner 16, age of its answer 8,
+                    named witnesses
+    named         | id 16, boot id 8, seconds since it was lost 4, is dead 1
 
 Nodes up to version 0.7 accept neither string, and are not asked.
 """
@@ -29,8 +30,8 @@ MAX_NAMED = 32
 """How many witnesses an answer names at most, so that it fits into a datagram."""
 
 _QUESTION = struct.Struct("!c16sQd8s8s")
-_ANSWER_HEAD = struct.Struct("!c16sQQdd???")
-_NAMED = struct.Struct("!16sQf")
+_ANSWER_HEAD = struct.Struct("!c16sQQdd???16sd")
+_NAMED = struct.Struct("!16sQf?")
 
 
 @attrs.frozen
@@ -51,6 +52,8 @@ class NamedWitness:
     boot_id: int
     lost_for: float
     """Seconds since it was lost; 0 for a member."""
+    is_dead: bool = False
+    """Whether the process is known to be gone, and so is no longer a witness."""
 
 
 @attrs.frozen
@@ -69,6 +72,10 @@ class ProofAnswer:
     """Whether the sender counts towards the quorum. The asker may not have heard that its tags have changed."""
     is_presuming: bool = True
     """Whether the sender needs no proof, or is still waiting for its first one."""
+    owner: str = "0" * 32
+    """The id for which the sender would claim the lease."""
+    owner_age: float = math.inf
+    """The age of that node's latest answer in seconds; infinite if there is none."""
     named: tuple[NamedWitness, ...] = ()
     """Witnesses that the asker may not know."""
 
@@ -87,8 +94,13 @@ def encode_proof_message(message: AskProof | ProofAnswer) -> bytes:
         message.has_same_strategy,
         message.is_witness,
         message.is_presuming,
+        bytes.fromhex(message.owner),
+        message.owner_age,
     )
-    named = [_NAMED.pack(bytes.fromhex(witness.id), witness.boot_id, witness.lost_for) for witness in message.named]
+    named = [
+        _NAMED.pack(bytes.fromhex(witness.id), witness.boot_id, witness.lost_for, witness.is_dead)
+        for witness in message.named
+    ]
     return head + b"".join(named)
 
 
@@ -103,13 +115,22 @@ def decode_proof_message(text: bytes) -> AskProof | ProofAnswer:
             raise MessageError(f"a question for a proof with {len(text)} bytes")
         _, sender, boot_id, asked_at, strategy, digest = _QUESTION.unpack(text)
         return AskProof(sender.hex(), boot_id, asked_at, strategy, digest)
-    _, sender, boot_id, asker_boot_id, asked_at, age, *flags = Reader(text).unpack(_ANSWER_HEAD)
+    _, sender, boot_id, asker_boot_id, asked_at, proof_age, *flags, owner, owner_age = Reader(text).unpack(_ANSWER_HEAD)
     has_same_strategy, is_witness, is_presuming = flags
-    if not age >= 0:
-        raise MessageError(f"a proof with an age of {age} s")
-    named = _decode_named(text[_ANSWER_HEAD.size :])
+    if not (proof_age >= 0 and owner_age >= 0):
+        raise MessageError(f"an answer with ages of {proof_age} s and {owner_age} s")
     return ProofAnswer(
-        sender.hex(), boot_id, asker_boot_id, asked_at, age, has_same_strategy, is_witness, is_presuming, named
+        sender=sender.hex(),
+        boot_id=boot_id,
+        asker_boot_id=asker_boot_id,
+        asked_at=asked_at,
+        proof_age=proof_age,
+        has_same_strategy=has_same_strategy,
+        is_witness=is_witness,
+        is_presuming=is_presuming,
+        owner=owner.hex(),
+        owner_age=owner_age,
+        named=_decode_named(text[_ANSWER_HEAD.size :]),
     )
 
 
@@ -117,8 +138,8 @@ def _decode_named(text: bytes) -> tuple[NamedWitness, ...]:
     if len(text) % _NAMED.size or len(text) > MAX_NAMED * _NAMED.size:
         raise MessageError(f"an answer with {len(text)} bytes of witnesses")
     named = []
-    for node_id, boot_id, lost_for in _NAMED.iter_unpack(text):
+    for node_id, boot_id, lost_for, is_dead in _NAMED.iter_unpack(text):
         if not 0 <= lost_for < math.inf:
             raise MessageError(f"a witness that has been lost for {lost_for} s")
-        named.append(NamedWitness(node_id.hex(), boot_id, lost_for))
+        named.append(NamedWitness(node_id.hex(), boot_id, lost_for, is_dead))
     return tuple(named)

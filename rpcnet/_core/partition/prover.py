@@ -47,6 +47,7 @@ _COLLECT = 0.2  # 4 s: the age at which the first source renews its proof, and a
 _ADOPT = 0.3  # 6 s: the age at which the other nodes ask for a newer proof
 
 _SOURCES = 3  # One broken link keeps two nodes from collecting all answers.
+_BACKOFF = 0.3  # The pause between two questions to a source is this share of the time without success.
 _FEW_WITNESSES = 16
 _LEAST_BATCH = 64
 _BATCHES = 4  # A thousand simultaneous answers could overflow the socket's buffer.
@@ -73,7 +74,9 @@ class Proof:
 
     def is_provisional(self, now: float) -> bool:
         """Return whether the node has begun to need a proof, and is still within its time to get one."""
-        return max(self.proven_at, now - self.duration) < self.presumed_at < math.inf
+        needs_proof = self.presumed_at < math.inf
+        has_got_one = self.proven_at >= self.presumed_at
+        return needs_proof and not has_got_one and now < self.presumed_at + self.duration
 
 
 def bare_answer(local: MemberRecord, question: AskProof) -> ProofAnswer:
@@ -100,7 +103,7 @@ class Prover:
         self._presumed_at = last.presumed_at
         self._stepped_at = NEVER
         self._due_since = math.inf  # since when this node has been asking for a newer proof
-        self.at = now
+        self.next_step_at = now
         """When :meth:`step` is due."""
         self._questions: list[tuple[str, AskProof]] = []
         for node in roster().infos():
@@ -155,26 +158,28 @@ class Prover:
             is_presuming=not self._needs_proof or self.proof().is_provisional(now),
         )
 
-    def hear(self, answer: ProofAnswer, now: float) -> bool:
-        """Process an answer; return whether it is that of a witness to a question of this process."""
+    def hear(self, answer: ProofAnswer, now: float) -> None:
+        """Process an answer, if it is that of a witness to a question of this process."""
         witness = self._witnesses.present.get(answer.sender)
         if witness is None or witness.boot_id != answer.boot_id:
-            return False
+            return
         # An earlier process at this address had another clock, so the time of its question means nothing here.
         is_own_question = answer.asker_boot_id == self._roster().local.boot_id
-        if not (is_own_question and answer.asked_at <= witness.asked_at):
-            return False
+        if is_own_question and answer.asked_at <= witness.asked_at:
+            self._accept(answer, now)
+
+    def _accept(self, answer: ProofAnswer, now: float) -> None:
+        witness = self._witnesses.present[answer.sender]
         witness.silent_since = math.inf
         witness.can_be_source = answer.has_same_strategy
         if answer.is_witness:
             witness.answered_at = max(witness.answered_at, answer.asked_at)
         self._proven_at = max(self._proven_at, answer.asked_at - answer.proof_age)
         self._hasten(now)
-        return True
 
     def _hasten(self, now: float) -> None:
         earliest = self._stepped_at + _PAUSE_PER_MEMBER * self._roster().n_present
-        self.at = min(self.at, max(now, earliest))
+        self.next_step_at = min(self.next_step_at, max(now, earliest))
 
     # --- steps
 
@@ -183,17 +188,17 @@ class Prover:
         self._stepped_at = now
         self._review_presumption(now)
         if not self._needs_proof:
-            self.at = now + _COLLECT * self._duration
+            self.next_step_at = now + _COLLECT * self._duration
             return
         self._proven_at = self._witnesses.count(self._proven_at)
         sources = self._sources(now)
         due_at = self._proven_at + (_ADOPT if sources else _COLLECT) * self._duration
         if now < due_at:
             self._due_since = math.inf
-            self.at = due_at
+            self.next_step_at = due_at
             return
         self._due_since = min(self._due_since, now)
-        self.at = now + _RETRY * self._duration
+        self.next_step_at = now + _RETRY * self._duration
         self._seek_proof(sources, now)
 
     def _review_presumption(self, now: float) -> None:
@@ -231,7 +236,9 @@ class Prover:
         elif sources and is_first_attempt:
             self._ask(sources[:1], now)
         elif len(sources) == _SOURCES and len(witnesses.present) > _FEW_WITNESSES:
-            self._ask(sources, now)
+            # If the sources have no proof either, all nodes are asking them. So each waits longer and longer.
+            pause = min((now - self._due_since) * _BACKOFF, _COLLECT * self._duration)
+            self._ask([node_id for node_id in sources if witnesses.answered_at(node_id) + pause <= now], now)
         else:
             longest_unasked = sorted(witnesses.present, key=lambda node_id: witnesses.present[node_id].asked_at)
             self._renew_answers(longest_unasked, now)
@@ -247,21 +254,18 @@ class Prover:
 
     def _ask(self, node_ids: list[str], now: float) -> None:
         present = self._witnesses.present
+        roster = self._roster()
+        question = AskProof(
+            roster.local.id, roster.local.boot_id, now, self._witnesses.strategy, self._witnesses.digest()
+        )
         ready = (node_id for node_id in node_ids if self._may_ask(node_id, now))
         for node_id in islice(ready, max(_LEAST_BATCH, len(present) // _BATCHES)):
             witness = present[node_id]
             witness.asked_at = now
             witness.silent_since = min(witness.silent_since, now)
-            self._send_question(node_id, now)
-
-    def _send_question(self, node_id: str, now: float) -> None:
-        roster = self._roster()
-        member = roster.get(node_id)
-        if member is None or member.record.vitals.epoch < PROVING_EPOCH:
-            return
-        witnesses = self._witnesses
-        question = AskProof(roster.local.id, roster.local.boot_id, now, witnesses.strategy, witnesses.digest())
-        self._questions.append((member.reached_at(now), question))
+            member = roster[node_id]
+            if member.record.vitals.epoch >= PROVING_EPOCH:
+                self._questions.append((member.reached_at(now), question))
 
     def _may_ask(self, node_id: str, now: float) -> bool:
         witnesses = self._witnesses

@@ -16,6 +16,7 @@ The rules for ``LeaseQuorum``:
   have left or died.
 * A new process has not seen these failures. So if two nodes have different witnesses, an answer names those that its
   sender has not heard of for longest. One lost witness is enough to make the asker depend on the lease.
+* Such an answer also names the latest deaths. Otherwise one node that has missed a death would pass it on as a loss.
 """
 
 from __future__ import annotations
@@ -36,6 +37,8 @@ from .proof_messages import MAX_NAMED, NamedWitness
 from .standings import hash_of
 
 NEVER = -math.inf
+_MAX_NAMED_DEAD = 8
+_NAMED_FOR = 0.5  # seconds for which all askers get the same names, because choosing them visits all members
 
 
 @attrs.define(eq=False)
@@ -124,9 +127,9 @@ class StaticWitnesses(Witnesses):
     """The witnesses of ``StaticQuorum``."""
 
     def __init__(self, roster: Callable[[], Roster], strategy: StaticQuorum) -> None:
-        super().__init__(roster, f"{strategy.n} of {strategy.where}")
         self._needed = strategy.n
         self._selector = Selector.parse(strategy.where)
+        super().__init__(roster, f"{strategy.n} of {self._selector}")
 
     def update(self, node: NodeInfo, now: float) -> None:
         if node.is_usable and self._selector.matches(node.tags):
@@ -165,15 +168,17 @@ class LeaseWitnesses(Witnesses):
         self._max_lost = max_lost
         self._dead: dict[str, int] = {}  # the boot ids of the failed members whose processes are known to be gone
         self._digest: bytes | None = None
+        self._named: tuple[NamedWitness, ...] = ()
+        self._named_until = NEVER
 
     def update(self, node: NodeInfo, now: float) -> None:
         if node.is_usable or node.id == self._roster().local.id:
             self._dead.pop(node.id, None)
             if self._admit(node, now):
-                self._digest = None
+                self._drop_caches()
                 self._drop_lost([node.id])
         elif self.present.pop(node.id, None) is not None:
-            self._digest = None
+            self._drop_caches()
             self._add_lost(node.id, LostWitness(node.boot_id, now))
 
     def count(self, proven_at: float) -> float:
@@ -220,15 +225,19 @@ class LeaseWitnesses(Witnesses):
     def _add_lost(self, node_id: str, witness: LostWitness) -> None:
         if not self._has_ended(node_id, witness.boot_id) and len(self.lost) < self._max_lost:
             self.lost = {**self.lost, node_id: witness}
-            self._digest = None
+            self._drop_caches()
 
     def _drop_lost(self, node_ids: Iterable[str]) -> None:
         dropped = self.lost.keys() & node_ids
         if dropped:
             self.lost = {node_id: lost for node_id, lost in self.lost.items() if node_id not in dropped}
-            self._digest = None
+            self._drop_caches()
 
     # --- comparing with other nodes
+
+    def _drop_caches(self) -> None:
+        self._digest = None
+        self._named_until = NEVER
 
     def digest(self) -> bytes:
         if self._digest is None:
@@ -236,8 +245,16 @@ class LeaseWitnesses(Witnesses):
         return self._digest
 
     def name_some(self, now: float) -> tuple[NamedWitness, ...]:
-        """Return the witnesses that are most likely to be beyond a cut."""
-        named = [NamedWitness(node_id, lost.boot_id, now - lost.since) for node_id, lost in self.lost.items()]
+        """Return the latest deaths, and the witnesses that are most likely to be beyond a cut."""
+        if now >= self._named_until:
+            self._named = self._choose_names(now)
+            self._named_until = now + _NAMED_FOR
+        return self._named
+
+    def _choose_names(self, now: float) -> tuple[NamedWitness, ...]:
+        deaths = list(self._dead.items())[-_MAX_NAMED_DEAD:]
+        named = [NamedWitness(node_id, boot_id, 0.0, is_dead=True) for node_id, boot_id in deaths]
+        named += [NamedWitness(node_id, lost.boot_id, now - lost.since) for node_id, lost in self.lost.items()]
         # A new node accepts no member that is suspect, or that nobody has heard of for long.
         doubtful = heapq.nsmallest(
             MAX_NAMED,
@@ -250,7 +267,16 @@ class LeaseWitnesses(Witnesses):
     def learn(self, named: Iterable[NamedWitness], now: float) -> None:
         """Add the witnesses of another node. Those that are not members here are lost."""
         for witness in named:
+            if witness.is_dead:
+                self._learn_death(witness)
+                continue
             known = self.lost.get(witness.id)
             is_news = known is None or known.boot_id < witness.boot_id
             if is_news and witness.id not in self.present:
                 self._add_lost(witness.id, LostWitness(witness.boot_id, now - witness.lost_for))
+
+    def _learn_death(self, witness: NamedWitness) -> None:
+        lost = self.lost.get(witness.id)
+        if lost is not None and lost.boot_id == witness.boot_id:
+            self._dead[witness.id] = witness.boot_id
+            self._drop_lost([witness.id])

@@ -126,9 +126,18 @@ def announce_halt(
     for node_id, message in partition.take_messages():
         effects += machine.send_user(node_id, None, [_encode_for(machine, node_id, message)], now)
     if partition.prover is not None:
-        for address, question in partition.prover.take_questions():
-            effects += machine.send_bare(address, encode_proof_message(question))
+        effects += prover_datagrams(machine, partition.prover)
     return effects
+
+
+def prover_datagrams(machine: SwimMachine, prover: Prover) -> list[SendDatagram]:
+    """Return the datagrams that a prover has waiting."""
+    datagrams = []
+    for address, question in prover.take_questions():
+        datagrams += machine.send_bare(address, encode_proof_message(question))
+    if isinstance(prover, LeaseProver):
+        datagrams += map(machine.knock, prover.take_knocks())
+    return datagrams
 
 
 def _encode_for(machine: SwimMachine, node_id: str, message: AskStanding | Standing) -> bytes:

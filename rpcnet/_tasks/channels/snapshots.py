@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 import attrs
 
 from rpcnet._core.membership.members import MemberRecord
-from rpcnet._core.partition.partition import PartitionSnapshot
 from rpcnet._tasks.bus import Bus
 from rpcnet.events import NodeInfo
 
@@ -44,20 +43,3 @@ def nodes_of(bus: Bus) -> tuple[NodeInfo, ...]:
     """Return every node in membership's latest snapshot; empty before the first."""
     last = bus.latest(MembershipSnapshot)
     return () if last is None else last.nodes
-
-
-@attrs.frozen
-class NodeTime:
-    """The clock against which the times in snapshots are compared."""
-
-    now: Callable[[], float]
-    """Returns the node's Trio time, in any thread."""
-
-
-def partition_of(bus: Bus) -> PartitionSnapshot | None:
-    """Return the partition state as of now: a proof also expires while the membership task does not run."""
-    last = bus.latest(PartitionSnapshot)
-    time = bus.latest(NodeTime)
-    if last is None or last.proof is None or time is None:
-        return last
-    return last.at(time.now())

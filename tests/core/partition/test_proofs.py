@@ -9,7 +9,7 @@ import pytest
 
 from rpcnet._core.membership.members import FIRST_VITALS, NO_VITALS, TALLYING_EPOCH, MemberRecord, Vitals
 from rpcnet._core.membership.message_codec import MAX_PAYLOAD_BYTES, decode_datagram
-from rpcnet._core.membership.messages import MessageError
+from rpcnet._core.membership.messages import Datagram, MessageError
 from rpcnet._core.membership.roster import Origin
 from rpcnet._core.membership.swim import SwimMachine
 from rpcnet._core.partition.partition import PartitionMachine
@@ -23,7 +23,7 @@ from rpcnet._core.partition.proof_messages import (
 )
 from rpcnet._core.partition.prover import proof_duration
 from rpcnet._core.signals import DeathConfirmed
-from rpcnet._tasks.channels.routes import PARTITION_EVENTS, make_prover, route_proof_message
+from rpcnet._tasks.channels.routes import PARTITION_EVENTS, make_prover, prover_datagrams, route_proof_message
 from rpcnet.config import GossipConfig, NodeConfig, PartitionConfig
 from rpcnet.events import NodeState
 from rpcnet.quorum import KeepMajority, LeaseQuorum, StaticQuorum
@@ -190,17 +190,18 @@ def test_only_the_answer_of_a_witness_to_this_process_counts(strategy, changes):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", [StaticQuorum(101), LEASE])
+@pytest.mark.parametrize("size", [40, pytest.param(200, marks=pytest.mark.release)])
+@pytest.mark.parametrize("is_static", [True, False])
 @pytest.mark.parametrize(("loss", "questions_per_second"), [(0, 0.6), (0.1, 1.5)])
-def test_two_hundred_nodes_stay_writable_with_few_questions_each(strategy, loss, questions_per_second):
-    world = World(200, strategy)
+def test_many_nodes_stay_writable_with_few_questions_each(size, is_static, loss, questions_per_second):
+    world = World(size, StaticQuorum(size // 2 + 1) if is_static else LEASE)
     rng = random.Random(0)
     world.is_cut = lambda *_: rng.random() < loss or rng.random() < loss
     world.questions.clear()
     for _ in range(40):
         world.run(1)
         assert min(node.seen.valid_until for node in world.nodes.values()) > world.now + 8
-    assert world.questions.total() / 200 / 40 < questions_per_second
+    assert world.questions.total() / size / 40 < questions_per_second
 
 
 @pytest.mark.parametrize("strategy", [StaticQuorum(2), LEASE])
@@ -352,6 +353,59 @@ def test_a_lost_witness_ends(news):
         assert node.seen.proof.lost.keys() <= {record(7).id}
 
 
+@pytest.mark.parametrize("informed", [0, 1])
+def test_a_node_that_has_missed_a_death_learns_of_it(informed):
+    world = after_a_failure()
+    world[informed].machine.handle(DeathConfirmed(record(2).id, at=world.now), world.now)
+    world.run(10)
+    assert [node.seen.proof.lost for node in world.nodes.values()] == [{}, {}]
+
+
+def test_the_death_of_an_earlier_process_does_not_end_a_lost_witness():
+    world = after_a_failure()
+    world[0].machine.handle(DeathConfirmed(record(2).id, at=world.now), world.now)
+    world[1].learn(record(2, boot_id=2))
+    world[1].learn(record(2, boot_id=2, state=NodeState.FAILED))
+    world.run(10)
+    assert [node.seen.proof.lost[record(2).id].boot_id for node in world.nodes.values()] == [2, 2]
+
+
+def test_a_lost_witness_gets_an_empty_datagram_once_a_minute_in_the_end():
+    world = after_a_failure()
+    world.run(50)
+    assert 6 <= len(prover_datagrams(world[0].swim, world[0].prover)) <= 10
+    world.run(120)
+    knocks = prover_datagrams(world[0].swim, world[0].prover)
+    assert [(knock.address, decode_datagram(knock.payload)) for knock in knocks] == [("n2:1", Datagram(None))] * 2
+
+
+def test_a_grant_counts_if_the_owner_only_answers_other_nodes():
+    world = after_a_failure()
+    world.start(3, world.nodes.values())
+    world.is_cut = lambda *ends: sorted(ends) == [0, 1]
+    world.run(10)
+    for _ in range(5):
+        world[1].request_lease()
+        world.run(10, always_writable=[1])
+
+
+def test_a_grant_counts_if_the_owner_has_left_during_the_request():
+    world = after_a_failure()
+    world[1].request_lease(meanwhile=[record(0, state=NodeState.LEFT)])
+    world.run(14)
+    assert world[1].writable
+
+
+@pytest.mark.release
+def test_one_silent_node_of_two_hundred_does_not_make_the_others_flood_their_sources():
+    world = World(200, LEASE)
+    del world.nodes[100]
+    world.questions.clear()
+    world.run(18)
+    assert all(node.machine.wants_lease for node in world.nodes.values())
+    assert max(world.questions.values()) / 18 < 200
+
+
 def test_only_a_node_with_the_lease_forgets_a_lost_witness():
     world = after_a_failure(dead_reap_after=100)
     world.run(100)
@@ -380,7 +434,7 @@ NAMED = NamedWitness("cd" * 16, 5, 6.0)
 ANSWER = ProofAnswer("ab" * 16, 1, 2, 3.0, 4.0, has_same_strategy=True, is_presuming=False, named=(NAMED,))
 
 
-@pytest.mark.parametrize(("message", "size"), [(QUESTION, 49), (ANSWER, 52 + 28)])
+@pytest.mark.parametrize(("message", "size"), [(QUESTION, 49), (ANSWER, 76 + 29)])
 def test_a_message_is_only_decoded_at_its_exact_size(message, size):
     text = encode_proof_message(message)
     assert (decode_proof_message(text), len(text)) == (message, size)
@@ -393,6 +447,7 @@ def test_a_message_is_only_decoded_at_its_exact_size(message, size):
     "changes",
     [
         {"proof_age": -1.0},
+        {"owner_age": -1.0},
         {"proof_age": math.nan},
         {"named": (NAMED,) * (MAX_NAMED + 1)},
         {"named": (attrs.evolve(NAMED, lost_for=-1.0),)},

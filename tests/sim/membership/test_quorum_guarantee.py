@@ -7,6 +7,7 @@ import pytest
 import trio
 
 import rpcnet
+from rpcnet._core.partition.partition import PartitionSnapshot
 from rpcnet._core.partition.prover import Prover
 from rpcnet.testing import run
 
@@ -267,7 +268,7 @@ class History:
 
 @pytest.mark.slow
 @each_strategy
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(25))
 def test_no_history_has_two_writable_sides_beyond_the_bound(kind, seed):
     async def scenario(cluster):
         rng = random.Random(seed)
@@ -290,11 +291,51 @@ def test_no_history_has_two_writable_sides_beyond_the_bound(kind, seed):
         with trio.fail_after(300):
             while writable(nodes) != nodes:  # noqa: ASYNC110 - no single event tells this
                 await trio.sleep(1)
+            requests = 0
+            while requests < pool.requests:
+                requests = pool.requests
+                await trio.sleep(11)
 
     run(scenario, seed=seed)
 
 
 # --- healthy clusters
+
+
+@pytest.mark.slow
+def test_the_first_node_is_writable_when_it_has_waited_for_the_second():
+    async def scenario(cluster):
+        pool = Pool(cluster, "static", 2)
+        (first,) = await pool.start(1)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(pool.start, 1)
+            await first.node.registry.wait_for(2)
+            assert writable([first])
+        await cluster.stop(cluster.nodes[1])
+        await trio.sleep(2 * BOUND)
+        await pool.start(1)
+        assert writable([first])
+
+    run(scenario, seed=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_a_rollout_that_kills_its_nodes_ends_without_the_lease(seed):
+    async def scenario(cluster):
+        pool = Pool(cluster, "lease", 5)
+        olds = await pool.start()
+        await trio.sleep(10)
+        for old in olds:
+            await cluster.kill(old)
+            await trio.sleep(1.5)
+            await pool.start(1, seeds=[cluster.running[-1].address])
+            await trio.sleep(3)
+        await trio.sleep(30)
+        assert [node.node._assembly.bus.latest(PartitionSnapshot).proof.lost for node in cluster.running] == [{}] * 5
+        assert len(writable(cluster.running)) == 5
+
+    run(scenario, seed=seed)
 
 
 @pytest.mark.slow
