@@ -139,6 +139,10 @@ class LeaseProver(Prover):
             if now >= last + min(pause, _LONGEST_KNOCK_PAUSE * self._duration):
                 knocked_at[node_id] = now
                 self._knocks.append(member.record.address)
+        for record in self._roster().failed():
+            if record.id in self._knocked_at and record.id not in knocked_at:
+                # If another node has named it as dead, it is still a voter here until its host reports that too.
+                self._knocks.append(record.address)
         self._knocked_at = knocked_at
 
     def take_knocks(self) -> list[str]:
