@@ -41,7 +41,7 @@ from rpcnet._net.security.identity import Security, default_name, export_securit
 from rpcnet._net.seeds.seeds import SeedBook, SeedSource
 from rpcnet._net.seeds.snapshot_file import SnapshotFile, next_boot_id
 from rpcnet._tasks.bus import Bus
-from rpcnet._tasks.channels.proofs import NodeTime, await_first_proof
+from rpcnet._tasks.channels.proofs import NodeTime, await_first_proof, await_proof
 from rpcnet._tasks.channels.snapshots import MembershipSnapshot, own_tags
 from rpcnet._tasks.channels.subscriptions import SubscriptionHub
 from rpcnet._tasks.failure_detector import FailureDetectorTask
@@ -169,6 +169,7 @@ class NodeAssembly(ServerAssembly):
         # ``Environment`` cannot require this method, because applications implement that protocol.
         read_clock = getattr(environment, "simulated_time", trio.lowlevel.current_clock().current_time)
         self.bus.post(NodeTime(read_clock))
+        self.registry._await_proof = functools.partial(await_proof, self.bus)  # noqa: SLF001 - private only for users
         check_admins(self.config.admins, names_are_free=not security.name_prefix)
         given = self._given_name
         self.name = self._default_name(environment, security) if given is None else given

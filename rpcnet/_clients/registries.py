@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial, wraps
 from typing import ParamSpec, get_args
@@ -13,7 +13,6 @@ from rpcnet._core.balancing.balancing import WorkerView
 from rpcnet._core.balancing.load_estimator import ReportedLoads
 from rpcnet._core.registry.snapshots import RegistrySnapshot
 from rpcnet._tasks.bus import Bus
-from rpcnet._tasks.channels.proofs import await_proof
 from rpcnet._tasks.channels.subscriptions import EventStream, SubscriptionHub
 from rpcnet._util.blocks import Block
 from rpcnet._util.checks import flattened
@@ -44,10 +43,10 @@ class NodeRegistry:
 
     @_internal(2, "use node.registry or client.registry")
     def __init__(self, bus: Bus, hub: SubscriptionHub) -> None:
-        self._bus = bus
         self._latest = bus.latest
         self._peek: Callable[[], RegistrySnapshot | None] = partial(bus.latest, RegistrySnapshot)
         self._hub = hub
+        self._await_proof: Callable[[], Awaitable[None]] | None = None  # set by a node; a client has no quorum
 
     def snapshot(self) -> RegistrySnapshot:
         """Return an immutable snapshot of the registry."""
@@ -108,7 +107,8 @@ class NodeRegistry:
             while len(found := matching()) < n:
                 if await anext(events, None) is None:
                     raise RuntimeError("the node has stopped, or the client was closed")
-        await await_proof(self._bus)  # Programs wait for their quorum in this way, and then expect to be writable.
+        if self._await_proof is not None:
+            await self._await_proof()  # Programs wait for their quorum in this way, and then expect to be writable.
         await trio.lowlevel.checkpoint()
         return found
 
