@@ -830,3 +830,23 @@ def evaluate(steps, metric):
     subsets = list(itertools.combinations(script.steps, 4))
     assert list(pool.map(script.evaluate, subsets, itertools.repeat(script.metric))) == [(4, "loss")] * 70
     assert len(script.pickled) == 1
+
+
+@pytest.mark.slow
+def test_maps_of_several_threads_keep_their_supplements_when_workers_of_a_host_crash(script, tmp_path):
+    script.run(MIXED_CLASSES + WALLS)
+    script.run("""
+def work(marker, jobs, cell):
+    if len(jobs) == 2 and not marker.exists():
+        marker.touch()
+        os._exit(1)
+    return apply(jobs), cell.is_wall()
+""")
+    items = [[script.Lookup()], [script.Sum(), script.Lookup()], [script.Sum()]] * 4
+
+    def batch(name):
+        return list(pool.map(partial(script.work, tmp_path / name), items, [script.Cell(0)] * 12, chunksize=5))
+
+    with ClusterExecutor(2, hosts=["localhost"], idempotent=True) as pool, ThreadPoolExecutor(3) as threads:
+        results = list(threads.map(batch, "abc"))
+    assert results == [[([1], True), ([True, 1], True), ([False], True)] * 4] * 3
