@@ -936,3 +936,17 @@ for WIDTH in 3, 5, 7:
     WALLS = {Cell(1)}
     print(run(is_blocked, [Cell(1)] * 4))
 """)
+
+add("constructor_that_reads_an_instance_of_its_class")("""
+class Missing:
+    __slots__ = ()
+    _instance = None
+    def __new__(cls):
+        if cls._instance is None:
+            cls._instance = super().__new__(cls)
+        return cls._instance
+MISSING = Missing()
+def is_missing(value):
+    return value is MISSING
+print(run(is_missing, [MISSING, 0, MISSING]))
+""")

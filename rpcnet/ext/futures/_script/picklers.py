@@ -15,6 +15,7 @@ import enum
 import mmap
 import pickle
 import sys
+from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial, reduce
 from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleType, SimpleNamespace
@@ -36,6 +37,7 @@ from .reducers import Reduced, ReducedClass
 from .scopes import MAIN, Namespace
 
 PROTOCOL = 5
+_CONTAINERS = (dict, list, set, bytearray, deque)
 _WITHOUT_DATA = (int, float, type(None), type, ModuleType, FunctionType, BuiltinFunctionType, CachedFunction)
 
 
@@ -168,7 +170,7 @@ def has_identity(value: object) -> bool:
     """Return whether a task could tell a value from its copy. Objects of libraries count by their attributes."""
     kind = type(value)
     is_own = kind.__module__ == MAIN and not issubclass(kind, (type, enum.Enum, tuple))
-    return is_own or kind is object or kind.__name__ == "ndarray" or issubclass(kind, (dict, list, set, bytearray))
+    return is_own or kind is object or kind.__name__ == "ndarray" or issubclass(kind, _CONTAINERS)
 
 
 def is_definition(value: Any) -> bool:
@@ -232,14 +234,14 @@ class _Callback:
         return bool, (self._call(),)
 
 
-class _Hooks(NamedTuple):
-    """Loading it sets some attributes of a class."""
+class _CallOnLoad(NamedTuple):
+    """Calls a function when the unpickler reaches it."""
 
-    cls: type
-    attributes: Namespace
+    function: Callable[..., None]
+    args: tuple[object, ...]
 
     def __reduce__(self) -> Reduced:
-        return scopes.set_hooks, tuple(self)
+        return self.function, self.args
 
 
 class _Meter:
@@ -322,7 +324,10 @@ class TaskPickler(Pickler):
         self._open_classes[cls] = False
         has_instances = _Callback(self._open_classes.pop, cls, None)
         # A tuple is pickled in order: the hooks before the other attributes, and the callback after all of them.
-        hooks = _Hooks(cls, reduced.hooks) if reduced.hooks else None
+        hooks = []
+        if reduced.hooks:
+            hooks.append(_CallOnLoad(scopes.set_stand_ins, (cls, list(reduced.hooks))))
+            hooks.append(_CallOnLoad(scopes.renew_hooks, (cls, reduced.hooks)))
         state = hooks, reduced.set_state, reduced.state, reduced.key, self._number(cls, ()), has_instances
         return *reduced.empty, state, None, None, scopes.set_class_state
 

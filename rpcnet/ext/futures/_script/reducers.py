@@ -24,7 +24,7 @@ from .scopes import make_class, own_classes
 Reduced: TypeAlias = Any
 SINGLE_DISPATCH_CODE: CodeType = typing.cast("Any", functools.singledispatch(id)).__code__
 _SIMPLE_BASES: tuple[Any, ...] = (object, int, float, str, bytes)
-_HOOKS = ("__new__", "__setstate__", "__dataclass_fields__", "__hash__", "__eq__")
+_HOOKS = ("__new__", "__setstate__", "__hash__", "__eq__")
 _DISPATCH_ATTRIBUTES = ("register", "dispatch", "registry", "_clear_cache")
 _PYDANTIC_COMPLETE = "__pydantic_complete__"
 _REUSING_PYDANTIC_CORES = ("2.33.0", "2.33.1")

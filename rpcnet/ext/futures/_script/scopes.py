@@ -112,16 +112,24 @@ def make_class(key: str, make: Callable[..., type], args: tuple[Any, ...]) -> ty
     return cls
 
 
-def set_hooks(cls: type, hooks: Namespace) -> None:
-    """Prepare a class for instances that come before its other attributes."""
+def set_stand_ins(cls: Any, hook_names: list[str]) -> None:
+    """Let an empty class survive instances that pickle cannot build by itself. The load then starts again.
+
+    Its real hooks cannot run yet, because they may use its other attributes.
+    """
     if cls in _complete_classes:
-        names = list(hooks)  # Those that it has would read the globals of an earlier task.
-    elif "__slots__" in vars(cls) or issubclass(cls, tuple):
-        names = [name for name in hooks if name not in ("__hash__", "__eq__")]  # Pickle cannot fill these by itself.
-    else:
-        return  # They may call methods that it still lacks, and the load will start again anyway.
-    for name in names:
-        setattr(cls, name, hooks[name])
+        return
+    if "__new__" in hook_names and issubclass(cls, tuple):
+        cls.__new__ = staticmethod(lambda kind, *fields: tuple.__new__(kind, fields))
+    if "__setstate__" in hook_names and "__slots__" in vars(cls):
+        cls.__setstate__ = lambda *_: None
+
+
+def renew_hooks(cls: type, hooks: Namespace) -> None:
+    """Replace those of a complete class early, because they would read the globals of an earlier task."""
+    if cls in _complete_classes:
+        for name, hook in hooks.items():
+            setattr(cls, name, hook)
 
 
 def set_class_state(cls: type, state: tuple[Any, ...]) -> None:
