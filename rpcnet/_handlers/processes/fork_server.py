@@ -207,7 +207,8 @@ if sys.platform == "linux":  # pragma: no branch: for mypy
                     kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
             self._running.discard(pid)
-            self._statuses.pop(pid).close()
+            with self._statuses.pop(pid) as status, contextlib.suppress(OSError):
+                status.shutdown(socket.SHUT_RDWR)  # a fork of the program may have a copy of this end
 
 
 def _greet_node(status: socket.socket) -> dict[str, str]:
