@@ -508,3 +508,18 @@ def test_writes_through_an_open_memory_map_travel_both_ways(run):
                 assert Path("data/out").read_bytes()[0] == value
     """
     assert run(program) == ""
+
+
+@slow
+@pytest.mark.parametrize("failure", ["os.write(-1, b'')", "os._exit(1)", "time.sleep(3600)"])
+def test_the_file_that_a_failed_task_has_cut_short_is_kept_whole(run, project, failure):
+    program = f"""
+        def rewrite():
+            os.truncate("data/in", 2)
+            {failure}
+
+        with ClusterExecutor(1, hosts=[apart("a")], mirror=["data"], task_timeout=1) as pool:
+            assert pool.submit(rewrite).exception()
+    """
+    assert "replaced/data/in" in run(program)
+    assert [path.read_text() for path in project.glob(".rpcnet-kept-*/replaced/data/in")] == ["input"]

@@ -102,7 +102,7 @@ class Agent:
                     try:
                         return replica.changes(
                             tree, has_lost_a_task=self._has_lost_a_task(), unfinished=self._unfinished()
-                        )
+                        ) | {"has_raised": self._has_raised()}
                     except OSError as error:
                         return {"problem": reason_of(error)}
                 case "remove":
@@ -123,6 +123,14 @@ class Agent:
         for mark in marks:
             mark.unlink(missing_ok=True)
         return bool(marks)
+
+    def _has_raised(self) -> bool:
+        """Return whether a task has raised ``OSError`` since the last call."""
+        try:
+            os.unlink(f"{self._running}.raised")
+        except FileNotFoundError:
+            return False
+        return True
 
     def _unfinished(self) -> set[str]:
         """Return the files that are still as a task has left them which has then failed."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import sys
 import tempfile
 import threading
 import time
@@ -95,6 +96,7 @@ class Collection:
         self._project, self._remotes, self._expects_leftovers = project, remotes, expects_leftovers
         self._doubts, self._only = doubts, only
         self._doubted: set[str] = set()
+        self._raising_hosts: set[str] = set()
         self._modes: dict[str, int] = {}
         self._changes: defaultdict[str, dict[str, Change]] = defaultdict(dict)
         self._times: dict[tuple[str, str], int] = {}
@@ -117,6 +119,8 @@ class Collection:
         with Progress("fetching files") as progress:
             for_each(self._remotes, lambda remote: self._fetch(remote, progress))
         let_a_tick_pass(ours.stamp for ours in self._ours.values())
+        if sys.platform != "win32" and (self._winners or self._kept):
+            os.sync()  # After a power cut, empty files would count as the script's changes, and go out.
         for_each(self._remotes, self._settle)
         for name, host in self._winners.items():
             if self._origin(name, host) is not Origin.FINISHED:
@@ -134,6 +138,8 @@ class Collection:
             failed[self._project.directory] = answer["problem"]
         missing = dict.fromkeys(answer.get("missing", ()), (None, None, answer.get("origin"), False))
         with self._lock:
+            if answer.get("has_raised"):
+                self._raising_hosts.add(remote.host)
             self._modes |= answer.get("modes", {})
             self._doubts.is_lost_in_place |= bool(answer.get("has_lost_a_task"))
             for name, (digest, stamp, origin, is_written) in (answer.get("files", {}) | missing).items():
@@ -224,6 +230,9 @@ class Collection:
             return Ours(arrival.digest, stamp)
 
         action = self._actions[host][name]
+        may_be_cut_short = host in self._raising_hosts or self._origin(name, host) is not Origin.FINISHED
+        if action is Action.FETCH and may_be_cut_short and self._ours[name].stamp is not None:
+            action = Action.DISPLACE  # The script may have the last whole copy.
         if action is Action.KEEP:
             write(tree, path := self._path_aside(name, quote(f"from-{host}", "@#")), None)
             self._kept[name, host] = _Kept(name, host, path)

@@ -117,6 +117,9 @@ class FileWatch:
     def note_error(self, error: BaseException) -> None:
         """Find the file whose absence has ended the chunk. Some libraries only name it in their message."""
         self.room = 0
+        if self._mark and isinstance(error, OSError):  # a full disk may have cut its files short
+            with suppress(OSError):
+                os.rename(self._mark, f"{self._host.running}.raised")
         if isinstance(error, FileNotFoundError):
             with suppress(Exception):
                 named = (each for each, _ in self._calls if isinstance(each, str) and each in str(error))
