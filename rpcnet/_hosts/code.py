@@ -32,7 +32,7 @@ from rpcnet.errors import ConfigError
 from .distributions import distributions, holds_packages
 from .keeper.copies import pack
 from .packages import editable_modules
-from .project import Project, is_within
+from .project import ENVIRONMENT_MARKS, Project, is_within
 
 MAX_BYTES, MAX_FILES = 64 << 20, 20_000
 _SUFFIXES = (".py", *EXTENSION_SUFFIXES)
@@ -184,7 +184,7 @@ def _entries(directory: Path) -> list[os.DirEntry[str]]:
 
 
 def _is_plain_directory(entry: os.DirEntry[str]) -> bool:
-    marks = (os.path.join(entry.path, mark) for mark in ("pyvenv.cfg", "conda-meta"))  # noqa: PTH118 - as below
+    marks = (os.path.join(entry.path, mark) for mark in ENVIRONMENT_MARKS)  # noqa: PTH118 - as below
     with contextlib.suppress(OSError):
         return entry.is_dir() and entry.name not in _NOT_CODE and not any(map(os.path.exists, marks))
     return False

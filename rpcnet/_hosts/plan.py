@@ -76,7 +76,7 @@ class Plan:
 
     def places_of_data(self) -> list[str]:
         """Return the directories that a host must share to need no mirror. Any of them may be a mount point."""
-        paths = (Path(name) for name in self.project.mirrored)
+        paths = (Path(name) for name in (*self.project.mirrored, *self.project.followed))
         nearest = [next(filter(os.path.isdir, (path, *path.parents))) for path in paths]
         for top in nearest.copy():  # only a directory that can be touched tells a disk from its clone
             below = () if os.access(top, os.W_OK) else islice(os.walk(top), 100)

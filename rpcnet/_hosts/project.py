@@ -8,17 +8,27 @@ from __future__ import annotations
 import functools
 import os
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 RESERVED = ".rpcnet-"
 """Begins the names of rpcnet's own files in a project, which are never mirrored."""
+ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")
+"""A directory with one of these entries is a virtual or a conda environment."""
+_END = "/\0"
+"""No path contains this."""
 _UPWARDS = re.compile(r"(?<![^/!])\.\.(?=/|$)")
 
 
 def is_within(name: str, directories: Iterable[str]) -> bool:
     """Return whether a name is one of some directories, or below one."""
     return f"{name}/".startswith(tuple([each.rstrip("/") + "/" for each in directories]))
+
+
+def parents_of(name: str) -> Iterator[str]:
+    """Yield the directories above a name, the nearest first, without the root."""
+    while name := name.rpartition("/")[0]:
+        yield name
 
 
 class Project(NamedTuple):
@@ -33,6 +43,35 @@ class Project(NamedTuple):
     mirrored: Sequence[str] = ()
     """None is below another."""
     exclude: Sequence[str] = ()
+    followed: Mapping[str, str] = {}
+    """The symbolic links that ``mirror=`` lists, and their real paths. Hosts have their contents in their place."""
+    translates_text: bool = False
+
+    def link_above(self, name: str) -> str:
+        """Return the followed link that is a name or leads to it; empty if there is none."""
+        return max((link for link in self.followed if is_within(name, [link])), key=len, default="")
+
+    def is_repository(self, name: str) -> bool:
+        """Return whether a name belongs to the project's ``.git``, which goes out but never comes back."""
+        name = name.lower()  # as the file system may do
+        return "/.git" in name and is_within(name, [f"{root}/.git".lower() for root in self.roots])
+
+    def carries_link(self, name: str, target: str) -> bool:
+        """Return whether a symbolic link travels, which it does if it leads to a mirrored name on every machine."""
+        if name in self.mirrored or name in self.followed:
+            return False  # The next run would follow it.
+        start = os.path.dirname(name)
+        parts = [part for part in target.split("/") if part not in ("", ".")]
+        if target.startswith("/"):
+            start = "/"
+        else:
+            while parts[:1] == [".."] and start not in self.followed:
+                start = os.path.dirname(start)
+                del parts[0]
+        if ".." in parts:
+            return False  # After a link, it leads elsewhere than it seems to.
+        end = self.without_alias(os.path.normpath("/".join([start.rstrip("/"), *parts])))
+        return self.mirrors(end) and (self.is_repository(name) or not self.is_repository(end))
 
     def without_alias(self, name: str) -> str:
         for alias, real in self.aliases.items():
@@ -76,13 +115,46 @@ def matcher(patterns: tuple[str, ...]) -> Callable[[str], bool]:
     Raises:
         ValueError: a pattern is invalid.
     """
-    import pathspec  # noqa: PLC0415 - most runs do without it
-
-    spec = pathspec.GitIgnoreSpec.from_lines(_UPWARDS.sub("^", each) for each in patterns)
+    rules = [rule for pattern in reversed(patterns) if (rule := _rule(pattern)) is not None]
 
     @functools.lru_cache(1024)
     def matches(path: str) -> bool:
-        parent = path.rstrip("/").rpartition("/")[0]
-        return (bool(parent) and matches(f"{parent}/")) or spec.match_file(path)
+        bare = path.rstrip("/")
+        if (parent := bare.rpartition("/")[0]) and matches(f"{parent}/"):
+            return True
+        for rule in rules:
+            if (path != bare or not rule.needs_directory) and rule.expression.search(bare + _END):
+                return rule.excludes
+        return False
 
     return matches
+
+
+class _Rule(NamedTuple):
+    expression: re.Pattern[str]
+    needs_directory: bool
+    excludes: bool
+
+
+def _rule(pattern: str) -> _Rule | None:
+    """Compile a line of a ``.gitignore``; None if it is blank or a comment.
+
+    git asks whether a pattern matches a path itself, one level after another. With pathspec, it also matches all that
+    is below, and ``data/**`` matches ``data``. So both the pattern and the path get a last part that marks their end.
+    """
+    import pathspec  # noqa: PLC0415 - most runs do without it
+
+    def compiled(line: str) -> list[Any]:
+        return [each for each in pathspec.GitIgnoreSpec.from_lines([line]).patterns if each.include is not None]
+
+    if not compiled(pattern):
+        return None
+    text = re.sub(r"(?<!\\)\s+$", "", _UPWARDS.sub("^", pattern)).removeprefix("!")
+    body = text.rstrip("/")
+    if "/" not in body:
+        body = f"**/{body}"
+    if body.endswith("/**"):
+        body += "/*"
+    if not (text.strip("/") and (found := compiled(f"/{body.lstrip('/')}{_END}"))):
+        return None
+    return _Rule(re.compile(found[0].regex.pattern, re.DOTALL), text.endswith("/"), not pattern.startswith("!"))

@@ -12,7 +12,7 @@ from typing import Any
 from rpcnet._services.scripts import running_script
 from rpcnet.errors import ConfigError
 
-from .project import Project, is_within, matcher
+from .project import Project, is_within, matcher, parents_of
 
 _MARKS = (".git", "pyproject.toml", "setup.py")
 
@@ -25,7 +25,7 @@ def checked_paths(argument: str, given: object, example: str) -> list[str]:
     return list(map(os.fsdecode, entries))
 
 
-def find_project(mirror: object, exclude: object) -> Project:
+def find_project(mirror: object, exclude: object, *, translate_text: object = False) -> Project:
     """Return the project around the working directory and the script.
 
     Raises:
@@ -33,6 +33,10 @@ def find_project(mirror: object, exclude: object) -> Project:
     """
     patterns = checked_paths("exclude", exclude, "['tests', '*.tmp']")
     entries = checked_paths("mirror", mirror, "['data', 'config.yaml']")
+    if not isinstance(translate_text, bool):
+        raise ConfigError(f"translate_text = {translate_text!r}: must be True or False")
+    if translate_text and not entries:
+        raise ConfigError("translate_text = True: it translates the paths of a mirror, so pass mirror= too")
     try:
         if patterns:
             matcher(tuple(patterns))
@@ -43,13 +47,21 @@ def find_project(mirror: object, exclude: object) -> Project:
     roots = _outermost(str(_root_above(each)) for each in (Path.cwd(), *own))
     names = [os.path.abspath(os.path.expanduser(each)) for each in entries]
     aliases = _aliases([*scripts, *map(str, sys.path), *names], roots)
-    project = Project(os.getcwd(), roots, aliases, exclude=patterns)
+    project = Project(os.getcwd(), roots, aliases, exclude=patterns, translates_text=translate_text)
     names = list(map(project.without_alias, names))
-    project = project._replace(mirrored=_outermost(names))
+    project = _with_links(project._replace(mirrored=_outermost(names)), names)
     for entry, name in zip(entries, names, strict=True):
         if problem := _why_not_mirrored(project, entry, name):
             raise ConfigError(f"mirror: {entry!r} {problem}")
     return project
+
+
+def _with_links(project: Project, names: list[str]) -> Project:
+    """Follow the listed links. One within the mirror travels as a link, and its files under their own names."""
+    links = [name for name in names if os.path.islink(name) and not project.carries_link(name, os.readlink(name))]
+    followed = {name: os.path.realpath(name) for name in links}
+    aliases = {real: name for name, real in followed.items() if os.path.isdir(real)}  # as from Path.resolve()
+    return project._replace(followed=followed, aliases={**project.aliases, **aliases})
 
 
 def _is_installed(script: str) -> bool:
@@ -83,8 +95,15 @@ def _why_not_mirrored(project: Project, entry: str, name: str) -> str:
         return "is not a path in the project"
     if not is_within(name, project.roots):
         return f"is outside the project, {' and '.join(project.roots)}; run the script in a directory that contains it"
-    if (real := os.path.realpath(name)) != name:
-        return f"leads through a symbolic link to {real}; only real paths of the project can be mirrored"
+    for parent in parents_of(name):
+        if os.path.islink(parent) and parent not in project.followed:
+            return f"leads through a symbolic link; list {project.shown(parent)} itself, and narrow it with exclude="
+    if (real := project.followed.get(name)) is not None:
+        if not os.path.exists(real):
+            return f"is a symbolic link to {real}, which does not exist"
+        others = [*project.mirrored, *(each for link, each in project.followed.items() if link != name)]
+        if any(is_within(real, [other]) or is_within(other, [real]) for other in others):
+            return f"is a symbolic link to {real}, which overlaps with the mirrored paths; list only one of the two"
     if os.path.exists(name) and not (os.path.isfile(name) or os.path.isdir(name)):
         return "is neither a regular file nor a directory"
     if not os.path.exists(name) and re.search(r"[*?]", entry):

@@ -1,12 +1,21 @@
 """``mirror=``: keeps some paths of the project equal on the script's machine and on its hosts.
 
+The contract:
+
+1. When the script gets a result, it has the files that the task has closed.
+2. A task sees the files that the script had when it submitted that task, or newer ones.
+3. Deleting, renaming, linking and changing a mode are changes like writing.
+4. No failure destroys the last whole copy of a file.
+
 ::
 
-    the script                                        a host's keeper
-    Mirror - Remote - Link ======== ssh ======== Link - Agent - Replica - Tree in a Slot of the cache
-       +---- Tree of the project
+    the script                                              a host's keeper
+    Mirror -+- Sender -----+- Remote - Link === ssh === Link - Agent -+- Replica - Tree and Feed, in a Slot
+            +- Collection -+                                          +- Marks of the worker processes
+                   +- Ledger - Aside
 
 ``rounds.py`` says when files travel, and ``decisions.py`` which. ``collection.py`` brings changes back, and
-``remote.py`` sends them out. ``tree.py`` reads and writes on both sides, and ``transfer.py`` streams between two trees.
+``sending.py`` sends them out. ``ledger.py`` remembers what has come back, and holds what that has replaced. On both
+sides, ``feed.py`` finds changes and ``tree.py`` reads and writes. ``messages.py`` and ``transfer.py`` are the protocol.
 The modules that a keeper imports (``agent.py``) load no other part of rpcnet, which would delay the start of a host.
 """

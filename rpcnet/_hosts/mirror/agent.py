@@ -4,27 +4,46 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import json
 import os
-import socket
 import threading
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from rpcnet._hosts.keeper.copies import mark_copied, unpack
 from rpcnet._hosts.keeper.environments import cache_directory, make_private
 from rpcnet._hosts.project import RESERVED, Project
 
+from .changes import Changes
+from .decisions import Base, Origin
 from .link import Link, LinkClosed
+from .marks import Marks, last_ring, ring
+from .messages import (
+    Activity,
+    Answer,
+    Commit,
+    Fetch,
+    Greeting,
+    Look,
+    Remove,
+    Report,
+    Request,
+    Settle,
+    Store,
+    read_request,
+)
 from .replica import Replica
 from .slots import Slot, empty_unused, take_slot
-from .tree import reason_of
 
-_KILL_TIMEOUT = 10.0
-"""A task that was cancelled goes on writing until its process is killed, usually after a second."""
 _CLOSE_TIMEOUT = 2.0
+
+
+class _Mirrored(NamedTuple):
+    """The parts of a host that has a tree."""
+
+    slot: Slot
+    replica: Replica
+    changes: Changes
 
 
 class Agent:
@@ -32,19 +51,19 @@ class Agent:
 
     Args:
         project: the fields of the script's project.
-        running: gets a file with the id of each worker process, for as long as that runs tasks.
+        running: a new directory for the marks of the worker processes.
         send: passes a frame to the script.
     """
 
     def __init__(self, project: Sequence[Any], running: Path, send: Callable[[bytes], object]) -> None:
-        self._project, self._running = Project(*project), running
+        self._project = Project(*project)
+        self._marks = Marks(str(running))
         self._slot: Slot | None = None
-        self._replica: Replica | None = None
-        self._greeting: dict[str, object] = {}
+        self._mirrored: _Mirrored | None = None
+        self._identity = ""
         self._working = threading.Lock()
         self.link = Link(send)
         self.prefix = ""
-        running.mkdir()
 
     def open_tree(self, owner: str, preferred: str, code: bytes, *, below: Path | None) -> list[str]:
         """Take a slot in the cache or below a directory, put the code into its tree, and return notices."""
@@ -57,13 +76,14 @@ class Agent:
         with self._working:
             slot = self._slot = take_slot(cache, key, preferred)
             notices = slot.take_notices() + empty_unused(cache)
-            replica = self._replica = Replica(slot.directory, project)
+            replica = Replica(slot.directory, project)
             replica.drop_unlisted()
             replica.sweep()
             self.prefix = replica.prefix
             self._lay_out(code)
-            bases = {name: record[:2] for name, record in replica.records.items()}
-            self._greeting = {"identity": slot.identity(), "prefix": self.prefix, "bases": bases, "boot": _boot()}
+            self._identity = slot.identity()
+            leftovers = Origin.ABANDONED if slot.was_delivering else Origin.INHERITED
+            self._mirrored = _Mirrored(slot, replica, Changes(replica, leftovers))
             return notices + replica.take_notices()
 
     def _lay_out(self, code: bytes) -> None:
@@ -85,64 +105,66 @@ class Agent:
         """Answer until the link is closed."""
         with self._working, contextlib.suppress(LinkClosed):
             # This overlaps with the start of the workers. After a crash, an old process may still be writing.
-            early: Any = self._answer("changes", None) if self._slot is not None and self._slot.was_released else None
-            self.link.write_value(self._greeting)
-            self._greeting = {}
+            was_released = self._slot is not None and self._slot.was_released
+            prepared = self._look(Look(is_early=False)) if was_released else None
+            self.link.write_value(self._greeting())
             while True:
-                request, argument = self.link.read_value()
-                self.link.write_value(early if early and request == "changes" else self._answer(request, argument))
-                early = None
+                request = read_request(self.link)
+                self.link.write_value(prepared if prepared and isinstance(request, Look) else self._answer(request))
+                prepared = None
 
-    def _answer(self, request: str, argument: Any) -> object:
-        if (replica := self._replica) is None:
-            return {"has_lost_a_task": self._has_lost_a_task()}
+    def _greeting(self) -> Greeting:
+        if self._mirrored is None:
+            return Greeting()
+        replica = self._mirrored.replica
+        bases = {name: Base(record.digest, record.script_stamp) for name, record in replica.index.records.items()}
+        return Greeting(self._identity, self.prefix, bases)
+
+    def _answer(self, request: Request) -> Report | Answer:
+        if isinstance(request, Look):
+            return self._look(request)
+        if self._mirrored is None:
+            return Answer()
+        slot, replica, changes = self._mirrored
         with replica.tree() as tree:
             match request:
-                case "changes":
-                    try:
-                        return replica.changes(
-                            tree, has_lost_a_task=self._has_lost_a_task(), unfinished=self._unfinished()
-                        ) | {"has_raised": self._has_raised()}
-                    except OSError as error:
-                        return {"problem": reason_of(error)}
-                case "remove":
-                    return replica.remove(tree, argument)
-                case "receive":
-                    return replica.receive(tree, self.link, argument)
-                case "send":
-                    replica.send(tree, self.link, argument)
-                case "settle":
-                    replica.settle(argument)
-        return None
+                case Remove():
+                    return Answer(replica.remove(tree, request))
+                case Store():
+                    changes.expect(entry.name for entry in request.entries)
+                    return Answer(replica.store(tree, self.link, request))
+                case Fetch():
+                    changes.send(tree, self.link, request.names)
+                case Settle():
+                    changes.settle(request.stamps)
+                case Commit():
+                    replica.index.commit()
+                    # After the last one, all results are delivered. What is left then has to come back.
+                    slot.mark_delivering(is_delivering=not (request.is_last or changes.has_inherited))
+        return Answer()
 
-    def _has_lost_a_task(self) -> bool:
-        """Wait until no task runs, and return whether one has not finished."""
-        until = time.monotonic() + _KILL_TIMEOUT
-        while any(map(_is_alive, marks := list(self._running.iterdir()))) and time.monotonic() < until:
-            time.sleep(0.02)
-        for mark in marks:
-            mark.unlink(missing_ok=True)
-        return bool(marks)
-
-    def _has_raised(self) -> bool:
-        """Return whether a task has raised ``OSError`` since the last call."""
-        try:
-            os.unlink(f"{self._running}.raised")
-        except FileNotFoundError:
-            return False
-        return True
-
-    def _unfinished(self) -> set[str]:
-        """Return the files that are still as a task has left them which has then failed."""
-        names, notes = set(), Path(f"{self._running}.failed")
-        with contextlib.suppress(OSError), notes.open("rb") as lines:
-            notes.unlink()
-            for line in lines:
-                with contextlib.suppress(OSError, ValueError):
-                    path, modified = json.loads(line)
-                    if os.stat(path).st_mtime_ns == modified:
-                        names.add(self._project.without_alias(path.removeprefix(self.prefix)))
-        return names
+    def _look(self, request: Look) -> Report:
+        marks = self._marks
+        if not request.is_early:
+            marks.wait_for_kills()
+        if self._mirrored is None:
+            return Report(Activity(doubt=marks.take_doubt(is_early=request.is_early)))
+        changes = self._mirrored.changes
+        # The order matters. A failure is taken before the look, which so finds all that the failed task has changed.
+        # Any other chunk that may have made one of these changes counts as running, until the next report.
+        running = set(marks.running())
+        doubt = marks.take_doubt(is_early=request.is_early)
+        repeated = [self._project.without_alias(path.removeprefix(self.prefix)) for path in marks.take_repeated()]
+        if request.follows_crash or doubt is Origin.INTERRUPTED:
+            ring(self.prefix)
+        rung_at = last_ring(self.prefix)
+        changes.look(is_early=request.is_early)
+        running.update(marks.running())
+        if last_ring(self.prefix) != rung_at:
+            running.add(f"ended after {rung_at}")  # A whole chunk may have run during the look.
+        if not changes.feed.has_events:
+            marks.announce_scans()
+        return changes.report(Activity(sorted(running) if request.is_early else [], doubt, repeated))
 
     def close(self) -> list[str]:
         """Leave the slot after the node has ended, and return notices. If that fails, the next keeper cleans up."""
@@ -151,10 +173,13 @@ class Agent:
             return []
         notices = []
         with contextlib.suppress(OSError):
-            if (replica := self._replica) is not None:
+            if self._mirrored is not None:
+                _, replica, changes = self._mirrored
+                changes.feed.close()
+                replica.index.save()
                 replica.sweep()
                 notices = replica.take_notices()
-                if late := replica.unfetched():  # as from a buffer of a worker process
+                if late := changes.unfetched():  # as from a buffer of a worker process
                     notices.append(f"the next run fetches what has not come back, such as {self.prefix + late[0]!r}")
                     self._tell_script(self._project.shown(late[0]))
                 else:
@@ -166,17 +191,3 @@ class Agent:
         thread = threading.Thread(target=self.link.write_last_words, args=[text], daemon=True)  # it may block forever
         thread.start()
         thread.join(_CLOSE_TIMEOUT)
-
-
-def _boot() -> tuple[str, str]:
-    """Return the name of this machine, and on Linux what changes when it reboots."""
-    with contextlib.suppress(OSError):
-        return socket.gethostname(), Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
-    return socket.gethostname(), ""
-
-
-def _is_alive(mark: Path) -> bool:
-    with contextlib.suppress(OSError, ValueError):
-        os.kill(int(mark.name), 0)
-        return True
-    return False

@@ -1,45 +1,43 @@
-"""Brings the changes of all hosts back once: asks for them, lets ``decisions.py`` choose, fetches, and reports.
+"""Brings the changes of some hosts back once: asks for them, lets ``decisions.py`` choose, fetches, and reports.
 
 The rules of this file:
 
-* A host learns that a change was taken only after the script's disk has that version, under its name or aside. Until
-  then it reports the change again, so any step may fail.
-* Versions that are kept aside go to a new directory. Beside their files, the next stage would take them for inputs.
+* A host learns that a change was taken only after the script has that version, under its name or aside. Until then it
+  reports the change again, so any step may fail.
+* Removals come first, children before parents, because a file may take the name of a directory.
+* Each version that is replaced or removed goes to the ledger.
+* A host is not trusted with names: each must be one that may come back, and each link must stay in the mirror.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
+import functools
 import logging
 import os
-import sys
-import tempfile
-import threading
 import time
 from collections import defaultdict
-from collections.abc import Collection as Many
-from collections.abc import Mapping
-from itertools import islice
-from pathlib import Path
+from collections.abc import Iterable
 from typing import NamedTuple
-from urllib.parse import quote
 
-import attrs
-
-from rpcnet._hosts.project import RESERVED, Project
+from rpcnet._hosts.project import Project
 from rpcnet._hosts.record_locks import open_keeping_locks
-from rpcnet._util.log_text import on_one_line
 
-from .decisions import DIRECTORY, OTHER, Action, Base, Change, Origin, Ours, incoming
+from .decisions import Action, Base, Change, Origin, Ours, incoming, must_wait, remover
+from .failures import CHANGED, Cause, Failure, Refused, failure_of, listed
+from .ledger import Fetched, Held, Ledger
 from .link import RECORD_BYTES
+from .messages import Fetch, Look, Report, Version, write_request
 from .progress import Progress
 from .remote import Remote, for_each
+from .stamps import DIRECTORY, NEVER, OTHER, Stamp, let_a_tick_pass
 from .transfer import Arrival
-from .tree import Tree, let_a_tick_pass, reason_of, size_of, time_of
+from .tree import Attributes, Old, Tree
 
 log = logging.getLogger("rpcnet.client")
-NOT_ARRIVED = "the equal file of another host has not arrived"
-_SHOWN = 10
+_NOT_ARRIVED = Failure(Cause.CHANGED, "the equal file of another host has not arrived")
+_NOT_MIRRORED = Failure(Cause.OTHER, "it is not below a path of mirror=")
 _HERE = "the script's machine"
 _ARRIVING = (Action.FETCH, Action.DISPLACE, Action.KEEP)
 _NO_SHARING = (
@@ -48,280 +46,350 @@ _NO_SHARING = (
 )
 
 
-def listed(lines: Many[str]) -> str:
-    """Return the first lines of a list for a message."""
-    rest = [f"and {len(lines) - _SHOWN:,} more"] * (len(lines) > _SHOWN)
-    return "".join(f"\n    {on_one_line(line)}" for line in (*islice(sorted(lines), _SHOWN), *rest))
-
-
 class _Kept(NamedTuple):
+    """A version that has lost."""
+
     name: str
-    host: str
+    machine: str
+    origin: Origin
     path: str
 
 
-@attrs.define(eq=False)
-class Doubts:
-    """What lost tasks mean for later collections."""
+class _Visit:
+    """The part of a collection that concerns one host."""
 
-    is_lost_in_place: bool = False
-    """Whether a task of this round was lost on a host that works in place."""
-    stamps: dict[str, str | None] = attrs.field(factory=dict)
-    """The script's files that have come from hosts with lost tasks."""
-    missed: dict[str, set[str]] = attrs.field(factory=dict)
-    """For each absent host, the files that others have delivered since."""
+    def __init__(self, remote: Remote, report: Report) -> None:
+        self.remote = remote
+        self.report = report
+        self.running = frozenset(report.activity.running)
+        self.failed = dict(report.failed)
+        self.actions: dict[str, Action] = {}
+        self.disputed: set[str] = set()
 
 
 class Collection:
-    """One pass over the changes of some hosts.
+    """One pass over the changes of some hosts, whose locks the caller holds.
 
     Args:
         project: that of the script.
-        remotes: the hosts, none of which runs a task.
-        doubts: is kept up to date.
+        ledger: is kept up to date.
+        look: the request for the hosts, which says whether tasks may be running.
         expects_leftovers: whether lost tasks have run again, so that their files are no conflicts.
-        only: if given, all is left alone except these names and what is below them. One with a final slash
-            stands only for itself.
     """
 
-    def __init__(
-        self,
-        project: Project,
-        remotes: Many[Remote],
-        doubts: Doubts,
-        *,
-        expects_leftovers: bool,
-        only: set[str] | None = None,
-    ) -> None:
-        self._project, self._remotes, self._expects_leftovers = project, remotes, expects_leftovers
-        self._doubts, self._only = doubts, only
-        self._doubted: set[str] = set()
-        self._raising_hosts: set[str] = set()
-        self._modes: dict[str, int] = {}
+    def __init__(self, project: Project, ledger: Ledger, look: Look, *, expects_leftovers: bool) -> None:
+        self._project = project
+        self._ledger = ledger
+        self._look = look
+        self._expects_leftovers = expects_leftovers
+        self._visits: dict[str, _Visit] = {}
         self._changes: defaultdict[str, dict[str, Change]] = defaultdict(dict)
-        self._times: dict[tuple[str, str], int] = {}
         self._ours: dict[str, Ours] = {}
-        self._actions: dict[str, dict[str, Action]] = {remote.host: {} for remote in remotes}
-        self._winners: dict[str, str] = {}
-        self._kept: dict[tuple[str, str], _Kept] = {}
-        self._aside = ""
-        self._lock = threading.Lock()
-        self.failed: dict[Remote, dict[str, str]] = {remote: {} for remote in remotes}
-        """Why some files have not come back, by name."""
-        self.finished: set[Remote] = set()
-        """The hosts that were not lost meanwhile."""
+        self._inherited: list[str] = []
+        self.kept: list[_Kept] = []
+        self.failed: dict[Remote, dict[str, Failure]] = {}
+        """Why some files have not come back, for each host that was not lost meanwhile."""
 
-    def run(self) -> list[str]:
+    def run(self, remotes: Iterable[Remote]) -> list[str]:
         """Log warnings, and return the text of an error if there are conflicts."""
-        for_each(self._remotes, self._ask)
+        for_each(remotes, self._ask)
+        self._ledger.note_losses()
+        for host in sorted(self._visits):
+            self._take_report(self._visits[host])
         with Tree(self._project) as tree:
+            self._remove(tree)
             self._decide(tree)
-        with Progress("fetching files") as progress:
-            for_each(self._remotes, lambda remote: self._fetch(remote, progress))
+        answering = [visit.remote for visit in self._visits.values()]
+        with Progress("fetching files", is_wanted=not self._look.is_early) as progress:
+            for_each(answering, functools.partial(self._fetch, progress))
         let_a_tick_pass(ours.stamp for ours in self._ours.values())
-        if sys.platform != "win32" and (self._winners or self._kept):
-            os.sync()  # After a power cut, empty files would count as the script's changes, and go out.
-        for_each(self._remotes, self._settle)
-        for name, host in self._winners.items():
-            if self._origin(name, host) is not Origin.FINISHED:
-                self._doubts.stamps[name] = self._ours[name].stamp
-        for remote in set(self._remotes) - self.finished:
-            self._doubts.missed.setdefault(remote.host, set())
-        for absent, names in self._doubts.missed.items():
-            names.update(name for name, host in self._winners.items() if host != absent)
+        for_each(answering, self._settle)
         return self._report()
 
+    # --- asking
+
     def _ask(self, remote: Remote) -> None:
-        answer, failed = remote.ask("changes"), self.failed[remote]
-        failed.update(answer.get("failed", {}))
-        if "problem" in answer:
-            failed[self._project.directory] = answer["problem"]
-        missing = dict.fromkeys(answer.get("missing", ()), (None, None, answer.get("origin"), False))
-        with self._lock:
-            if answer.get("has_raised"):
-                self._raising_hosts.add(remote.host)
-            self._modes |= answer.get("modes", {})
-            self._doubts.is_lost_in_place |= bool(answer.get("has_lost_a_task"))
-            for name, (digest, stamp, origin, is_written) in (answer.get("files", {}) | missing).items():
-                if self._only is not None and self._only.isdisjoint([name, f"{name}/", *map(str, Path(name).parents)]):
-                    continue
-                base = remote.bases.get(name)
-                if self._project.mirrors(name, is_directory=(digest or (base and base.digest)) == DIRECTORY):
-                    self._changes[name][remote.host] = Change(base, digest, size_of(stamp), Origin(origin), is_written)
-                    self._times[name, remote.host] = time_of(stamp)
-                else:
-                    failed[name] = "it is not below a path of mirror="
+        report = remote.look(self._look)
+        self._ledger.note_activity(remote, report.activity)
+        self._visits[remote.host] = _Visit(remote, report)
+
+    def _take_report(self, visit: _Visit) -> None:
+        remote = visit.remote
+        for name, version in visit.report.versions.items():
+            if self._may_come_back(name, version):
+                details = version.stamp.size, version.origin, version.is_written, version.has_new_mode
+                self._changes[name][remote.host] = Change(remote.bases.get(name), version.digest, *details)
+            else:
+                visit.failed[name] = _NOT_MIRRORED
+        for name, origin in visit.report.deleted.items():
+            base = remote.bases.get(name)
+            if self._project.mirrors(name, is_directory=base is not None and base.digest == DIRECTORY):
+                self._changes[name][remote.host] = Change(base, None, origin=origin)
+            else:
+                visit.failed[name] = _NOT_MIRRORED
+
+    def _may_come_back(self, name: str, version: Version) -> bool:
+        stamp = version.stamp
+        if not self._project.mirrors(name, is_directory=stamp.is_directory) or self._project.is_repository(name):
+            return False
+        if stamp.is_link:
+            return version.digest == stamp and self._project.carries_link(name, stamp.target)
+        return stamp.is_directory == (version.digest == DIRECTORY) and stamp.is_directory != stamp.is_file
+
+    # --- deciding
+
+    def _remove(self, tree: Tree) -> None:
+        project = self._project
+        names = [name for name, changes in self._changes.items() if any(each.removes_base for each in changes.values())]
+        for name in sorted(names, reverse=True):
+            if project.is_repository(name) or name in (project.directory, *project.roots, *project.followed):
+                continue
+            try:
+                ours = self._examine(tree, name, tree.stamp(name))
+                if (host := remover(ours, self._changes[name])) is not None:
+                    self._remove_for(self._visits[host], tree, name, ours)
+            except OSError as error:
+                # A directory stays if it has files that the task has not seen, such as excluded ones.
+                if error.errno not in (errno.ENOTEMPTY, errno.EBUSY):
+                    self._fail(name, error)
+
+    def _remove_for(self, visit: _Visit, tree: Tree, name: str, ours: Ours) -> None:
+        held = None
+        if not ours.stamp.is_directory:
+            held = self._hold(name, ours)._replace(is_deleted_original=not ours.is_fetched)
+        tree.remove(name, Old(ours.stamp, None if held is None else held.path))
+        origin = self._changes[name][visit.remote.host].origin
+        self._ledger.add(name, Fetched(None, origin, visit.remote), visit.running, held)
+
+    def _hold(self, name: str, ours: Ours) -> Held:
+        size = ours.stamp.size
+        return Held(name, self._ledger.aside.pending_path(name, size), ours.digest or "", size)
+
+    def _fail(self, name: str, error: OSError) -> None:
+        for host in self._changes.pop(name):
+            self._visits[host].failed[name] = failure_of(error)
 
     def _decide(self, tree: Tree) -> None:
-        stamps: dict[str, str | None] = {}
-        by_host = {remote.host: remote for remote in self._remotes}
+        refused_directories = set()
+        for name, stamp in self._stamps(tree).items():
+            changes = self._changes[name]
+            is_blocked = name.rpartition("/")[0] in refused_directories  # as if another host has made that a file
+            try:
+                ours = self._ours[name] = self._examine(tree, name, OTHER if is_blocked else stamp)
+            except OSError as error:
+                self._fail(name, error)
+                continue
+            actions = incoming(ours, changes)
+            for host, action in actions.items():
+                if action is Action.KEEP and changes[host].digest == DIRECTORY:
+                    refused_directories.add(name)
+                if not (self._look.is_early and must_wait(changes[host], action)):
+                    self._visits[host].actions[name] = action
+                elif action is Action.KEEP:
+                    self._visits[host].disputed.add(name)
 
-        def fail(name: str, error: OSError) -> None:
-            for host in self._changes[name]:
-                self.failed[by_host[host]][name] = reason_of(error)
-
+    def _stamps(self, tree: Tree) -> dict[str, Stamp | None]:
+        """Return the script's stamps of the changed names, parents first."""
+        stamps: dict[str, Stamp | None] = {}
         for name in sorted(self._changes):
             try:
-                found = stamps.get(name.rpartition("/")[0], DIRECTORY) and tree.stamp(name)
-                stamps[name] = found or (OTHER if self._is_unwanted(tree, name, by_host) else None)
+                has_parent = stamps.get(name.rpartition("/")[0], DIRECTORY) is not None
+                stamp = tree.stamp(name, if_blocked=OTHER) if has_parent else None
+                stamps[name] = OTHER if stamp is None and self._is_unwanted(tree, name) else stamp
             except OSError as error:
-                fail(name, error)
+                self._fail(name, error)
         let_a_tick_pass(stamps.values())
-        files = set()
-        for name, stamp in stamps.items():
-            changes = dict(sorted(self._changes[name].items()))
-            is_blocked = name.rpartition("/")[0] in files  # one host has made a file, and another a directory
-            try:
-                ours = self._ours[name] = self._look(tree, name, OTHER if is_blocked else stamp, changes.values())
-            except OSError as error:
-                fail(name, error)
-                continue
-            for host, action in incoming(ours, changes).items():
-                self._actions[host][name] = action
-                if action is Action.KEEP and changes[host].digest == DIRECTORY:
-                    files.add(name)
+        return stamps
 
-    def _is_unwanted(self, tree: Tree, name: str, by_host: Mapping[str, Remote]) -> bool:
-        """Return whether only lost hosts have a file, and the script has since deleted its directory or its retry's."""
+    def _is_unwanted(self, tree: Tree, name: str) -> bool:
+        """Return whether only earlier runs have left a file, and the script has since deleted its directory."""
         parent = name.rpartition("/")[0]
         return all(
-            change.origin is Origin.INHERITED
-            and (
-                name in self._doubts.missed.get(host, ()) or (parent in by_host[host].bases and not tree.stamp(parent))
-            )
+            change.origin is Origin.INHERITED and parent in self._visits[host].remote.bases and not tree.stamp(parent)
             for host, change in self._changes[name].items()
         )
 
-    def _look(self, tree: Tree, name: str, stamp: str | None, changes: Many[Change]) -> Ours:
+    def _examine(self, tree: Tree, name: str, stamp: Stamp | None) -> Ours:
+        fetched = self._ledger.fetched(name, stamp)
+        is_fetched = fetched is not None and fetched.is_output
+        origin = self._ledger.in_place if fetched is None else fetched.origin
         if stamp is None:
-            return Ours(None, None)
-        known = (each.base.digest for each in changes if each.base is not None and each.base.stamp == stamp)
-        digest = (not tree.is_in_memory(name) and next(known, None)) or tree.digest(name, stamp)
-        if self._doubts.is_lost_in_place or self._doubts.stamps.get(name) == stamp:
-            self._doubted.add(name)
-        is_open = any(each.digest not in (digest, None) for each in changes) and tree.is_being_written(name)
-        return Ours(digest, stamp, size_of(stamp), name in self._doubted, is_open)
+            return Ours(None, NEVER, origin, is_fetched)
+        changes = self._changes[name].values()
+        known = [each.base.digest for each in changes if each.base is not None and each.base.stamp == stamp]
+        digest = known[0] if known and not tree.is_in_memory(name) else tree.digest(name, stamp)
+        is_open = stamp.is_file and any(each.digest != digest for each in changes) and tree.is_being_written(name)
+        return Ours(digest, stamp, origin, is_fetched, is_open)
 
-    def _fetch(self, remote: Remote, progress: Progress) -> None:
-        host = remote.host
-        wanted = {name: self._changes[name][host] for name, each in self._actions[host].items() if each in _ARRIVING}
-        if not wanted:
-            return
-        progress.expect(sum(change.size for change in wanted.values()))
-        remote.link.write_value(("send", [name for name, change in wanted.items() if change.digest != DIRECTORY]))
+    # --- fetching
+
+    def _fetch(self, progress: Progress, remote: Remote) -> None:
+        visit = self._visits[remote.host]
+        versions = visit.report.versions
+        taken = {name: action for name, action in visit.actions.items() if action in (*_ARRIVING, Action.TOUCH)}
+        files = dict.fromkeys(name for name in taken if taken[name] in _ARRIVING and versions[name].stamp.is_file)
+        if files:
+            progress.expect(sum(versions[name].stamp.size for name in files))
+            write_request(remote.link, Fetch(list(files)))
         with Tree(self._project) as tree:
-            for name, change in wanted.items():
-                arrival = None if change.digest == DIRECTORY else Arrival(remote.link, progress.count)
+            for name, action in taken.items():
+                arrival = Arrival(remote.link, progress.count) if name in files else None
                 try:
-                    self._store(tree, name, host, arrival)
+                    if action is Action.KEEP:
+                        self._keep(visit, tree, name, arrival)
+                    else:
+                        self._take(visit, tree, name, arrival)
                 except OSError as error:
-                    self.failed[remote][name] = reason_of(error)
+                    visit.failed[name] = failure_of(error)
                     if arrival is not None:
                         arrival.skip()
-        remote.link.read_value()
+        if files:
+            remote.read_answer()
 
-    def _store(self, tree: Tree, name: str, host: str, arrival: Arrival | None) -> None:
-        def write(tree: Tree, target: str, replaces: str | None) -> Ours:
-            if arrival is None:
-                tree.make_directory(target, self._modes.get(name, 0o777))
-                return Ours(DIRECTORY, DIRECTORY)
-            modified = min(self._times[name, host], time.time_ns())  # make would take it for new until that time
-            stamp = tree.write(target, arrival.blocks(), arrival.mode, modified, replaces=replaces)
-            return Ours(arrival.digest, stamp)
+    def _keep(self, visit: _Visit, tree: Tree, name: str, arrival: Arrival | None) -> None:
+        version = visit.report.versions[name]
+        if version.stamp.is_directory and version.origin is Origin.ABANDONED:
+            return  # Its files make it if it has any.
+        path = self._ledger.aside.path_for(name, visit.remote.host)
+        _write(tree, path, version, arrival, None)
+        self._ledger.note_arrival(path, version.digest)
+        self.kept.append(_Kept(name, visit.remote.host, version.origin, path))
 
-        action = self._actions[host][name]
-        may_be_cut_short = host in self._raising_hosts or self._origin(name, host) is not Origin.FINISHED
-        if action is Action.FETCH and may_be_cut_short and self._ours[name].stamp is not None:
-            action = Action.DISPLACE  # The script may have the last whole copy.
-        if action is Action.KEEP:
-            write(tree, path := self._path_aside(name, quote(f"from-{host}", "@#")), None)
-            self._kept[name, host] = _Kept(name, host, path)
-            return
-        if action is Action.DISPLACE:
-            path = self._path_aside(name, "replaced")
-            blocks = tree.read(name, stamp := self._ours[name].stamp or "")
-            mode = int(next(blocks))
-            tree.write(path, map(memoryview, blocks), mode, time_of(stamp), replaces=None)
-        self._ours[name], self._winners[name] = write(tree, name, self._ours[name].stamp), host
-        if action is Action.DISPLACE:
-            self._kept[name, _HERE] = _Kept(name, _HERE, path)
-
-    def _path_aside(self, name: str, label: str) -> str:
-        with self._lock:
-            if not self._aside:
-                prefix = time.strftime(f"{RESERVED}kept-%Y%m%d-%H%M%S-")
-                self._aside = tempfile.mkdtemp(prefix=prefix, dir=self._project.directory)
-        return os.path.normpath(
-            f"{self._aside}/{label}/{os.path.relpath(name, os.path.commonpath(self._project.roots))}"
-        )
+    def _take(self, visit: _Visit, tree: Tree, name: str, arrival: Arrival | None) -> None:
+        version = visit.report.versions[name]
+        action = visit.actions[name]
+        ours = self._ours[name]
+        held = None
+        if action is Action.TOUCH:
+            stamp = _touch(tree, name, version, ours.stamp)
+        elif ours.digest is None:
+            stamp = _write(tree, name, version, arrival, None)
+        else:
+            held = self._hold(name, ours)
+            stamp = _write(tree, name, version, arrival, Old(ours.stamp, held.path))
+        if held is not None and action is Action.DISPLACE:
+            path = self._ledger.aside.keep(held.path, name, "replaced")
+            self.kept.append(_Kept(name, self._source_of(name), ours.origin, path))
+            held = None
+        is_output = action is not Action.TOUCH or ours.is_fetched
+        self._ledger.note_arrival(name, version.digest)
+        self._ledger.add(name, Fetched(stamp, version.origin, visit.remote, is_output), visit.running, held)
+        self._ours[name] = Ours(version.digest, stamp, version.origin, is_output)
+        if version.origin is Origin.INHERITED and action is not Action.TOUCH:
+            self._inherited.append(f"{self._project.shown(name)} from {visit.remote.host}")
 
     def _settle(self, remote: Remote) -> None:
+        visit = self._visits[remote.host]
         bases: dict[str, Base | None] = {}
-        with Tree(self._project) as tree:
-            for name, action in self._actions[remote.host].items():
-                change, ours = self._changes[name][remote.host], self._ours[name]
-                if change.digest is None:
-                    bases[name] = None
-                elif change.digest == ours.digest:
-                    bases[name] = Base(change.digest, ours.stamp or "")
-                    if change.is_written and change.digest == change.base_digest:
-                        with contextlib.suppress(OSError):  # it shows that this content was written again
-                            tree.touch(name)
-                elif action is Action.IGNORE:
-                    bases[name] = change.base
-                elif (name, remote.host) in self._kept:
-                    bases[name] = Base(change.digest, "")
-                else:
-                    self.failed[remote].setdefault(name, NOT_ARRIVED)
+        for name, action in visit.actions.items():
+            if name in visit.failed:
+                continue
+            change = self._changes[name][remote.host]
+            ours = self._ours[name]
+            if change.digest is None:
+                bases[name] = None
+            elif action is Action.KEEP:
+                bases[name] = Base(change.digest, NEVER)
+            elif action is Action.IGNORE:
+                bases[name] = change.base
+            elif change.digest != ours.digest:
+                visit.failed[name] = _NOT_ARRIVED
+            elif action is Action.AGREE:
+                bases[name] = self._agreed(name, change, Base(change.digest, ours.stamp))
+            else:
+                bases[name] = Base(change.digest, ours.stamp)
         remote.settle(bases)
-        if not remote.link.is_closed:
-            self.finished.add(remote)
+        if remote.link.is_closed:
+            return
+        remote.disputed = visit.disputed
+        remote.open_files = visit.report.open_files
+        self.failed[remote] = visit.failed
+        if not (visit.failed or visit.disputed):  # Otherwise a file that was renamed may not be back yet.
+            self._ledger.confirm(remote, visit.running)
+
+    def _agreed(self, name: str, change: Change, base: Base) -> Base:
+        """Return the base of a version whose content the script has from elsewhere."""
+        if change.base is not None and change.base.digest == base.digest:
+            return change.base  # If the script has a newer time or mode, the host still has to get that.
+        self._ledger.note_arrival(name, base.digest)
+        self._ledger.merged.add(name)
+        return base
 
     # --- messages
 
     def _report(self) -> list[str]:
         shown = self._project.shown
-        deleted = [
-            f"{shown(name)} on {host}"
-            for name, ours in self._ours.items()
-            for host, change in self._changes[name].items()
-            if change.digest is None and ours.digest is not None and change.origin is not Origin.INHERITED
-        ]
-        if deleted:
-            log.warning("tasks have deleted files, which the script keeps and the hosts get again:%s", listed(deleted))
-        if late := [f"{shown(n)} from {h}" for n, h in self._winners.items() if self._origin(n, h) is Origin.INHERITED]:
-            log.warning("files of a lost host or an earlier run have come back, and may be incomplete:%s", listed(late))
-        conflicts: list[str] = []
+        if self._inherited:
+            log.warning("files of an earlier run have come back, and may be incomplete:%s", listed(self._inherited))
+        abandoned: list[str] = []
         leftovers: list[str] = []
-        for kept in self._kept.values():
-            source = self._winners.get(kept.name, _HERE)
-            line = f"{shown(kept.name)} is as on {source}; the version of {kept.host} is {shown(kept.path)}"
-            line += " (a process has the file open for writing)" * self._ours[kept.name].is_open
-            (leftovers if self._is_leftover(kept) else conflicts).append(line)
+        conflicts: list[str] = []
+        for kept in self.kept:
+            line = f"{shown(kept.name)} is as on {self._source_of(kept.name)}; "
+            line += f"the version of {kept.machine} is {shown(kept.path)}"
+            if kept.origin is Origin.ABANDONED:
+                abandoned.append(shown(kept.path))
+            elif self._ours[kept.name].is_open:
+                conflicts.append(f"{line} (a process has the file open for writing)")
+            elif self._is_leftover(kept):
+                leftovers.append(line)
+            else:
+                conflicts.append(line)
+        if abandoned:
+            log.warning("a lost host or a killed script has left files, which are put aside:%s", listed(abandoned))
         if leftovers:
             log.warning("interrupted tasks have left other versions of files:%s", listed(leftovers))
         problem = f"machines have changed the same files, and all conflicting versions are kept:{listed(conflicts)}"
         return [f"{problem}\n{_NO_SHARING}"] if conflicts else []
 
-    def _origin(self, name: str, host: str) -> Origin:
-        if host == _HERE:
-            return Origin.INTERRUPTED if name in self._doubted else Origin.FINISHED
-        return self._changes[name][host].origin
+    def _source_of(self, name: str) -> str:
+        fetched = self._ledger.fetched(name, self._ours[name].stamp)
+        return _HERE if fetched is None else fetched.source.host
 
     def _is_leftover(self, kept: _Kept) -> bool:
-        winner, loser = (self._origin(kept.name, host) for host in (self._winners.get(kept.name, _HERE), kept.host))
-        if loser is Origin.FINISHED:
-            return kept.host == _HERE  # it was the base, and is only kept as a precaution
-        if self._ours[kept.name].is_open or _begins_with(
-            kept.path, kept.name
-        ):  # an earlier run may have fetched a half
+        """Return whether a retry explains a version that has lost, so that it is no conflict."""
+        if kept.origin is Origin.FINISHED or not self._expects_leftovers:
             return False
-        return self._expects_leftovers and (winner is Origin.FINISHED or _begins_with(kept.name, kept.path))
+        if _begins_with(kept.name, kept.path):
+            return True
+        if _begins_with(kept.path, kept.name):
+            return False  # The half has won, as when an earlier run has fetched it.
+        if kept.origin is Origin.REPEATED:
+            return True
+        # An OSError somewhere on a host must not hide that several machines append to one file.
+        return kept.origin > Origin.SUSPECT >= self._ours[kept.name].origin
+
+
+def _attributes(version: Version) -> Attributes:
+    modified = min(version.stamp.modified, time.time_ns())  # make would take it for new until that time
+    return Attributes(modified, version.mode & 0o777, version.has_new_mode)
+
+
+def _write(tree: Tree, name: str, version: Version, arrival: Arrival | None, old: Old | None) -> Stamp:
+    def check(digest: str) -> None:
+        if digest != version.digest:  # The decision was about another content.
+            raise Refused(CHANGED)
+
+    if arrival is not None:
+        arrival.check()  # before its directories are made
+        return tree.write(name, arrival.blocks(check), _attributes(version), old)
+    if version.stamp.is_link:
+        return tree.write_link(name, version.stamp.target, old)
+    return tree.make_directory(name, version.mode, is_mode_chosen=version.has_new_mode)
+
+
+def _touch(tree: Tree, name: str, version: Version, stamp: Stamp) -> Stamp:
+    if stamp.is_directory:
+        return _write(tree, name, version, None, None)
+    attributes = _attributes(version)
+    if not version.is_written:
+        attributes = attributes._replace(modified=stamp.modified)
+    return tree.touch(name, stamp, attributes)
 
 
 def _begins_with(whole: str, part: str) -> bool:
     with contextlib.suppress(OSError):
-        if Path(whole).is_file() and Path(part).is_file():
+        if os.path.isfile(whole) and os.path.isfile(part):
             with open_keeping_locks(whole) as longer, open_keeping_locks(part) as shorter:
                 return all(block == longer.read(len(block)) for block in iter(lambda: shorter.read(RECORD_BYTES), b""))
     return False

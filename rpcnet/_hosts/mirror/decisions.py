@@ -1,51 +1,59 @@
-"""Decides what travels, without I/O.
+"""Decides what happens to the changes of hosts, without I/O.
 
 The rules of this file:
 
 * For each name, a host remembers a *base*: the last version that it has exchanged with the script. A side has changed a
   file if it has something else now. The times of two machines are never compared.
-* A version only replaces its own base. Any other that is in its way, or that it loses to, is kept aside.
-* A version that a lost task may have written never replaces one that has been written since, even if that has the old
-  content. The retry of a task often writes what an earlier run has written.
-* Deletions only travel from the script to the hosts.
+* A version only replaces or deletes its own base. Any other that is in its way, or that it loses to, is kept aside.
+* A version that a failed task may have written loses to one that deserves more trust, even if that has the old content.
+  The retry of a task often writes what an earlier run has written.
+* While tasks run, a dispute between healthy machines waits. It may be over a scratch file, which is gone in the end.
+
+Each branch has a named case in ``tests/hosts/test_mirror_decisions.py``.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import NamedTuple
 
-DIRECTORY, OTHER = "directory", "other"
-"""The stamps and digests of what is not a regular file. ``OTHER`` is never replaced, and never travels."""
+from .stamps import DIRECTORY, NEVER, OTHER, Stamp
 
 
 class Base(NamedTuple):
     """What the script knows about a file of a host."""
 
     digest: str
-    stamp: str
-    """That of the script's file when it had this digest; empty if it has never had it."""
+    stamp: Stamp
+    """The stamp of the script's file when it had this digest, or ``NEVER``."""
 
 
 class Origin(enum.IntEnum):
-    """How far a changed file of a host can be trusted to be complete."""
+    """Why a version may be incomplete. A higher value deserves less trust."""
 
     FINISHED = 0
-    INTERRUPTED = 1
-    """A task was lost on that host meanwhile."""
-    INHERITED = 2
-    """It was there when the host started, so the whole machine may have failed."""
+    SUSPECT = 1
+    """A task that was running on its host has raised ``OSError``."""
+    INTERRUPTED = 2
+    """A task that was running on its host was lost or has timed out."""
+    REPEATED = 3
+    """A task has begun this very file and has failed, and gets a second run."""
+    INHERITED = 4
+    """It was there when the host started, and may be the output of a task whose result was delivered."""
+    ABANDONED = 5
+    """It was there when the host started, and belongs to a task whose result was never delivered."""
 
 
 class Ours(NamedTuple):
-    """What the script's machine has under a name; its digest and its stamp are None for nothing."""
+    """What the script's machine has under a name."""
 
-    digest: str | None
-    stamp: str | None
-    size: int = 0
-    is_doubted: bool = False
-    """Whether a lost task may have written it."""
+    digest: str | None = None
+    """None if the name is free."""
+    stamp: Stamp = NEVER
+    origin: Origin = Origin.FINISHED
+    is_fetched: bool = False
+    """Whether this executor has taken that version, or that deletion, from a host."""
     is_open: bool = False
     """Whether a process is still writing it, as with a log."""
 
@@ -56,14 +64,22 @@ class Change(NamedTuple):
     base: Base | None
     digest: str | None
     """None if it was deleted."""
-    size: int
-    origin: Origin
-    is_written: bool
+    size: int = 0
+    origin: Origin = Origin.FINISHED
+    is_written: bool = True
     """Whether its modification time has changed. A new hard link, for example, only changes its stamp."""
+    has_new_mode: bool = False
 
     @property
     def base_digest(self) -> str | None:
         return None if self.base is None else self.base.digest
+
+    @property
+    def removes_base(self) -> bool:
+        """Whether it is a deletion, or needs one because a directory and a file cannot replace each other."""
+        if self.base is None:
+            return False
+        return self.digest is None or (self.digest == DIRECTORY) != (self.base.digest == DIRECTORY)
 
 
 class Action(enum.Enum):
@@ -71,59 +87,106 @@ class Action(enum.Enum):
 
     FETCH = "it becomes the script's file"
     DISPLACE = "it becomes the script's file, and the present one is kept aside"
+    TOUCH = "the script's file gets its time and its mode"
     KEEP = "it is kept aside"
     AGREE = "the script has it, or gets it from another host"
     IGNORE = "it is still the base"
-    FORGET = "it is a deletion, so the host gets the file again"
+    FORGET = "the host has no such file, and gets the script's if there is one"
+
+
+def remover(ours: Ours, changes: Mapping[str, Change]) -> str | None:
+    """Return the host for which the script removes a name, if any. That comes before :func:`incoming`."""
+    if ours.is_open:
+        return None  # All further writes would be lost.
+    if any(_is_candidate(change) and not change.removes_base for change in changes.values()):
+        return None  # Another host has written it, and writing wins against deleting.
+    return next((host for host, change in changes.items() if _may_remove(ours, change)), None)
+
+
+def _may_remove(ours: Ours, change: Change) -> bool:
+    if change.base is None or not change.removes_base:
+        return False
+    if change.origin >= Origin.INHERITED:
+        return False  # Between two runs, anybody may clean a host's cache.
+    if change.base.digest != ours.digest:
+        return False  # The task has not seen what the script has now.
+    # The script may have written the same content again, for a later task. A whole stamp would be too strict, because
+    # removing one hard link changes the stamps of the others.
+    return change.base.stamp.modified == ours.stamp.modified
 
 
 def incoming(ours: Ours, changes: Mapping[str, Change]) -> dict[str, Action]:
     """Return what happens to the changes of one name, by host."""
     candidates = [host for host, change in changes.items() if _is_candidate(change)]
-    best = max(candidates, key=lambda host: _rank(changes[host]), default="")
-    replacing = _replacing(ours, changes[best]) if candidates else None
-    final = ours.digest if replacing is None else changes[best].digest
-    actions = {host: _beside(final, change) for host, change in changes.items()}
-    return actions if replacing is None else actions | {best: replacing}
+    if candidates:
+        best = max(candidates, key=lambda host: _rank(changes[host]))
+        if (action := _replacing(ours, changes[best])) is not None:
+            final = changes[best].digest
+            return {host: action if host == best else _beside(final, change) for host, change in changes.items()}
+    return {host: _beside(ours.digest, change) for host, change in changes.items()}
 
 
 def _is_candidate(change: Change) -> bool:
-    # After a power cut, a file may have its old time but not its content. That must not replace the script's input.
-    is_new = change.digest != change.base_digest and change.origin is not Origin.INHERITED
-    return change.digest is not None and (change.is_written or is_new)
+    """Return whether a change may become the script's file."""
+    if change.digest is None:
+        return False
+    if change.origin is Origin.ABANDONED:
+        return False  # A script that skips existing outputs would take it for done.
+    if change.origin is Origin.INHERITED:
+        return change.is_written  # After a power cut, an input may have its old time but not its content.
+    return change.is_written or change.has_new_mode or change.digest != change.base_digest
 
 
-def _rank(change: Change) -> tuple[bool, bool, int]:
-    is_finished = change.origin is Origin.FINISHED
-    return is_finished, is_finished and change.digest != change.base_digest, change.size
+def _rank(change: Change) -> tuple[int, bool, int]:
+    # Among finished versions, news beats the old content. Among others, the old content may be the only whole one.
+    is_news = change.origin is Origin.FINISHED and change.digest != change.base_digest
+    return -change.origin, is_news, change.size
 
 
 def _replacing(ours: Ours, change: Change) -> Action | None:
+    """Return how the best change becomes the script's file; None if it does not."""
     if ours.digest is None:
-        return Action.FETCH if change.base is None or not change.base.stamp else None
-    if ours.is_open or ours.digest in (change.digest, DIRECTORY, OTHER) or change.digest == DIRECTORY:
-        return None
-    is_finished = change.origin is Origin.FINISHED
+        script_had_it = change.base is not None and change.base.stamp != NEVER
+        if script_had_it and not ours.is_fetched:
+            return None  # Fetching would undo the script's own deletion.
+        return Action.FETCH
+    has_seen_ours = change.base_digest == ours.digest
+    if ours.digest == change.digest:
+        return Action.TOUCH if has_seen_ours else None  # Otherwise two machines have written the same.
+    if ours.is_open:
+        return None  # All further writes would be lost.
+    if ours.digest in (DIRECTORY, OTHER) or change.digest == DIRECTORY:
+        return None  # It takes a removal, which `remover` has not allowed.
+    # A retry may have written the old content again, which only the stamp shows.
     is_untouched = change.base is not None and change.base.stamp == ours.stamp
-    if change.base_digest == ours.digest and (is_finished or is_untouched):
-        return Action.DISPLACE if change.origin is Origin.INHERITED else Action.FETCH
-    return Action.DISPLACE if ours.is_doubted and (is_finished or change.size > ours.size) else None
+    if has_seen_ours and (is_untouched or change.origin is Origin.FINISHED):
+        return Action.FETCH
+    if change.origin < ours.origin:
+        return Action.DISPLACE  # This is probably the retry of the task that has left the script's version.
+    if ours.origin is not Origin.FINISHED and change.origin is ours.origin and change.size > ours.stamp.size:
+        return Action.DISPLACE  # Both may be cut short, and the longer one has got further.
+    return None
 
 
 def _beside(final: str | None, change: Change) -> Action:
+    """Return what happens to any other change, given the digest that the script has in the end."""
     if change.digest is None:
         return Action.FORGET
     if change.digest == final:
         return Action.AGREE
-    is_made_again = change.is_written and (final is None or change.origin is Origin.FINISHED)
-    return Action.IGNORE if change.digest == change.base_digest and not is_made_again else Action.KEEP
+    if change.digest != change.base_digest:
+        return Action.KEEP  # No other machine has this content.
+    if not change.is_written:
+        return Action.IGNORE  # It is only an old copy.
+    if final is None or change.origin is Origin.FINISHED:
+        return Action.KEEP  # A task has written the old content again, so it is an output.
+    return Action.IGNORE  # A failed task has written nothing new, and there is a newer version.
 
 
-def outgoing(stamps: Mapping[str, str], bases: Mapping[str, Base]) -> tuple[Sequence[str], Sequence[str]]:
-    """Return the names that a host must remove, children first, and those that it must get, parents first.
-
-    The host does neither to a file that differs from its base.
-    """
-    sent = [name for name, stamp in stamps.items() if (base := bases.get(name)) is None or base.stamp != stamp]
-    retyped = [n for n in sent if n in bases and (stamps[n] == DIRECTORY) != (bases[n].digest == DIRECTORY)]
-    return sorted([*(bases.keys() - stamps.keys()), *retyped], reverse=True), sorted(sent)
+def must_wait(change: Change, action: Action) -> bool:
+    """Return whether an action is left until no task runs."""
+    if action is Action.KEEP:
+        # What a failed task has left must make way now, because later tasks on its host need the retry's version.
+        return change.origin is Origin.FINISHED
+    # Half a file must not reach the second run, which may read it as its input.
+    return change.origin is Origin.REPEATED and action is Action.FETCH

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import sys
 import threading
 import time
@@ -14,11 +15,11 @@ _SHOWN_AFTER, _INTERVAL = 1.0, 0.2
 class Progress:
     """Counts the bytes of several threads. It shows nothing for a short transfer, and removes its line at the end."""
 
-    def __init__(self, activity: str) -> None:
+    def __init__(self, activity: str, *, is_wanted: bool = True) -> None:
         self._activity = activity
         self._lock = threading.Lock()
         self._done = self._total = 0
-        self._next_at = time.monotonic() + _SHOWN_AFTER
+        self._next_at = time.monotonic() + _SHOWN_AFTER if is_wanted else math.inf
         self._is_shown = False
 
     def __enter__(self) -> Self:

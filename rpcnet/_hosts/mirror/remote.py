@@ -4,96 +4,96 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 from rpcnet._hosts.project import Project
 
-from .decisions import DIRECTORY, Base, outgoing
+from .decisions import Base
+from .failures import Failure
 from .link import Link, LinkClosed
-from .progress import Progress
-from .transfer import send_file
-from .tree import Tree, let_a_tick_pass, size_of
+from .messages import Answer, Greeting, Look, Remove, Report, Request, Settle, read_message, write_request
 
 _CONCURRENT_HOSTS = 16
+
+
+class Receipt(NamedTuple):
+    """Says that a transfer has covered all that happened before a moment."""
+
+    moment: int = 0
+    problem: str = ""
+    """Why some of those files have not arrived."""
 
 
 class Remote:
     """One run of a host's agent. The constructor and all requests block, and may raise ``LinkClosed``."""
 
     def __init__(self, host: str, link: Link, project: Project) -> None:
-        self.host, self.link, self._project = host, link, project
-        greeting = link.read_value()
-        self.identity = bytes.fromhex(greeting.get("identity", "")).hex()
-        self.prefix = str(greeting.get("prefix", ""))
+        self.host = host
+        self.link = link
+        self.lock = threading.RLock()
+        """Held for a series of requests, and to change ``bases``."""
+        greeting = read_message(link, Greeting)
+        self.identity = bytes.fromhex(greeting.identity).hex()  # it becomes the name of a file
+        self.prefix = greeting.prefix
         """Empty if the host works in place."""
-        self.machine, self.boot = greeting.get("boot", ("", ""))
-        self.bases = {name: Base(*each) for name, each in greeting.get("bases", {}).items()}
-
-    @property
-    def place(self) -> str:
+        self.place = f"{self.prefix + project.directory!r} on {host}"
         """Where its tasks run, for messages."""
-        return f"{self.prefix + self._project.directory!r} on {self.host}"
+        self.bases = dict(greeting.bases)
+        self.unchecked: set[str] = set()
+        """The names that the next sending compares with their bases, even without an event."""
+        self.disputed: set[str] = set()
+        """The names whose versions there wait for the end of the round."""
+        self.confirmed_disputes: set[str] = set()
+        """Those that no failure on another host explains."""
+        self.open_files: Sequence[str] = ()
+        self.receipt = Receipt()
+        self.uncommitted_since: float | None = None
+        self.is_left_out = False
+        """Whether it gets no further tasks, because it has no room for the files."""
 
-    def ask(self, request: str, argument: object = None) -> Any:
-        self.link.write_value((request, argument))
-        return self.link.read_value()
+    def look(self, request: Look) -> Report:
+        write_request(self.link, request)
+        return read_message(self.link, Report)
+
+    def ask(self, request: Request) -> dict[str, Failure]:
+        write_request(self.link, request)
+        return self.read_answer()
+
+    def read_answer(self) -> dict[str, Failure]:
+        return dict(read_message(self.link, Answer).failed)
 
     def settle(self, bases: Mapping[str, Base | None]) -> None:
         """Tell the host that the script has taken some changes, so that they may be replaced there."""
-        if bases:
-            self.ask("settle", {name: None if base is None else base.stamp for name, base in bases.items()})
+        if not bases:
+            return
+        self.ask(Settle({name: None if base is None else base.stamp for name, base in bases.items()}))
         for name, base in bases.items():
             if base is None:
                 self.bases.pop(name, None)
             else:
                 self.bases[name] = base
+        self.unchecked.update(bases)  # The script may delete a file before its new directory is watched.
+        if self.uncommitted_since is None:
+            self.uncommitted_since = time.monotonic()
 
-    def update(self, stamps: Mapping[str, str], progress: Progress, stop: threading.Event) -> dict[str, str]:
-        """Make the host's files equal to the script's, and return the reasons for those that are not."""
-        removed, sent = outgoing(stamps, self.bases)
-        failed: dict[str, str] = self.ask("remove", removed) if removed else {}
-        for name in set(removed) - failed.keys():
-            del self.bases[name]
-        return failed | (self._send({name: stamps[name] for name in sent}, progress, stop) if sent else {})
-
-    def _send(self, stamps: Mapping[str, str], progress: Progress, stop: threading.Event) -> dict[str, str]:
-        def count(size: int) -> None:
-            if stop.is_set():
-                raise OSError("the transfer was interrupted")
-            progress.count(size)
-
-        let_a_tick_pass(stamps.values())
-        digests = {}
-        with Tree(self._project) as tree:
-            entries = [
-                (name, stamp, None if stop.is_set() else self._mode_if_only_touched(tree, name, stamp))
-                for name, stamp in stamps.items()
-            ]
-            progress.expect(sum(size_of(stamp) for _, stamp, mode in entries if mode is None))
-            self.link.write_value(("receive", entries))
-            for name, stamp, mode in entries:
-                if mode is not None:
-                    digests[name] = self.bases[name].digest
-                else:
-                    digests[name] = stamp if stamp == DIRECTORY else send_file(self.link, tree, name, stamp, count)
-        self.link.flush()
-        failed: dict[str, str] = self.link.read_value()
-        self.bases.update({name: Base(digests[name], stamp) for name, stamp in stamps.items() if name not in failed})
+    def remove(self, names: Iterable[str], *, is_early: bool) -> dict[str, Failure]:
+        """Remove the host's copies of some names, and return the reasons for those that stay."""
+        if not (ordered := sorted(names, reverse=True)):
+            return {}
+        failed = self.ask(Remove(ordered, is_early))
+        for name in ordered:
+            if name not in failed:
+                del self.bases[name]
         return failed
-
-    def _mode_if_only_touched(self, tree: Tree, name: str, stamp: str) -> int | None:
-        base = self.bases.get(name)
-        if base is not None and stamp != DIRECTORY and size_of(base.stamp) == size_of(stamp):
-            with contextlib.suppress(OSError):  # sending it reports that
-                return tree.mode(name) if tree.digest(name, stamp) == base.digest else None
-        return None
 
 
 def for_each(remotes: Iterable[Remote], function: Callable[[Remote], object]) -> None:
     """Call a function for several hosts concurrently. A lost host only ends its own call."""
-    waiting, errors = deque(remotes), []
+    waiting = deque(remotes)
+    errors = []
 
     def work() -> None:
         with contextlib.suppress(IndexError):
@@ -107,10 +107,13 @@ def for_each(remotes: Iterable[Remote], function: Callable[[Remote], object]) ->
                     remote.link.close()  # it may be in the middle of a message
                     errors.append(error)
 
-    # A ThreadPoolExecutor takes no work while the program ends, which is when an executor may fetch its last files.
-    threads = [threading.Thread(target=work, daemon=True) for _ in range(min(len(waiting), _CONCURRENT_HOSTS) - 1)]
-    for thread in threads:
-        thread.start()
+    threads = []
+    # An executor may fetch its last files while the program ends. Python 3.12 starts no thread then.
+    with contextlib.suppress(RuntimeError):
+        for _ in range(min(len(waiting), _CONCURRENT_HOSTS) - 1):
+            thread = threading.Thread(target=work, name="rpcnet mirror", daemon=True)
+            thread.start()
+            threads.append(thread)
     work()
     for thread in threads:
         thread.join()

@@ -1,234 +1,173 @@
-"""A host's copy of the mirrored files, and its record of what the script has.
+"""A host's copy of the mirrored files: stores what the script sends, and clears the tree before and after a run.
 
 The rules of this file:
 
 * A file is only replaced or removed while it equals its record. Anything else that must go is moved to ``kept``.
-* The index may be older than the files, since the process can die at any time. A file without its record counts as an
-  output, which is the safe mistake. But an input that the script then deletes would return, so each one is noted in
-  ``arriving`` before it gets its name.
+* Nor is it while a task that still runs has written it. Other hosts may use the same name for their scratch files.
+* The project's ``.git`` is the exception: the script's version always wins.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import json
 import os
-import shutil
+import stat
 import tempfile
 import time
-from collections.abc import Container, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
 
 from rpcnet._hosts.keeper.copies import is_copied
 from rpcnet._hosts.project import Project, is_within
 
-from .decisions import DIRECTORY, OTHER, Origin
+from .drafts import PARTIAL
+from .failures import HELD, Cause, Failure, Refused, failure_of
+from .index import Index, Record
 from .link import Link
-from .transfer import Arrival, send_file
-from .tree import CHANGED, PARTIAL, Tree, let_a_tick_pass, reason_of, time_of
+from .marks import last_ring
+from .messages import Entry, Remove, Store
+from .stamps import DIRECTORY, OTHER, Stamp, let_a_tick_pass
+from .transfer import Arrival
+from .tree import Attributes, Old, Tree
 
-HELD = "the host has a version that has not come back"
-_LAST_COMPARISON = 1.0
-"""Seconds for reading a tmpfs while the script waits for the host to end. The next run reads all of it."""
-
-
-class Record(NamedTuple):
-    """The base of a file, with the stamps that it has had on both sides."""
-
-    digest: str
-    script_stamp: str
-    stamp: str
-
-
-class _Found(NamedTuple):
-    digest: str
-    stamp: str
-    origin: Origin
+_OPEN = Failure(Cause.HELD, "a process there still has its old version open for writing")
 
 
 class Replica:
-    """The directory of a slot. The public methods with a ``tree`` are the requests of the script."""
+    """The directory of a slot."""
 
     def __init__(self, directory: Path, project: Project) -> None:
-        self._directory, self._project = directory, project
+        self._directory = directory
+        self._project = project
         self.prefix = str(directory / "tree")
-        self.records: dict[str, Record] = {}
-        self._found: dict[str, _Found] = {}
-        """The changes that were last reported."""
-        self._doubt = Origin.INHERITED
+        self.outputs: set[str] = set()
+        """The names whose records are those of versions that tasks have written here in this round."""
         self._moved: list[str] = []
         self._kept = ""
         Path(self.prefix).mkdir(exist_ok=True)
-        with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
-            self.records = {
-                name: Record(*each) for name, each in json.loads((directory / "index").read_bytes()).items()
-            }
-        self._recover()
-
-    def _recover(self) -> None:
-        with contextlib.suppress(FileNotFoundError), (self._directory / "arriving").open("rb") as lines:
-            with self.tree() as tree:
-                for line in lines:
-                    with contextlib.suppress(OSError, ValueError):
-                        name, digest, script_stamp = json.loads(line)
-                        if (stamp := tree.stamp(name)) is not None and tree.digest(name, stamp) == digest:
-                            self.records[name] = Record(digest, script_stamp, stamp)
-            self._save()
-
-    def _save(self) -> None:
-        with contextlib.suppress(OSError):  # a full disk must not keep outputs from leaving it
-            (self._directory / "index.new").write_text(json.dumps(self.records), encoding="ascii")
-            (self._directory / "index.new").replace(self._directory / "index")
-            (self._directory / "arriving").unlink()
+        for draft in filter(PARTIAL.fullmatch, os.listdir(directory)):
+            (directory / draft).unlink()
+        with self.tree() as tree:
+            self.index = Index(directory, tree)
 
     def tree(self) -> Tree:
         return Tree(self._project, self.prefix)
 
-    # --- to the script
-
-    def changes(self, tree: Tree, *, has_lost_a_task: bool, unfinished: Container[str] = ()) -> dict[str, Any]:
-        """Return the files that differ from their records, the missing ones, and why others cannot come back."""
-        self._doubt = max(self._doubt, Origin.INTERRUPTED if has_lost_a_task else Origin.FINISHED)
-        stamps, others = tree.scan(self._digests)
-        changed, failed, modes = self._changed(stamps), {}, {}
-        before, self._found = self._found, {}
-        let_a_tick_pass(changed.values())
-        for name, stamp in changed.items():
-            try:
-                if stamp == DIRECTORY:
-                    modes[name] = tree.mode(name)
-                doubt = max(self._doubt, Origin.INTERRUPTED) if name in unfinished else self._doubt
-                is_known = name in before and before[name].stamp == stamp
-                self._found[name] = before[name] if is_known else _Found(tree.digest(name, stamp), stamp, doubt)
-            except OSError as error:
-                failed[name] = reason_of(error)
-        for name in others:
-            failed[name] = "it is a link or a special file"
-            with contextlib.suppress(OSError):  # or every later run would fail too
-                failed[name] += f", and was moved to {self._keep(name)!r}"
-                self._moved.pop()
-        files = {name: (*found, self._is_written(name, found.stamp)) for name, found in self._found.items()}
-        missing, origin = list(self.records.keys() - stamps.keys()), self._doubt
-        if CHANGED not in failed.values():
-            self._doubt = Origin.FINISHED
-        return {"files": files, "missing": missing, "origin": origin, "failed": failed, "modes": modes}
-
-    def _digests(self, name: str, stamp: str) -> set[str]:
-        return {each.digest for each in (self.records.get(name), self._found.get(name)) if each and each.stamp == stamp}
-
-    def _changed(self, stamps: Mapping[str, str]) -> dict[str, str]:
-        get = self.records.get
-        return {name: stamp for name, stamp in stamps.items() if (record := get(name)) is None or record.stamp != stamp}
-
-    def _is_written(self, name: str, stamp: str) -> bool:
-        return name not in self.records or time_of(self.records[name].stamp) != time_of(stamp)
-
-    def send(self, tree: Tree, link: Link, names: Iterable[str]) -> None:
-        for name in names:
-            send_file(link, tree, name, self._found[name].stamp)
-
-    def settle(self, script_stamps: Mapping[str, str | None]) -> None:
-        """Note that the script has taken some of the reported changes. None stands for a missing file."""
-        for name, script_stamp in script_stamps.items():
-            if script_stamp is None:
-                self.records.pop(name, None)
-            else:
-                found = self._found.pop(name)
-                self.records[name] = Record(found.digest, script_stamp, found.stamp)
-        self._save()
-
     # --- from the script
 
-    def remove(self, tree: Tree, names: Iterable[str]) -> dict[str, str]:
+    def remove(self, tree: Tree, request: Remove) -> dict[str, Failure]:
         """Remove what the script no longer has, and return the reasons for those that stay."""
-        failed: dict[str, str] = {}
-        for name in names:
+        failed = {}
+        for name in request.names:
             try:
-                stamp = self._replaceable(tree, name)
-                if stamp == DIRECTORY:
-                    self._remove_directory(tree, name)
-                elif stamp is not None:
-                    tree.remove(name, stamp)
-                self.records.pop(name, None)
+                if (stamp := self._replaceable(tree, name, is_early=request.is_early)) is not None:
+                    if stamp.is_directory:
+                        self._empty(tree, name)
+                    tree.remove(name, Old(stamp))
+                self.index.remove(name)
             except OSError as error:
-                failed[name] = reason_of(error)
-        self._save()
+                failed[name] = failure_of(error)
         return failed
 
-    def _remove_directory(self, tree: Tree, name: str) -> None:
-        shutil.rmtree(f"{self.prefix}{name}/__pycache__", ignore_errors=True)
-        left = list(Path(self.prefix + name).iterdir())
-        if not all(self._project.skips(f"{name}/{each.name}", is_directory=each.is_dir()) for each in left):
-            raise OSError(HELD)
-        for each in left:
-            self._keep(f"{name}/{each.name}")
-        tree.remove(name, DIRECTORY)
+    def _empty(self, tree: Tree, directory: str) -> None:
+        """Move away what a directory has that never comes back."""
+        left = [f"{directory}/{last}" for last in os.listdir(self.prefix + directory) if last != "__pycache__"]
+        for name in left:
+            is_skipped = self._project.skips(name, is_directory=os.path.isdir(self.prefix + name))
+            if not (is_skipped or self._project.is_repository(name) or tree.is_environment(name)):
+                raise Refused(HELD)
+        for name in left:
+            self._keep(name)
 
-    def receive(self, tree: Tree, link: Link, entries: Sequence[Sequence[Any]]) -> dict[str, str]:
-        """Store the script's files, and return the reasons for those that have failed.
-
-        An entry has a name and a stamp. If the content is still the base, it has the permissions, and no file follows.
-        """
-        failed: dict[str, str] = {}
-        with contextlib.closing(_Journal(self._directory / "arriving")) as journal:
-            for name, script_stamp, mode in entries:
-                arrival = Arrival(link) if mode is None and script_stamp != DIRECTORY else None
-                try:
-                    self.records[name] = self._store(tree, journal, name, script_stamp, arrival or mode)
-                except OSError as error:
-                    failed[name] = reason_of(error)
-                    if arrival is not None:
-                        arrival.skip()
-        self._save()
-        let_a_tick_pass(self.records[name].stamp for name, *_ in entries if name not in failed)
+    def store(self, tree: Tree, link: Link, request: Store) -> dict[str, Failure]:
+        """Store the script's files, and return the reasons for those that have failed."""
+        failed = {}
+        stamps = []
+        for entry in request.entries:
+            arrival = Arrival(link) if entry.mode is None else None
+            try:
+                if entry.stamp.is_directory:
+                    record = self._store_directory(tree, entry)
+                else:
+                    record = self._store_file(tree, entry, arrival, is_early=request.is_early)
+            except OSError as error:
+                failed[entry.name] = failure_of(error)
+                if arrival is not None:
+                    arrival.skip()
+            else:
+                self.index.add_input(entry.name, record)
+                self.outputs.discard(entry.name)
+                stamps.append(record.stamp)
+        self.index.save_if_long()
+        let_a_tick_pass(stamps)
         return failed
 
-    def _store(self, tree: Tree, journal: _Journal, name: str, script_stamp: str, news: Arrival | int | None) -> Record:
-        """Store a file, only its time and its permissions, or a directory."""
-        old = tree.stamp(name) if news is None else self._replaceable(tree, name)
-        if old is not None and (old == DIRECTORY) != (news is None):
-            raise OSError(HELD)
-        if news is None:
-            journal.note(name, DIRECTORY, DIRECTORY)
-            tree.make_directory(name)
-            return Record(DIRECTORY, DIRECTORY, DIRECTORY)
-        if isinstance(news, int):
-            return Record(self.records[name].digest, script_stamp, tree.touch(name, time_of(script_stamp), news))
-        if old is not None and tree.is_being_written(name):
-            raise OSError("a process there still has its old version open for writing")
-        blocks = news.blocks(functools.partial(journal.note, name, script_stamp))
-        stamp = tree.write(name, blocks, news.mode, time_of(script_stamp), replaces=old)
-        return Record(news.digest, script_stamp, stamp)
+    def _store_directory(self, tree: Tree, entry: Entry) -> Record:
+        if (old := tree.stamp(entry.name)) is not None and not old.is_directory:
+            raise Refused(HELD)
+        self.index.announce(entry.name, entry.stamp, DIRECTORY)
+        stamp = tree.make_directory(entry.name, entry.stamp.directory_mode)
+        return Record(DIRECTORY, entry.stamp, stamp, stamp.directory_mode)
 
-    def _replaceable(self, tree: Tree, name: str) -> str | None:
-        """Return the stamp of a name, or raise ``OSError`` if the script has never had its content."""
-        stamp, record = tree.stamp(name), self.records.get(name)
-        if stamp is None or (
-            record is not None
-            and ((stamp == record.stamp and not tree.is_in_memory(name)) or tree.digest(name, stamp) == record.digest)
-        ):
+    def _store_file(self, tree: Tree, entry: Entry, arrival: Arrival | None, *, is_early: bool) -> Record:
+        """Store a link, a file, or only its time and its permissions."""
+        name, script_stamp, mode = entry
+        present = self._replaceable(tree, name, is_early=is_early)
+        if present is not None and present.is_directory:
+            raise Refused(HELD)
+        if script_stamp.is_file and mode is not None:
+            record = self.index.records[name]
+            if present is None or (present != record.stamp and self._project.is_repository(name)):
+                raise Refused(HELD)  # The script takes it for a content that the host still has.
+            stamp = tree.touch(name, present, Attributes(script_stamp.modified, mode))
+            return Record(record.digest, script_stamp, stamp, mode | stat.S_IRUSR)
+        if present is not None and present.is_file and tree.is_being_written(name):
+            raise Refused(_OPEN)
+        old = None if present is None else Old(present)
+        announce = functools.partial(self.index.announce, name, script_stamp)
+        if arrival is None:
+            announce(script_stamp)
+            return Record(script_stamp, script_stamp, tree.write_link(name, script_stamp.target, old), 0)
+        arrival.check()  # before its directories are made
+        stamp = tree.write(name, arrival.blocks(announce), Attributes(script_stamp.modified, arrival.mode), old)
+        return Record(arrival.digest, script_stamp, stamp, arrival.mode | stat.S_IRUSR)
+
+    def _replaceable(self, tree: Tree, name: str, *, is_early: bool = False) -> Stamp | None:
+        """Return the stamp of a name, or raise ``OSError`` if it must stay."""
+        stamp = tree.stamp(name)
+        if stamp is None or self._project.is_repository(name):
             return stamp
-        raise OSError(HELD)
+        record = self.index.records.get(name)
+        if record is None or (is_early and self._is_of_running_task(name, stamp, record)):
+            raise Refused(HELD)
+        is_untouched = stamp == record.stamp and not tree.is_in_memory(name)
+        if is_untouched or tree.digest(name, stamp) == record.digest:
+            return stamp
+        raise Refused(HELD)
+
+    def _is_of_running_task(self, name: str, stamp: Stamp, record: Record) -> bool:
+        is_written_here = name in self.outputs or stamp.modified != record.stamp.modified
+        return is_written_here and min(stamp.modified, stamp.changed) > last_ring(self.prefix)
 
     # --- before and after a run
 
     def drop_unlisted(self) -> None:
         """Remove the copies of what only an earlier run has mirrored."""
         mirrors = self._project.mirrors
-        names = [name for name, each in self.records.items() if not mirrors(name, is_directory=each.stamp == DIRECTORY)]
+        records = self.index.records
+        names = [name for name, each in records.items() if not mirrors(name, is_directory=each.digest == DIRECTORY)]
         with self.tree() as tree:
             for name in sorted(names, reverse=True):
                 with contextlib.suppress(OSError):
-                    if (stamp := self._replaceable(tree, name)) is not None:
-                        tree.remove(name, stamp)
+                    if records[name].stamp.is_link and tree.stamp(name) is OTHER:  # It leads out of this run's mirror.
+                        tree.remove(name, Old(OTHER))
+                    elif (stamp := self._replaceable(tree, name)) is not None:
+                        tree.remove(name, Old(stamp))
                 with contextlib.suppress(OSError):
-                    if tree.stamp(name) not in (None, DIRECTORY, OTHER):
+                    if (stamp := tree.stamp(name)) is not None and stamp.is_file:
                         self._keep(name)
-                del self.records[name]
-        if names:
-            self._save()
+                self.index.remove(name)
+        self.index.save()
 
     def sweep(self, directory: str = "") -> None:
         """Remove the code, and move away all else that is not mirrored, so that no later task finds it."""
@@ -245,40 +184,20 @@ class Replica:
                 else:
                     self._keep(name)
 
-    def _keep(self, name: str) -> str:
+    def _keep(self, name: str) -> None:
+        self._moved.append(self.move_away(name))
+
+    def move_away(self, name: str) -> str:
+        """Move a name to ``kept``, and return its path there."""
         with self.tree() as tree:
-            if name.rpartition("/")[0] and tree.stamp(name.rpartition("/")[0]) != DIRECTORY:
-                raise OSError(HELD)  # a link leads to it
+            tree.descriptor_of(name.rpartition("/")[0])  # raises if a link leads to it
         if not self._kept or os.path.lexists(self._kept + name):
             (self._directory / "kept").mkdir(exist_ok=True)
             self._kept = tempfile.mkdtemp(prefix=time.strftime("%Y%m%d-%H%M%S-"), dir=self._directory / "kept")
         os.makedirs(os.path.dirname(self._kept + name), exist_ok=True)
         os.rename(self.prefix + name, self._kept + name)
-        self._moved.append(self._kept + name)
         return self._kept + name
 
     def take_notices(self, hint: str = "add their paths to mirror= to get such files back") -> list[str]:
         moved, self._moved = self._moved, []
         return [f"{len(moved)} of the tasks' files stay on this host, such as {each!r}; {hint}" for each in moved[:1]]
-
-    def unfetched(self) -> list[str]:
-        until = time.monotonic() + _LAST_COMPARISON
-        with self.tree() as tree:
-            found = tree.scan(lambda name, stamp: self._digests(name, stamp) if time.monotonic() < until else set())
-        return list(self._changed(found.stamps))
-
-
-class _Journal:
-    """The file ``arriving``. It is opened late, so that a full disk is the failure of a file."""
-
-    def __init__(self, path: Path) -> None:
-        self._path, self._descriptor = path, -1
-
-    def note(self, name: str, script_stamp: str, digest: str) -> None:
-        if self._descriptor < 0:
-            self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        os.write(self._descriptor, f'\n[{json.dumps(name)},"{digest}","{script_stamp}"]'.encode())
-
-    def close(self) -> None:
-        if self._descriptor >= 0:
-            os.close(self._descriptor)

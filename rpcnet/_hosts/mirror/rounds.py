@@ -1,40 +1,52 @@
 """When the files of an executor travel.
 
+A *round* lasts from the first task of an idle executor to its last result::
+
+    begin_round            send_changes: before tasks that were submitted later         end_round
+    scans, and sends all   fetch_early: before each result, from its host               scans, and judges the rest
+
 The rules of this file:
 
-* A *round* lasts from the first task of an idle executor to its last result. Changes go out before it, and come back
-  at its end. So no file travels while a task writes it, and all versions of a file are judged together.
-* A host that joins during a round gets the script's files first. What it has left from before waits for the end,
-  unless it is in their way.
-* A tree is *owed* from the first result of its tasks until its files are back. If its host is lost, the end of the
-  round waits a while for it, and then says where the files are. So does the shutdown.
+* The beginning and the end of a round block their caller. Between them, the caller only asks for transfers, and later
+  reads their receipts. One thread sends, and each host has one that fetches, so a slow host delays no other's results.
+* One transfer serves all that was asked for before it began.
+* A host that joins during a round hands over what it has left, and gets the script's files, before it gets a task.
+* Locks are taken in this order: the turn, then those of hosts. Only the holder of the turn takes several of these.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import os
+import logging
 import threading
-from collections.abc import Iterable, Mapping
+import time
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 
 from rpcnet._hosts.project import Project
 from rpcnet._util.log_text import on_one_line
 
-from .collection import NOT_ARRIVED, Collection, Doubts, listed
-from .decisions import DIRECTORY, outgoing
+from .collection import Collection
+from .decisions import Origin
+from .errands import Errand
+from .failures import Cause, Failure, failure_of, listed
+from .ledger import Ledger
 from .link import Link
-from .progress import Progress
+from .messages import Commit, Look
 from .reminders import Reminders
-from .remote import Remote, for_each
-from .tree import CHANGED, Tree, reason_of
+from .remote import Receipt, Remote, for_each
+from .sending import Failures, Sender
 
-RETURN_TIMEOUT = 20.0
+log = logging.getLogger("rpcnet.client")
 _ATTEMPTS = 3
+_COMMIT_AFTER = 5.0
+"""Seconds, as for the journal of ext4. No result waits for a flush, because its host keeps the files until then."""
+_IN_USE = (Cause.CHANGED, Cause.HELD, Cause.LOCKED)
+"""A task that needs such a file would race with its writer on one machine too."""
 
 
 class Mirror:
-    """The script's side. Its methods block. They return problems as texts, which the executor raises.
+    """The script's side. Its methods return problems as texts, which the executor raises.
 
     Args:
         project: that of the script.
@@ -42,139 +54,225 @@ class Mirror:
     """
 
     def __init__(self, project: Project, *, retries: bool) -> None:
-        self.project, self._retries = project, retries
-        self._joined = threading.Condition()
-        """Held while files travel."""
-        self._remotes: dict[str, Remote] = {}
-        self._owed: dict[str, Remote] = {}
-        """By identity."""
-        self._given_up: set[Remote] = set()
-        self._unasked: set[Remote] = set()
-        self._in_place: set[Remote] = set()
-        """The hosts without a tree that take part in this round."""
-        self._reminders = Reminders(project.directory)
-        self._doubts = Doubts()
-        self._postponed: list[str] = []
-        """Problems that a join has found, for the next fetch to return."""
-        self._ending = threading.Event()
-        """Set while the end of a round waits for the lock. It stops the transfer to a host that joins."""
-        self._joining: set[Link] = set()
-        self._settled: list[Remote] = []
-        self._is_abandoned = False
+        self.project = project
+        self.ledger = Ledger(project)
+        self.remotes: Mapping[str, Remote] = {}
+        """By host. It is replaced rather than changed."""
+        self.sent = Receipt()
+        """The tasks that were submitted before its moment may start, or must fail with its problem."""
         self.is_in_round = False
+        self.on_receipt: Callable[[], object] = bool
         self.stop_sending = threading.Event()
+        """Interrupts the beginning of a round."""
+        self._retries = retries
+        self._sender = Sender(project, self.ledger)
+        self._reminders = Reminders(project.directory)
+        self._turn = threading.RLock()
+        """Held to send, to begin or end a round, and to add a host."""
+        self._ending = threading.Event()
+        """Set while the end of a round waits for the turn. It interrupts a sending, which no task needs any more."""
+        self._closing = threading.Event()
+        self._sending = Errand("rpcnet mirror", self._send_on_request)
+        self._fetching: dict[Remote, Errand] = {}
+        self._outputs_until = 0
+        self._crashed_at: dict[str, int] = {}
+        self._joining: set[Link] = set()
+        self._taking_part: set[Remote] = set()
+        """The hosts of this round, including lost ones."""
+        self._unasked: set[Remote] = set()
+        """The hosts that may have changes although no round is going on."""
+        self._settled: list[Remote] = []
+        self._postponed: list[str] = []
+        """The conflicts of this round, for its end to return."""
+        self._has_warned_of_use = False
 
-    # --- in any thread
+    def _connected(self) -> list[Remote]:
+        return [remote for remote in self.remotes.values() if not remote.link.is_closed]
+
+    def _receivers(self) -> list[Remote]:
+        return [remote for remote in self._connected() if remote.prefix and not remote.is_left_out]
+
+    # --- hosts come and go
 
     def slot_of(self, host: str) -> str:
         """Return the name of the slot that a host has last had."""
-        remote = self._remotes.get(host)
+        remote = self.remotes.get(host)
         return remote.prefix.split("/")[-2] if remote is not None and remote.prefix else ""
 
     def join(self, host: str, link: Link) -> list[str]:
         """Prepare a host, which must get no task before this returns, and none if there are problems."""
-        remote, problems = Remote(host, link, self.project), []
+        remote = Remote(host, link, self.project)
         self._joining.add(link)
         try:
-            with self._joined:
-                before = self._owed.get(remote.identity, remote)
-                if before.machine == remote.machine and before.boot != remote.boot:
-                    self._owed[remote.identity] = remote
-                    self._postponed.append(
-                        f"{host} has rebooted, so the latest files of its tasks may be missing or empty"
-                    )
-                if self.is_in_round and not self._ending.is_set():
-                    problems = self._catch_up(remote)
-                self._remotes[host] = remote
-                self._unasked.add(remote)
-                self._joined.notify_all()
-                return [] if self._ending.is_set() else problems
+            # Most files travel without the turn, so that the other hosts go on. A second pass brings the rest.
+            if problems := self._catch_up(remote, self._closing):
+                return problems
+            with self._turn:
+                if problems := self._catch_up(remote, self._ending):
+                    return problems
+                self._add(remote)
+                return []
         finally:
             self._joining.discard(link)
 
-    def _catch_up(self, remote: Remote) -> list[str]:
-        """Give a host the script's files during a round. Its tasks must not read half a file that it has left."""
-        if remote.prefix:
-            with contextlib.suppress(OSError), Tree(self.project) as tree:  # sending reports it
-                remote.settle(dict.fromkeys(remote.ask("changes").get("missing", ())))
-                stamps = tree.scan(functools.partial(_digests, [remote])).stamps
-                names = self._doubts.missed.get(remote.host, set()).union(*outgoing(stamps, remote.bases))
-                directories = {name for name, stamp in stamps.items() if stamp == DIRECTORY}
-                # All else may still get a better version from a retry.
-                only = (names - directories) | {f"{name}/" for name in directories}
-                self._postponed += Collection(
-                    self.project, [remote], self._doubts, expects_leftovers=self._retries, only=only
-                ).run()
-        return self._send([remote], self._ending, tolerated=[CHANGED])  # hosts that work in place are writing outputs
+    def _catch_up(self, remote: Remote, stop: threading.Event) -> list[str]:
+        if not (self.is_in_round and remote.prefix) or stop.is_set():
+            return []
+        self._collect([remote], Look(is_early=False), expects_leftovers=True)  # The end of the round tries again.
+        problems = self._commit([remote])
+        try:
+            failures = _attempts(functools.partial(self._sender.catch_up, remote, stop))
+        except OSError as error:
+            return [_unlisted(error)]
+        if _hosts_with(failures, Cause.NO_ROOM):
+            self._free(remote)
+        return [] if stop.is_set() else problems + self._not_sent(failures, (Cause.CHANGED, Cause.LOCKED))
 
-    def abandon(self) -> None:
-        """Make all transfers end now, and for good."""
-        self._is_abandoned = True
-        for link in [*self._joining, *(remote.link for remote in list(self._remotes.values()))]:
-            link.close()
-
-    # --- in the thread of the executor
-
-    def note_result(self, host: str) -> None:
-        if (remote := self._remotes[host]).prefix:
-            self._owed[remote.identity] = remote
-
-    def prefix_of(self, host: str) -> str:
-        """Return the directory of a host's tree; empty if it works in place."""
-        return self._remotes[host].prefix
-
-    def is_outdated(self, host: str, name: str) -> bool:
-        """Return whether the script has another version of a file than it has sent to a host."""
-        with contextlib.suppress(OSError), Tree(self.project) as tree:
-            stamp, base = tree.stamp(name), self._remotes[host].bases.get(name)
-            return stamp not in (DIRECTORY, None if base is None else base.stamp)
-        return False
-
-    def has_new_files(self, host: str, directory: str) -> bool:
-        """Return whether the script has files in a directory that it has not sent to a host."""
-        bases = self._remotes[host].bases
-        with contextlib.suppress(OSError), os.scandir(directory) as entries:
-            return any(
-                each.path not in bases and each.is_file() and self.project.mirrors(each.path) for each in entries
+    def _add(self, remote: Remote) -> None:
+        if (former := self.remotes.get(remote.host)) in self._fetching:
+            self._fetching.pop(former).stop()
+        if remote.prefix and not self._closing.is_set():
+            self._fetching[remote] = errand = Errand(
+                f"rpcnet mirror {remote.host}",
+                functools.partial(self._fetch_on_request, remote),
+                functools.partial(self._commit_if_due, remote),
             )
-        return False
+            errand.start()
+        self.remotes = {**self.remotes, remote.host: remote}
+        self._unasked.add(remote)
+        if self.is_in_round:
+            self._enlist(remote)
+
+    def _enlist(self, remote: Remote) -> None:
+        self._taking_part.add(remote)
+        if remote.prefix:
+            self._reminders.add(remote)
+
+    def _leave_out_full(self, failures: Failures) -> None:
+        """Take the hosts without room out of some failures, unless no other would be left."""
+        full = _hosts_with(failures, Cause.NO_ROOM)
+        if any(remote not in full and not remote.is_left_out for remote in self._connected()):
+            for remote in full:
+                del failures[remote]
+                remote.is_left_out = True
+                remedy = "make room, set Host(directory=...), or send less with exclude="
+                log.warning("a host is left out: there is no room for the mirror in %s; %s", remote.place, remedy)
+
+    def _free(self, remote: Remote) -> None:
+        """Remove the copies of the script's files from a host on which no task runs."""
+        if remote.bases and not self._commit([remote]):
+            remote.remove(remote.bases, is_early=False)
+
+    # --- while no task runs
+
+    @contextlib.contextmanager
+    def _all_hosts(self) -> Iterator[list[Remote]]:
+        with self._turn, contextlib.ExitStack() as locks:
+            for remote in self.remotes.values():  # The thread of a lost one may still be writing.
+                locks.enter_context(remote.lock)
+            remotes = self._connected()
+            yield remotes
+            for_each([remote for remote in remotes if remote.is_left_out], self._free)
 
     def open(self) -> list[str]:
-        """Fetch what earlier runs have left, before the script decides what it still has to compute."""
-        with self._joined:
-            problems = self._fetch(expects_leftovers=True)
+        """Take what earlier runs have left, before the script decides what it still has to compute."""
+        self._sending.start()
+        with self._all_hosts() as remotes:
+            problems = self._fetch_all(remotes, expects_leftovers=True) + self._commit(remotes)
             self._reminders.warn()
         return problems
 
     def begin_round(self) -> list[str]:
         """Send the script's changes. If there are problems, no round has begun."""
-        with self._joined:
-            problems = self._fetch(expects_leftovers=self._retries) if self._unasked else []
-            problems = problems or self._send(self._connected(), self.stop_sending, tolerated=())
-            self.is_in_round = not problems
-        return problems
+        with self._all_hosts() as remotes:
+            if self._unasked:
+                problems = self._fetch_all(remotes, expects_leftovers=self._retries) + self._commit(remotes)
+                if problems:
+                    return problems
+            moment = self.ledger.now()
+            if problems := self._send_all():
+                self._unasked.update(remotes)  # A change of a host may be in the way.
+                return problems
+            for remote in remotes:
+                self._enlist(remote)
+            self.sent = Receipt(moment)
+            self.is_in_round = True
+            return []
+
+    def _send_all(self) -> list[str]:
+        if not (receivers := self._receivers()):
+            return []
+        try:
+            failures = _attempts(functools.partial(self._sender.send_all, receivers, self.stop_sending))
+        except OSError as error:
+            return [_unlisted(error)]
+        self._leave_out_full(failures)
+        self._warn_of_use(failures, [Cause.CHANGED])
+        return self._not_sent(failures, [Cause.CHANGED])
 
     def end_round(self) -> list[str]:
-        """Fetch the changes of all hosts."""
+        """Fetch the remaining changes of all hosts."""
         self._ending.set()
-        with self._joined:
+        with self._all_hosts() as remotes:
             self._ending.clear()
             self.is_in_round = False
-            problems = []
-            for _ in range(_ATTEMPTS):  # a host may be lost while its files travel
-                problems += self._wait_for_lost()
-                problems += self._fetch(expects_leftovers=self._retries)
-                if not self._lost() - self._given_up:
-                    break
-            return list(dict.fromkeys(problems + self._give_up()))
+            problems = self._fetch_all(remotes, expects_leftovers=self._retries)
+            for remote in self._taking_part:
+                if remote.link.is_closed:
+                    problems += self._left_behind(remote)
+            self._taking_part.clear()
+            return problems
+
+    def _fetch_all(self, remotes: list[Remote], *, expects_leftovers: bool) -> list[str]:
+        self._unasked.clear()
+        moment = self.ledger.now()
+        problems = []
+        if any(remote.prefix for remote in remotes):
+            failures = self._collect(remotes, Look(is_early=False), expects_leftovers=expects_leftovers)
+            for remote, failed in failures.items():
+                remote.receipt = Receipt(moment)  # The caller has the problems.
+                problems += self._not_fetched(remote, failed, ())
+                if failed:
+                    self._unasked.add(remote)
+                elif remote.prefix:
+                    self._reminders.remove(remote)
+        if self.ledger.has_released:
+            problems += self._commit(remotes)
+        self.ledger.end_round()
+        conflicts, self._postponed = self._postponed, []
+        return list(dict.fromkeys(conflicts + problems))
+
+    def _left_behind(self, remote: Remote) -> list[str]:
+        """Report the files of a lost host that may belong to delivered results."""
+        where = f"They are in {remote.place}, until the next run with that host puts them aside"
+        if names := list(map(self.project.shown, remote.open_files)):
+            log.warning("%s was cut off with files that were still open. %s:%s", remote.host, where, listed(names))
+        if names := list(map(self.project.shown, remote.disputed)):
+            return [f"{remote.host} was cut off with conflicting versions of files. {where}:{listed(names)}"]
+        return []
 
     def close(self) -> list[str]:
         """Fetch for the last time."""
+        self._stop_threads()
         self._ending.set()
-        with self._joined, contextlib.closing(self._reminders):
-            problems = self.end_round()
+        with self._all_hosts() as remotes, contextlib.ExitStack() as parts:
+            for part in (self._reminders, self._sender, self.ledger):
+                parts.callback(part.close)
+            problems = self.end_round() + self._commit(remotes, is_last=True)
             self._settled = [remote for remote in self._connected() if remote not in self._unasked]
-            return list(dict.fromkeys([*problems, *map(_not_back, self._lost())]))
+            return problems
+
+    def abandon(self) -> None:
+        """Make all transfers end now, and for good. Any thread may call this."""
+        self._stop_threads()
+        for link in [*self._joining, *(remote.link for remote in self.remotes.values())]:
+            link.close()
+        self.on_receipt()
+
+    def _stop_threads(self) -> None:
+        self._closing.set()
+        for errand in (self._sending, *self._fetching.values()):
+            errand.stop()
 
     def late_writes(self) -> list[str]:
         """After the hosts have ended: report what their processes have written since the last fetch."""
@@ -185,96 +283,166 @@ class Mirror:
             if (name := remote.link.take_last_words())
         ]
 
-    def _connected(self) -> list[Remote]:
-        return [remote for remote in self._remotes.values() if not remote.link.is_closed]
+    # --- while tasks run: out
 
-    def _lost(self) -> set[Remote]:
-        present = {remote.identity for remote in self._connected()}
-        return {remote for identity, remote in self._owed.items() if identity not in present}
+    def note_submission(self, outputs_until: int) -> int:
+        """Return the moment of tasks that need the script's files, and the outputs fetched before a moment."""
+        self._outputs_until = max(self._outputs_until, outputs_until)
+        return self.ledger.now()
 
-    def _wait_for_lost(self) -> list[str]:
-        def is_awaited(remote: Remote) -> bool:
-            return not self._is_abandoned and self._remotes[remote.host].link.is_closed
+    def request_sending(self, moment: int) -> None:
+        """Have :attr:`sent` pass a moment soon."""
+        self._sending.request(moment)
 
-        for _ in range(100):  # `abandon` cannot wait for the lock to notify
-            if self._joined.wait_for(
-                lambda: not any(map(is_awaited, self._lost() - self._given_up)), RETURN_TIMEOUT / 100
-            ):
-                break
-        return self._give_up()
+    def _send_on_request(self, moment: int) -> None:
+        with self._turn:
+            try:
+                if self.is_in_round and self.sent.moment < moment:
+                    self.send_changes()
+            except Exception as error:  # such as MemoryError; no task may wait forever
+                log.exception("the mirror has failed")
+                self.sent = Receipt(self.ledger.now(), f"the mirror has failed: {error!r}")
+        self.on_receipt()
 
-    def _give_up(self) -> list[str]:
-        before, self._given_up = self._given_up, self._lost()
-        return sorted(map(_not_back, self._given_up - before))
+    def send_changes(self) -> None:
+        """Send what the tasks need that have been submitted so far, and renew :attr:`sent`."""
+        moment = self.ledger.now()
+        has_tasks_in_place = not all(remote.prefix for remote in self._connected())
 
-    def _fetch(self, *, expects_leftovers: bool) -> list[str]:
-        problems, self._postponed = self._postponed, []
-        self._doubts.is_lost_in_place = any(remote.link.is_closed for remote in self._in_place)
-        for remote in set(self._remotes.values()).difference(self._connected()):
-            self._doubts.missed.setdefault(remote.host, set())
-        self._in_place.clear()
-        self._unasked.clear()
-        if not any(remote.prefix for remote in self._connected()):
-            self._doubts.is_lost_in_place = False
-            return problems
-        for left in reversed(range(_ATTEMPTS)):
-            found = Collection(self.project, self._connected(), self._doubts, expects_leftovers=expects_leftovers)
-            problems += found.run()
-            passing = (CHANGED, NOT_ARRIVED) if left else ()
-            for remote in found.finished:
-                if failed := found.failed[remote]:
-                    self._unasked.add(remote)
-                    problems += self._described(f"files have not come back from {remote.place}", failed, passing)
-                else:
-                    self._owed.pop(remote.identity, None)
-                    self._doubts.missed.pop(remote.host, None)
-                    self._reminders.remove(remote)
-            if not any(reason in passing for failed in found.failed.values() for reason in failed.values()):
-                break
-        self._doubts.is_lost_in_place = False
-        return list(dict.fromkeys(problems))
+        def send() -> Failures:
+            if not (receivers := self._receivers()):
+                return {}
+            return self._sender.send_changes(
+                receivers, self._ending, outputs_until=self._outputs_until, has_tasks_in_place=has_tasks_in_place
+            )
 
-    def _send(self, remotes: list[Remote], stop: threading.Event, tolerated: Iterable[str]) -> list[str]:
-        self._in_place.update(remote for remote in remotes if not remote.prefix)
-        remotes = [remote for remote in remotes if remote.prefix]
-        failed: dict[Remote, dict[str, str]] = {}
         try:
-            for _ in range(_ATTEMPTS if remotes else 0):
-                failed = self._send_once(remotes, stop)
-                if not any(CHANGED in each.values() for each in failed.values()):
-                    break
+            failures = _attempts(send)
+            if holding := _hosts_with(failures, Cause.HELD):
+                for_each(holding, self.fetch_early)  # What a failed task has left makes way then.
+                failures = _attempts(send)
         except OSError as error:
-            return [f"the script's files cannot be mirrored: {reason_of(error)}"]
-        problems = []
-        for remote, each in failed.items():
-            self._reminders.add(remote)
-            problems += self._described(f"files cannot be copied to {remote.place}", each, tolerated)
-            if each:
-                self._unasked.add(remote)
-        return problems
+            self.sent = Receipt(moment, _unlisted(error))
+            return
+        self._leave_out_full(failures)
+        # Tasks that work in place change files all the time.
+        self._warn_of_use(failures, [Cause.LOCKED] if has_tasks_in_place else [Cause.LOCKED, Cause.CHANGED])
+        self.sent = Receipt(moment, "\n".join(self._not_sent(failures, _IN_USE)))
 
-    def _send_once(self, remotes: list[Remote], stop: threading.Event) -> dict[Remote, dict[str, str]]:
-        with Tree(self.project) as tree:
-            stamps, others = tree.scan(functools.partial(_digests, remotes))
-        if others:
-            problem = "links and special files do not travel; replace these, or leave them out with exclude="
-            raise OSError(problem + listed(list(map(self.project.shown, others))))
-        failed: dict[Remote, dict[str, str]] = {}
-        with Progress("sending files") as progress:
-            for_each(remotes, lambda remote: failed.setdefault(remote, remote.update(stamps, progress, stop)))
-        return failed
+    # --- while tasks run: back
 
-    def _described(self, problem: str, failed: Mapping[str, str], tolerated: Iterable[str]) -> list[str]:
-        lines = [f"{self.project.shown(name)}: {reason}" for name, reason in failed.items() if reason not in tolerated]
-        return [f"{problem}:{listed(lines)}"] if lines else []
+    def request_fetch(self, remote: Remote, moment: int) -> None:
+        """Have the receipt of a host pass a moment soon, unless the host is lost."""
+        if (errand := self._fetching.get(remote)) is not None:
+            errand.request(moment)
+
+    def note_crash(self, host: str) -> None:
+        """Note that a worker process has died, whose finished tasks have results."""
+        self._crashed_at[host] = self.ledger.now()
+
+    def _fetch_on_request(self, remote: Remote, moment: int) -> None:
+        try:
+            if remote.receipt.moment < moment:
+                self.fetch_early(remote)
+        except Exception as error:  # as above
+            log.exception("the mirror has failed")
+            remote.receipt = Receipt(self.ledger.now(), f"the mirror has failed: {error!r}")
+        self.on_receipt()
+
+    def fetch_early(self, remote: Remote) -> None:
+        """Take the closed files of a host that nobody disputes, and renew its receipt."""
+        moment = self.ledger.now()
+        failed = self._collect_early(remote)
+        if (disputed := remote.disputed) - remote.confirmed_disputes:
+            # The farm repeats a lost task by itself, so the retry's files may come before the news of that loss.
+            for_each([other for other in self._connected() if other is not remote], self._collect_early)
+            failed = self._collect_early(remote)
+        remote.confirmed_disputes = disputed & remote.disputed
+        if failed is not None:
+            receipt = Receipt(moment, "\n".join(self._not_fetched(remote, failed, [Cause.CHANGED])))
+            with remote.lock:
+                remote.receipt = max(remote.receipt, receipt)
+
+    def _collect_early(self, remote: Remote) -> dict[str, Failure] | None:
+        look = Look(is_early=True, follows_crash=self._crashed_at.get(remote.host, 0) > remote.receipt.moment)
+        with remote.lock:
+            if not self.is_in_round:
+                return None  # The end of the round has taken all, and has given the receipt.
+            return self._collect([remote], look, expects_leftovers=self._retries).get(remote)
+
+    def _commit_if_due(self, remote: Remote) -> None:
+        since = remote.uncommitted_since
+        if since is not None and time.monotonic() >= since + _COMMIT_AFTER:
+            with remote.lock:
+                if not (self._closing.is_set() or remote.link.is_closed):
+                    self._commit([remote])  # If that fails, the last one reports it.
+
+    # --- at any time, with the locks of the hosts
+
+    def _collect(self, remotes: Sequence[Remote], look: Look, *, expects_leftovers: bool) -> Failures:
+        """Fetch, and return the failures of each host that was not lost."""
+
+        def collect() -> Failures:
+            if any(remote.link.is_closed and not remote.prefix for remote in self._taking_part.copy()):
+                self.ledger.in_place = Origin.INTERRUPTED
+            collection = Collection(self.project, self.ledger, look, expects_leftovers=expects_leftovers)
+            conflicts = collection.run(remotes)
+            self._postponed.extend(conflicts)
+            if collection.kept:
+                self._commit(remotes)  # The next sending replaces those versions on their hosts.
+            return collection.failed
+
+        return _attempts(collect)
+
+    def _commit(self, remotes: Iterable[Remote], *, is_last: bool = False) -> list[str]:
+        def commit(remote: Remote) -> None:
+            remote.ask(Commit(is_last))
+            remote.uncommitted_since = None
+
+        try:
+            self.ledger.flush()
+        except OSError as error:
+            return [f"the fetched files cannot be written to the disk: {failure_of(error).text}"]
+        for_each([remote for remote in remotes if remote.prefix], commit)
+        return []
+
+    # --- messages
+
+    def _warn_of_use(self, failures: Failures, causes: Sequence[Cause]) -> None:
+        lines = {line for failed in failures.values() for line in self._lines(failed, set(Cause).difference(causes))}
+        if lines and not self._has_warned_of_use:
+            self._has_warned_of_use = True
+            log.warning("files that are in use have not gone out, so tasks see older versions:%s", listed(lines))
+
+    def _not_sent(self, failures: Failures, tolerated: Sequence[Cause]) -> list[str]:
+        return [
+            f"files cannot be copied to {remote.place}:{listed(lines)}"
+            for remote, failed in failures.items()
+            if (lines := self._lines(failed, tolerated))
+        ]
+
+    def _not_fetched(self, remote: Remote, failed: Mapping[str, Failure], tolerated: Sequence[Cause]) -> list[str]:
+        lines = self._lines(failed, tolerated)
+        return [f"files have not come back from {remote.place}:{listed(lines)}"] if lines else []
+
+    def _lines(self, failed: Mapping[str, Failure], tolerated: Container[Cause]) -> list[str]:
+        return [
+            f"{self.project.shown(name)}: {each.text}" for name, each in failed.items() if each.cause not in tolerated
+        ]
 
 
-def _digests(remotes: list[Remote], name: str, stamp: str) -> set[str]:
-    return {base.digest for each in remotes if (base := each.bases.get(name)) and base.stamp == stamp}
+def _attempts(transfer: Callable[[], Failures]) -> Failures:
+    """Repeat a transfer during which files have changed."""
+    for _ in range(_ATTEMPTS):
+        failures = transfer()
+        if not _hosts_with(failures, Cause.CHANGED):
+            break
+    return failures
 
 
-def _not_back(remote: Remote) -> str:
-    return (
-        f"{remote.host} was cut off before the files of its tasks came back. They are in {remote.place}; "
-        "the next run with that host fetches them"
-    )
+def _hosts_with(failures: Failures, cause: Cause) -> list[Remote]:
+    return [remote for remote, failed in failures.items() if any(each.cause is cause for each in failed.values())]
+
+
+def _unlisted(error: OSError) -> str:
+    return f"the script's files cannot be mirrored: {failure_of(error).text}"

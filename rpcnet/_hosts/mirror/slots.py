@@ -7,6 +7,8 @@ The rules of this file:
 * Its keeper locks ``lock``, and has the name of its machine in ``owner``. Machines with one home may not share locks,
   so only that machine takes over a slot whose keeper has died.
 * A slot has the file ``unfetched`` until a keeper has seen that all its outputs are back. Such slots are taken first.
+* While a script gets each result with its files, ``delivering`` has the time of ``used``. What is left after a crash
+  then belongs to tasks without a result. A keeper of 0.7.0, whose slot may hold a night's work, changes that time.
 """
 
 from __future__ import annotations
@@ -34,6 +36,7 @@ class Slot(NamedTuple):
     lock: IO[bytes]
     was_released: bool
     """Whether its last keeper has ended in order, or there was none."""
+    was_delivering: bool
 
     def identity(self) -> str:
         """Return a text that differs from that of any other slot, also one with this path on a new machine."""
@@ -41,6 +44,14 @@ class Slot(NamedTuple):
         if not (path.exists() and path.stat().st_size):
             path.write_bytes(os.urandom(16))
         return path.read_bytes().hex()
+
+    def mark_delivering(self, *, is_delivering: bool) -> None:
+        path = self.directory / "delivering"
+        with contextlib.suppress(OSError):  # The next run then fetches all, which loses nothing.
+            if not is_delivering:
+                path.unlink()
+            elif not _is_delivering(self.directory):
+                path.write_bytes(_time_of_use(self.directory))
 
     def mark_fetched(self) -> None:
         (self.directory / "unfetched").unlink(missing_ok=True)
@@ -65,6 +76,7 @@ def take_slot(cache: Path, key: str, preferred: str) -> Slot:
         (cache / name).mkdir(mode=0o700, exist_ok=True)
         if (slot := _try_to_take(cache / name)) is not None:
             (slot.directory / "used").touch()
+            slot.mark_delivering(is_delivering=slot.was_delivering)
             with contextlib.suppress(OSError):  # a full disk must not keep outputs from leaving it
                 (slot.directory / "unfetched").touch()
             return slot
@@ -91,7 +103,17 @@ def _try_to_take(directory: Path) -> Slot | None:
             except FileNotFoundError:
                 return None
         stack.pop_all()
-        return Slot(directory, lock, was_released)
+        return Slot(directory, lock, was_released, _is_delivering(directory))
+
+
+def _is_delivering(directory: Path) -> bool:
+    with contextlib.suppress(OSError):
+        return (directory / "delivering").read_bytes() == _time_of_use(directory)
+    return False
+
+
+def _time_of_use(directory: Path) -> bytes:
+    return b"%d" % (directory / "used").stat().st_mtime_ns
 
 
 def empty_unused(cache: Path) -> list[str]:

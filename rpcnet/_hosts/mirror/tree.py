@@ -2,13 +2,12 @@
 
 The rules of this file:
 
-* A *stamp* has the size, the two times and the inode of a file. It is only compared with another of the same machine.
-* A write in the same tick of the clock as the one before leaves the stamp as it is. So a tick must pass between taking
-  a stamp and reading the content for which it stands (git calls the problem "racy").
+* Below the root of the project, only the symbolic links that ``mirror=`` lists are followed: each directory is opened
+  from its parent.
+* A file is written as a draft. A name is only replaced or removed if it still has the expected stamp.
+* A file that grows while it is read, like a log, counts with the length in its stamp.
 * A write through a memory map only changes the stamp if its page was clean. So an open file is flushed before it is
-  read. A tmpfs has no clean pages, so a scan compares the contents there, and touches the files that have changed.
-* Below the root of the project, no symbolic link is followed: each directory is opened from its parent.
-* A file is written under a temporary name. It gets its own only if that still has the expected stamp.
+  read. A tmpfs has no clean pages, so the contents are compared there, and the files that have changed are touched.
 """
 
 from __future__ import annotations
@@ -16,89 +15,69 @@ from __future__ import annotations
 import contextlib
 import errno
 import functools
-import glob
 import os
-import re
-import socket
+import shutil
 import stat
 import sys
+import threading
 import time
-import zlib
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from pathlib import Path
-from typing import NamedTuple, Self
+from typing import NamedTuple, Self, TypeAlias
 
 from xxhash import xxh3_128
 
-from rpcnet._hosts.project import RESERVED, Project, is_within
+from rpcnet._hosts.project import ENVIRONMENT_MARKS, Project, is_within
 from rpcnet._hosts.record_locks import RecordLocks
 
-from .decisions import DIRECTORY, OTHER
+from . import system
+from .drafts import Draft, remove_if_abandoned
+from .failures import CHANGED, Cause, Failure, Refused, failure_of
 from .link import RECORD_BYTES
+from .stamps import DIRECTORY, OTHER, Stamp
 
 MAX_FILES = 500_000
-CHANGED = "it has changed while it was copied"
-_LOCKED = "the script has locked it, as an open database does; close it first, or leave it out with exclude="
-_SECOND, _TICK = 10**9, 11 * 10**6
-_NO_LINK: int = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)  # opening a FIFO would wait
+_LOCKED = Failure(
+    Cause.LOCKED, "the script has locked it, as an open database does; close it first, or leave it out with exclude="
+)
+NO_LINK: int = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)  # opening a FIFO would wait
 _AS_DIRECTORY: int = os.O_RDONLY | getattr(os, "O_DIRECTORY", 0)
-_MEMORY_MOUNT = re.compile(rb"^\d+ \d+ (\d+):(\d+) .* - (?:tmpfs|ramfs) ", re.MULTILINE)
-PARTIAL = re.compile(rf"{re.escape(RESERVED)}([0-9a-f]{{8}})-(\d{{1,9}})-[0-9a-f]{{12}}\.part")
+_BLOCKED = (errno.ENOTDIR, errno.ELOOP)
+_replacing = threading.Lock()
+"""Held from the check of a stamp to the change of that name, because each host's files arrive in their own thread."""
+
+Digests: TypeAlias = Callable[[str, Stamp], set[str]]
+"""Returns the digests that a name is known to have had with a stamp."""
 
 
-class Scan(NamedTuple):
-    """The content of a tree."""
+class Attributes(NamedTuple):
+    """What a file gets beside its content."""
 
-    stamps: dict[str, str]
-    others: list[str]
-    """Links and special files."""
-
-
-def stamp_of(status: os.stat_result) -> str:
-    """Return what changes whenever a file does."""
-    if stat.S_ISREG(status.st_mode):
-        return f"{status.st_size} {status.st_mtime_ns} {status.st_ctime_ns} {status.st_ino}"
-    return DIRECTORY if stat.S_ISDIR(status.st_mode) else OTHER
+    modified: int
+    mode: int
+    is_mode_chosen: bool = True
+    """Otherwise the umask applies to a new file, and one that is replaced keeps its mode."""
 
 
-def size_of(stamp: str | None) -> int:
-    """Return the size in a stamp; 0 unless it is that of a file."""
-    return _field(stamp, 0)
+class Old(NamedTuple):
+    """The version that a change replaces or removes."""
 
-
-def time_of(stamp: str | None) -> int:
-    """Return the modification time in a stamp, in nanoseconds."""
-    return _field(stamp, 1)
-
-
-def _field(stamp: str | None, index: int) -> int:
-    return int(stamp.split()[index]) if stamp and " " in stamp else 0
-
-
-def _tick(stamp: str | None) -> int:
-    changed = _field(stamp, 2)  # Lustre counts whole seconds, and FAT even ones
-    return changed and _TICK + (0 if changed % _SECOND else _SECOND if changed % (2 * _SECOND) else 2 * _SECOND)
-
-
-def let_a_tick_pass(stamps: Iterable[str | None]) -> None:
-    """Wait until any further write changes these stamps."""
-    time.sleep(max(map(_tick, stamps), default=0) / _SECOND)
-
-
-def reason_of(error: OSError) -> str:
-    """Return the text of an error, without the name of a temporary file."""
-    return error.strerror or str(error)
+    stamp: Stamp
+    copy: str | None = None
+    """A free path at which it must stay."""
 
 
 class Tree:
     """The files of a project below a prefix, for one thread. Leaving its block closes the directory last used."""
 
     def __init__(self, project: Project, prefix: str = "") -> None:
-        self._project, self._prefix = project, prefix
+        self.project = project
+        self._prefix = prefix
+        self._workshop = os.path.dirname(prefix)
+        self._followed = {} if prefix else project.followed
         self._opened: tuple[str, int] | None = None
         self._locks = RecordLocks()
         self._in_memory: set[str] = set()
-        self._partial = f"{RESERVED}{_machine()}-{os.getpid()}-{os.urandom(6).hex()}.part"
 
     def __enter__(self) -> Self:
         return self
@@ -108,259 +87,386 @@ class Tree:
             os.close(self._opened[1])
             self._opened = None
 
+    def path_of(self, name: str) -> str:
+        """Return the real path of a name on this machine."""
+        if self._followed and (link := self.project.link_above(name)):
+            return self._followed[link] + name[len(link) :]
+        return self._prefix + name
+
     def _parent(self, name: str, *, creates: bool = False) -> tuple[int, str]:
         """Return a descriptor of the directory of a name, and its last part."""
-        parent, _, last = name.rpartition("/")
-        if name in self._project.roots:
-            parent, last = name, "."
+        parent, _, last = self.path_of(name).rpartition("/")
+        if name in self.project.roots:
+            parent = self.path_of(name)
+            last = "."
         if self._opened is None or self._opened[0] != parent:
             self.__exit__()
             self._opened = parent, self._open_directory(parent, creates=creates)
         return self._opened[1], last
 
-    def _open_directory(self, name: str, *, creates: bool = False) -> int:
-        root = "/" if self._prefix else next(each for each in self._project.roots if is_within(name, [each]))
-        descriptor = os.open(self._prefix + root, _AS_DIRECTORY)
-        for part in filter(None, name[len(root) :].split("/")):
+    def _open_directory(self, path: str, *, creates: bool) -> int:
+        roots = [*self.project.roots, *map(os.path.dirname, self._followed.values())]
+        root = self._prefix or next(each for each in roots if is_within(path, [each]))
+        descriptor = os.open(root, _AS_DIRECTORY)
+        for part in filter(None, path[len(root) :].split("/")):
             parent = descriptor
             try:
                 if creates:
                     with contextlib.suppress(FileExistsError):
                         os.mkdir(part, dir_fd=parent)
-                descriptor = os.open(part, _AS_DIRECTORY | _NO_LINK, dir_fd=parent)
+                descriptor = os.open(part, _AS_DIRECTORY | NO_LINK, dir_fd=parent)
             finally:
                 os.close(parent)
         return descriptor
 
-    # --- reading
+    def descriptor_of(self, directory: str) -> int:
+        """Return a descriptor that is valid until the next call of any method."""
+        return self._parent(f"{directory}/.")[0]
 
-    def stamp(self, name: str) -> str | None:
-        """Return the stamp of a name; None if it is free, and ``OTHER`` if a file or a link is on the way to it."""
+    # --- looking
+
+    def stamp(self, name: str, *, if_blocked: Stamp | None = None) -> Stamp | None:
+        """Return the stamp of a name; None if it is free, and ``if_blocked`` if a file or a link is on its way."""
         try:
             parent, last = self._parent(name)
             return self._stamp_of(name, os.lstat(last, dir_fd=parent))
         except FileNotFoundError:
             return None
         except OSError as error:
-            if error.errno in (errno.ENOTDIR, errno.ELOOP):
-                return OTHER
+            if error.errno in _BLOCKED:
+                return if_blocked
             raise
 
-    def _stamp_of(self, name: str, status: os.stat_result) -> str:
-        if status.st_dev in _memory_devices() and stat.S_ISREG(status.st_mode):
+    def _stamp_of(self, name: str, status: os.stat_result) -> Stamp:
+        if stat.S_ISLNK(status.st_mode):
+            return self._stamp_of_link(name)
+        if system.is_in_memory(status.st_dev) and stat.S_ISREG(status.st_mode):
             self._in_memory.add(name)
-        return stamp_of(status)
+        return Stamp.of(status)
+
+    def _stamp_of_link(self, name: str) -> Stamp:
+        if name in self._followed:  # A scan has met it in its directory.
+            return Stamp.of(os.lstat(self._followed[name]))
+        parent, last = self._parent(name)
+        try:
+            target = os.readlink(last, dir_fd=parent).removeprefix(self._prefix)
+        except OSError as error:
+            if error.errno == errno.EINVAL:  # It has just been replaced.
+                return Stamp.of(os.lstat(last, dir_fd=parent))
+            raise
+        return Stamp.of_link(target) if self.project.carries_link(name, target) else OTHER
 
     def is_in_memory(self, name: str) -> bool:
         """Return whether a file whose stamp was taken is on a tmpfs, where it can change and keep that stamp."""
         return name in self._in_memory
 
-    def scan(self, digests: Callable[[str, str], set[str]]) -> Scan:
-        """Return all mirrored names.
+    def scan(self, tops: Iterable[str], on_directory: Callable[[str, int], object] | None = None) -> dict[str, Stamp]:
+        """Return the stamps of some mirrored names, and of all that is below them.
 
         Args:
-            digests: returns those that a name is known to have had with a stamp.
+            tops: where to begin.
+            on_directory: gets the name and a descriptor of each directory before that is listed.
 
         Raises:
             OSError: there are too many, or a directory cannot be read. Its files must not count as deleted.
         """
-        found = Scan({}, [])
-        for beside in {os.path.dirname(name): name for name in self._project.mirrored}.values():
-            with contextlib.suppress(OSError):  # that is where a listed file is written
-                for last in os.listdir(parent := self._parent(beside)[0]):
-                    _remove_if_abandoned(last, parent)
-        entries = [(name, self.stamp(name)) for name in self._project.mirrored]
-        while entries:
-            name, stamp = entries.pop()
-            if stamp == OTHER:
-                found.others.append(name)
-            elif stamp is not None:
-                found.stamps[name] = stamp
-            if stamp == DIRECTORY:
-                entries += self._entries(name, room=MAX_FILES - len(found.stamps) - len(found.others) - len(entries))
-        for name in sorted(self._in_memory & found.stamps.keys()):
-            found.stamps[name] = self._renewed(name, stamp := found.stamps[name], digests(name, stamp)) or stamp
+        found = {name: stamp for name in tops if (stamp := self.stamp(name)) is not None}
+        directories = [name for name, stamp in found.items() if stamp.is_directory]
+        while directories:
+            directory = directories.pop()
+            try:
+                if self.is_environment(directory):
+                    found.pop(directory, None)
+                    continue
+                self.__exit__()  # A descriptor that is still open may be that of a directory which has moved.
+                if on_directory is not None:
+                    on_directory(directory, self.descriptor_of(directory))
+                directories += self._list(directory, found)
+            except OSError as error:
+                if (failure := failure_of(error)).cause is not Cause.CHANGED:
+                    raise OSError(f"{self.project.shown(directory)} cannot be listed: {failure.text}") from None
+            if len(found) > MAX_FILES:
+                raise OSError(
+                    f"with {self.project.shown(directory)}, there are more than {MAX_FILES:,} files and directories; "
+                    "list fewer paths, use exclude=, or pack small files into archives"
+                )
         return found
 
-    def _renewed(self, name: str, stamp: str, digests: set[str]) -> str | None:
-        """Touch a file whose content has changed under its stamp, and return the stamp that it has then."""
-        try:
-            if not digests or digests == {self.digest(name, stamp)}:
-                return stamp
-            parent, last = self._parent(name)
-            os.utime(last, dir_fd=parent, follow_symlinks=False)  # without times, it needs no ownership
-        except OSError as error:
-            if self.stamp(name) == stamp:
-                raise OSError(f"{self._project.shown(name)} cannot be compared: {reason_of(error)}") from None
-        return self.stamp(name)
+    def is_environment(self, directory: str) -> bool:
+        """Return whether a directory is a virtual or a conda environment, and ``mirror=`` does not list it."""
+        path = self.path_of(directory)
+        is_marked = any(os.access(f"{path}/{mark}", os.F_OK) for mark in ENVIRONMENT_MARKS)
+        return is_marked and directory not in self.project.mirrored
 
-    def _entries(self, directory: str, room: int) -> list[tuple[str, str]]:
-        entries, has_patterns = [], bool(self._project.exclude)
-        try:
-            with (
-                contextlib.suppress(FileNotFoundError),
-                os.scandir(parent := self._parent(f"{directory}/.")[0]) as found,
-            ):
-                for entry in found:
-                    name = f"{directory}/{entry.name}"
-                    try:
-                        stamp = self._stamp_of(name, entry.stat(follow_symlinks=False))
-                    except FileNotFoundError:
-                        continue
-                    if (has_patterns or entry.name[0] in "._") and self._project.skips(
-                        name, is_directory=stamp == DIRECTORY
-                    ):
-                        _remove_if_abandoned(entry.name, parent)
-                        continue
-                    entries.append((name, stamp))
-                    if len(entries) > room:
-                        break
-        except OSError as error:
-            raise OSError(f"{self._project.shown(directory)} cannot be listed: {reason_of(error)}") from None
-        if len(entries) > room:
-            problem = f"with {self._project.shown(directory)}, there are more than {MAX_FILES:,} files and directories"
-            raise OSError(f"{problem}; list fewer paths, use exclude=, or pack small files into archives")
-        return entries
+    def _list(self, directory: str, found: dict[str, Stamp]) -> list[str]:
+        """Add the entries of a directory to a scan, and return the directories among them."""
+        directories = []
+        has_patterns = bool(self.project.exclude)
+        with os.scandir(parent := self.descriptor_of(directory)) as entries:
+            for entry in entries:
+                name = f"{directory}/{entry.name}"
+                try:
+                    stamp = self._stamp_of(name, entry.stat(follow_symlinks=False))
+                except FileNotFoundError:
+                    continue
+                is_directory = stamp.is_directory
+                may_be_skipped = has_patterns or entry.name[0] in "._"
+                if may_be_skipped and self.project.skips(name, is_directory=is_directory):
+                    remove_if_abandoned(entry.name, parent)
+                    continue
+                found[name] = stamp
+                if is_directory:
+                    directories.append(name)
+                if len(found) > MAX_FILES:
+                    break
+        return directories
+
+    def remove_drafts_of_listed_files(self) -> None:
+        """Remove the abandoned drafts that no scan meets, because they are beside the mirrored paths."""
+        for beside in {os.path.dirname(name): name for name in self.project.mirrored}.values():
+            with contextlib.suppress(OSError):
+                for last in os.listdir(parent := self._parent(beside)[0]):
+                    remove_if_abandoned(last, parent)
+
+    def renew(self, stamps: dict[str, Stamp], digests: Digests) -> None:
+        """Touch the files of a tmpfs whose contents have changed under their stamps, and update those."""
+        for name in sorted(self._in_memory):
+            if (stamp := stamps.get(name)) is None or not (known := digests(name, stamp)):
+                continue
+            try:
+                if known == {self.digest(name, stamp)}:
+                    continue
+                self._expect(name, stamp)
+                parent, last = self._parent(name)
+                os.utime(last, dir_fd=parent, follow_symlinks=False)  # without times, it needs no ownership
+            except OSError as error:
+                if self.stamp(name) == stamp:
+                    raise OSError(f"{self.project.shown(name)} cannot be compared: {failure_of(error).text}") from None
+            stamps[name] = self.stamp(name) or stamp
 
     def mode(self, name: str) -> int:
         parent, last = self._parent(name)
         return os.lstat(last, dir_fd=parent).st_mode & 0o777
 
-    def read(self, name: str, stamp: str) -> Iterator[bytes]:
-        """Yield the permissions of a file as text, and then its blocks. Raise ``OSError`` unless it keeps a stamp."""
-        try:
-            parent, last = self._parent(name)
-            if not self._prefix and self._locks.is_locked(os.lstat(last, dir_fd=parent)):
-                raise OSError(_LOCKED)
-            descriptor = os.open(last, os.O_RDONLY | _NO_LINK, dir_fd=parent)
-        except FileNotFoundError:
-            raise OSError(CHANGED) from None
-        try:
-            if not self.is_in_memory(name) and self.is_being_written(name):
-                with contextlib.suppress(OSError):  # not every file system can
-                    os.fsync(descriptor)
-            if stamp_of(status := os.fstat(descriptor)) != stamp:
-                raise OSError(CHANGED)
-            yield b"%d" % (status.st_mode & 0o777)
-            left = status.st_size
-            while left and (block := os.read(descriptor, min(left, RECORD_BYTES))):
-                left -= len(block)
-                yield block
-            if left or stamp_of(os.fstat(descriptor)) != stamp:
-                raise OSError(CHANGED)
-        finally:
-            (os.close if self._prefix else self._locks.close)(descriptor)
-
-    def digest(self, name: str, stamp: str) -> str:
-        if stamp in (DIRECTORY, OTHER):
-            return stamp
-        digest, blocks = xxh3_128(), self.read(name, stamp)
-        next(blocks)
-        for block in blocks:
-            digest.update(block)
-        return digest.hexdigest()
-
-    # --- writing
-
     def is_being_written(self, name: str) -> bool:
-        """Return whether a process has a file open for writing. Replacing it would lose all further writes."""
-        return self._prefix + name in self._open_for_writing
+        """Return whether a process has a regular file open for writing. Replacing it would lose all further writes."""
+        if self._prefix:
+            descriptor = self._open(name)
+            try:
+                if (has_writer := system.has_writer(descriptor)) is not None:
+                    return has_writer
+            finally:
+                os.close(descriptor)
+        return self.path_of(name) in self._open_for_writing
 
     @functools.cached_property
     def _open_for_writing(self) -> set[str]:
-        found = set()
-        for descriptor in glob.iglob("/proc/[0-9]*/fd/*"):
-            with contextlib.suppress(OSError):
-                if os.lstat(descriptor).st_mode & stat.S_IWUSR:
-                    found.add(os.readlink(descriptor))
-        return found
+        return system.files_open_for_writing()
 
-    def make_directory(self, name: str, mode: int = 0o777) -> None:
+    # --- reading
+
+    def _open(self, name: str) -> int:
+        parent, last = self._parent(name)
+        return os.open(last, os.O_RDONLY | NO_LINK, dir_fd=parent)
+
+    def _close(self, descriptor: int) -> None:
+        if self._prefix:
+            os.close(descriptor)
+        else:
+            self._locks.close(descriptor)
+
+    def read(self, name: str, stamp: Stamp) -> Iterator[bytes]:
+        """Yield the mode of a file as text, its blocks, an empty one, and its digest.
+
+        Raises:
+            OSError: it has changed since it had a stamp, other than by growing.
+        """
+        if not self._prefix:
+            parent, last = self._parent(name)
+            if self._locks.is_locked(os.lstat(last, dir_fd=parent)):
+                raise Refused(_LOCKED)
+            if self.is_being_written(name):
+                self.clean_pages(name)
+        descriptor = self._open(name)
+        try:
+            _has_grown(status := os.fstat(descriptor), stamp)
+            yield b"%d" % (status.st_mode & 0o777)
+            digest = xxh3_128()
+            for block in _blocks(descriptor, stamp.size):
+                digest.update(block)
+                yield block
+            if _has_grown(os.fstat(descriptor), stamp):
+                _expect_beginning(descriptor, stamp.size, digest.digest())
+        finally:
+            self._close(descriptor)
+        yield b""
+        yield digest.hexdigest().encode()
+
+    def digest(self, name: str, stamp: Stamp) -> str:
+        if stamp.is_file:
+            return deque(self.read(name, stamp), maxlen=1)[0].decode()
+        return DIRECTORY if stamp.is_directory else stamp
+
+    def clean_pages(self, name: str) -> None:
+        """Make the next write through a memory map change the stamp of a file."""
+        with contextlib.suppress(OSError):  # not every file system can
+            descriptor = self._open(name)
+            try:
+                os.fsync(descriptor)
+            finally:
+                self._close(descriptor)
+
+    # --- writing
+
+    def make_directory(self, name: str, mode: int, *, is_mode_chosen: bool = True) -> Stamp:
+        """Create a directory unless it exists, and return its stamp. Its owner keeps all rights, to fill it."""
+        mode = mode & 0o777 | stat.S_IRWXU
         parent, last = self._parent(name, creates=True)
         with contextlib.suppress(FileExistsError):
-            os.mkdir(last, mode & 0o777 | stat.S_IRWXU, dir_fd=parent)
-        os.close(os.open(last, _AS_DIRECTORY | _NO_LINK, dir_fd=parent))
-
-    def write(self, name: str, blocks: Iterable[memoryview], mode: int, modified: int, *, replaces: str | None) -> str:
-        """Store a file in place of the one with a stamp, or under a free name, and return its stamp."""
-        parent, last = self._parent(name, creates=True)
-        descriptor = os.open(self._partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode, dir_fd=parent)
+            os.mkdir(last, mode, dir_fd=parent)
+        descriptor = os.open(last, _AS_DIRECTORY | NO_LINK, dir_fd=parent)
         try:
+            if is_mode_chosen:
+                _set_mode(descriptor, mode | os.fstat(descriptor).st_mode & (stat.S_ISGID | stat.S_ISVTX))
+            return Stamp.of(os.fstat(descriptor))
+        finally:
+            os.close(descriptor)
+
+    def write(self, name: str, blocks: Iterable[memoryview], attributes: Attributes, old: Old | None) -> Stamp:
+        """Store a file in place of another, or under a free name, and return its stamp."""
+        parent, last = self._parent(name, creates=True)
+        with Draft(parent, self._workshop) as draft:
+            descriptor = draft.open(attributes.mode)
             try:
-                self._set_permissions(descriptor, mode, None if replaces is None else os.lstat(last, dir_fd=parent))
-                for block in blocks:
-                    rest = block
-                    while rest:
-                        rest = rest[os.write(descriptor, rest) :]
-                os.utime(descriptor, ns=(time.time_ns(), modified))
+                if old is not None and old.stamp.is_file and not self._prefix:
+                    _inherit_permissions(descriptor, os.lstat(last, dir_fd=parent))
+                if attributes.is_mode_chosen:
+                    _set_mode(descriptor, attributes.mode | stat.S_IRUSR)
+                draft.fill(descriptor, blocks)
+                os.utime(descriptor, ns=(time.time_ns(), attributes.modified))
                 written = os.fstat(descriptor)
             finally:
                 os.close(descriptor)  # NFS reports a full disk only now
-            self._publish(name, replaces)
-        finally:
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(self._partial, dir_fd=parent)
-        status = os.lstat(last, dir_fd=parent)  # the new name has changed its stamp, and so may another program have
-        is_same = (status.st_size, status.st_mtime_ns) == (written.st_size, written.st_mtime_ns)
-        return stamp_of(status if is_same else written)
+            self._publish(draft, name, old)
+        # The new name has changed its stamp. If another program has too, the older stamp makes that a change.
+        with contextlib.suppress(FileNotFoundError):
+            status = os.lstat(last, dir_fd=parent)
+            if _without_change_time(status) == _without_change_time(written):
+                return Stamp.of(status)
+        return Stamp.of(written)
 
-    def _set_permissions(self, descriptor: int, mode: int, old: os.stat_result | None) -> None:
-        """Give a host's file the script's permissions. One of the script keeps its own, as if a task had opened it."""
-        if sys.platform != "win32":
-            try:
-                if self._prefix:
-                    os.fchmod(descriptor, mode | stat.S_IRUSR)
-                elif old is not None:
-                    os.fchmod(descriptor, old.st_mode & 0o707)
-                    os.fchown(descriptor, -1, old.st_gid)
-                    os.fchmod(descriptor, old.st_mode & 0o777)
-                    os.fchown(descriptor, old.st_uid, -1)
-            except OSError:  # the user may not, or the file system has no permissions
-                pass
+    def write_link(self, name: str, target: str, old: Old | None) -> Stamp:
+        """Store a symbolic link in the same way. An absolute one leads into this tree."""
+        parent, _ = self._parent(name, creates=True)
+        with Draft(parent, self._workshop) as draft:
+            draft.make_link(self._prefix + target if target.startswith("/") else target)
+            self._publish(draft, name, old)
+        return Stamp.of_link(target)
 
-    def _publish(self, name: str, replaces: str | None) -> None:
-        parent, last = self._parent(name)
-        if replaces is None:
-            with contextlib.suppress(OSError):  # the name is taken, or the file system has no hard links
-                os.link(self._partial, last, src_dir_fd=parent, dst_dir_fd=parent)
+    def _publish(self, draft: Draft, name: str, old: Old | None) -> None:
+        _, last = self._parent(name)
+        if old is None:
+            with contextlib.suppress(OSError):
+                draft.take_free_name(last)
                 return
-        if self.stamp(name) != replaces:
-            raise OSError(CHANGED)
-        os.rename(self._partial, last, src_dir_fd=parent, dst_dir_fd=parent)
+        with _replacing:
+            self._give_up(name, old)
+            draft.replace(last)
 
-    def touch(self, name: str, modified: int | None = None, mode: int | None = None) -> str:
-        """Set the time of a file and perhaps its permissions, and return its stamp."""
+    def remove(self, name: str, old: Old) -> None:
+        """Remove a file, a link, or a directory that holds nothing but bytecode."""
+        if old.stamp.is_directory:
+            shutil.rmtree("__pycache__", ignore_errors=True, dir_fd=self.descriptor_of(name))
         parent, last = self._parent(name)
-        if mode is not None:
-            os.chmod(last, mode | stat.S_IRUSR, dir_fd=parent)
-        now = time.time_ns()
-        os.utime(last, ns=(now, now if modified is None else modified), dir_fd=parent, follow_symlinks=False)
-        return stamp_of(os.lstat(last, dir_fd=parent))
+        if old.stamp.is_directory:
+            os.rmdir(last, dir_fd=parent)
+            return
+        with _replacing:
+            self._give_up(name, old)
+            os.unlink(last, dir_fd=parent)
 
-    def remove(self, name: str, stamp: str) -> None:
-        """Remove a file or an empty directory. Only hosts do this."""
+    def _give_up(self, name: str, old: Old | None) -> None:
+        """Check that a name still has the expected version, and make the copy of that."""
+        self._expect(name, None if old is None else old.stamp)
+        if old is None or old.copy is None:
+            return
         parent, last = self._parent(name)
-        (os.rmdir if stamp == DIRECTORY else os.unlink)(last, dir_fd=parent)
-
-
-@functools.cache
-def _memory_devices() -> set[int]:
-    if sys.platform == "linux":
-        with contextlib.suppress(OSError):
-            mounts = _MEMORY_MOUNT.findall(Path("/proc/self/mountinfo").read_bytes())
-            return {os.makedev(int(major), int(minor)) for major, minor in mounts}
-    return set()
-
-
-def _machine() -> str:
-    return f"{zlib.crc32(os.fsencode(socket.gethostname())):08x}"
-
-
-def _remove_if_abandoned(name: str, parent: int) -> None:
-    """Remove the temporary file of a process that was killed. The other side still has the original."""
-    if (found := PARTIAL.fullmatch(name)) and found[1] == _machine():
-        with contextlib.suppress(OSError):
+        try:
+            os.link(last, old.copy, src_dir_fd=parent, follow_symlinks=False)
+        except OSError:  # The copy is on another disk, or the file system has no hard links.
             try:
-                os.kill(int(found[2]), 0)
-            except ProcessLookupError:
-                os.unlink(name, dir_fd=parent)
+                shutil.copy2(self.path_of(name), old.copy, follow_symlinks=False)
+                self._expect(name, old.stamp)
+            except OSError:
+                with contextlib.suppress(OSError):
+                    os.unlink(old.copy)
+                raise
+
+    def _expect(self, name: str, stamp: Stamp | None) -> None:
+        if self.stamp(name) != stamp:
+            raise Refused(CHANGED)
+
+    def touch(self, name: str, stamp: Stamp, attributes: Attributes) -> Stamp:
+        """Give the file with a stamp other attributes, and return its new stamp."""
+        descriptor = self._open(name)
+        try:
+            if Stamp.of(os.fstat(descriptor)) != stamp:
+                raise Refused(CHANGED)
+            if attributes.is_mode_chosen:
+                _set_mode(descriptor, attributes.mode & 0o777 | stat.S_IRUSR)
+            with contextlib.suppress(PermissionError):  # it belongs to another user
+                os.utime(descriptor, ns=(time.time_ns(), attributes.modified))
+            touched = Stamp.of(os.fstat(descriptor))
+        finally:
+            self._close(descriptor)
+        if touched.size != stamp.size:
+            raise Refused(CHANGED)
+        return touched
+
+
+def _blocks(descriptor: int, size: int) -> Iterator[bytes]:
+    while size:
+        if not (block := os.read(descriptor, min(size, RECORD_BYTES))):
+            raise Refused(CHANGED)
+        size -= len(block)
+        yield block
+
+
+def _has_grown(status: os.stat_result, stamp: Stamp) -> bool:
+    """Return whether a file is longer than its stamp says. Raise ``OSError`` if it has changed in another way."""
+    now = Stamp.of(status)
+    if now == stamp:
+        return False
+    if now.inode == stamp.inode and now.size > stamp.size:
+        return True
+    raise Refused(CHANGED)
+
+
+def _expect_beginning(descriptor: int, size: int, expected: bytes) -> None:
+    """Tell a log from a file that was rewritten while it was read, and has become longer."""
+    os.lseek(descriptor, 0, os.SEEK_SET)
+    digest = xxh3_128()
+    for block in _blocks(descriptor, size):
+        digest.update(block)
+    if digest.digest() != expected:
+        raise Refused(CHANGED)
+
+
+def _without_change_time(status: os.stat_result) -> tuple[int, ...]:
+    return status.st_size, status.st_mtime_ns, status.st_mode, status.st_ino
+
+
+def _set_mode(descriptor: int, mode: int) -> None:
+    if sys.platform != "win32":
+        with contextlib.suppress(OSError):  # The user may not, or the file system has no permissions.
+            os.fchmod(descriptor, mode)
+
+
+def _inherit_permissions(descriptor: int, old: os.stat_result) -> None:
+    """Give a file the owner and the mode of the one that it replaces, as if a task had opened that."""
+    if sys.platform != "win32":
+        with contextlib.suppress(OSError):
+            os.fchmod(descriptor, old.st_mode & 0o707)  # If the group cannot be set, no other gets its rights.
+            os.fchown(descriptor, -1, old.st_gid)
+            os.fchmod(descriptor, old.st_mode & 0o777)
+            os.fchown(descriptor, old.st_uid, -1)

@@ -11,8 +11,8 @@ The rules of this file:
 
 * The farm decides where a call runs. It gets a call for each slot, and as many more if calls are short or large. The
   other tasks stay here, where they can be cancelled, and where their chunks are not fixed yet.
-* A task is in one place: waiting in its group, held, in a call, or finished. It is sent again only if it has not
-  started, or if the executor is idempotent.
+* A task is in one place: waiting in its group, held, in a call, in a parcel, or finished. It is sent again only if it
+  has not started, or if the executor is idempotent.
 * No call waits for a host that does not run. Its tasks are held here, where they can be cancelled and delay no other.
 * The journal of a lost chunk tells which task was running; without one, any may have. If the executor is idempotent,
   those tasks are sent one by one, and the farm retries them. So only a task that crashes fails.
@@ -20,8 +20,9 @@ The rules of this file:
   of both, and ``_unequal_hosts.py`` says which hosts to avoid. Second runs wait for particular hosts, so some of them
   come on top of the other calls; or a healthy host would idle after a few bad inputs.
 * A large function that a worker has kept is left out of further calls. A worker that lacks it returns its chunk.
-* With a mirror, this thread also moves the files: before the first chunk of an idle executor, and before it passes on
-  the outcomes of the last one.
+* With a mirror, a task stays in its group until the hosts have its files. Its outcome then waits in a parcel until the
+  files of its host are back, and is lost with that host. Other threads move the files, except before the first chunk
+  of an idle executor, and before the outcomes of the last one.
 * Other threads only add tasks and cancel them. Code of the application never runs under the lock.
 """
 
@@ -49,7 +50,7 @@ from rpcnet._clients.stubs import RemoteMethod
 from rpcnet._clients.verdicts import Verdict
 from rpcnet._core.codec.shared_parts import SHARED_BYTES, expect_repeats
 from rpcnet._core.scheduling.backlog import RemoteSlots
-from rpcnet._hosts.roster import Entry, Roster
+from rpcnet._hosts.roster import Entry, HostState, Roster
 from rpcnet.errors import NoWorkers, RpcNetError, StatusError
 from rpcnet.events import NodeInfo
 from rpcnet.ext.sync import ClusterClient
@@ -63,6 +64,7 @@ from ._journal import Remains
 from ._pickles import Pickle, pack, unpack
 from ._project.accesses import FileReport
 from ._project.files import ProjectFiles
+from ._project.parcels import Parcel, Progress, hosts_far_ahead
 from ._script.functions import FunctionPickles, RememberedFunctions
 from ._script.kept import Kept
 from ._script.picklers import Contents
@@ -136,6 +138,7 @@ class Dispatcher:
         self._queue: deque[Group] = deque()
         self._held: dict[Group, list[Task]] = {}
         self._calls: dict[Job, _Chunk] = {}
+        self._parcels: list[Parcel] = []
         self._ended: deque[Job] = deque()
         self._second_runs: set[Job] = set()
         self._method: Method = getattr(cluster.stub(Tasks), "run_idempotent" if options.idempotent else "run")
@@ -154,6 +157,8 @@ class Dispatcher:
         """Count the workers, and start the thread."""
         self._bridge, remote, _ = self._method.bind()
         self._roster.on_change = partial(self._mailbox.put, None)
+        if self._files.mirror is not None:
+            self._files.mirror.on_receipt = self._roster.on_change
 
         async def follow_slots(client: rpcnet.ClusterClient) -> None:
             async with client.keep_warm(Tasks):  # a node announces its slots to those that connect
@@ -194,14 +199,17 @@ class Dispatcher:
         """Return the numbers of tasks, and the states of the hosts."""
         if self.is_inherited:  # the lock may be held forever
             self.check_open()
-        hosts, is_over = self._roster.hosts.items(), self._over.is_set()
+        is_over = self._over.is_set()
+        states = {name: entry.state for name, entry in self._roster.hosts.items()}
+        hosts = (states | dict.fromkeys(self._files.left_out(), HostState.LEFT_OUT)).items()
         with self._lock:
             return ExecutorStatistics(
                 waiting=sum(group.count_waiting() for group in self._queue) + sum(map(len, self._held.values())),
-                running=sum(len(chunk.tasks) for chunk in self._calls.values()),
+                running=sum(len(chunk.tasks) for chunk in self._calls.values())
+                + sum(len(parcel.tasks) for parcel in self._parcels),
                 finished=self._finished,
                 failed=self._failed,
-                hosts={name: "stopped" if is_over and state.is_expected else state.value for name, (state, _) in hosts},
+                hosts={name: "stopped" if is_over and state.is_expected else state.value for name, state in hosts},
             )
 
     def add(self, group: Group, tasks: list[Task]) -> None:
@@ -219,7 +227,8 @@ class Dispatcher:
             if self._is_closing or self.broken is not None:
                 self.check_open()
             if not group.is_cancelled:
-                group.waiting += tasks  # they have the highest positions, so this is still a heap
+                # They have the highest positions, so this is still a heap.
+                group.waiting += self._files.submitted(group, tasks)
                 if not group.is_queued:
                     self._queue.append(group)
                     group.is_queued = True
@@ -236,7 +245,7 @@ class Dispatcher:
         if self.is_inherited:
             return
         with self._lock:
-            running = [chunk.group for chunk in self._calls.values()]
+            running = [chunk.group for chunk in self._calls.values()] + [parcel.group for parcel in self._parcels]
             chosen = dict.fromkeys([*running, *self._held, *self._queue] if groups is None else groups)
             for group in chosen:
                 group.is_cancelled = True
@@ -271,7 +280,7 @@ class Dispatcher:
                 pass
         except KeyboardInterrupt:
             self._files.is_shutdown_awaited = False
-            if self._is_idle():  # it is the files that take long
+            if not (self._calls or self._held or self._queue):  # it is the files that take long
                 self._files.abandon()
             self.cancel(kills=True)
             raise
@@ -305,7 +314,7 @@ class Dispatcher:
 
     def _is_done(self) -> bool:
         with self._lock:
-            return self._is_closing and not (self._queue or self._held or self._calls)
+            return self._is_closing and not (self._queue or self._held or self._calls or self._parcels)
 
     def _step(self) -> None:
         message = self._mailbox.get()
@@ -320,15 +329,22 @@ class Dispatcher:
         if self._hosts.take_news():
             self._release_held()
         self._send_chunks()
-        if self._files.is_in_round and self._is_idle():  # the last tasks were cancelled
-            self._files.end_round({})
+        if self._files.mirror is not None:
+            self._deliver_parcels()
 
     def _send_chunks(self) -> None:
-        while (chunk := self._next_chunk()) is not None:
+        while True:
+            sent_until, problem = self._files.sent()
+            if problem:
+                self._fail_waiting(partial(self._files.error_of_sending, problem), sent_until)
+            if (chunk := self._next_chunk(sent_until)) is None:
+                return
             self._send(chunk)
 
     def _is_idle(self) -> bool:
-        return not (self._calls or self._held or (self._queue and self._hosts.are_all_away()))
+        """Return whether no task runs or is still to be sent."""
+        with self._lock:
+            return not (self._calls or self._held or any(group.count_waiting() for group in self._queue))
 
     def _release_held(self) -> None:
         with self._lock:
@@ -351,9 +367,11 @@ class Dispatcher:
             self.broken, self._is_closing = error, True
             self._release_held()
             lost = [(group, group.waiting) for group in self._queue] + [chunk[:2] for chunk in self._calls.values()]
+            lost += [(parcel.group, parcel.tasks) for parcel in self._parcels]
             for group in self._queue:
                 group.waiting = []
             self._queue.clear()
+            self._parcels.clear()
             self._calls.clear()
             self._second_runs.clear()
             self._count(failed=sum(len(tasks) for _, tasks in lost))
@@ -366,13 +384,13 @@ class Dispatcher:
             self._second_runs.discard(job)
             return self._calls.pop(job)
 
-    def _next_chunk(self) -> _Chunk | None:
+    def _next_chunk(self, sent_until: float) -> _Chunk | None:
         with self._lock:
             while self._queue:
                 group = self._queue[0]
                 if group.waiting and not group.is_cancelled:
-                    has_room = self._has_room(group)
-                    return _Chunk(group, group.take(self.workers), group.function) if has_room else None
+                    may_go = group.waiting[0].submitted_at < sent_until and self._has_room(group)
+                    return _Chunk(group, group.take(self.workers, sent_until), group.function) if may_go else None
                 if group.waiting:  # the message that ends them is on its way
                     return None
                 self._queue.popleft().is_queued = False
@@ -381,27 +399,30 @@ class Dispatcher:
     def _has_room(self, group: Group) -> bool:
         if self._hosts.are_all_away():
             return not group.count_waiting()  # a cancelled future only has to leave the queue
+        if (far_ahead := self._far_ahead()) and self._hosts.running() <= far_ahead | self._hosts.left_out:
+            return False
         is_large = group.waiting[0].arguments.size >= _LARGE_CALL
         extra = 0 if is_large else min(len(self._second_runs), max(_EXTRA_SECOND_RUNS, self.workers))
         return len(self._calls) - extra < self.workers * (2 if is_large or self._are_calls_short else 1)
 
     def _send(self, chunk: _Chunk) -> None:
         group, tasks, *_ = chunk
-        if not ((self._files.mirror is None or self._begin_round(chunk)) and group.start()):
+        if not ((self._files.mirror is None or self._has_files(chunk)) and group.start()):
             return
         chunk = chunk._replace(hosts=self._roster.hosts)
         avoided, first = self._hosts.avoided_by(group, tasks[0]), tasks[0].first_run
         if avoided is None and first is not None:
             self.note_failure(group, first.summary, first.host)
-            if not (self._calls or self._held or any(each.count_waiting() for each in self._queue.copy())):
-                self._files.end_round({})
-            group.finish({tasks[0].position: first.error})
+            self._finish(chunk, {tasks[0].position: first.error})
             return
+        avoided = (avoided or frozenset()) | self._hosts.left_out
         if avoided and self._hosts.running() <= avoided:
             self._hold(group, tasks)
             return
+        if (far_ahead := self._far_ahead()) and self._hosts.running() - avoided - far_ahead:
+            avoided |= far_ahead
         if len(self._roster.hosts) > 1:
-            chunk = chunk._replace(avoided=avoided or frozenset(), verdict=Verdict(first and first.verdict))
+            chunk = chunk._replace(avoided=avoided, verdict=Verdict(first and first.verdict))
         try:
             chunk = chunk._replace(tasks=[task.for_sending(in_files=self.uses_files) for task in tasks])
             job = self._call(chunk)
@@ -429,22 +450,6 @@ class Dispatcher:
                 self._held.setdefault(group, []).extend(tasks)
                 return
         group.cancel(tasks)
-
-    def _begin_round(self, chunk: _Chunk) -> bool:
-        """Return whether the hosts have the files for a chunk. Otherwise it fails, with all tasks that wait."""
-        error = self._files.begin_round()
-        if chunk.group.is_cancelled:
-            chunk.group.cancel(chunk.tasks)
-            return False
-        if error is not None:
-            with self._lock:
-                failed = [chunk[:2], *((group, group.waiting) for group in self._queue)]
-                for group in self._queue:
-                    group.waiting = []
-            for group, tasks in failed:
-                self._count(failed=len(tasks))
-                group.finish({task.position: error for task in tasks})
-        return error is None
 
     def _call(self, chunk: _Chunk) -> Job:
         group, tasks, function, avoided, verdict, _ = chunk
@@ -479,8 +484,9 @@ class Dispatcher:
         return self._idempotent and chunk.verdict is not None and chunk.tasks[0].first_run is None
 
     def _receive(self, job: Job) -> None:
-        group, *_ = chunk = self._calls[job]
+        chunk = self._calls[job]
         job.on_end = None  # it refers to the job, which holds the response
+        node = None
         try:
             response = job.result()
         except RpcNetError as error:
@@ -494,14 +500,25 @@ class Dispatcher:
         if self.broken is not None:
             return
         self._put_back(job, rest)
+        self._finish(chunk, outcomes, node)
+
+    def _finish(self, chunk: _Chunk, outcomes: dict[int, Outcome], node: NodeInfo | None = None) -> None:
+        """Pass on outcomes, or let them wait for the files of a node."""
+        if (mirror := self._files.mirror) is None or not outcomes:
+            self._pass_on(chunk.group, outcomes)
+            return
+        remote = None
+        is_of_former_host = False
+        if node is not None and mirror.remotes[node.name].prefix:
+            remote = mirror.remotes[node.name]
+            is_of_former_host = self._roster.hosts[node.name] != Entry(HostState.RUNNING, node.boot_id)
+        tasks = [task for task in chunk.tasks if task.position in outcomes]
+        with self._lock:
+            self._parcels.append(Parcel(chunk.group, tasks, outcomes, remote, mirror.ledger.now(), is_of_former_host))
+
+    def _pass_on(self, group: Group, outcomes: dict[int, Outcome]) -> None:
         self._count(finished=sum([type(each) is Pickle for each in outcomes.values()]))
-        try:
-            if not self._calls and self._files.is_in_round:
-                self._send_chunks()  # only this shows whether any task that waits is still wanted
-                if self._is_idle():
-                    self._files.end_round(outcomes)
-        finally:
-            group.finish(outcomes)
+        group.finish(outcomes)
 
     def _after_reply(self, chunk: _Chunk, node: NodeInfo, results: list[Pickle], reply: Reply) -> _Sorted:
         self._learn(chunk, reply, results)
@@ -575,6 +592,8 @@ class Dispatcher:
     def _after_crash(self, chunk: _Chunk, host: str, remains: Remains) -> _Sorted:
         group, tasks, *_ = chunk
         self._judge(chunk, has_failed=True if remains.hung_at is None else None)
+        if self._files.mirror is not None:
+            self._files.mirror.note_crash(host)
         outcomes = self._taken(chunk, host, remains.results or (), FileReport(host, [], None))
         end = len(tasks) if remains.results is None else len(outcomes) + 1
         suspects, rest = tasks[len(outcomes) : end], tasks[end:]
@@ -647,6 +666,72 @@ class Dispatcher:
         if tasks and not group.is_queued:
             self._queue.appendleft(group)
             group.is_queued = True
+
+    # --- in its own thread, with a mirror
+
+    def _has_files(self, chunk: _Chunk) -> bool:
+        """Return whether some host has the files for a chunk. Otherwise it fails, with all tasks that wait."""
+        error = self._files.begin_round()
+        if chunk.group.is_cancelled:
+            chunk.group.cancel(chunk.tasks)
+            return False
+        left_out = self._hosts.left_out = self._files.left_out()
+        if error is None and left_out and not self._hosts.expects_other_than(left_out):
+            error = partial(OSError, f"no host is left but {', '.join(sorted(left_out))}, without room for the mirror")
+        if error is None:
+            return True
+        self._count(failed=len(chunk.tasks))
+        self._fail_waiting(lambda: error, math.inf)
+        chunk.group.finish({task.position: error for task in chunk.tasks})
+        return False
+
+    def _fail_waiting(self, make_outcome: Callable[[], Outcome], before: float) -> None:
+        """End the waiting tasks that were submitted before a moment."""
+        failed: dict[Group, list[int]] = {}
+        with self._lock:
+            for group in self._queue:
+                while group.waiting and group.waiting[0].submitted_at < before:
+                    failed.setdefault(group, []).append(heapq.heappop(group.waiting).position)
+        for group, positions in failed.items():
+            self._count(failed=len(positions))
+            group.finish(dict.fromkeys(positions, make_outcome()))
+
+    def _far_ahead(self) -> set[str]:
+        return hosts_far_ahead(self._parcels, self.workers / len(self._roster.hosts)) if self._parcels else set()
+
+    def _deliver_parcels(self) -> None:
+        for parcel in self._parcels.copy():
+            is_last = len(self._parcels) == 1 and self._is_idle()
+            if (progress := parcel.progress) is Progress.LOST or (progress is Progress.ARRIVED and not is_last):
+                self._deliver(parcel)
+        if len(self._parcels) <= 1 and self._is_idle():
+            # The last outcome waits for all files, including open and disputed ones, and gets the conflicts.
+            last = self._parcels[0] if self._parcels else None
+            if self._files.is_in_round:
+                self._files.end_round(last)
+            if last is not None:
+                self._deliver(last)
+        self._files.request_files(self._parcels)
+
+    def _deliver(self, parcel: Parcel) -> None:
+        outcomes = self._files.hand_over(parcel) if parcel.progress is Progress.ARRIVED else self._without_files(parcel)
+        with self._lock:
+            self._parcels.remove(parcel)
+        self.wake()  # A host may no longer be far ahead, and tasks may have to run again.
+        self._pass_on(parcel.group, outcomes)
+
+    def _without_files(self, parcel: Parcel) -> dict[int, Outcome]:
+        """Return the outcomes of a parcel whose host is lost. A result without its files counts as a lost task."""
+        group = parcel.group
+        errors = {at: outcome for at, outcome in parcel.outcomes.items() if not isinstance(outcome, Pickle)}
+        tasks = [task._replace(lost_calls=task.lost_calls + 1) for task in parcel.tasks if task.position not in errors]
+        may_repeat = self._idempotent and all(task.lost_calls < _MAX_CALLS for task in tasks)
+        with self._lock:
+            if not tasks or (may_repeat and not group.is_cancelled):
+                self._requeue(group, tasks)
+                return dict(errors)
+        host = None if parcel.remote is None else parcel.remote.host
+        return errors | self._lose(group, tasks, host, "the host was cut off before the files of the task came back")
 
 
 def _machine(node: str) -> str:

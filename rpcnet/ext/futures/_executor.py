@@ -67,8 +67,9 @@ class ClusterExecutor(Executor):
             of requirements, such as ``["torch==2.9.0"]``, also adds or replaces these.
         include: further files, directories and glob patterns to copy to the hosts.
         exclude: patterns as in ``.gitignore``, for files that are neither copied nor mirrored.
-        mirror: files and directories of the project that every host gets. What tasks write there comes back before the
-            last outstanding result.
+        mirror: files and directories of the project that every host gets, such as ``["."]``. A task sees them as they
+            were when it was submitted, or newer, and what it changes there comes back with its result.
+        translate_text: whether a ``str`` that is an absolute path of the mirror is translated like a ``pathlib.Path``.
         initializer: runs in each process before its first task. A host on which it raises gets no tasks. If none is
             left, all tasks fail with ``BrokenExecutor``.
         initargs: its arguments.
@@ -98,6 +99,7 @@ class ClusterExecutor(Executor):
         include: Iterable[str | os.PathLike[str]] = (),
         exclude: Iterable[str] = (),
         mirror: Iterable[str | os.PathLike[str]] = (),
+        translate_text: bool = False,
         initializer: Callable[..., object] | None = None,
         initargs: Iterable[object] = (),
         max_tasks_per_child: int | None = None,
@@ -121,7 +123,7 @@ class ClusterExecutor(Executor):
             counts_calls=self._max_tasks_per_child is not None,
             initializer=contents,
         )
-        project = Project("/") if hosts is None else find_project(mirror, exclude)
+        project = Project("/") if hosts is None else find_project(mirror, exclude, translate_text=translate_text)
         files = ProjectFiles(project, idempotent=idempotent)
         pool = {"warning_filters": True, "max_calls": self._max_tasks_per_child, "arguments": {"grant": grant}}
         sent: dict[str, object] = {
@@ -132,11 +134,13 @@ class ClusterExecutor(Executor):
         }
         pool |= {"is_executor": True, "has_journals": True}
         sent |= {"needs_same_python": True, "roster": (roster := Roster())}
-        cluster = start_pool((Tasks,), max_workers, pool, hosts, sent, env=env)
+        with files.abandoned_on_error():
+            cluster = start_pool((Tasks,), max_workers, pool, hosts, sent, env=env)
         try:
-            files.open()
-            self._dispatcher = Dispatcher(cluster, options, files, roster)
-            self._dispatcher.start()
+            with files.abandoned_on_error():
+                files.open()
+                self._dispatcher = Dispatcher(cluster, options, files, roster)
+                self._dispatcher.start()
         except BaseException:
             cluster.close()
             raise
@@ -183,11 +187,19 @@ class ClusterExecutor(Executor):
         return future
 
     def _submit(
-        self, future: Future[Any], fn: object, args: object, kwargs: object, failures: Failures | None = None
+        self,
+        future: Future[Any],
+        fn: object,
+        args: object,
+        kwargs: object,
+        failures: Failures | None = None,
+        *,
+        batch: object = None,
     ) -> Submission:
         self._check_open()
         group, begun = Submission(future), time.perf_counter()
         group.failures = failures or Failures(is_read=True)  # joblib reads its own
+        group.batch = batch or group.batch
         try:
             pickled = despite_annotations(self._pickle, group, fn, args, kwargs)
         except Exception as error:  # noqa: BLE001 - pickling runs code of the application

@@ -69,6 +69,8 @@ class Task(NamedTuple):
     """Whether it has met a worker that had not kept its function."""
     first_run: FirstRun | None = None
     lost_calls: int = 0
+    submitted_at: int = 0
+    """With a mirror, the moment whose files it needs."""
 
     def for_sending(self, *, in_files: bool) -> Task:
         """Return the task that a call must keep until it ends, because it holds the files."""
@@ -103,6 +105,8 @@ class Group:
         """A heap."""
         self.refused_by: frozenset[str] = frozenset()
         """The nodes that cannot load the function."""
+        self.batch = object()
+        """The same for all groups of one call of joblib."""
         self.is_queued = False
         self.is_cancelled = False
         self._chunksize = chunksize
@@ -116,12 +120,12 @@ class Group:
             return Limits(math.inf, _MAX_CHUNK_BYTES)
         return Limits(_OVERRUN * chunk_seconds(workers), 2 * _CHUNK_BYTES)
 
-    def take(self, workers: int) -> list[Task]:
-        """Remove the tasks of the next chunk and return them."""
+    def take(self, workers: int, before: float = math.inf) -> list[Task]:
+        """Remove the tasks of the next chunk, of those submitted before a moment, and return them."""
         count, room = self._count(workers), _CHUNK_BYTES if self._chunksize is None else _MAX_CHUNK_BYTES
         tasks = [first := heapq.heappop(self.waiting)]
         room -= first.arguments.size
-        while len(tasks) < count and self.waiting and not first.is_alone:
+        while len(tasks) < count and self.waiting and not first.is_alone and self.waiting[0].submitted_at < before:
             following = self.waiting[0]
             room -= following.arguments.size
             if room < 0 or following.is_alone or following.refused_by != first.refused_by:

@@ -38,7 +38,7 @@ from ._warnings.watches import Overwritten
 _LEAST_SECONDS = 0.1
 """As with joblib's own processes, where a batch waits for half of its 0.2 s."""
 Callback: TypeAlias = Callable[[Future[Any]], object]
-Submit: TypeAlias = Callable[[Future[Any], object, object, object], Submission]
+Submit: TypeAlias = Callable[..., Submission]
 
 
 class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
@@ -52,6 +52,8 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self.parallel: Any = None
         self._submit, self._dispatcher = submit, dispatcher
         self._n_jobs = self._asked_n_jobs = 1
+        self._call = object()
+        """Stands for the current call of its ``Parallel``."""
         self._latest_seconds: float | None = None
         self._callbacks = ThreadPoolExecutor(1, "rpcnet joblib")
         self._lock = threading.RLock()
@@ -81,6 +83,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         return self._n_jobs
 
     def start_call(self) -> None:
+        self._call = object()
         self._dispatcher.remembered.clear()  # like a `map`, each call sees changes in place
         # After an error, joblib 1.6 keeps batches that it has not dispatched, and adds their results to the next call.
         # If that queue changes, this does nothing, and a call behaves as it does with joblib's own backends.
@@ -167,7 +170,8 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             future, function = batch
             try:
                 call = _for_kept_function(function) if self._dispatcher.keeps_globals else (function, ())
-                group = self._submit(future, *call, {})  # not under the lock: joblib's callback may run in it
+                # Not under the lock, because joblib's callback may run in it.
+                group = self._submit(future, *call, {}, batch=self._call)
             except RuntimeError as error:  # the executor is shut down; in a callback, joblib would miss it and hang
                 future.set_exception(error)
                 return

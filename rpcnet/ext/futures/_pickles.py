@@ -23,6 +23,7 @@ from rpcnet._core.codec.typed_arrays import ALIGNMENT
 
 from ._blocks import Reader, joined, one_copy_of, shared
 from ._files import BufferFile, FileAddress, FileRange, file_of
+from ._project import paths, texts
 
 MAX_BYTES = 10**9
 """The limit for a function with its arguments, and for a result. It leaves room for a chunk in a message of 1 GiB."""
@@ -144,9 +145,12 @@ def unpack(
         return [parts[place] if isinstance(place, int) else place for place in places]
 
     entries, header = pickle.loads(parts[0])  # noqa: S301 - as above
-    return [
+    pickles = [
         Pickle((entry,), (), len(entry))
         if type(entry) is bytes
         else Pickle([*map(_memory_of, found(entry[0]))], [*map(buffer_from, found(entry[1]))], entry[2])
         for entry in entries
-    ], header
+    ]
+    if paths.tree:
+        pickles = [each._replace(pieces=texts.arriving(each.pieces)) for each in pickles]
+    return pickles, header

@@ -54,12 +54,14 @@ class UnequalHosts:
         self._suspects: set[str] = set()
         self._uninitialized: dict[str, int] = {}
         """With their boot ids, because a batch system may choose another machine the next time."""
+        self.left_out: frozenset[str] = frozenset()
+        """Those without room for the mirror."""
         self._serial = itertools.count(1)
         self._seen: object = None
 
     def avoided_by(self, group: Group, task: Task) -> frozenset[str] | None:
         """Return the hosts that must not get a task; None if there is no host for its second run."""
-        if not (self._uninitialized or group.refused_by or task.refused_by):
+        if not (self._uninitialized or self.left_out or group.refused_by or task.refused_by):
             return frozenset()
         unfit = self._unfit()
         is_expected = self.expects_other_than(avoided := group.refused_by | task.refused_by | unfit)
@@ -76,7 +78,7 @@ class UnequalHosts:
 
     def _unfit(self) -> frozenset[str]:
         hosts = self._roster.hosts.items()
-        return frozenset(name for name, each in hosts if self._uninitialized.get(name, -1) == each.boot_id)
+        return self.left_out.union(name for name, each in hosts if self._uninitialized.get(name, -1) == each.boot_id)
 
     def expects_other_than(self, avoided: frozenset[str]) -> bool:
         """Return whether another host runs or is expected, on which the initializer has not failed."""

@@ -56,6 +56,8 @@ class FileReport(NamedTuple):
     accesses: list[Access]
     missing: Access | None
     """The cause of a ``FileNotFoundError``."""
+    untranslated: str = ""
+    """An absolute path in a string of a task, which the host lacks."""
 
 
 def fingerprint(path: str, use: Use) -> object:

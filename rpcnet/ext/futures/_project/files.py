@@ -1,23 +1,27 @@
-"""What the dispatcher does about files: it begins and ends the rounds of a mirror, and passes on their errors.
+"""What the dispatcher does about files: it asks the mirror for transfers, and passes on their errors.
 
-An error of a round takes the place of its last result, so that the script does not go on with incomplete files. If the
-script never gets it raised, the shutdown raises it. If nobody waits for that either, it is logged.
+An error takes the place of the results whose files it may concern, and a conflict that of the round's last result. So
+the script does not go on with incomplete files. If the script never gets an error raised, the shutdown raises it. If
+nobody waits for that either, it is logged.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
 from rpcnet._hosts.project import Project
 from rpcnet.errors import ConfigError
-from rpcnet.ext.futures._groups import Outcome
+from rpcnet.ext.futures._groups import Group, Outcome, Task
 from rpcnet.ext.futures._pickles import Pickle
 
 from .accesses import FileReport
 from .outputs import Outputs
+from .parcels import Parcel
 from .strays import Strays
 
 if TYPE_CHECKING:
@@ -33,9 +37,11 @@ class ProjectFiles:
     def __init__(self, project: Project, *, idempotent: bool) -> None:
         self.mirror = _mirror_of(project, idempotent=idempotent) if project.mirrored else None
         self.is_shutdown_awaited = False
-        self._strays = Strays(project, self.mirror)
+        self._strays = Strays(project)
         self._outputs = None if self.mirror is None else Outputs(self.mirror)
         self._errors: list[OSError] = []
+        self._deliveries: dict[object, int] = {}
+        """When the two latest batches have last had outcomes. The newer one is the last."""
 
     @property
     def is_in_round(self) -> bool:
@@ -44,11 +50,16 @@ class ProjectFiles:
     def open(self) -> None:
         """Fetch what earlier runs have left, or raise ``OSError``."""
         if self.mirror is not None:
-            try:
-                _raise(self.mirror.open())
-            except BaseException:
-                self.abandon()
-                raise
+            _raise(self.mirror.open())
+
+    @contextmanager
+    def abandoned_on_error(self) -> Iterator[None]:
+        """End the threads of the mirror if the executor does not start."""
+        try:
+            yield
+        except BaseException:
+            self.abandon()
+            raise
 
     def begin_round(self) -> Callable[[], BaseException] | None:
         """Send the script's changes unless tasks are running. If that fails, return the outcome of waiting tasks."""
@@ -56,18 +67,66 @@ class ProjectFiles:
             return None
         return self._error(problems, is_wanted=not self.mirror.stop_sending.is_set())
 
-    def end_round(self, outcomes: dict[int, Outcome]) -> None:
-        """Fetch the changes of the hosts. If that fails, change the outcomes of the last chunk."""
-        if self._outputs is not None and (problems := _problems_of(self._outputs.fetch)):
-            error = self._error(problems)
-            if outcomes and isinstance(outcomes[max(outcomes)], Pickle):
-                outcomes[max(outcomes)] = error
-            else:
-                log.error("%s", error())
+    def end_round(self, last: Parcel | None) -> None:
+        """Fetch the remaining changes of the hosts. If that fails, change the outcomes of the last chunk."""
+        if self.mirror is None or self._outputs is None:
+            return
+        problems = _problems_of(self.mirror.end_round)
+        self._outputs.end_round()
+        if not problems:
+            return
+        error = self._error(problems)
+        if last is not None and isinstance(last.outcomes[max(last.outcomes)], Pickle):
+            last.outcomes[max(last.outcomes)] = error
+        else:
+            log.error("%s", error())
+
+    def submitted(self, group: Group, tasks: list[Task]) -> list[Task]:
+        """Return tasks that wait for the files which the script has now. The caller holds the dispatcher's lock."""
+        if self.mirror is None:
+            return tasks
+        # The tasks of one batch do not need each other's outputs.
+        of_others = [moment for batch, moment in self._deliveries.items() if batch is not group.batch]
+        moment = self.mirror.note_submission(max(of_others, default=0))
+        self.mirror.request_sending(moment)
+        return [task._replace(submitted_at=moment) for task in tasks]
+
+    def sent(self) -> tuple[float, str]:
+        """Return the moment before which tasks have had their transfer, and its problem."""
+        if self.mirror is None or not self.mirror.is_in_round:
+            return math.inf, ""  # The first chunk begins a round.
+        return self.mirror.sent
+
+    def error_of_sending(self, problem: str) -> Callable[[], BaseException]:
+        return self._error([problem])
+
+    def left_out(self) -> frozenset[str]:
+        """Return the hosts that have no room for the mirror."""
+        if self.mirror is None:
+            return frozenset()
+        return frozenset(host for host, remote in self.mirror.remotes.items() if remote.is_left_out)
+
+    def request_files(self, parcels: Iterable[Parcel]) -> None:
+        for parcel in parcels:
+            if self.mirror is not None and parcel.remote is not None:
+                self.mirror.request_fetch(parcel.remote, parcel.moment)
+
+    def hand_over(self, parcel: Parcel) -> dict[int, Outcome]:
+        """Return the outcomes of a parcel whose transfer has ended. Later tasks may need its files."""
+        if self.mirror is None or parcel.remote is None:
+            return parcel.outcomes
+        others = [item for item in self._deliveries.items() if item[0] is not parcel.group.batch]
+        self._deliveries = dict([*others[-1:], (parcel.group.batch, self.mirror.ledger.now())])
+        if not (problem := parcel.remote.receipt.problem):
+            return parcel.outcomes
+        error = self._error([problem])
+        return {at: error if isinstance(each, Pickle) else each for at, each in parcel.outcomes.items()}
 
     def _error(self, problems: list[str], *, is_wanted: bool = True) -> Callable[[], BaseException]:
         error = OSError("\n".join(problems))
         self._errors = self._unseen()
+        if equal := [each for each in self._errors if each.args == error.args]:
+            return lambda: equal[0]  # One failure may concern many results, of which the script only reads the first.
         if len(self._errors) >= _MAX_UNSEEN:
             log.error("%s", self._errors.pop())
         self._errors += [error] * is_wanted
@@ -96,8 +155,6 @@ class ProjectFiles:
 
     def close(self) -> None:
         """Fetch for the last time."""
-        if self._outputs is not None:
-            self._outputs.forget()
         if self.mirror is not None and (problems := _problems_of(self.mirror.close)):
             self._error(problems)
         if not self.is_shutdown_awaited:

@@ -12,24 +12,35 @@ from rpcnet._services import layout
 
 tree = ""
 """In a worker with a mirror: its prefix."""
-_project = Project("/")
+project = Project("/")
+shares_project = False
+"""Whether the script's own paths are valid here too."""
 
 
 def use_mirror() -> None:
     """Make this worker process translate paths, if its host has a mirror."""
-    global tree, _project
+    global tree, project, shares_project  # noqa: PLW0603 - they describe the process
     if layout.current is not None:
-        tree, _project = layout.current.tree, Project(*layout.current.project)
+        tree = layout.current.tree
+        project = Project(*layout.current.project)
+        shares_project = project.directory in layout.current.shared
 
 
 @functools.lru_cache(1024)
 def on_host(path: str) -> str:
     """Return the place in the tree of a mirrored path, of code, or of a directory of the project above either."""
-    name = _project.without_alias(os.path.normpath(path))
-    if not (_project.mirrors(name) or (is_within(name, _project.roots) and os.path.exists(tree + name))):
+    if path.startswith(f"{tree}/"):
+        return path
+    name = project.without_alias(os.path.normpath(path))
+    if not (project.mirrors(name) or (is_within(name, project.roots) and os.path.exists(tree + name))):
         return path
     # With "..", it may pass through a directory that the tree lacks.
     return tree + (path if os.path.isdir(tree + path.rpartition("/..")[0]) else name)
+
+
+def on_script(path: str) -> str:
+    """Undo :func:`on_host`."""
+    return path.removeprefix(tree) if path.startswith(f"{tree}/") else path
 
 
 def move_script(variables: dict[str, Any]) -> None:
@@ -40,11 +51,12 @@ def move_script(variables: dict[str, Any]) -> None:
 
 def reduce_path(path: PosixPath) -> tuple[Any, ...]:
     """Return how to pickle a path, in either direction."""
-    text = str(path)
-    if tree and text.startswith(f"{tree}/"):
-        text = text[len(tree) :]
-    return _absolute_path if text[0] == "/" else PosixPath, (text,)
+    text = on_script(str(path))
+    if text[0] != "/":
+        return PosixPath, (text,)
+    return _absolute_path, (text[1:],)  # Without its slash, `texts.py` does not take it for a string of the program.
 
 
-def _absolute_path(text: str) -> PosixPath:
+def _absolute_path(below_root: str) -> PosixPath:
+    text = f"/{below_root}"
     return PosixPath(on_host(text) if tree else text)

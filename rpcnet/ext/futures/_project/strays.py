@@ -4,24 +4,21 @@ from __future__ import annotations
 
 import logging
 import os
-from typing import TYPE_CHECKING
 
 from rpcnet._hosts.project import Project, is_within
 
 from .accesses import LOCKED, Access, Area, FileReport, Identity, Use, fingerprint, identity
 
-if TYPE_CHECKING:
-    from rpcnet._hosts.mirror.rounds import Mirror
-
 log = logging.getLogger("rpcnet.client")
 _MAX_WARNINGS = 5
+AS_TEXT = "an absolute path in a str needs translate_text=True; or use a pathlib.Path or a relative path"
 
 
 class Strays:
     """Compares the reports of workers with the script's files. Reading and writing warn once for each directory."""
 
-    def __init__(self, project: Project, mirror: Mirror | None) -> None:
-        self._project, self._mirror = project, mirror
+    def __init__(self, project: Project) -> None:
+        self._project = project
         self._warned: dict[tuple[bool, Area], set[str]] = {}
 
     def check(self, report: FileReport) -> str:
@@ -57,7 +54,7 @@ class Strays:
 
     def _problem(self, host: str, access: Access) -> str:
         if access.area is Area.MIRROR:
-            return "which has changed on the script's machine since the files went out" * self._is_stale(host, access)
+            return ""
         if isinstance(access.found, Identity):
             return "which stays there" * _stays_behind(access.found, identity(access.name))
         if access.area is Area.OUTSIDE and access.use is not Use.READ and access.found is not None:
@@ -70,20 +67,17 @@ class Strays:
             return ""
         return "which only the script's machine has" if access.found is None else "which differs from the script's"
 
-    def _is_stale(self, host: str, access: Access) -> bool:
-        if self._mirror is None or access.use in (Use.WRITE, Use.APPEND):
-            return False
-        return (self._mirror.has_new_files if access.use is Use.LIST else self._mirror.is_outdated)(host, access.name)
-
     def _text(self, host: str, access: Access, problem: str) -> str:
         shown = self._project.shown(access.name)
         if access.area is Area.OUTSIDE:
             shown = repr(access.name)
             remedy = "only the project's files can travel, so use a directory in it, and list that in mirror="
-        elif access.area is Area.MIRROR:
-            remedy = "mirror= only sends changes when an idle executor gets work, so wait for all results first"
+        elif not is_within(access.name, self._project.roots):  # beside a module that is not in the project
+            remedy = f"with include=[{shown}], hosts get a copy"
+            if access.use is Use.WRITE:
+                remedy = "only the project's files can come back, so use a directory in it, and list that in mirror="
         elif self._project.mirrors(access.name):
-            remedy = "mirror= does not translate an absolute path in a str, so pass a pathlib.Path or a relative path"
+            remedy = AS_TEXT
         elif self._project.excludes(access.name):
             remedy = "exclude= keeps it out of mirror="
         else:

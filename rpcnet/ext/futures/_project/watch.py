@@ -13,7 +13,6 @@ from __future__ import annotations
 import builtins
 import functools
 import io
-import json
 import os
 import re
 import sys
@@ -23,10 +22,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from rpcnet._hosts.mirror.marks import Marker
 from rpcnet._hosts.project import Project, is_within
 from rpcnet._services import layout
 
-from . import paths
+from . import paths, texts
 from .accesses import Access, Area, FileReport, Use, fingerprint, identity
 
 _CALLS_PER_CHUNK, _USES_PER_CHUNK, _MAX_REPORTED = 4096, 32, 1024
@@ -47,7 +47,8 @@ class FileWatch:
 
     def __init__(self, host: layout.Layout) -> None:
         self._host, self._project, self._directory = host, Project(*host.project), os.getcwd()
-        self._mark = host.running and f"{host.running}/{os.getpid()}"
+        self._marker = Marker(host.running, host.tree) if host.running else None
+        self._has_raised = False
         roots = [root for root in (*self._project.roots, *self._project.aliases) if root != "/"]
         self._foreign_roots = [root for root in roots if root not in host.shared]
         self._ignored = (*roots, sys.prefix, sys.base_prefix)
@@ -65,9 +66,9 @@ class FileWatch:
 
     def begin(self) -> None:
         """Begin a chunk. If it never ends, its mark tells the mirror that files may be half written."""
-        if self._mark:
-            with suppress(OSError):  # a file that is half written then counts as a conflict
-                os.close(os.open(self._mark, os.O_CREAT | os.O_WRONLY, 0o600))
+        if self._marker is not None:
+            self._marker.begin()
+        self._has_raised = False
         self.room, self._uses = _CALLS_PER_CHUNK, 0
 
     def note(self, given: Any, use: Use) -> None:
@@ -98,7 +99,7 @@ class FileWatch:
         if host.tree and path.startswith(f"{host.tree}/"):
             name = project.without_alias(path[len(host.tree) :])
             if project.mirrors(name):
-                return Access(use, name, path, Area.MIRROR)
+                return Access(use, name, path, Area.MIRROR) if use is Use.APPEND else None
         elif path.startswith(f"{host.copy}/"):
             name = path[len(host.copy) :]
         elif is_relative and not self._is_at_home and os.getcwd() == self._directory:
@@ -117,9 +118,7 @@ class FileWatch:
     def note_error(self, error: BaseException) -> None:
         """Find the file whose absence has ended the chunk. Some libraries only name it in their message."""
         self.room = 0
-        if self._mark and isinstance(error, OSError):  # a full disk may have cut its files short
-            with suppress(OSError):
-                os.rename(self._mark, f"{self._host.running}.raised")
+        self._has_raised = isinstance(error, OSError)  # A full disk may have cut its files short.
         if isinstance(error, FileNotFoundError):
             with suppress(Exception):
                 named = (each for each, _ in self._calls if isinstance(each, str) and each in str(error))
@@ -129,21 +128,19 @@ class FileWatch:
 
     def note_repetition(self) -> None:
         """Tell the mirror which files a failed task has begun, so that they lose against those of its second run."""
-        for path in begun_files.copy():
-            with suppress(OSError), open(f"{self._host.running}.failed", "a", encoding="ascii") as notes:
-                notes.write(json.dumps([path, os.stat(path).st_mtime_ns]) + "\n")
+        if self._marker is not None and begun_files:
+            self._marker.note_repetition(begun_files.copy())
 
     def end(self) -> FileReport | None:
         """End a chunk, and return what the script has to check."""
         self.room = 0
         accesses, missing, self._accesses, self._missing = self._accesses, self._missing, [], None
         self._calls.clear()
-        if self._mark:
-            with suppress(OSError):
-                os.unlink(self._mark)
+        if self._marker is not None:
+            self._marker.end(has_raised=self._has_raised)
         elif not (accesses or missing):
             return None
-        return FileReport(self._host.host, self._examined(accesses), missing)
+        return FileReport(self._host.host, self._examined(accesses), missing, *texts.untranslated)
 
     def _examined(self, accesses: list[Access]) -> list[Access]:
         mirrored = [each for each in accesses if each.area is Area.MIRROR]

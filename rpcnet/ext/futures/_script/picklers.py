@@ -28,6 +28,7 @@ from rpcnet._core.codec.buffer_copies import memory_owner
 from rpcnet._core.codec.shared_parts import SHARED_BYTES
 from rpcnet.ext.futures._files import FileRange
 from rpcnet.ext.futures._pickles import Pickle, check_size, digest_of
+from rpcnet.ext.futures._project import paths, texts
 from rpcnet.ext.futures._warnings.watches import SHARED_ARRAY, is_generator, serial_of
 
 from . import generators, memmaps, reducers, scopes, type_hints
@@ -189,6 +190,12 @@ def is_definition(value: Any) -> bool:
 
 class ResultPickler(Pickler):
     """Pickles results and exceptions in a worker."""
+
+    def pickled(self, value: object) -> Pickle:
+        pickled = super().pickled(value)
+        if paths.tree and paths.project.translates_text:
+            return pickled._replace(pieces=texts.leaving(pickled.pieces))
+        return pickled
 
     def _reduce_definition(self, value: Any) -> Reduced:
         for scope in scopes.current, scopes.initial:

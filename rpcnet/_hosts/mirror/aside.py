@@ -1,0 +1,105 @@
+"""The directory ``.rpcnet-kept-*``, for versions that must not be lost but cannot have their names.
+
+Beside their files, the next stage would take them for inputs. It has these directories:
+
+* ``from-HOST``: versions of a host that have lost a conflict, or belong to tasks without a result;
+* ``replaced`` and ``deleted``: versions of the script;
+* ``pending``: versions of the script whose fate is still open. Their names end with ``~``, so that a pattern such as
+  ``**/*.csv`` does not find them in a healthy run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import tempfile
+import threading
+import time
+from urllib.parse import quote
+
+from rpcnet._hosts.project import RESERVED, Project, is_within
+
+_PENDING = "pending"
+_MAX_COPIED_BYTES = 64 << 20
+_NAME_LENGTH = 200
+
+
+class Aside:
+    """Chooses the paths for one executor. Any thread may use it. Its directories are created when they are needed."""
+
+    def __init__(self, project: Project) -> None:
+        self._project = project
+        self._root = os.path.commonpath(project.roots)
+        self._lock = threading.Lock()
+        self._directories: dict[str, str] = {}
+        """By the directories that contain them."""
+        self._serials = itertools.count(1)
+
+    def path_for(self, name: str, host: str) -> str:
+        """Return a free path for the version of a host."""
+        return self._free_path(self._directory_for(name, 0), quote(f"from-{host}", "@#"), name)
+
+    def pending_path(self, name: str, size: int) -> str:
+        """Return a free path for a version of the script."""
+        directory = f"{self._directory_for(name, size)}/{_PENDING}"
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(directory)
+        flat = quote(os.fsencode(name.removeprefix(self._root)), safe="/").replace("/", "+")
+        return f"{directory}/{next(self._serials)}{flat[-_NAME_LENGTH:]}~"
+
+    def keep(self, pending: str, name: str, label: str) -> str:
+        """Give a pending version its own name again, below a label, and return where it is."""
+        with self._lock, contextlib.suppress(OSError):  # On a full disk, it stays where it is.
+            path = self._free_path(directory_of(pending), label, name)
+            os.rename(pending, path)
+            return path
+        return pending
+
+    def tidy(self) -> None:
+        """Remove the directories if they are empty."""
+        with self._lock:
+            for directory in self._directories.values():
+                with contextlib.suppress(OSError):
+                    os.rmdir(f"{directory}/{_PENDING}")
+                    os.rmdir(directory)
+
+    def _free_path(self, directory: str, label: str, name: str) -> str:
+        relative = os.path.relpath(name, self._root)
+        path = f"{directory}/{label}/{relative}"
+        while not _is_free(path, directory):
+            path = f"{directory}/{label}-{next(self._serials)}/{relative}"
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        return path
+
+    def _directory_for(self, name: str, size: int) -> str:
+        place = self._place_for(name, size)
+        with self._lock:
+            if not os.path.isdir(self._directories.get(place, "")):  # The user may have deleted it.
+                prefix = time.strftime(f"{RESERVED}kept-%Y%m%d-%H%M%S-")
+                self._directories[place] = tempfile.mkdtemp(prefix=prefix, dir=place)
+            return self._directories[place]
+
+    def _place_for(self, name: str, size: int) -> str:
+        """Return the working directory, unless it is read-only or a large file would have to be copied there."""
+        project = self._project
+        needs_long_copy = size > _MAX_COPIED_BYTES and os.stat(name).st_dev != os.stat(project.directory).st_dev
+        if os.access(project.directory, os.W_OK) and not needs_long_copy:
+            return project.directory
+        top = project.link_above(name) or next(each for each in project.mirrored if is_within(name, [each]))
+        return os.path.dirname(name) if top == name else top
+
+
+def directory_of(pending: str) -> str:
+    """Return the directory ``.rpcnet-kept-*`` of a pending version."""
+    return pending.rpartition(f"/{_PENDING}/")[0]
+
+
+def _is_free(path: str, directory: str) -> bool:
+    """Return whether a path is unused, and no file or link that was put aside earlier is on its way."""
+    if os.path.lexists(path):
+        return False
+    while (path := os.path.dirname(path)) != directory:
+        if os.path.islink(path) or os.path.isfile(path):
+            return False
+    return True

@@ -1,0 +1,189 @@
+"""What the tasks of a host have changed, until the script has taken it.
+
+The rules of this file:
+
+* While tasks run, a file waits if it is open for writing, or was created after the last chunk ended. So do special
+  files, which may be a running task's pipes. At the end of a round, everything is reported.
+* A failure casts doubt on every change that is not settled yet, because nobody knows which task has made it.
+* A change in the project's ``.git`` is reported as a deletion, so that the host gets the script's version again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Iterable, Mapping
+
+from . import tree as trees
+from .decisions import Origin
+from .failures import Cause, Failure, failure_of
+from .feed import Feed
+from .index import Record
+from .link import Link
+from .messages import Activity, Report, Version
+from .replica import Replica
+from .stamps import OTHER, Stamp, let_a_tick_pass
+from .transfer import send_file
+from .tree import Tree
+
+_LAST_COMPARISON = 1.0
+"""Seconds for reading a tmpfs while the script waits for the host to end. The next run reads all of it."""
+
+
+class Changes:
+    """The differences between a tree and its records.
+
+    Args:
+        replica: has both.
+        leftovers: the origin of those that are there at the start.
+    """
+
+    def __init__(self, replica: Replica, leftovers: Origin) -> None:
+        self._replica = replica
+        self._records = replica.index.records
+        self.feed = Feed(bell=replica.prefix)
+        self._umask = os.umask(0o077)
+        os.umask(self._umask)
+        self._doubt = leftovers
+        """That of changes which no look has found yet."""
+        self._pending: dict[str, Origin] = {}
+        """All changed names, including those that wait or have failed."""
+        self._expected: set[str] = set()
+        self._versions: dict[str, Version] = {}
+        self._deleted: set[str] = set()
+        self._failed: dict[str, Failure] = {}
+        self._open: list[str] = []
+        self._problem: dict[str, Failure] = {}
+        """Why the last look has failed as a whole."""
+
+    @property
+    def has_inherited(self) -> bool:
+        return Origin.INHERITED in (self._doubt, *self._pending.values())
+
+    def expect(self, names: Iterable[str]) -> None:
+        """Note inputs. A task may delete one before its new directory is watched."""
+        self._expected.update(names)
+
+    def look(self, *, is_early: bool) -> None:
+        """Find the changes, and read the files among them."""
+        if not is_early:
+            self._replica.outputs.clear()
+        with self._replica.tree() as tree:
+            try:
+                stamps = self._find(tree, scans=not is_early or len(self._records) > trees.MAX_FILES)
+            except OSError as error:
+                self._problem = {tree.project.directory: Failure(Cause.OTHER, failure_of(error).text)}
+                return
+            self._pending = {name: self._origin_of(name, stamp) for name, stamp in stamps.items()}
+            self._expected.clear()
+            self._problem = {}
+            self._describe(tree, stamps, is_early=is_early)
+
+    def _find(self, tree: Tree, *, scans: bool) -> dict[str, Stamp | None]:
+        """Return the stamps that differ from their records; None for what is deleted."""
+        sight = self.feed.look(tree, self._digests, also=[*self._pending, *self._expected], scans=scans)
+        found: dict[str, Stamp | None] = {}
+        for name, stamp in self._differing(sight.stamps).items():
+            if not tree.project.is_repository(name):
+                found[name] = stamp
+            elif name in self._records:
+                found[name] = None
+        for name in sorted(sight.missing(self._records)):
+            # A scan can miss a file that is being replaced, and it skips a directory that has become an environment.
+            if tree.stamp(name) is None:
+                found[name] = None
+        return found
+
+    def _differing(self, stamps: Mapping[str, Stamp]) -> dict[str, Stamp]:
+        get = self._records.get
+        return {name: stamp for name, stamp in stamps.items() if (record := get(name)) is None or record.stamp != stamp}
+
+    def _digests(self, name: str, stamp: Stamp) -> set[str]:
+        known = self._records.get(name), self._versions.get(name)
+        return {each.digest for each in known if each is not None and each.stamp == stamp}
+
+    def _origin_of(self, name: str, stamp: Stamp | None) -> Origin:
+        is_rewritten = name in self._versions and self._versions[name].stamp != stamp
+        if is_rewritten or (name in self._deleted and stamp is not None):
+            return Origin.FINISHED  # The doubt was about an earlier version.
+        return self._pending.get(name, Origin.FINISHED)
+
+    def _describe(self, tree: Tree, stamps: Mapping[str, Stamp | None], *, is_early: bool) -> None:
+        before = self._versions
+        self._versions = {}
+        self._deleted = set()
+        self._failed = {}
+        self._open = []
+        due = {name: stamp for name, stamp in stamps.items() if not self.feed.is_newborn(name)}
+        let_a_tick_pass(due.values())
+        for name, stamp in due.items():
+            try:
+                if stamp is None:
+                    self._deleted.add(name)
+                elif stamp is OTHER:
+                    if not is_early:
+                        self._refuse(name)
+                elif name in before and before[name].stamp == stamp:
+                    self._versions[name] = before[name]
+                elif not (stamp.is_file and tree.is_being_written(name)):
+                    self._versions[name] = self._version(tree, name, stamp)
+                elif is_early:
+                    self._open.append(name)
+                else:
+                    tree.clean_pages(name)
+                    self._versions[name] = self._version(tree, name, stamp)
+            except OSError as error:
+                self._failed[name] = failure_of(error)
+
+    def _version(self, tree: Tree, name: str, stamp: Stamp) -> Version:
+        record = self._records.get(name)
+        mode = tree.mode(name)
+        if record is None or record.stamp.is_link or record.stamp.is_directory != stamp.is_directory:
+            is_written = True
+            usual_mode = (0o777 if stamp.is_directory else 0o666) & ~self._umask
+        else:
+            is_written = record.stamp.modified != stamp.modified
+            usual_mode = record.mode
+        return Version(tree.digest(name, stamp), stamp, Origin.FINISHED, is_written, mode, mode != usual_mode)
+
+    def _refuse(self, name: str) -> None:
+        text = "it is a link that leaves the mirror, or a special file"
+        with contextlib.suppress(OSError):  # or every later run would fail too
+            text += f", and was moved to {self._replica.move_away(name)!r}"
+        self._failed[name] = Failure(Cause.OTHER, text)
+
+    def report(self, activity: Activity) -> Report:
+        """Return what the last look has found, given what the tasks had done before it."""
+        self._doubt = max(self._doubt, activity.doubt)
+        if self._problem:
+            return Report(activity, failed=self._problem)
+        origins = self._pending = {name: max(origin, self._doubt) for name, origin in self._pending.items()}
+        for name in origins.keys() & activity.repeated:
+            origins[name] = Origin.REPEATED
+        self._doubt = Origin.FINISHED
+        versions = {name: each._replace(origin=origins[name]) for name, each in self._versions.items()}
+        return Report(activity, versions, {name: origins[name] for name in self._deleted}, self._failed, self._open)
+
+    def send(self, tree: Tree, link: Link, names: Iterable[str]) -> None:
+        for name in names:
+            send_file(link, tree, name, self._versions[name].stamp)
+
+    def settle(self, script_stamps: Mapping[str, Stamp | None]) -> None:
+        """Note that the script has taken some of the reported changes. None stands for a missing file."""
+        for name, script_stamp in script_stamps.items():
+            del self._pending[name]
+            if script_stamp is None:
+                self._replica.index.remove(name)
+            else:
+                version = self._versions.pop(name)
+                self._replica.index.add_output(name, Record(version.digest, script_stamp, version.stamp, version.mode))
+                self._replica.outputs.add(name)
+
+    def unfetched(self) -> list[str]:
+        """Return the files that have not come back when the host ends."""
+        until = time.monotonic() + _LAST_COMPARISON
+        with self._replica.tree() as tree:
+            stamps = tree.scan(tree.project.mirrored)
+            tree.renew(stamps, lambda name, stamp: self._digests(name, stamp) if time.monotonic() < until else set())
+        return [name for name in self._differing(stamps) if not tree.project.is_repository(name)]

@@ -1,0 +1,175 @@
+"""Finds the names of a tree that may have changed: with inotify where that works, and otherwise with a scan.
+
+The rules of this file:
+
+* Linux queues an event before the system call returns. So one read after a task names all that the task has changed.
+* An event only says where to look. The stamps say what has changed.
+* A directory is watched before it is listed, so nothing falls between the two. One that is new or has moved is scanned.
+* The listed paths themselves are looked at each time, because nothing watches the directories above them.
+* After an overflow of the queue, one look scans. All do on a network file system, and beyond the limit of watches.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from rpcnet._hosts.project import parents_of
+
+from . import system
+from .stamps import Stamp
+from .tree import Digests, Tree
+
+try:  # on any system, because install=True gives the hosts what the script has imported
+    from inotify_simple import INotify
+except ImportError:
+    INotify = None
+
+# From inotify(7). Plain numbers are several times quicker than the library's enum.
+_MODIFY, _ATTRIB, _CLOSE_WRITE, _MOVED_FROM, _MOVED_TO, _CREATE, _DELETE = 0x2, 0x4, 0x8, 0x40, 0x80, 0x100, 0x200
+_OVERFLOW, _IGNORED, _EXCL_UNLINK, _IS_DIRECTORY = 0x4000, 0x8000, 0x4000000, 0x40000000
+_WATCHED = _MODIFY | _ATTRIB | _CLOSE_WRITE | _MOVED_FROM | _MOVED_TO | _CREATE | _DELETE | _EXCL_UNLINK
+
+
+class Sight(NamedTuple):
+    """What one look has found."""
+
+    stamps: dict[str, Stamp]
+    """Of the names that may have changed, and exist."""
+    names: Collection[str] | None = None
+    """Those that were looked at; None for all."""
+    moved: Collection[str] = ()
+    """Directories that have gone with their content, for which there are no events."""
+
+    def missing(self, known: Mapping[str, object]) -> set[str]:
+        """Return the known names that this look has not found, although it would have."""
+        if self.names is None:
+            return known.keys() - self.stamps.keys()
+        names = {name for name in self.names if name in known}
+        if below := tuple(f"{name}/" for name in self.moved if name in known):
+            names.update(name for name in list(known) if name.startswith(below))
+        return names - self.stamps.keys()
+
+
+class Feed:
+    """The changes of one tree, for one thread at a time.
+
+    Args:
+        bell: on a host, the directory that a worker process touches at the end of each chunk.
+    """
+
+    def __init__(self, bell: str | None = None) -> None:
+        self._inotify: Any = None
+        self._bell: int | None = None
+        self._directories: dict[int, str] = {}
+        """By the numbers of their watches."""
+        self._tops: dict[str, int | None] = {}
+        """The watches of the listed paths."""
+        self._newborn: set[str] = set()
+        self._needs_scan = True
+        if sys.platform == "linux" and INotify is not None:
+            try:
+                self._inotify = INotify()
+                if bell is not None:
+                    self._bell = self._inotify.add_watch(bell, _ATTRIB)
+            except OSError:  # The user has too many instances or watches.
+                self.close()
+
+    @property
+    def has_events(self) -> bool:
+        return self._inotify is not None
+
+    def close(self) -> None:
+        """Scan from now on."""
+        if self._inotify is not None:
+            self._inotify.close()
+            self._inotify = None
+
+    def is_newborn(self, name: str) -> bool:
+        """Return whether a name is known to have been created after the last chunk ended, so no result needs it."""
+        return bool(self._newborn) and not self._newborn.isdisjoint((name, *parents_of(name)))
+
+    def look(self, tree: Tree, digests: Digests, *, also: Iterable[str] = (), scans: bool = False) -> Sight:
+        """Return all that may have changed since the last look, and some further names.
+
+        Raises:
+            OSError: a directory cannot be read, or there are too many files. The next look misses nothing.
+        """
+        events = [] if self._inotify is None else self._inotify.read(timeout=0)
+        has_gap = self._needs_scan or self._inotify is None or any(event.mask & _OVERFLOW for event in events)
+        self._needs_scan = True  # in case that this look fails
+        sight = self._scan(tree) if scans or has_gap else self._follow(tree, events, also)
+        tree.renew(sight.stamps, digests)
+        self._needs_scan = False
+        return sight
+
+    def _scan(self, tree: Tree) -> Sight:
+        self._newborn.clear()
+        list(self._replaced_tops(tree))
+        before = self._directories
+        self._directories = {}
+        tree.remove_drafts_of_listed_files()
+        stamps = tree.scan(tree.project.mirrored, self._watch)
+        if self._inotify is not None:
+            for watch in before.keys() - self._directories.keys():
+                with contextlib.suppress(OSError):  # It has ended with its directory.
+                    self._inotify.rm_watch(watch)
+        return Sight(stamps)
+
+    def _follow(self, tree: Tree, events: Iterable[Any], also: Iterable[str]) -> Sight:
+        project = tree.project
+        names = {*project.mirrored, *also}
+        arrived: set[str] = set()
+        moved: set[str] = set()
+        for name, mask in self._named(events):
+            names.add(name)
+            if mask & _IS_DIRECTORY and mask & (_CREATE | _MOVED_TO):
+                arrived.add(name)
+            elif mask & _IS_DIRECTORY and mask & _MOVED_FROM:
+                moved.add(name)
+        for name in self._replaced_tops(tree):
+            arrived.add(name)
+            moved.add(name)
+        stamps = tree.scan([name for name in arrived if project.mirrors(name, is_directory=True)], self._watch)
+        for name in sorted(names - stamps.keys()):
+            stamp = tree.stamp(name)
+            if stamp is None or project.skips(name, is_directory=stamp.is_directory):
+                continue
+            if not (stamp.is_directory and tree.is_environment(name)):
+                stamps[name] = stamp
+        return Sight(stamps, names, moved)
+
+    def _named(self, events: Iterable[Any]) -> Iterator[tuple[str, int]]:
+        """Yield the name and the mask of each event about an entry of a watched directory."""
+        for watch, mask, _, last in events:
+            if watch == self._bell:
+                self._newborn.clear()
+            elif mask & _IGNORED:
+                self._directories.pop(watch, None)
+            elif last and watch in self._directories:
+                name = f"{self._directories[watch]}/{last}"
+                if mask & _CREATE and self._bell is not None:
+                    self._newborn.add(name)
+                yield name, mask
+
+    def _replaced_tops(self, tree: Tree) -> Iterator[str]:
+        """Yield the listed paths at which a directory has come or gone. Unlike an inode, a watch is not reused."""
+        for name in tree.project.mirrored:
+            watch = None
+            with contextlib.suppress(OSError):  # It is not a directory.
+                watch = self._watch(name, tree.descriptor_of(name))
+            if watch != self._tops.get(name) or self._inotify is None:
+                self._tops[name] = watch
+                yield name
+
+    def _watch(self, directory: str, descriptor: int) -> int | None:
+        if self._inotify is not None and system.is_local(os.fstat(descriptor).st_dev):
+            with contextlib.suppress(OSError):  # The user has too many watches.
+                watch: int = self._inotify.add_watch(f"/proc/self/fd/{descriptor}", _WATCHED)
+                self._directories[watch] = directory
+                return watch
+        self.close()
+        return None

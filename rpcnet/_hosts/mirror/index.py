@@ -1,0 +1,121 @@
+"""A host's record of the versions that it has exchanged with the script.
+
+The rules of this file:
+
+* The disk may be behind the memory, since the process can die at any time. A file without its record counts as an
+  output, which is the safe mistake.
+* But an input that the script then deletes would return. So each one is noted in the journal before it gets its name.
+* The record of an output stays in memory until the script has flushed that file. Otherwise a power cut could leave the
+  script an empty file, which would count as a change, and replace the host's.
+* The journal, ``arriving``, is merged into ``index`` when it has become half as long, and at the end of a run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from pathlib import Path
+from typing import NamedTuple
+
+from .stamps import Stamp
+from .tree import Tree
+
+_SHORT_JOURNAL = 1000
+
+
+class Record(NamedTuple):
+    """The base of a file, with the stamps that it has had on both sides."""
+
+    digest: str
+    script_stamp: Stamp
+    stamp: Stamp
+    mode: int
+    """On the host. The index has it after the stamp, where 0.7.0 takes it for a harmless change."""
+
+
+class Index:
+    """The records of a slot. A full disk must not keep outputs from leaving it, so only :meth:`announce` raises."""
+
+    def __init__(self, directory: Path, tree: Tree) -> None:
+        self._directory = directory
+        self.records: dict[str, Record] = {}
+        self._uncommitted: set[str] = set()
+        self._journal: int | None = None
+        self._unsaved = 0
+        with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
+            self._load(tree)
+        self._recover(tree)
+
+    def _load(self, tree: Tree) -> None:
+        for name, (digest, script_stamp, stored) in json.loads((self._directory / "index").read_bytes()).items():
+            stamp, _, mode = stored.partition("/")
+            if not mode:  # 0.7.0 has written it, and did not bring modes back.
+                self._unsaved += 1
+                with contextlib.suppress(OSError):
+                    mode = tree.mode(name)
+            self.records[name] = Record(digest, Stamp(script_stamp), Stamp(stamp), int(mode or 0))
+
+    def _recover(self, tree: Tree) -> None:
+        with contextlib.suppress(FileNotFoundError), (self._directory / "arriving").open("rb") as lines:
+            for line in lines:
+                self._unsaved += 1
+                with contextlib.suppress(OSError, ValueError):
+                    name, digest, script_stamp = json.loads(line)
+                    if (stamp := tree.stamp(name)) is not None and tree.digest(name, stamp) == digest:
+                        self.records[name] = Record(digest, Stamp(script_stamp), stamp, tree.mode(name))
+        self.save()
+
+    def announce(self, name: str, script_stamp: Stamp, digest: str) -> None:
+        """Note in the journal that the script has a version."""
+        if self._journal is None:
+            self._journal = os.open(self._directory / "arriving", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        os.write(self._journal, f'\n[{json.dumps(name)},"{digest}","{script_stamp}"]'.encode())
+
+    def add_input(self, name: str, record: Record) -> None:
+        self.records[name] = record
+        self._unsaved += 1
+
+    def add_output(self, name: str, record: Record) -> None:
+        self.records[name] = record
+        self._uncommitted.add(name)
+
+    def remove(self, name: str) -> None:
+        self.records.pop(name, None)
+        self._uncommitted.discard(name)
+        self._unsaved += 1
+
+    def commit(self) -> None:
+        """Store the records of the outputs, which the script has flushed."""
+        names = self._uncommitted
+        self._uncommitted = set()
+        self._unsaved += len(names)
+        if self.save_if_long():
+            return
+        with contextlib.suppress(OSError):
+            for name in names:
+                self.announce(name, self.records[name].script_stamp, self.records[name].digest)
+
+    def save_if_long(self) -> bool:
+        """Merge the journal if that costs little for each of its lines, and return whether it does."""
+        if is_long := self._unsaved > max(len(self.records) // 2, _SHORT_JOURNAL):
+            self.save()
+        return is_long
+
+    def save(self) -> None:
+        """Merge the journal into the index, and close it."""
+        if self._journal is not None:
+            os.close(self._journal)
+            self._journal = None
+        if not self._unsaved:
+            return
+        committed = {
+            name: (digest, script_stamp, f"{stamp}/{mode}")
+            for name, (digest, script_stamp, stamp, mode) in self.records.items()
+            if name not in self._uncommitted
+        }
+        with contextlib.suppress(OSError):
+            (self._directory / "index.new").write_text(json.dumps(committed), encoding="ascii")
+            (self._directory / "index.new").replace(self._directory / "index")
+            self._unsaved = 0
+            (self._directory / "arriving").unlink()

@@ -1,0 +1,136 @@
+"""How the worker processes of a host tell its agent about their tasks: with files, which outlast a crash.
+
+* While a process runs a chunk, the directory of marks has the empty file ``PID-SERIAL``. If the process is gone and its
+  mark is not, a task was lost.
+* After an ``OSError``, the mark is renamed instead of removed, which works on a full disk too.
+* At the end of a chunk, the process touches the prefix of the tree, the *bell*. What has changed later belongs to tasks
+  that still run. The bell has the clock of the tree's file system, and its event is in order with those of the files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import time
+from collections.abc import Iterable
+
+from .decisions import Origin
+from .stamps import TICK
+
+_RAISED, _BEGUN, _SCANS = ".raised", ".begun", ".scans"
+"""The suffixes of files beside the directory."""
+_KILL_TIMEOUT = 10.0
+"""A task that was cancelled goes on writing until its process is killed, usually after a second."""
+
+
+class Marker:
+    """The side of a worker process. No error reaches a task; without its mark, half a file counts as a conflict."""
+
+    def __init__(self, directory: str, bell: str) -> None:
+        self._directory = directory
+        self._bell = bell
+        self._serials = itertools.count()
+        self._mark = ""
+        self._rung_at = -TICK
+
+    def begin(self) -> None:
+        self._mark = f"{self._directory}/{os.getpid()}-{next(self._serials)}"
+        with contextlib.suppress(OSError):
+            os.close(os.open(self._mark, os.O_CREAT | os.O_WRONLY, 0o600))
+        if os.access(self._directory + _SCANS, os.F_OK):
+            # Without events, only their times tell this chunk's files from those of the last one.
+            time.sleep(max(self._rung_at + TICK - time.monotonic(), 0))
+
+    def note_repetition(self, paths: Iterable[str]) -> None:
+        """Name the files that a failed task has begun, so that they lose against those of its second run."""
+        with contextlib.suppress(OSError):
+            notes = {path: os.stat(path).st_mtime_ns for path in paths if os.path.exists(path)}
+            draft = f"{self._directory}{_BEGUN}-{os.getpid()}"
+            with open(draft, "w", encoding="ascii") as file:
+                json.dump(notes, file)
+            os.rename(draft, f"{self._directory}{_BEGUN}/{os.path.basename(self._mark)}")
+
+    def end(self, *, has_raised: bool = False) -> None:
+        ring(self._bell)
+        self._rung_at = time.monotonic()
+        with contextlib.suppress(OSError):
+            if has_raised:
+                os.rename(self._mark, self._directory + _RAISED)
+            else:
+                os.unlink(self._mark)
+
+
+def ring(bell: str) -> None:
+    """Mark the end of a chunk, if the host has a tree."""
+    with contextlib.suppress(OSError):
+        os.utime(bell)
+
+
+def last_ring(bell: str) -> int:
+    """Return when the last chunk has ended, by the clock of the tree."""
+    return os.stat(bell).st_ctime_ns
+
+
+class Marks:
+    """The side of the agent."""
+
+    def __init__(self, directory: str) -> None:
+        self._directory = directory
+        os.mkdir(directory)
+        os.mkdir(directory + _BEGUN)
+
+    def announce_scans(self) -> None:
+        with contextlib.suppress(OSError):
+            os.mkdir(self._directory + _SCANS)
+
+    def running(self) -> list[str]:
+        """Return the chunks that have not ended, and the failures that :meth:`take_doubt` has not seen."""
+        chunks = os.listdir(self._directory)
+        return [*chunks, _RAISED] if os.path.exists(self._directory + _RAISED) else chunks
+
+    def wait_for_kills(self) -> None:
+        until = time.monotonic() + _KILL_TIMEOUT
+        while any(map(_is_alive, self.running())) and time.monotonic() < until:
+            time.sleep(0.02)
+
+    def take_doubt(self, *, is_early: bool) -> Origin:
+        """Return the worst failure since the last call. Unless it is early, a chunk that still runs counts as lost."""
+        doubt = Origin.FINISHED
+        if _remove(self._directory + _RAISED):
+            doubt = Origin.SUSPECT
+        for mark in os.listdir(self._directory):
+            is_lost = not (is_early and _is_alive(mark))
+            if is_lost and _remove(f"{self._directory}/{mark}"):
+                doubt = Origin.INTERRUPTED
+        return doubt
+
+    def take_repeated(self) -> list[str]:
+        """Return the paths that are still as a task has left them which gets a second run."""
+        notes: dict[str, int] = {}
+        for last in os.listdir(directory := self._directory + _BEGUN):
+            with open(f"{directory}/{last}", encoding="ascii") as file:
+                notes |= json.load(file)
+            os.unlink(file.name)
+        paths = []
+        for path, modified in notes.items():
+            with contextlib.suppress(OSError):
+                if os.stat(path).st_mtime_ns == modified:
+                    paths.append(path)
+        return paths
+
+
+def _remove(path: str) -> bool:
+    try:
+        os.unlink(path)
+    except FileNotFoundError:
+        return False
+    return True
+
+
+def _is_alive(mark: str) -> bool:
+    with contextlib.suppress(OSError, ValueError):
+        os.kill(int(mark.partition("-")[0]), 0)
+        return True
+    return False

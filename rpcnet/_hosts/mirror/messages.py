@@ -1,0 +1,165 @@
+"""What the script and the agent of a host say to each other. Both have the same version of rpcnet.
+
+The agent begins with a :class:`Greeting`, and then answers one request at a time. A message travels as JSON, and is
+checked against its annotations. rpcnet's own codec would add its import to the start of each host.
+"""
+
+from __future__ import annotations
+
+import functools
+import operator
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from types import UnionType
+from typing import Any, NamedTuple, TypeAlias, TypeVar
+
+from .decisions import Base, Origin
+from .failures import Failure
+from .link import Link
+from .stamps import Stamp
+
+_M = TypeVar("_M")
+
+
+class Greeting(NamedTuple):
+    """The tree of a host. All fields are empty if the host works in place."""
+
+    identity: str = ""
+    prefix: str = ""
+    bases: Mapping[str, Base] = {}
+
+
+class Look(NamedTuple):
+    """Asks for a :class:`Report`."""
+
+    is_early: bool
+    """Whether tasks may be running, so that the files which they are still writing are left out."""
+    follows_crash: bool = False
+    """Whether a worker process has died with results, and so could not mark the end of its chunk."""
+
+
+class Version(NamedTuple):
+    """A file, a directory or a link of a host that differs from its base."""
+
+    digest: str
+    stamp: Stamp
+    origin: Origin
+    is_written: bool
+    mode: int
+    has_new_mode: bool
+    """Whether a task has chosen the mode."""
+
+
+class Activity(NamedTuple):
+    """What the tasks of a host have done since its last report."""
+
+    running: Sequence[str] = ()
+    """The chunks that have not ended before the host looked at its files."""
+    doubt: Origin = Origin.FINISHED
+    """The worst failure."""
+    repeated: Sequence[str] = ()
+    """The files that tasks have begun which get a second run."""
+
+
+class Report(NamedTuple):
+    """The changes of a host. It reports each again until the script settles it."""
+
+    activity: Activity
+    versions: Mapping[str, Version] = {}
+    deleted: Mapping[str, Origin] = {}
+    failed: Mapping[str, Failure] = {}
+    open_files: Sequence[str] = ()
+    """Those that wait, because a process has them open for writing."""
+
+
+class Fetch(NamedTuple):
+    """Asks for reported files. They come before the :class:`Answer`."""
+
+    names: Sequence[str]
+
+
+class Settle(NamedTuple):
+    """Says that the script has taken reported changes, so that the host may replace them."""
+
+    stamps: Mapping[str, Stamp | None]
+    """Those of the script; None for a file that the host has deleted."""
+
+
+class Commit(NamedTuple):
+    """Says that the settled files would survive a power cut of the script's machine."""
+
+    is_last: bool
+
+
+class Remove(NamedTuple):
+    """Names what the script no longer has, children first."""
+
+    names: Sequence[str]
+    is_early: bool
+
+
+class Entry(NamedTuple):
+    """A file, a directory or a link of the script."""
+
+    name: str
+    stamp: Stamp
+    mode: int | None
+    """None if a file follows, which has its own. Otherwise a file's content is still that of its base."""
+
+
+class Store(NamedTuple):
+    """Names what the host must get, parents first. The files follow."""
+
+    entries: Sequence[Entry]
+    is_early: bool
+
+
+class Answer(NamedTuple):
+    """Ends any request but :class:`Look`."""
+
+    failed: Mapping[str, Failure] = {}
+
+
+Request: TypeAlias = Look | Fetch | Settle | Commit | Remove | Store
+_REQUESTS = {kind.__name__: kind for kind in typing.get_args(Request)}
+
+
+def write_request(link: Link, request: Request) -> None:
+    """Send a request to an agent."""
+    link.write_value((type(request).__name__, request))
+
+
+def read_request(link: Link) -> Request:
+    """Wait for the next request of the script."""
+    name, fields = link.read_value()
+    request: Request = _decoder(_REQUESTS[name])(fields)
+    return request
+
+
+def read_message(link: Link, kind: type[_M]) -> _M:
+    """Wait for a message of an agent. Raise ``ValueError`` if it has another form."""
+    try:
+        message: _M = _decoder(typing.cast("Any", kind))(link.read_value())
+    except (TypeError, ValueError, AttributeError) as error:
+        raise ValueError(f"a host has sent an invalid {kind.__name__}: {error}") from None
+    return message
+
+
+@functools.cache
+def _decoder(annotation: Any) -> Callable[[Any], Any]:
+    """Return the function that makes a value of a type from its JSON."""
+    container = typing.get_origin(annotation)
+    arguments = typing.get_args(annotation)
+    if container is Mapping:
+        decode = _decoder(arguments[1])
+        return lambda items: dict(zip(items, map(decode, items.values()), strict=True))
+    if container is Sequence:
+        decode = _decoder(arguments[0])
+        return lambda items: list(map(decode, items))
+    if container is UnionType:
+        decode = _decoder(arguments[0])
+        return lambda value: None if value is None else decode(value)
+    if issubclass(annotation, tuple):
+        fields = list(map(_decoder, typing.get_type_hints(annotation).values()))
+        return lambda values: annotation._make(map(operator.call, fields, values))
+    return typing.cast("Callable[[Any], Any]", annotation)  # a number, a text or an enum converts its own values

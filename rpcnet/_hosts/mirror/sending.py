@@ -1,0 +1,225 @@
+"""Gives the hosts the script's changes.
+
+The rules of this file:
+
+* One look at the script's files serves all hosts. A host neither replaces nor removes a file that differs from its
+  base, so sending destroys nothing.
+* While tasks run, outputs arrive in other threads. A look then only names candidates, and each is examined again
+  under the lock of its host. A host that needs nothing is not waited for.
+* An output goes on to the other hosts only when a task may need it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import threading
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TypeAlias
+
+from rpcnet._hosts.project import Project, parents_of
+
+from . import system
+from .decisions import Base
+from .failures import Failure, listed
+from .feed import Feed, Sight
+from .ledger import Ledger
+from .messages import Entry, Store, write_request
+from .progress import Progress
+from .remote import Remote, for_each
+from .stamps import DIRECTORY, OTHER, Stamp, let_a_tick_pass
+from .transfer import send_file
+from .tree import Tree
+
+Failures: TypeAlias = dict[Remote, dict[str, Failure]]
+_Differences: TypeAlias = dict[str, Stamp | None]
+"""The script's stamps of the names in which a host differs; None for those that it must remove."""
+_OTHERS = (
+    "special files, and links that leave the mirror, do not travel; "
+    "list such a link in mirror= to follow it, or leave these out with exclude="
+)
+
+
+class Sender:
+    """The script's changes. Its methods raise ``OSError`` if the script's files cannot be listed."""
+
+    def __init__(self, project: Project, ledger: Ledger) -> None:
+        self._project = project
+        self._ledger = ledger
+        self._feed: Feed | None = None
+
+    def close(self) -> None:
+        if self._feed is not None:
+            self._feed.close()
+
+    def _look(self, remotes: Sequence[Remote], *, scans: bool) -> Sight:
+        if self._feed is None:
+            self._feed = Feed()
+        # Writes through a memory map have no events.
+        mapped = filter(self._project.mirrors, map(self._project.without_alias, system.files_open_for_writing("self")))
+        with Tree(self._project) as tree:
+            return self._feed.look(tree, functools.partial(_digests, remotes), also=mapped, scans=scans)
+
+    def send_all(self, remotes: Sequence[Remote], stop: threading.Event) -> Failures:
+        """Make some hosts equal to the script while no task runs. The caller holds their locks."""
+        sight = self._look(remotes, scans=True)
+        if others := [self._project.shown(name) for name, stamp in sight.stamps.items() if stamp is OTHER]:
+            raise OSError(_OTHERS + listed(others))
+        self._ledger.begin_round(sight.stamps)
+        failures: Failures = {}
+
+        def update(remote: Remote) -> None:
+            failures[remote] = transfer.update(remote, _differences(sight, remote.bases))
+            remote.unchecked = set(failures[remote])
+
+        with Progress("sending files") as progress:
+            transfer = _Transfer(self._project, progress, stop, is_early=False)
+            for_each(remotes, update)
+        return failures
+
+    def catch_up(self, remote: Remote, stop: threading.Event) -> Failures:
+        """Do the same for a host that joins while the others work. This may run beside the other methods."""
+        with Tree(self._project) as tree:
+            stamps = tree.scan(self._project.mirrored)
+            tree.renew(stamps, functools.partial(_digests, [remote]))
+        sight = Sight({name: stamp for name, stamp in stamps.items() if stamp is not OTHER})
+        differences = _differences(sight, remote.bases)
+        remote.unchecked.update(differences)
+        with Progress("sending files") as progress:
+            return {remote: _Transfer(self._project, progress, stop, is_early=False).update(remote, differences)}
+
+    def send_changes(
+        self, remotes: Sequence[Remote], stop: threading.Event, *, outputs_until: int, has_tasks_in_place: bool
+    ) -> Failures:
+        """While tasks run: send what the script has changed, and the outputs that were fetched before a moment."""
+        outputs = self._ledger.take_unforwarded(outputs_until)
+        names: dict[Remote, set[str]] = {}
+        for remote in remotes:
+            # Another thread may add names meanwhile. Only those from before the look are in watched directories.
+            names[remote] = {remote.unchecked.pop() for _ in range(len(remote.unchecked))}.union(outputs)
+        failures: Failures = {}
+
+        def update(remote: Remote) -> None:
+            with remote.lock:
+                differences = self._needed(remote, names[remote])
+                remote.unchecked.update(differences)
+                if has_tasks_in_place:
+                    differences = self._without_unfinished(differences)
+                failures[remote] = transfer.update(remote, differences)
+
+        sight = self._look(remotes, scans=False)  # If this fails, the next one scans, and finds those names again.
+        for remote in remotes:
+            bases = remote.bases.copy() if sight.names is None else remote.bases
+            names[remote].update(_differences(sight, bases))
+        with Progress("sending files") as progress:
+            transfer = _Transfer(self._project, progress, stop, is_early=True)
+            for_each([remote for remote in remotes if self._needed(remote, names[remote])], update)
+        return failures
+
+    def _needed(self, remote: Remote, names: Iterable[str]) -> _Differences:
+        """Return the differences among some names that a host needs now."""
+        with Tree(self._project) as tree:
+            found = _examined(tree, remote, names)
+            needed = {name: stamp for name, stamp in found.items() if not self._can_wait(remote, name, stamp)}
+            # Even if they are outputs, a file needs its directories, and a directory only goes after its files.
+            parents = {parent for name, stamp in needed.items() if stamp is not None for parent in parents_of(name)}
+            mirrored_parents = [name for name in parents if self._project.mirrors(name, is_directory=True)]
+            leaving = [name for name, base in _removed(needed, remote.bases).items() if base.digest == DIRECTORY]
+            return needed | _examined(tree, remote, [*mirrored_parents, *self._ledger.unforwarded_below(leaving)])
+
+    def _can_wait(self, remote: Remote, name: str, stamp: Stamp | None) -> bool:
+        if name in remote.disputed:
+            remote.unchecked.add(name)
+            return True  # The host would refuse it.
+        return self._ledger.is_unforwarded(name) and self._ledger.fetched(name, stamp) is not None
+
+    def _without_unfinished(self, differences: _Differences) -> _Differences:
+        """Leave out what other processes are still writing. A large output would travel again for each task."""
+        paths = system.files_open_for_writing() - system.files_open_for_writing("self")
+        unfinished = set(map(self._project.without_alias, paths))
+        return {name: stamp for name, stamp in differences.items() if name not in unfinished}
+
+
+class _Transfer:
+    """One sending to several hosts."""
+
+    def __init__(self, project: Project, progress: Progress, stop: threading.Event, *, is_early: bool) -> None:
+        self._project = project
+        self._progress = progress
+        self._stop = stop
+        self._is_early = is_early
+
+    def update(self, remote: Remote, differences: _Differences) -> dict[str, Failure]:
+        """Make some names of a host equal to the script's, and return the reasons for those that are not."""
+        failed = remote.remove(_removed(differences, remote.bases), is_early=self._is_early)
+        if stamps := {name: stamp for name, stamp in sorted(differences.items()) if stamp is not None}:
+            let_a_tick_pass(stamps.values())
+            with Tree(self._project) as tree:
+                failed |= self._store(remote, tree, stamps)
+        return failed
+
+    def _store(self, remote: Remote, tree: Tree, stamps: Mapping[str, Stamp]) -> dict[str, Failure]:
+        entries = [self._entry(tree, name, stamp, remote.bases.get(name)) for name, stamp in stamps.items()]
+        self._progress.expect(sum(entry.stamp.size for entry in entries if entry.mode is None))
+        write_request(remote.link, Store(entries, self._is_early))
+        bases = {}
+        for name, stamp, mode in entries:
+            if mode is None:
+                digest = send_file(remote.link, tree, name, stamp, self._count)
+            elif stamp.is_file:
+                digest = remote.bases[name].digest
+            else:
+                digest = tree.digest(name, stamp)
+            bases[name] = Base(digest, stamp)
+        remote.link.flush()
+        failed = remote.read_answer()
+        remote.bases.update({name: base for name, base in bases.items() if name not in failed})
+        return failed
+
+    def _entry(self, tree: Tree, name: str, stamp: Stamp, base: Base | None) -> Entry:
+        if not stamp.is_file:
+            return Entry(name, stamp, stamp.directory_mode)
+        if base is not None and base.stamp.size == stamp.size and not self._stop.is_set():
+            with contextlib.suppress(OSError):  # sending it reports that
+                if tree.digest(name, stamp) == base.digest:
+                    return Entry(name, stamp, tree.mode(name))
+        return Entry(name, stamp, None)
+
+    def _count(self, size: int) -> None:
+        if self._stop.is_set():
+            raise OSError("the transfer was interrupted")
+        self._progress.count(size)
+
+
+def _differences(sight: Sight, bases: Mapping[str, Base]) -> _Differences:
+    found: _Differences = dict.fromkeys(sight.missing(bases))
+    for name, stamp in sight.stamps.items():
+        if (base := bases.get(name)) is None or base.stamp != stamp:
+            found[name] = stamp
+    return found
+
+
+def _examined(tree: Tree, remote: Remote, names: Iterable[str]) -> _Differences:
+    """Return those of some names in which a host differs from the script at this moment."""
+    found: _Differences = {}
+    for name in sorted(names):
+        stamp = tree.stamp(name)
+        if stamp is None or stamp is OTHER or tree.project.skips(name, is_directory=stamp.is_directory):
+            stamp = None
+        base = remote.bases.get(name)
+        if stamp != (None if base is None else base.stamp):
+            found[name] = stamp
+    return found
+
+
+def _removed(differences: _Differences, bases: Mapping[str, Base]) -> dict[str, Base]:
+    """Return what a host must remove: what is gone, and what is a directory on only one side."""
+    return {
+        name: base
+        for name, stamp in differences.items()
+        if (base := bases.get(name)) is not None and (stamp is None or stamp.is_directory != (base.digest == DIRECTORY))
+    }
+
+
+def _digests(remotes: Sequence[Remote], name: str, stamp: Stamp) -> set[str]:
+    return {base.digest for each in remotes if (base := each.bases.get(name)) and base.stamp == stamp}

@@ -1,0 +1,110 @@
+"""The two descriptions of a file: its stamp, which is cheap, and its digest, which two machines can compare.
+
+A *digest* is the XXH3-128 of a regular file in hexadecimal, ``DIRECTORY``, or the stamp of anything else.
+
+A write in the same tick of the clock as the one before leaves a stamp as it is. So a tick must pass between taking a
+stamp and reading the content for which it stands (git calls the problem "racy").
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections.abc import Iterable
+
+DIRECTORY = "directory"
+TICK = 0.011
+"""Seconds. Linux updates the clock of its file systems at least 100 times a second."""
+_LINK = "link:"
+_SECOND = 10**9
+
+
+class Stamp(str):
+    """What changes whenever a file does. It is only compared with another stamp of the same machine.
+
+    A mirror has up to 500,000 of them for each host, so a stamp stays in the compact form that a host's index stores:
+
+    * ``"SIZE MODIFIED CHANGED INODE"`` for a regular file, with times in nanoseconds;
+    * ``"directory:MODE"``, or only ``"directory"`` in an index of 0.7.0;
+    * ``"link:TARGET"``, in hexadecimal, for a symbolic link that travels;
+    * ``OTHER`` and ``NEVER``.
+    """
+
+    __slots__ = ()
+
+    @classmethod
+    def of(cls, status: os.stat_result) -> Stamp:
+        """Return the stamp of a regular file or a directory, or else ``OTHER``."""
+        if stat.S_ISREG(status.st_mode):
+            return cls(f"{status.st_size} {status.st_mtime_ns} {status.st_ctime_ns} {status.st_ino}")
+        if stat.S_ISDIR(status.st_mode):
+            return cls(f"{DIRECTORY}:{status.st_mode & 0o777:o}")
+        return OTHER
+
+    @classmethod
+    def of_link(cls, target: str) -> Stamp:
+        return cls(_LINK + os.fsencode(target).hex())
+
+    @property
+    def is_file(self) -> bool:
+        return " " in self
+
+    @property
+    def is_directory(self) -> bool:
+        return self.startswith(DIRECTORY)
+
+    @property
+    def is_link(self) -> bool:
+        return self.startswith(_LINK)
+
+    @property
+    def target(self) -> str:
+        """Where a link leads."""
+        return os.fsdecode(bytes.fromhex(self.removeprefix(_LINK)))
+
+    @property
+    def directory_mode(self) -> int:
+        """The permissions of a directory; 0 for anything else."""
+        return int(self.partition(":")[2], 8) if self.is_directory else 0
+
+    @property
+    def size(self) -> int:
+        """Bytes. Like the following numbers, it is 0 unless the stamp is that of a regular file."""
+        return self._number(0)
+
+    @property
+    def modified(self) -> int:
+        return self._number(1)
+
+    @property
+    def changed(self) -> int:
+        return self._number(2)
+
+    @property
+    def inode(self) -> int:
+        return self._number(3)
+
+    def _number(self, index: int) -> int:
+        return int(self.split()[index]) if " " in self else 0
+
+
+OTHER = Stamp("other")
+"""A special file, or a link that leaves the mirror. It is never replaced, and never travels."""
+NEVER = Stamp("")
+"""The script's stamp of a version that it has only put aside."""
+
+
+def let_a_tick_pass(stamps: Iterable[Stamp | None]) -> None:
+    """Wait until any further write changes these stamps."""
+    ticks = [_tick(stamp.changed) for stamp in stamps if stamp is not None and stamp.is_file]
+    if ticks:
+        time.sleep(max(ticks))
+
+
+def _tick(changed: int) -> float:
+    if changed % _SECOND:
+        return TICK
+    if changed % (2 * _SECOND):
+        return TICK + 1  # Lustre counts whole seconds,
+    return TICK + 2  # and FAT only even ones.
