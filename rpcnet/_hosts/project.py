@@ -147,9 +147,10 @@ def _rule(pattern: str) -> _Rule | None:
     def compiled(line: str) -> list[Any]:
         return [each for each in pathspec.GitIgnoreSpec.from_lines([line]).patterns if each.include is not None]
 
+    pattern = re.sub(r"(?<!\\)\s+$", "", pattern)
     if not compiled(pattern):
         return None
-    text = re.sub(r"(?<!\\)\s+$", "", _UPWARDS.sub("^", pattern)).removeprefix("!")
+    text = _UPWARDS.sub("^", pattern).removeprefix("!")
     body = text.rstrip("/")
     if "/" not in body:
         body = f"**/{body}"

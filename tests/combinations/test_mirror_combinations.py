@@ -1,8 +1,9 @@
-"""With every form of a batch and every option of the executor, a stage sees all files of the one before."""
+"""With every form of a batch and every option of the executor, tasks and results have their files."""
 
 import asyncio
 import os
 import sys
+import time
 from pathlib import Path
 
 import cloudpickle
@@ -47,7 +48,7 @@ FORMS = {
     "joblib": lambda pool, items: joblib.Parallel(-1, pool.joblib_backend())(map(joblib.delayed(work), items)),
     "asyncio": by_asyncio,
 }
-ALL_OPTIONS = {"idempotent": True, "keep_globals": True, "max_tasks_per_child": 20}
+ALL_OPTIONS = {"idempotent": True, "keep_globals": True, "max_tasks_per_child": 20, "translate_text": True}
 
 
 @pytest.fixture(scope="module", params=[{}, pytest.param(ALL_OPTIONS, marks=pytest.mark.release)], ids=["plain", "all"])
@@ -86,3 +87,25 @@ def test_a_locked_file_fails_a_stage_until_it_is_closed(mirrored, form):
         with pytest.raises(OSError, match="the script has locked it"):
             list(FORMS[form](pool, [target]))
     assert [each.read_text() for each in FORMS[form](pool, [target])] == ["1 kg"]
+
+
+def wait_for(path):
+    while not path.exists():
+        time.sleep(0.01)
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_files_travel_with_each_task_and_result_while_another_task_runs(mirrored, form, tmp_path):
+    def targets():
+        for number in range(COUNT):
+            (directory / f"{10 * number}.in").touch()
+            yield directory / f"{10 * number + 1}.out"
+
+    pool, project = mirrored
+    (directory := project / f"busy-{form}").mkdir()
+    busy = pool.submit(wait_for, tmp_path / "end")
+    try:
+        assert [each.read_text() for each in FORMS[form](pool, targets())] == ["1 kg"] * COUNT
+    finally:
+        (tmp_path / "end").touch()
+        busy.result()

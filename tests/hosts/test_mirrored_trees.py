@@ -1,8 +1,10 @@
-"""The mirror between real directories, with the agents of its hosts in threads. The test plays the tasks."""
+"""The beginning and the end of a round, and what lasts from one run to the next."""
 
 from __future__ import annotations
 
 import contextlib
+import errno
+import functools
 import io
 import mmap
 import os
@@ -15,106 +17,21 @@ import tracemalloc
 from pathlib import Path
 from random import Random
 
+import _mirror_lab
 import pytest
+from _mirror_lab import Host, files_of, kept_aside, write
 
 import rpcnet
 from rpcnet._hosts import selection
 from rpcnet._hosts.keeper import sharing
-from rpcnet._hosts.keeper.copies import pack
-from rpcnet._hosts.mirror import agent, progress, rounds, tree
-from rpcnet._hosts.mirror.agent import Agent
-from rpcnet._hosts.mirror.link import Link
+from rpcnet._hosts.mirror import drafts, ledger, progress, stamps, tree
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs the file names and links of Linux")
 slow = pytest.mark.slow
 
 
-def write(root, files):
-    for name, text in files.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text(text)
-
-
-def files_of(root):
-    return {str(path.relative_to(root)): path.read_text() for path in root.rglob("*") if path.is_file()}
-
-
-def kept_aside(here):
-    return sorted(text for each in here.glob(".rpcnet-kept-*") for text in files_of(each).values())
-
-
-class Host:
-    def __init__(self, mirror, name, running):
-        self.running, self.traffic, self.on_frame = running, 0, lambda frame: frame
-        self.link = Link(lambda frame: self.agent.link.deliver(self._passing(frame)))
-        self.agent = Agent(mirror.project, running, lambda frame: self.link.deliver(self._passing(frame)))
-        self.notices = self.agent.open_tree(name, mirror.slot_of(name), pack({}), below=None)
-        self.root = Path(self.agent.prefix + mirror.project.directory)
-        self.data = self.root / "data"
-        self.thread = threading.Thread(target=self.agent.serve)
-        self.thread.start()
-
-    def _passing(self, frame):
-        self.traffic += len(frame)
-        return self.on_frame(frame)
-
-    def cut(self):
-        self.link.close()
-        self.agent.link.close()
-
-    def end(self):
-        self.cut()
-        if self.thread is not None:
-            self.thread = self.thread.join()
-            self.notices += self.agent.close()
-
-
-class Run:
-    def __init__(self, directory, hosts, mirror=("data",), exclude=()):
-        self.mirror = rounds.Mirror(selection.find_project(mirror, exclude), retries=True)
-        self.directory, self.hosts = directory, {}
-        for name in hosts:
-            self.join(name)
-        self.problems = self.mirror.open()
-
-    def join(self, name):
-        if name in self.hosts:
-            self.hosts[name].end()
-        host = self.hosts[name] = Host(self.mirror, name, self.directory / os.urandom(8).hex())
-        assert self.mirror.join(name, host.link) == []
-        return host
-
-    def begin(self):
-        assert self.mirror.begin_round() == []
-        return self.hosts.values()
-
-    def end(self):
-        return "\n".join(self.mirror.end_round())
-
-    def kill(self):
-        for host in self.hosts.values():
-            host.end()
-        self.mirror._reminders.close()
-
-
-@pytest.fixture
-def here(tmp_path, monkeypatch):
-    write(here := tmp_path.resolve() / "project", {"data/in": "input", "pyproject.toml": ""})
-    monkeypatch.chdir(here)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr(selection, "running_script", lambda: None)
-    monkeypatch.setattr(rounds, "RETURN_TIMEOUT", 0.01)
-    return here
-
-
-@pytest.fixture
-def start(here, tmp_path):
-    def start(hosts="a", **options):
-        stack.callback((run := Run(tmp_path, hosts, **options)).kill)
-        return run
-
-    with contextlib.ExitStack() as stack:
-        yield start
+here = _mirror_lab.here
+start = _mirror_lab.start
 
 
 def test_files_with_any_name_go_out_come_back_and_reach_the_other_hosts(here, start, caplog):
@@ -151,15 +68,13 @@ def test_only_changes_travel_and_memory_does_not_grow_with_a_file(here, start):
     assert (run.end(), a.traffic < 5000) == ("", True)
 
 
-def test_deletions_only_go_out(here, start, caplog):
+def test_deletions_between_runs_only_go_out(here, start):
     write(here, {"data/old/a": "1", "data/retyped/b": "2", "data/meanwhile": "3"})
     [a] = (run := start()).begin()
-    (a.data / "in").unlink()
     (here / "data" / "meanwhile").unlink()
     assert run.end() == ""
-    assert "tasks have deleted files" in caplog.text
-    assert "'data/in' on a" in caplog.text
     run.kill()
+    (a.data / "in").unlink()
     for name in ("old", "retyped"):
         shutil.rmtree(here / "data" / name)
     write(here, {"data/retyped": "file"})
@@ -257,19 +172,24 @@ def test_the_project_reaches_above_a_notebook_and_may_be_named_through_a_link(he
 
 @slow
 @pytest.mark.parametrize("is_output", [False, True])
-def test_a_file_that_keeps_changing_never_arrives_in_part(here, start, is_output):
+@pytest.mark.parametrize("is_log", [False, True])
+def test_a_file_that_keeps_changing_only_arrives_if_it_just_grows(here, start, caplog, is_output, is_log):
     [a] = (run := start()).begin()
     source, target = (a.data, here / "data") if is_output else (here / "data", a.data)
-    (source / "in").write_bytes(bytes(1 << 20))
+    (source / "in").write_text(text := "0" * (1 << 20))
 
-    def append(frame):
-        with (source / "in").open("ab") as file:
-            file.write(b"x" * (len(frame) > 100_000))
+    def change(frame):
+        if len(frame) > 100_000:
+            with (source / "in").open("r+") as file:
+                file.write("" if is_log else os.urandom(8).hex())
+                file.seek(0, os.SEEK_END)
+                file.write("x")
         return frame
 
-    move, a.on_frame = run.mirror.end_round if is_output else run.mirror.begin_round, append
-    assert "'data/in': it has changed while it was copied" in move()[0]
-    assert files_of(target) == {"in": "input"}
+    move, a.on_frame = run.mirror.end_round if is_output else run.mirror.begin_round, change
+    said = str(move()) + caplog.text
+    assert ("'data/in': it has changed while it was copied" in said) != is_log
+    assert files_of(target) == {"in": text if is_log else "input"}
     a.on_frame = bytes
     assert (move(), files_of(target)) == ([], files_of(source))
 
@@ -286,28 +206,31 @@ def test_too_many_files_are_refused_on_either_side(here, start, monkeypatch):
 
 
 @slow
-def test_outputs_of_a_lost_host_are_named_until_a_run_fetches_them(here, start, caplog):
+def test_the_files_of_a_lost_host_are_named_until_a_run_puts_them_aside(here, start, caplog):
     a, _ = (run := start("ab")).begin()
-    write(a.data, {"out": "1"})
-    run.mirror.note_result("a")
+    write(a.data, {"new/out": "1", "in": "2"})
     a.end()
-    assert f"They are in '{a.root}' on a" in run.end()
-    assert str(a.root) in run.mirror.close()[0]
+    assert run.mirror.close() == []
     start("b")
     assert f"an earlier run may have left outputs in '{a.root}' on a" in caplog.text
-    assert (start("a").problems, (here / "data" / "out").read_text()) == ([], "1")
+    run = start("a")
+    assert run.problems == []
+    assert (kept_aside(here), "from-a/data/new/out" in caplog.text) == (["1", "2"], True)
+    run.begin()
+    assert files_of(a.data) == files_of(here / "data") == {"in": "input"}
+    assert (run.end(), (here / "data" / "new").exists()) == ("", False)
     caplog.clear()
     start("b")
     assert caplog.text == ""
 
 
-def test_a_host_that_returns_without_its_tree_still_owes_its_outputs(start, tmp_path):
+def test_a_host_that_returns_without_its_tree_gets_the_delivered_outputs_too(start, tmp_path):
     [a] = (run := start()).begin()
-    run.mirror.note_result("a")
+    write(a.data, {"out": "1"})
+    run.result_from(a)
     a.end()
     shutil.rmtree(tmp_path / "cache" / "rpcnet" / "mirrors")
-    assert files_of(run.join("a").data) == {"in": "input"}
-    assert "a was cut off before the files" in run.end()
+    assert (files_of(run.join("a").data), run.end()) == ({"in": "input", "out": "1"}, "")
 
 
 @slow
@@ -315,12 +238,12 @@ def test_a_host_that_returns_without_its_tree_still_owes_its_outputs(start, tmp_
 @pytest.mark.parametrize("returns_in_time", [False, True])
 def test_half_a_file_of_a_lost_host_loses_to_the_retry(here, start, whole, returns_in_time):
     a, b = (run := start("ab")).begin()
-    write(a.data, {"in": "half, but longer", "finished": "1"})
+    write(a.data, {"in": "half, but longer"})
     a.end()
     write(b.data, {"in": whole})
     assert returns_in_time or run.end() == ""
     run.join("a")
-    assert (run.end(), files_of(here / "data")) == ("", {"in": whole, "finished": "1"})
+    assert (run.end(), files_of(here / "data")) == ("", {"in": whole})
     assert kept_aside(here) == ["half, but longer"]
 
 
@@ -348,10 +271,11 @@ def test_half_a_file_that_comes_back_first_does_not_win_silently(here, start, is
     (a.running / "crashed").touch()
     write(b.data, {"out": "whole"})
     b.end()
+    b.as_if_delivered()
     run.end()
     if is_same_run:
         run.join("b")
-        assert (run.end(), (here / "data" / "out").read_text()) == ("", "whole")
+        assert "from-b/data/out" in run.end()
     else:
         run.kill()
         assert "from-b/data/out" in start("ab").problems[0]
@@ -375,24 +299,45 @@ def test_the_old_content_written_again_conflicts_and_a_private_directory_stays_p
     assert ("conflict" in run.end(), (here / "data" / "private").stat().st_mode & 0o777) == (True, 0o700)
 
 
-def test_a_reboot_is_an_error_if_outputs_had_not_come_back(start, monkeypatch):
-    (run := start()).begin()
-    run.mirror.note_result("a")
-    monkeypatch.setattr(agent, "_boot", lambda: (os.uname().nodename, "another"))
-    run.join("a")
-    assert "a has rebooted" in run.end()
+def test_a_file_that_was_not_flushed_before_a_power_cut_stays_whole_somewhere(here, start):
+    [a] = (run := start()).begin()
+    write(a.data, {"out": "whole"})
+    assert run.end() == ""
+    run.kill()
+    os.truncate(here / "data" / "out", 0)
+    start().begin()
+    assert kept_aside(here) == ["whole"]
+
+
+@pytest.mark.parametrize("count", [1, 40])
+def test_a_host_only_stores_that_files_have_arrived_after_they_are_flushed(start, monkeypatch, count):
+    def failing_disk(_):
+        raise OSError(errno.EIO, "Input/output error")
+
+    [a] = (run := start()).begin()
+    write(a.data, {f"out{number}": "" for number in range(count)})
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fsync", failing_disk)
+        patch.setattr(ledger.system, "flush_file_system", failing_disk)
+        assert "cannot be written to the disk" in run.mirror.close()[0]
+    journal = Path(a.agent.prefix).with_name("arriving")
+    assert "out0" not in journal.read_text()
+    assert (run.mirror.close(), "out0" in journal.read_text()) == ([], True)
 
 
 @slow
-def test_the_end_of_a_round_stops_the_transfer_to_a_host_that_joins(here, start, tmp_path):
+def test_the_shutdown_stops_the_transfer_to_a_host_that_joins(here, start, tmp_path):
     (run := start()).begin()
     os.truncate(here / "data" / "in", 64 << 20)
-    b, ending = run.hosts.setdefault("b", Host(run.mirror, "b", tmp_path / "b")), threading.Thread(target=run.end)
+    b, ending = (
+        run.hosts.setdefault("b", Host(run.mirror, "b", tmp_path / "b")),
+        threading.Thread(target=run.mirror.close),
+    )
 
     def end_round(frame):
         if len(frame) > 100_000 and ending.ident is None:
             ending.start()
-            run.mirror._ending.wait()
+            run.mirror._closing.wait()
         return frame
 
     b.on_frame = end_round
@@ -424,7 +369,7 @@ def test_an_input_of_an_interrupted_transfer_does_not_return_after_its_deletion(
 
 def test_only_the_partial_files_of_dead_processes_are_removed(here, start):
     with subprocess.Popen(["/bin/sh", "-c", ":"]) as dead:
-        names = [f".rpcnet-{tree._machine()}-{pid}-{'0' * 12}.part" for pid in (dead.pid, os.getpid())]
+        names = [f".rpcnet-{drafts.machine()}-{pid}-{'0' * 12}.part" for pid in (dead.pid, os.getpid())]
     write(here / "data", dict.fromkeys(names, "") | {f"../{names[0]}": ""})
     [a] = start().begin()
     assert not (here / names[0]).exists()
@@ -466,6 +411,7 @@ def test_a_later_run_fetches_the_outputs_of_the_second_of_two_scripts(here, star
     write(b.data, {"out": "1"})
     one.kill()
     two.kill()
+    b.as_if_delivered()
     start().kill()
     assert (here / "data" / "out").read_text() == "1"
     assert start().hosts["a"].root == one.hosts["a"].root
@@ -475,7 +421,6 @@ def test_a_host_that_ends_during_a_fetch_does_not_disturb_the_others(here, start
     a, b = (run := start("ab")).begin()
     write(a.data, {"a": "x" * (2 << 20)})
     write(b.data, {"b": "2"})
-    run.mirror.note_result("a")
     ending = threading.Thread(target=a.agent.close)
 
     def end_at_the_first_block(frame):
@@ -485,7 +430,7 @@ def test_a_host_that_ends_during_a_fetch_does_not_disturb_the_others(here, start
         return frame
 
     a.on_frame = end_at_the_first_block
-    assert "a was cut off" in run.end()
+    assert run.end() == ""
     ending.join()
     assert files_of(here / "data") == {"in": "input", "b": "2"}
 
@@ -558,7 +503,7 @@ def test_a_terminal_shows_the_progress(start, monkeypatch):
 def test_a_clone_of_a_directory_is_not_shared(here):
     places, modified = [str(here)], here.stat().st_mtime_ns
     clone = sharing.look(places)
-    tree.let_a_tick_pass([tree.stamp_of((here / "pyproject.toml").stat())])
+    stamps.let_a_tick_pass([stamps.Stamp.of((here / "pyproject.toml").stat())])
     touched = sharing.touch(places)
     assert (sharing.proved(touched, clone), here.stat().st_mtime_ns) == ([], modified)
     write(here, {"meanwhile": ""})
@@ -588,7 +533,8 @@ def test_random_histories_with_cut_links_lose_no_version(here, start, tmp_path, 
             edit(rng.choice([here / "data", *(host.data for host in run.hosts.values())]))
         host, frames = run.hosts[name := rng.choice("ab")], iter(range(rng.randrange(30), 0, -1))
         host.on_frame = lambda frame, host=host, frames=frames: (next(frames, 0) or host.cut(), frame)[1]
-        (run.mirror.end_round if run.mirror.is_in_round else run.mirror.begin_round)()
+        early = [run.submit, functools.partial(run.result_from, host)]
+        rng.choice([run.end, *early] if run.mirror.is_in_round else [run.mirror.begin_round])()
         host.on_frame = bytes
         if host.link.is_closed and rng.random() < 0.7:
             run.join(name)
@@ -596,3 +542,104 @@ def test_random_histories_with_cut_links_lose_no_version(here, start, tmp_path, 
     a, b = start("ab").begin()
     assert wanted <= set(files_of(here).values())
     assert files_of(a.data) == files_of(b.data) == files_of(here / "data")
+
+
+def test_a_whole_project_travels_without_environments_and_its_git_never_comes_back(here, start, caplog):
+    write(here, {".git/index": "ours", ".git/HEAD": "main", ".venv/pyvenv.cfg": "", "env/conda-meta/history": ""})
+    (here / ".venv" / "python").symlink_to("/missing/python")
+    before = files_of(here)
+    [a] = (run := start(mirror=["."])).begin()
+    assert files_of(a.root).keys() == {".git/index", ".git/HEAD", "data/in", "pyproject.toml"}
+    write(a.root, {".git/index": "theirs", ".git/hooks/pre-commit": "", "tox/pyvenv.cfg": ""})
+    (a.root / ".git" / "HEAD").unlink()
+    assert (run.result_from(a), run.end(), files_of(here)) == ("", "", before)
+    run.begin()
+    assert [(a.root / ".git" / name).read_text() for name in ("index", "HEAD")] == ["ours", "main"]
+    write(a.root, {".GIT_/config": ""})
+    a.on_frame = lambda frame: frame.replace(b".GIT_/config", b".git/config_")
+    assert "'.git/config_': it is not below" in run.end()
+
+
+@pytest.mark.parametrize("mirror", [["big", "one"], [".", "big", "one"]])
+def test_listed_links_are_followed_and_stay_links(here, start, tmp_path, mirror):
+    write(disk := tmp_path / "disk", {"big/a": "1", "big/b": "2", "one": "3"})
+    for name in ("big", "one"):
+        (here / name).symlink_to(disk / name)
+    [a] = (run := start(mirror=mirror)).begin()
+    write(disk, {"big/c": "4"})
+    assert (run.submit(), files_of(a.root / "big")) == ("", {"a": "1", "b": "2", "c": "4"})
+    write(a.root, {"big/a": "new", "one": "newer"})
+    (a.root / "big" / "b").rename(a.root / "big" / "d")
+    assert (run.end(), files_of(disk)) == ("", {"big/a": "new", "big/c": "4", "big/d": "2", "one": "newer"})
+    assert [(here / name).readlink() for name in ("big", "one")] == [disk / "big", disk / "one"]
+
+
+@pytest.mark.parametrize(
+    ("name", "target", "travels"),
+    [
+        ("data/latest", "run/3", True),
+        ("data/latest", "../big/a", True),
+        ("data/latest", "{here}/data/in", True),
+        ("data/latest", "../..", False),
+        ("data/latest", "{here}/../disk2", False),
+        ("data/latest", "../.git/config", False),
+        ("data/latest", "../secret", False),
+        ("data/latest", "another link/../in", False),
+        ("big/latest", "../data/in", False),
+        ("big", "data", False),
+    ],
+)
+def test_a_link_only_travels_if_it_stays_in_the_mirror(here, tmp_path, name, target, travels):
+    (tmp_path / "disk").mkdir()
+    (here / "big").symlink_to(tmp_path / "disk")
+    project = selection.find_project([".", "big"], ["secret"])
+    assert project.carries_link(f"{here}/{name}", target.format(here=here)) == travels
+
+
+def test_an_absolute_link_is_translated_and_a_forged_one_is_refused(here, start):
+    a, b = (run := start("ab")).begin()
+    (a.data / "absolute").symlink_to(a.data / "in")
+    assert (run.result_from(a), run.submit()) == ("", "")
+    assert [(each / "absolute").readlink() for each in (here / "data", b.data)] == [here / "data/in", b.data / "in"]
+    (a.data / "forged").symlink_to("xx_xx_x")
+    a.on_frame = lambda frame: frame.replace(b"xx_xx_x".hex().encode(), b"../../x".hex().encode())
+    assert ("'data/forged': it is not below" in run.end(), (here / "data" / "forged").is_symlink()) == (True, False)
+
+
+def test_a_message_of_another_form_is_an_error(start):
+    [a] = (run := start()).begin()
+    a.on_frame = lambda frame: frame.replace(b"{}", b"17")
+    with pytest.raises(ValueError, match="invalid Report"):
+        run.end()
+
+
+def test_all_hosts_are_fetched_if_no_thread_can_start_as_at_the_exit_of_python_3_12(here, start, monkeypatch):
+    def refuse(_):
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    for host in (run := start("ab")).begin():
+        write(host.data, {host.name: ""})
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse)
+        assert (run.mirror.close(), files_of(here / "data").keys()) == ([], {"a", "b", "in"})
+
+
+@slow
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+def test_exclude_leaves_out_what_git_does(here):
+    directories = ["", "data/", "data/raw/", "data/raw/data/", "raw/", "a.csv.d/", "new\nline/"]
+    write(here, {directory + last: "" for directory in directories for last in ("a.csv", "b.raw", ".env", "#x ")})
+    names = set(files_of(here))
+    subprocess.run(["git", "init", "-q"], check=True)
+    parts = ["data", "raw", "*", "**", "*.csv", "[ab].*", ".*", "?aw", r"\#x\ "]
+    rng = Random(0)
+
+    def pattern():
+        body = "/".join(rng.choices(parts, k=rng.choice([1, 1, 2, 2, 3])))
+        return rng.choice(["", "", "/", "!", "!/"]) + body + rng.choice(["", "", "/", " "])
+
+    for patterns in [["data/**", "!data/*.csv"], *([pattern() for _ in range(4)] for _ in range(300))]:
+        (here / ".git" / "patterns").write_text("\n".join(patterns))
+        listed = subprocess.check_output(["git", "ls-files", "-zo", "-X", ".git/patterns"], text=True)
+        project = selection.find_project(["."], patterns)
+        assert {name for name in names if project.mirrors(f"{here}/{name}")} == set(listed.split("\0")[:-1]), patterns

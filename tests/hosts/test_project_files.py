@@ -8,14 +8,19 @@ import signal
 import subprocess
 import sys
 import textwrap
+from pathlib import Path
 
 import pytest
+from _mirror_lab import files_of, write
 from test_host_installation import make_wheel
 
+import rpcnet
 from _scripted_hosts import PATIENCE
+from rpcnet.ext.futures import ClusterExecutor
 
 pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"), pytest.mark.untraced]
 slow = pytest.mark.slow
+release = pytest.mark.release
 PRELUDE = '''
 import os, signal, subprocess, sys, time
 from pathlib import Path
@@ -54,6 +59,10 @@ def error_of(function, *args):
         return "\\n".join([str(error), *getattr(error, "__notes__", ())])
     raise AssertionError("no error")
 '''
+NEXT_RUN = """
+    wait_until(lambda: not any("owner" in os.listdir(each) for each in OUTSIDE.glob("a/*/*")))
+    ClusterExecutor(1, hosts=[apart("a")], mirror=["data"]).shutdown()
+"""
 SETTINGS = "from pathlib import Path\nDATA = Path(__file__).resolve().parent / 'data'\nVERSION = 1\n"
 
 
@@ -189,23 +198,14 @@ def test_what_a_mirror_cannot_cover_is_explained(run):
             atexit.register((file := open("data/buffered", "w")).close)
             file.write("late")
 
-        os.mkdir("more")
-        with ClusterExecutor(1, hosts=[far("m1")], mirror=["data", "more"]) as pool:
+        with ClusterExecutor(1, hosts=[far("m1")], mirror=["data"]) as pool:
             assert "pathlib.Path" in error_of(pool.submit(open, os.path.abspath("data/in")).result)
-            pool.submit(meet, "busy")
-            wait_until((OUTSIDE / "busy-m1").exists)
-            for name in ("data/in", "more/new"):
-                Path(name).write_text("too late")
-            late = pool.submit(lambda: (Path("data/in").read_text(), os.listdir("more")))
-            (OUTSIDE / "busy-script").touch()
-            assert late.result() == ("input", [])
             pool.submit(os.system, "echo 1 > unlisted")
             pool.submit(write_at_exit)
             assert "'data/buffered' was still written" in error_of(pool.shutdown)
     """
     said = run(program)
-    assert "has listed 'more', which has changed" in said
-    assert "has read 'data/in', which has changed on the script's machine since" in said
+    assert "data/in' as text, which is not valid on m1; an absolute path in a str needs translate_text=True" in said
     assert "my project/unlisted'; add their paths to mirror=" in said
 
 
@@ -258,21 +258,20 @@ def test_half_a_file_of_a_crashed_process_loses_to_that_of_another_host(run, pro
 
 @slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-def test_outputs_come_back_after_ctrl_c_or_in_the_run_after_a_kill(run, project, number):
+def test_undelivered_files_come_back_after_ctrl_c_and_are_put_aside_after_a_kill(run, project, number):
     program = f"""
         def work():
             Path("data/out").write_text("1")
             os.kill(SCRIPT, {int(number)})
             time.sleep(3600)
 
-        wait_until(lambda: not any("owner" in os.listdir(each) for each in OUTSIDE.glob("a/*/*")))
         with ClusterExecutor(1, hosts=[apart("a")], mirror=["data"]) as pool:
-            Path("data/out").exists() or pool.submit(work).result()
+            pool.submit(work).result()
     """
     run(program, code=-number)
     if number == signal.SIGKILL:
-        assert "may be incomplete:\n    'data/out' from a" in run(program)
-    assert (project / "data" / "out").read_text() == "1"
+        assert (project / run(NEXT_RUN).partition("put aside:")[2].strip("\n '")).read_text() == "1"
+    assert (project / "data" / "out").exists() == (number == signal.SIGINT)
 
 
 @slow
@@ -327,7 +326,7 @@ def test_a_slow_transfer_between_other_traffic_outlasts_the_timeouts_and_ends_wi
 def test_a_host_with_only_python_installs_what_a_mirror_needs(run, tmp_path):
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "bare"], check=True)
     program = """
-        import pathspec, xxhash
+        import inotify_simple, pathspec, xxhash
         from rpcnet._hosts.packages import installation
         print(*installation([]).requirements, sep="\\n", file=sys.stderr)
     """
@@ -412,37 +411,21 @@ def test_files_outside_the_project_get_a_warning_unless_they_are_shared_or_tempo
 
 @slow
 @pytest.mark.parametrize("other", ["apart('b')", pytest.param("'localhost'", marks=pytest.mark.release)])
-def test_outputs_that_are_read_early_merged_or_named_by_a_hosts_path_get_a_warning(run, other):
+def test_outputs_that_are_merged_or_named_by_a_hosts_path_get_a_warning(run, other):
     program = f"""
         def append(name, text):
             meet(name)
             with open("data/" + name, "a") as file:
                 file.write(text)
 
-        def write_on_a(place):
-            meet(place)
-            if here() == "a":
-                Path("data/out").write_text(place)
-            else:
-                wait_until((OUTSIDE / ("read " + place)).exists)
-
-        def read_early(place, name):
-            from concurrent.futures import as_completed
-            for _ in as_completed([pool.submit(write_on_a, place) for _ in "ab"]):
-                Path(name).read_text()
-                (OUTSIDE / ("read " + place)).touch()
-
         with ClusterExecutor(1, hosts=[apart("a"), {other}], mirror=["data"]) as pool:
-            read_early("first", "data/in")
-            assert Path("data/out").read_text() == "first"
             [each.result() for each in [pool.submit(append, "lock", "") for _ in "ab"]]
             print("so far nothing", file=sys.stderr)
-            read_early("second", "data/out")
             [each.result() for each in [pool.submit(append, "trials", "success") for _ in "ab"]]
             for _ in "ab":
                 pool.submit(lambda: (meet("text"), os.path.abspath("data/in")))
     """
-    expected = ["so far nothing", "has opened 'data/out' before", "the same text to 'data/trials'", "as text"]
+    expected = ["so far nothing", "the same text to 'data/trials'", "as text"]
     for line, part in zip(run(program).splitlines(), expected, strict=True):
         assert part in line
 
@@ -511,7 +494,10 @@ def test_writes_through_an_open_memory_map_travel_both_ways(run):
 
 
 @slow
-@pytest.mark.parametrize("failure", ["os.write(-1, b'')", "os._exit(1)", "time.sleep(3600)"])
+@pytest.mark.parametrize(
+    "failure",
+    ["os.write(-1, b'')", *(pytest.param(each, marks=release) for each in ("os._exit(1)", "time.sleep(3600)"))],
+)
 def test_the_file_that_a_failed_task_has_cut_short_is_kept_whole(run, project, failure):
     program = f"""
         def rewrite():
@@ -523,3 +509,165 @@ def test_the_file_that_a_failed_task_has_cut_short_is_kept_whole(run, project, f
     """
     assert "replaced/data/in" in run(program)
     assert [path.read_text() for path in project.glob(".rpcnet-kept-*/replaced/data/in")] == ["input"]
+
+
+@slow
+def test_a_tree_that_0_7_0_has_left_is_fetched_completely(run, project, tmp_path):
+    archive = subprocess.run(
+        "git archive 78102eb0 rpcnet", shell=True, cwd=Path(__file__).parents[2], capture_output=True, check=False
+    )
+    if archive.returncode:
+        pytest.skip("needs the history of the repository")
+    (old := tmp_path / "old").mkdir()
+    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=old, check=True)
+    program = """
+        assert Path(rpcnet.__file__).is_relative_to(OUTSIDE / "old")
+
+        def work(name):
+            if name == "last":
+                os.kill(SCRIPT, signal.SIGKILL)
+                time.sleep(3600)
+            Path("data", name).parent.mkdir(exist_ok=True)
+            Path("data", name).write_text("output")
+
+        Path("data/deleted").touch()
+        with ClusterExecutor(1, hosts=[apart("a")], mirror=["data"]) as pool:
+            list(pool.map(work, ["in", "new/out", "last"], chunksize=3))
+    """
+    run(program, code=-signal.SIGKILL, PYTHONPATH=str(old))
+    (project / "data" / "deleted").unlink()
+    assert "files of an earlier run have come back" in run(NEXT_RUN)
+    assert files_of(project / "data") == {"in": "output", "new/out": "output"}
+
+
+@slow
+def test_translate_text_covers_arguments_globals_initializers_results_and_errors(run):
+    program = """
+        DATA = os.path.abspath("data") + "/"
+        LABELS = [str(OUTSIDE), os.getcwd() + "2", "see " + DATA, DATA.encode(), "/" + "x" * 100_000]
+
+        def work(job):
+            assert DATA == os.environ["DATA"] == os.path.abspath("data") + "/" and repr(LABELS) == job["labels"]
+            subprocess.run(["cp", DATA + "in", job["to"]], check=True)
+            return {job["to"]: [os.getcwd(), Path(job["to"]), *LABELS]}
+
+        def initialize(path):
+            os.environ["DATA"] = path
+
+        options = {"translate_text": True, "initializer": initialize, "initargs": [DATA]}
+        with ClusterExecutor(1, hosts=[far("m1")], mirror=["data"], **options) as pool:
+            jobs = [{"to": DATA + name, "labels": repr(LABELS)} for name in ("ü", "n" * 255, "\\udcff")]
+            results = [*pool.map(work, jobs[:2]), pool.submit(work, jobs[2]).result()]
+            assert results == [{job["to"]: [os.getcwd(), Path(job["to"]), *LABELS]} for job in jobs]
+            assert [Path(job["to"]).read_text() for job in jobs] == ["input"] * 3
+            assert pool.submit(open, DATA + "missing").exception().filename == DATA + "missing"
+    """
+    assert run(program) == ""
+
+
+@pytest.mark.parametrize("options", [{"translate_text": True}, {"translate_text": "yes", "mirror": ["data"]}])
+def test_translate_text_is_a_flag_of_a_mirror(options):
+    with pytest.raises(rpcnet.ConfigError, match="translate_text"):
+        ClusterExecutor(hosts=["localhost"], **options)
+
+
+@slow
+def test_the_data_file_of_a_package_beside_the_project_gets_the_advice_to_include_it(run, project):
+    write(project.parent / "tools", {"words.py": SETTINGS, "data": ""})
+    run("""
+        sys.path.append(os.path.abspath("../tools"))
+        import words
+        with ClusterExecutor(1, hosts=[far("m1")], mirror=["data"]) as pool:
+            assert "include=['../tools/data']" in error_of(pool.submit(lambda: words.DATA.read_text()).result)
+    """)
+
+
+@slow
+@pytest.mark.parametrize("is_busy", [True, pytest.param(False, marks=release)])
+def test_a_host_without_room_is_left_out_and_emptied(run, is_busy):
+    program = f"""
+        def read_later(_):
+            meet("busy")
+            wait_until((OUTSIDE / "go").exists)
+            return Path("data/in").read_text()
+
+        small = apart("small")
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "none", small.directory], check=True)
+        with ClusterExecutor(1, hosts=["localhost", small], mirror=["data"]) as pool:
+            running = pool.map(read_later, "ab" * {is_busy})
+            wait_until(lambda: not {is_busy} or (OUTSIDE / "busy-small").exists())
+            Path("data/large").write_bytes(bytes(2 << 20))
+            sizes = pool.map(os.path.getsize, ["data/large"] * 20)
+            wait_until(lambda: pool.statistics().hosts["small"] == "left out")
+            (OUTSIDE / "go").touch()
+            assert (list(running), list(sizes)) == (["input"] * 2 * {is_busy}, [2 << 20] * 20)
+            assert not list(Path(small.directory).rglob("in"))
+    """
+    [warning] = run(program, prefix=["unshare", "-rm"]).splitlines()
+    assert "a host is left out: there is no room" in warning
+
+
+@slow
+def test_a_worker_runs_ahead_of_its_files_up_to_a_limit_and_no_result_survives_without_them(run):
+    run("""
+        from rpcnet.ext.futures import WorkerLost
+        from rpcnet.ext.futures._project import parcels
+
+        def work(number):
+            Path(f"data/{number}").touch()
+            if number == 0:
+                (OUTSIDE / "begun").touch()
+                wait_until((OUTSIDE / "go").exists)
+
+        parcels._MAX_LEAD = 0
+        with ClusterExecutor(1, hosts=[apart("a")], mirror=["data"]) as pool:
+            node = pool.submit(os.getppid).result()
+            futures = [pool.submit(work, number) for number in range(10)]
+            wait_until((OUTSIDE / "begun").exists)
+            dispatcher = pool._dispatcher
+            with (remote := dispatcher._files.mirror.remotes["a"]).lock:  # like a long transfer
+                (OUTSIDE / "go").touch()
+                wait_until(lambda: len(dispatcher._parcels) >= 2 and not dispatcher._calls)
+                assert not any(future.done() for future in futures)
+                os.kill(node, signal.SIGKILL)
+                wait_until(lambda: remote.link.is_closed)
+            lost = [isinstance(future.exception(), WorkerLost) for future in futures]
+            assert 2 <= sum(lost) <= 3, lost
+            assert [not Path(f"data/{number}").exists() for number in range(10)] == lost
+    """)
+
+
+@slow
+def test_hosts_may_use_one_scratch_name_and_the_outputs_of_a_batch_are_not_sent_around(run):
+    program = """
+        import joblib, shutil
+
+        def work(name):
+            os.mkdir("data/scratch")
+            Path("data/scratch/file").write_text(name)
+            time.sleep(0.02)
+            assert Path("data/scratch/file").read_text() == name
+            shutil.rmtree("data/scratch")
+            Path("data", name).write_text(here())
+            return {path.read_text() for path in Path("data").glob(name[0] + "*")} == {here()}
+
+        def names(letter):
+            return (f"{letter}{number}" for number in range(30))
+
+        with ClusterExecutor(1, hosts=[apart("a"), apart("b"), "localhost"], mirror=["data"]) as pool:
+            def occupy_localhost(_):
+                (OUTSIDE / f"busy-{here()}").touch()
+                wait_until(lambda: len(list(OUTSIDE.glob("busy-*"))) == 3)
+                wait_until(lambda: here() != "localhost" or (OUTSIDE / "go").exists())
+
+            list(pool.map(work, names("l")))
+            busy = pool.map(occupy_localhost, "abc")  # An idle executor would send everything.
+            try:
+                assert all(pool.map(work, names("m"), buffersize=6))
+                assert all(joblib.Parallel(-1, pool.joblib_backend())(map(joblib.delayed(work), names("j"))))
+                list(pool.map(work, (name for name, _ in zip(names("s"), pool.map(work, names("t"), buffersize=3)))))
+            finally:
+                (OUTSIDE / "go").touch()
+        assert len(os.listdir("data")) == 151
+    """
+    assert run(program) == ""

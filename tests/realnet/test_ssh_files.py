@@ -138,19 +138,16 @@ def test_a_journal_is_a_conflict_that_keeps_every_line(lab):
 
 
 @pytest.mark.parametrize("returns", [True, False])
-def test_with_a_killed_host_the_outputs_are_complete_or_an_error_says_where_the_rest_is(lab, returns):
+def test_with_a_killed_host_the_outputs_are_complete(lab, returns):
     laptop, doomed = lab[0], lab[2]
     project = make_project(laptop.files / "project", KILLED, *ON_HOSTS)
     with ThreadPoolExecutor() as threads:
         running = threads.submit(run, laptop, project)
         eventually(lambda: (doomed.files / "doomed").exists() or running.done())
-        eventually(lambda: sum(len(list(each.files.rglob("*.out"))) for each in lab) > 12)  # its result has arrived
+        eventually(lambda: sum(len(list(each.files.rglob("*.out"))) for each in lab) > 12)
         doomed.kill()
-        if not returns:
-            place = Path(running.result().stderr.partition("They are in '")[2].partition("' on m2")[0])
-            assert (running.result().returncode, len(list(project.glob("data/*.out")))) == (1, 17)
-            assert len(list((doomed.files / place.relative_to(doomed.home)).glob("data/*.out"))) == 2
-        doomed.boot()
-        done = running.result() if returns else run(laptop, project)
+        if returns:
+            doomed.boot()
+        done = running.result()
     assert done.returncode == 0, done.stderr
     assert [path.read_text() for path in project.glob("data/*.out")] == ["begun\nended\n"] * 18

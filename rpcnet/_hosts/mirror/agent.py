@@ -131,8 +131,9 @@ class Agent:
                 case Remove():
                     return Answer(replica.remove(tree, request))
                 case Store():
-                    changes.expect(entry.name for entry in request.entries)
-                    return Answer(replica.store(tree, self.link, request))
+                    failed = replica.store(tree, self.link, request)
+                    changes.expect(tree, request.entries)
+                    return Answer(failed)
                 case Fetch():
                     changes.send(tree, self.link, request.names)
                 case Settle():

@@ -21,7 +21,7 @@ from .failures import Cause, Failure, failure_of
 from .feed import Feed
 from .index import Record
 from .link import Link
-from .messages import Activity, Report, Version
+from .messages import Activity, Entry, Report, Version
 from .replica import Replica
 from .stamps import OTHER, Stamp, let_a_tick_pass
 from .transfer import send_file
@@ -61,9 +61,12 @@ class Changes:
     def has_inherited(self) -> bool:
         return Origin.INHERITED in (self._doubt, *self._pending.values())
 
-    def expect(self, names: Iterable[str]) -> None:
-        """Note inputs. A task may delete one before its new directory is watched."""
-        self._expected.update(names)
+    def expect(self, tree: Tree, entries: Iterable[Entry]) -> None:
+        """Note inputs that have just been stored."""
+        for entry in entries:
+            self._expected.add(entry.name)  # A task may have replaced its directory, which is not watched yet.
+            if entry.stamp.is_directory:
+                self.feed.watch(tree, entry.name)  # or it could not tell which files the first tasks have created
 
     def look(self, *, is_early: bool) -> None:
         """Find the changes, and read the files among them."""
@@ -115,26 +118,42 @@ class Changes:
         self._deleted = set()
         self._failed = {}
         self._open = []
-        due = {name: stamp for name, stamp in stamps.items() if not self.feed.is_newborn(name)}
+        due: dict[str, Stamp] = {}
+        for name, stamp in stamps.items():
+            if self.feed.is_newborn(name):
+                continue
+            if stamp is None:
+                self._deleted.add(name)
+            elif name in before and before[name].stamp == stamp:
+                self._versions[name] = before[name]
+            elif (ready := self._ready(tree, name, stamp, is_early=is_early)) is not None:
+                due[name] = ready
         let_a_tick_pass(due.values())
         for name, stamp in due.items():
             try:
-                if stamp is None:
-                    self._deleted.add(name)
-                elif stamp is OTHER:
-                    if not is_early:
-                        self._refuse(name)
-                elif name in before and before[name].stamp == stamp:
-                    self._versions[name] = before[name]
-                elif not (stamp.is_file and tree.is_being_written(name)):
-                    self._versions[name] = self._version(tree, name, stamp)
-                elif is_early:
-                    self._open.append(name)
-                else:
-                    tree.clean_pages(name)
-                    self._versions[name] = self._version(tree, name, stamp)
+                self._versions[name] = self._version(tree, name, stamp)
             except OSError as error:
                 self._failed[name] = failure_of(error)
+
+    def _ready(self, tree: Tree, name: str, stamp: Stamp, *, is_early: bool) -> Stamp | None:
+        """Return the stamp with which a name travels now; None if it does not."""
+        if stamp is OTHER:
+            if not is_early:
+                self._refuse(name)
+            return None
+        if not stamp.is_file:
+            return stamp
+        try:
+            if not is_early:
+                tree.clean_pages(name)
+                return stamp
+            # The stamp of the look may be that of half a file, which has been closed since.
+            if (closed := tree.stamp_if_closed(name)) is None:
+                self._open.append(name)
+        except OSError as error:
+            self._failed[name] = failure_of(error)
+            return None
+        return closed
 
     def _version(self, tree: Tree, name: str, stamp: Stamp) -> Version:
         record = self._records.get(name)

@@ -158,12 +158,16 @@ class Feed:
     def _replaced_tops(self, tree: Tree) -> Iterator[str]:
         """Yield the listed paths at which a directory has come or gone. Unlike an inode, a watch is not reused."""
         for name in tree.project.mirrored:
-            watch = None
-            with contextlib.suppress(OSError):  # It is not a directory.
-                watch = self._watch(name, tree.descriptor_of(name))
+            watch = self.watch(tree, name)
             if watch != self._tops.get(name) or self._inotify is None:
                 self._tops[name] = watch
                 yield name
+
+    def watch(self, tree: Tree, name: str) -> int | None:
+        """Watch a name if it is a directory, and return the number of the watch."""
+        with contextlib.suppress(OSError):
+            return self._watch(name, tree.descriptor_of(name))
+        return None
 
     def _watch(self, directory: str, descriptor: int) -> int | None:
         if self._inotify is not None and system.is_local(os.fstat(descriptor).st_dev):

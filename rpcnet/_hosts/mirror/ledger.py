@@ -80,8 +80,8 @@ class Ledger:
         self._fetched: dict[str, Fetched] = {}
         self._unforwarded: dict[str, int] = {}
         """The fetched names that the other hosts have not needed yet, each with its earliest moment, in order."""
-        self._arrived: set[str] = set()
-        """The digests of this round. A deleted file with one of them was only renamed."""
+        self._arrived: dict[str, str] = {}
+        """A path for each digest that has arrived in this round."""
         self._trials: dict[Remote, dict[frozenset[str], _Trial]] = {}
         """By the chunks that they wait for, the oldest first."""
         self._released: list[Held] = []
@@ -113,7 +113,7 @@ class Ledger:
         """Note a file that must be flushed before its host relies on it."""
         with self._lock:
             self._unflushed.add(path)
-            self._arrived.add(digest)
+            self._arrived[digest] = path
 
     def is_unforwarded(self, name: str) -> bool:
         return name in self._unforwarded
@@ -212,7 +212,9 @@ class Ledger:
                 self._give_up(held)
 
     def _give_up(self, held: Held) -> None:
-        if held.is_deleted_original and held.digest not in self._arrived:
+        twin = self._arrived.get(held.digest, held.name)
+        is_renamed = twin != held.name and os.path.lexists(twin)
+        if held.is_deleted_original and not is_renamed:
             # Until 0.7.0, a task could delete its inputs to make room on its host, and the script kept them.
             self.aside.keep(held.path, held.name, "deleted")
             self._deleted_in.add(self._project.shown(directory_of(held.path)))

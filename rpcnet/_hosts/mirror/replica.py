@@ -121,7 +121,7 @@ class Replica:
                 raise Refused(HELD)  # The script takes it for a content that the host still has.
             stamp = tree.touch(name, present, Attributes(script_stamp.modified, mode))
             return Record(record.digest, script_stamp, stamp, mode | stat.S_IRUSR)
-        if present is not None and present.is_file and tree.is_being_written(name):
+        if present is not None and present.is_file and tree.stamp_if_closed(name) is None:
             raise Refused(_OPEN)
         old = None if present is None else Old(present)
         announce = functools.partial(self.index.announce, name, script_stamp)

@@ -249,15 +249,22 @@ class Tree:
         return os.lstat(last, dir_fd=parent).st_mode & 0o777
 
     def is_being_written(self, name: str) -> bool:
-        """Return whether a process has a regular file open for writing. Replacing it would lose all further writes."""
-        if self._prefix:
-            descriptor = self._open(name)
-            try:
-                if (has_writer := system.has_writer(descriptor)) is not None:
-                    return has_writer
-            finally:
-                os.close(descriptor)
+        """Return whether a process had a file open for writing when this was first asked of any file."""
         return self.path_of(name) in self._open_for_writing
+
+    def stamp_if_closed(self, name: str) -> Stamp | None:
+        """On a host: return the stamp of a regular file, or None if a process has it open for writing."""
+        descriptor = self._open(name)
+        try:
+            has_writer = system.has_writer(descriptor)
+            stamp = Stamp.of(os.fstat(descriptor))
+        finally:
+            os.close(descriptor)
+        if not stamp.is_file:
+            raise Refused(CHANGED)
+        if has_writer is None:
+            has_writer = self.is_being_written(name)
+        return None if has_writer else stamp
 
     @functools.cached_property
     def _open_for_writing(self) -> set[str]:
@@ -285,8 +292,7 @@ class Tree:
             parent, last = self._parent(name)
             if self._locks.is_locked(os.lstat(last, dir_fd=parent)):
                 raise Refused(_LOCKED)
-            if self.is_being_written(name):
-                self.clean_pages(name)
+            self.clean_pages(name)
         descriptor = self._open(name)
         try:
             _has_grown(status := os.fstat(descriptor), stamp)
@@ -309,6 +315,8 @@ class Tree:
 
     def clean_pages(self, name: str) -> None:
         """Make the next write through a memory map change the stamp of a file."""
+        if not self.is_being_written(name):
+            return
         with contextlib.suppress(OSError):  # not every file system can
             descriptor = self._open(name)
             try:

@@ -1,0 +1,218 @@
+"""The transfers before a task and before a result, while other tasks run. Each test runs with events and with scans."""
+
+from __future__ import annotations
+
+import errno
+import mmap
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import _mirror_lab
+import pytest
+from _mirror_lab import files_of, kept_aside, write
+
+from rpcnet._hosts.mirror import feed, system
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs inotify and /proc")
+slow = pytest.mark.slow
+here = _mirror_lab.here
+start = _mirror_lab.start
+
+
+@pytest.fixture(autouse=True, params=["events", pytest.param("scans", marks=slow)])
+def has_events(request, monkeypatch, tmp_path):
+    if request.param == "scans":
+        monkeypatch.setattr(system, "is_local", lambda _: False)  # as on NFS
+    elif not system.is_local(tmp_path.stat().st_dev):
+        pytest.skip("the temporary directory is not on a local disk")
+    return request.param == "events"
+
+
+def test_an_output_comes_with_its_result_and_goes_on_only_to_tasks_that_may_need_it(here, start, has_events):
+    a, b = (run := start("ab")).begin()
+    write(a.data, {"new/out": "1"})
+    assert (run.result_from(a), (here / "data/new/out").read_text()) == ("", "1")
+    write(here, {"data/new/item": "2"})
+    assert (run.submit(needs_outputs=False), files_of(b.data / "new")) == ("", {"item": "2"})
+    assert (run.submit(), files_of(b.data / "new")) == ("", {"item": "2", "out": "1"})
+    assert run.mirror._sender._feed.has_events == a.agent._mirrored.changes.feed.has_events == has_events
+
+
+def test_an_open_file_and_a_pipe_wait_and_the_loss_of_their_host_names_the_file(here, start, caplog):
+    [a] = (run := start()).begin()
+    os.mkfifo(a.data / "pipe")
+    with (a.data / "log").open("w"):
+        with (a.data / "in").open("w"):
+            assert (run.result_from(a), files_of(here / "data")) == ("", {"in": "input"})
+        assert (run.result_from(a), files_of(here / "data")) == ("", {"in": ""})
+    a.end()
+    assert (run.end(), "still open" in caplog.text, "'data/log'" in caplog.text) == ("", True, True)
+
+
+def test_only_a_deleted_original_is_kept_and_one_message_says_where(here, start, caplog):
+    write(here / "data", {"moved/a": "renamed", "replaced": "old"})
+    [a] = (run := start()).begin()
+    write(a.data, {"out": "output", "replaced": "new"})
+    (a.data / "in").chmod(0o700)
+    run.result_from(a)
+    (a.data / "moved").rename(a.data / "there")
+    for name in ("in", "out"):
+        (a.data / name).unlink()
+    assert (run.result_from(a), files_of(here / "data")) == ("", {"there/a": "renamed", "replaced": "new"})
+    assert (run.mirror.close(), kept_aside(here)) == ([], ["input"])
+    [message] = caplog.messages
+    assert (here / message.split("stay in '")[1].split("'")[0] / "deleted/data/in").exists()
+
+
+def test_a_directory_with_excluded_files_outlasts_its_deletion(here, start):
+    write(here, {"data/secret": "1"})
+    [a] = (run := start(exclude=["secret"])).begin()
+    shutil.rmtree(a.data)
+    assert (run.result_from(a), run.end(), files_of(here / "data")) == ("", "", {"secret": "1"})
+
+
+@slow
+@pytest.mark.parametrize("end", ["well", "raises", "crashes", "host is lost"])
+def test_old_versions_stay_unless_the_tasks_that_were_running_end_well(here, start, caplog, end):
+    [a] = (run := start()).begin()
+    write(a.data, {"out": "delivered"})
+    run.result_from(a)
+    task = a.begin_task()
+    (a.data / "out").unlink()
+    for text in ("first", "second", "third", "half"):
+        write(a.data, {"in": text})
+        run.result_from(a)
+        run.mirror.ledger.flush()
+    assert (files_of(here / "data"), list(here.rglob("out"))) == ({"in": "half"}, [])
+    if end == "crashes":
+        a.crash(task)
+    elif end == "host is lost":
+        a.end()
+    else:
+        task.end(has_raised=end == "raises")
+    assert run.end() == ""
+    if end == "well":
+        assert (list(here.glob(".rpcnet-*")), caplog.text) == ([], "")
+    else:
+        assert (kept_aside(here), "replaced/data/in" in caplog.text) == (["delivered", "input", "third"], True)
+
+
+@slow
+@pytest.mark.parametrize("has_travelled", [False, True])
+@pytest.mark.parametrize("end", ["raises", "is repeated", "crashes"])
+def test_a_retry_has_its_file_with_its_result_and_the_first_host_gets_that_too(here, start, has_travelled, end):
+    a, b = (run := start("ab")).begin()
+    task = a.begin_task()
+    write(a.data, {"out": "wh" if end == "raises" else "another half"})
+    if has_travelled:
+        run.result_from(a)
+    if end == "crashes":
+        a.crash(task)
+    else:
+        task.note_repetition([str(a.data / "out")] if end == "is repeated" else [])
+        task.end(has_raised=True)
+    write(b.data, {"out": "whole"})
+    assert (run.result_from(b), (here / "data/out").read_text()) == ("", "whole")
+    assert (run.submit(), (a.data / "out").read_text(), run.end()) == ("", "whole", "")
+
+
+@slow
+@pytest.mark.parametrize("end", ["deleted", "stays", "host is lost"])
+def test_a_dispute_waits_for_the_end_of_the_round(here, start, end):
+    a, b = (run := start("ab")).begin()
+    for host in (a, b):
+        write(host.data, {"same": host.name})
+        assert run.result_from(host) == ""
+    assert (run.submit(), (b.data / "same").read_text(), kept_aside(here)) == ("", "b", [])
+    if end == "deleted":
+        (b.data / "same").unlink()
+    elif end == "host is lost":
+        b.end()
+    assert ("conflicting versions" in run.end()) == (end != "deleted")
+
+
+@slow
+def test_no_other_host_replaces_the_scratch_file_of_a_running_task(here, start, has_events):
+    a, b = (run := start("ab")).begin()
+    a.begin_task().end()
+    task = a.begin_task()
+    write(a.data, {"scratch": "a"})
+    run.mirror.fetch_early(run.mirror.remotes["a"])
+    assert (run.submit(), (b.data / "scratch").exists()) == ("", not has_events)
+    write(b.data, {"scratch": "b"})
+    assert (run.result_from(b), run.submit(), (a.data / "scratch").read_text()) == ("", "", "a")
+    for host in (a, b):
+        (host.data / "scratch").unlink()
+    task.end()
+    assert (run.end(), files_of(here).keys()) == ("", {"data/in", "pyproject.toml"})
+
+
+@slow
+def test_a_file_that_is_deleted_before_its_directory_is_watched_is_missed_on_neither_side(here, start):
+    [a] = (run := start()).begin()
+    write(here, {"data/inputs/1": ""})
+    run.submit()
+    (a.data / "inputs/1").unlink()
+    write(a.data, {"outputs/1": ""})
+    run.result_from(a)
+    (here / "data/outputs/1").unlink()
+    run.submit(needs_outputs=False)
+    assert files_of(a.data) == files_of(here / "data") == {"in": "input"}
+
+
+@slow
+@pytest.mark.parametrize("trouble", ["overflow", "no watches", "replaced top"])
+def test_no_change_is_missed_without_its_event(here, start, monkeypatch, tmp_path, trouble):
+    def refuse(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def change(data, text):
+        if trouble == "overflow":
+            for number in range(int(Path("/proc/sys/fs/inotify/max_queued_events").read_text()) + 1):
+                os.utime(data / "in" if number % 2 else data)
+        elif trouble == "replaced top":
+            data.rename(tmp_path / text)
+        write(data, {f"{text}/file": text})
+
+    [a] = (run := start()).begin()
+    if trouble == "no watches":
+        monkeypatch.setattr(feed.INotify, "add_watch", refuse)
+    change(here / "data", "ours")
+    assert (run.submit(), files_of(a.data)) == ("", files_of(here / "data"))
+    change(a.data, "theirs")
+    assert (run.result_from(a), files_of(here / "data")) == ("", files_of(a.data))
+
+
+def test_an_open_map_of_the_script_goes_out_and_a_locked_file_only_warns(here, start, caplog):
+    [a] = (run := start()).begin()
+    with (here / "data/in").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+        for letter in b"AB":
+            mapped[0] = letter
+            assert (run.submit(), (a.data / "in").read_bytes()[0]) == ("", letter)
+    with (here / "data/db").open("w") as file:
+        os.lockf(file.fileno(), os.F_LOCK, 0)
+        assert (run.submit(), "'data/db': the script has locked it" in caplog.text) == ("", True)
+
+
+def test_a_file_that_does_not_arrive_is_the_problem_of_each_result_until_it_does(here, start):
+    [a] = (run := start()).begin()
+    write(a.data, {"out": "content"})
+    a.on_frame = lambda frame: frame.replace(b"content", b"damaged")
+    assert all("'data/out': it was damaged" in run.result_from(a) for _ in range(2))
+    a.on_frame = bytes
+    assert (run.result_from(a), (here / "data/out").read_text()) == ("", "content")
+
+
+def test_a_listing_shows_no_file_that_is_on_its_way(here, start):
+    def list_both(frame):
+        seen.update(path.name for data in (a.data, here / "data") for path in data.iterdir())
+        return frame
+
+    [a] = (run := start()).begin()
+    seen = set()
+    a.on_frame = list_both
+    write(a.data, {"out": "x" * (1 << 20)})
+    write(here, {"data/item": "x" * (1 << 20)})
+    assert (run.submit(), run.result_from(a), seen) == ("", "", {"in", "item", "out"})
