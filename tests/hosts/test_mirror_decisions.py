@@ -173,6 +173,7 @@ ARRIVALS = {
     "the script has written the same": (EDITED, [change("edited")], "AGREE"),
     "the script has written something else": (EDITED, [change("new", size=9)], "KEEP"),
     "the script has only touched it": (OLD_AGAIN, [change("new")], "FETCH"),
+    "the script has created it too": (EDITED, [change("new", base=None)], "KEEP"),
     "the script has it open": (OLD._replace(is_open=True), [change("new")], "KEEP"),
     "a directory is in the way": (Ours(*FOLDER), [change("new", base=FOLDER)], "KEEP"),
     "a special file is in the way": (Ours(OTHER, OTHER, INTERRUPTED), [change("new")], "KEEP"),

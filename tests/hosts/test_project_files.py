@@ -628,11 +628,11 @@ def test_a_worker_runs_ahead_of_its_files_up_to_a_limit_and_no_result_survives_w
             with (remote := dispatcher._files.mirror.remotes["a"]).lock:  # like a long transfer
                 (OUTSIDE / "go").touch()
                 wait_until(lambda: len(dispatcher._parcels) >= 2 and not dispatcher._calls)
-                assert not any(future.done() for future in futures)
+                assert len(dispatcher._parcels) <= 3 and not any(future.done() for future in futures)
                 os.kill(node, signal.SIGKILL)
                 wait_until(lambda: remote.link.is_closed)
             lost = [isinstance(future.exception(), WorkerLost) for future in futures]
-            assert 2 <= sum(lost) <= 3, lost
+            assert lost[0] and lost[1] and not lost[-1], lost
             assert [not Path(f"data/{number}").exists() for number in range(10)] == lost
     """)
 
@@ -662,6 +662,7 @@ def test_hosts_may_use_one_scratch_name_and_the_outputs_of_a_batch_are_not_sent_
 
             list(pool.map(work, names("l")))
             busy = pool.map(occupy_localhost, "abc")  # An idle executor would send everything.
+            wait_until(lambda: pool.statistics().finished == 32)
             try:
                 assert all(pool.map(work, names("m"), buffersize=6))
                 assert all(joblib.Parallel(-1, pool.joblib_backend())(map(joblib.delayed(work), names("j"))))
