@@ -181,7 +181,10 @@ class Changes:
         for name in origins.keys() & activity.repeated:
             origins[name] = Origin.REPEATED
         self._doubt = Origin.FINISHED
-        versions = {name: each._replace(origin=origins[name]) for name, each in self._versions.items()}
+        versions = self._versions.copy()
+        for name, version in versions.items():
+            if origins[name] is not version.origin:
+                versions[name] = version._replace(origin=origins[name])
         return Report(activity, versions, {name: origins[name] for name in self._deleted}, self._failed, self._open)
 
     def send(self, tree: Tree, link: Link, names: Iterable[str]) -> None:

@@ -119,7 +119,7 @@ def incoming(ours: Ours, changes: Mapping[str, Change]) -> dict[str, Action]:
     """Return what happens to the changes of one name, by host."""
     candidates = [host for host, change in changes.items() if _is_candidate(change)]
     if candidates:
-        best = max(candidates, key=lambda host: _rank(changes[host]))
+        best = candidates[0] if len(candidates) == 1 else max(candidates, key=lambda host: _rank(changes[host]))
         if (action := _replacing(ours, changes[best])) is not None:
             final = changes[best].digest
             return {host: action if host == best else _beside(final, change) for host, change in changes.items()}

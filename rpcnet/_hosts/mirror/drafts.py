@@ -39,7 +39,7 @@ class Draft:
     def __init__(self, parent: int, workshop: str) -> None:
         self._parent = parent
         self._is_on_host = bool(workshop)
-        self._temporary = os.path.join(workshop, f"{RESERVED}{machine()}-{os.getpid()}-{next(_serials):012x}.part")
+        self._temporary = f"{workshop or '.'}/{RESERVED}{machine()}-{os.getpid()}-{next(_serials):012x}.part"
         self._nameless: int | None = None
         self._has_temporary_name = False
 
