@@ -26,7 +26,7 @@ def without_inotify(tmp_path):
 
 
 @pytest.mark.parametrize(("seed", "runs"), [(0, 1), *(for_release(seed, 2) for seed in range(1, 5))])
-@pytest.mark.parametrize("setup", ["two hosts", "localhost", "scans"])
+@pytest.mark.parametrize("setup", ["two hosts", for_release("localhost"), "scans"])
 def test_every_family_of_programs_sees_the_same_files(run, project, tmp_path, setup, seed, runs):
     shutil.copy(Path(__file__).with_name("_file_programs.py"), project)
     program = f"""

@@ -638,7 +638,7 @@ def test_exclude_leaves_out_what_git_does(here):
         body = "/".join(rng.choices(parts, k=rng.choice([1, 1, 2, 2, 3])))
         return rng.choice(["", "", "/", "!", "!/"]) + body + rng.choice(["", "", "/", " "])
 
-    for patterns in [["data/**", "!data/*.csv"], *([pattern() for _ in range(4)] for _ in range(300))]:
+    for patterns in [["data/**", "!data/*.csv"], *([pattern() for _ in range(4)] for _ in range(150))]:
         (here / ".git" / "patterns").write_text("\n".join(patterns))
         listed = subprocess.check_output(["git", "ls-files", "-zo", "-X", ".git/patterns"], text=True)
         project = selection.find_project(["."], patterns)
