@@ -15,7 +15,7 @@ from _mirror_lab import files_of, write
 from test_host_installation import make_wheel
 
 import rpcnet
-from _scripted_hosts import PATIENCE
+from _scripted_hosts import NODE_PID, PATIENCE
 from rpcnet.ext.futures import ClusterExecutor
 
 pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"), pytest.mark.untraced]
@@ -609,7 +609,8 @@ def test_a_host_without_room_is_left_out_and_emptied(run, is_busy):
 
 @slow
 def test_a_worker_runs_ahead_of_its_files_up_to_a_limit_and_no_result_survives_without_them(run):
-    run("""
+    run(
+        """
         from rpcnet.ext.futures import WorkerLost
         from rpcnet.ext.futures._project import parcels
 
@@ -621,7 +622,7 @@ def test_a_worker_runs_ahead_of_its_files_up_to_a_limit_and_no_result_survives_w
 
         parcels._MAX_LEAD = 0
         with ClusterExecutor(1, hosts=[apart("a")], mirror=["data"]) as pool:
-            node = pool.submit(os.getppid).result()
+            node = pool.submit(lambda: eval(os.environ["NODE_PID"], {"os": os, "sys": sys})).result()
             futures = [pool.submit(work, number) for number in range(10)]
             wait_until((OUTSIDE / "begun").exists)
             dispatcher = pool._dispatcher
@@ -634,7 +635,9 @@ def test_a_worker_runs_ahead_of_its_files_up_to_a_limit_and_no_result_survives_w
             lost = [isinstance(future.exception(), WorkerLost) for future in futures]
             assert lost[0] and lost[1] and not lost[-1], lost
             assert [not Path(f"data/{number}").exists() for number in range(10)] == lost
-    """)
+    """,
+        NODE_PID=NODE_PID,
+    )
 
 
 @slow
