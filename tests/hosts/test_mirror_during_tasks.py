@@ -6,6 +6,7 @@ import errno
 import mmap
 import os
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -216,3 +217,83 @@ def test_a_listing_shows_no_file_that_is_on_its_way(here, start):
     write(a.data, {"out": "x" * (1 << 20)})
     write(here, {"data/item": "x" * (1 << 20)})
     assert (run.submit(), run.result_from(a), seen) == ("", "", {"in", "item", "out"})
+
+
+def test_a_failed_write_counts_under_any_exception(start, monkeypatch):
+    task = start().hosts["a"].begin_task()
+    wrapped = ValueError()
+    wrapped.__cause__ = OSError()
+    errors = [wrapped, subprocess.CalledProcessError(1, "convert"), RuntimeError()]
+    assert list(map(task.may_have_cut_files, errors)) == [True, True, False]
+    monkeypatch.setattr("rpcnet._hosts.mirror.marks._NEARLY_FULL_BYTES", 1 << 70)
+    assert task.may_have_cut_files(RuntimeError())
+
+
+@slow
+@pytest.mark.parametrize("victim", ["host", "script"])
+def test_the_halves_that_have_come_back_before_a_kill_are_named(start, caplog, victim):
+    [a] = (run := start()).begin()
+    a.begin_task()
+    write(a.data, {"in": "half", "new": "half"})
+    run.result_from(a)
+    if victim == "host":
+        a.end()
+        run.end()
+    else:
+        run.kill()
+        start()
+    assert "'data/new'" in caplog.text
+    assert ("/replaced/data/in'" if victim == "host" else "/pending'") in caplog.text
+
+
+@slow
+def test_a_host_reaches_no_environment_and_no_skipped_file_through_links(here, start):
+    write(here, {".venv/pyvenv.cfg": "", ".git/config": ""})
+    before = set(here.rglob("*"))
+    [a] = (run := start(mirror=["."])).begin()
+    write(a.root, {".venv/lib/x.pth": ""})
+    (a.root / "inside").symlink_to(".venv/pyvenv.cfg")
+    (a.root / "root").symlink_to(".")
+    assert ("it is not below" in run.result_from(a), set(here.rglob("*"))) == (True, before)
+
+
+@slow
+def test_an_input_that_a_worker_keeps_open_for_writing_gets_a_warning(here, start, caplog):
+    [a] = (run := start()).begin()
+    with (a.data / "in").open("r+"):
+        write(here, {"data/in": "new"})
+        assert (run.submit(), "'data/in': a process there still has" in caplog.text) == ("", True)
+
+
+@slow
+def test_an_original_that_is_renamed_edited_and_deleted_is_kept(here, start):
+    [a] = (run := start()).begin()
+    path = a.data / "working"
+    for step in (lambda: (a.data / "in").rename(path), lambda: path.write_text("edited"), path.unlink):
+        step()
+        run.result_from(a)
+        run.mirror.ledger.flush()
+    assert (run.end(), kept_aside(here)) == ("", ["edited"])
+
+
+@slow
+def test_no_other_host_removes_the_scratch_directory_of_a_running_task(start):
+    a, b = (run := start("ab")).begin()
+    for host in (a, b):
+        host.begin_task().end()
+        host.begin_task()
+        (host.data / "tmp").mkdir()
+        run.mirror.fetch_early(run.mirror.remotes[host.name])
+    (b.data / "tmp").rmdir()
+    assert (run.result_from(b), run.submit(), (a.data / "tmp").is_dir()) == ("", "", True)
+
+
+@slow
+def test_what_an_earlier_run_has_left_in_git_is_kept_on_its_host(here, start):
+    write(here, {".git/HEAD": "ours"})
+    [a] = (run := start(mirror=["."])).begin()
+    write(a.root, {".git/HEAD": "theirs", ".git/index.lock": ""})
+    run.kill()
+    start(mirror=["."]).begin()
+    assert files_of(a.root / ".git") == {"HEAD": "ours"}
+    assert sorted(files_of(Path(a.agent.prefix).with_name("kept")).values()) == ["", "theirs"]

@@ -496,7 +496,13 @@ def test_writes_through_an_open_memory_map_travel_both_ways(run):
 @slow
 @pytest.mark.parametrize(
     "failure",
-    ["os.write(-1, b'')", *(pytest.param(each, marks=release) for each in ("os._exit(1)", "time.sleep(3600)"))],
+    [
+        "os.write(-1, b'')",
+        *(
+            pytest.param(each, marks=release)
+            for each in ("os._exit(1)", "time.sleep(3600)", "subprocess.check_call('false')")
+        ),
+    ],
 )
 def test_the_file_that_a_failed_task_has_cut_short_is_kept_whole(run, project, failure):
     program = f"""

@@ -11,6 +11,7 @@ Beside their files, the next stage would take them for inputs. It has these dire
 from __future__ import annotations
 
 import contextlib
+import glob
 import itertools
 import os
 import tempfile
@@ -55,6 +56,12 @@ class Aside:
             os.rename(pending, path)
             return path
         return pending
+
+    def pending_of_others(self) -> list[str]:
+        """Return the directories in which other executors have pending versions."""
+        places = {self._project.directory, *self._project.mirrored, *self._project.followed}
+        paths = [path for place in places for path in glob.glob(f"{glob.escape(place)}/{RESERVED}kept-*/{_PENDING}/*")]
+        return [f"{each}/{_PENDING}" for each in set(map(directory_of, paths)).difference(self._directories.values())]
 
     def tidy(self) -> None:
         """Remove the directories if they are empty."""

@@ -90,7 +90,12 @@ class Changes:
         for name, stamp in self._differing(sight.stamps).items():
             if not tree.project.is_repository(name):
                 found[name] = stamp
-            elif name in self._records:
+                continue
+            # An earlier run may have left commits, or a lock that would block git. Any `git status` writes the index.
+            if self._doubt >= Origin.INHERITED and stamp.is_file and not name.endswith("/index"):
+                with contextlib.suppress(OSError):
+                    self._replica.keep(name)
+            if name in self._records:
                 found[name] = None
         for name in sorted(sight.missing(self._records)):
             # A scan can miss a file that is being replaced, and it skips a directory that has become an environment.

@@ -18,10 +18,10 @@ import logging
 import os
 import time
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from rpcnet._hosts.project import Project
+from rpcnet._hosts.project import Project, parents_of
 from rpcnet._hosts.record_locks import open_keeping_locks
 
 from .decisions import Action, Base, Change, Origin, Ours, incoming, must_wait, remover
@@ -94,9 +94,10 @@ class Collection:
         """Log warnings, and return the text of an error if there are conflicts."""
         for_each(remotes, self._ask)
         self._ledger.note_losses()
-        for host in sorted(self._visits):
-            self._take_report(self._visits[host])
         with Tree(self._project) as tree:
+            is_environment = functools.cache(tree.is_environment)
+            for host in sorted(self._visits):
+                self._take_report(self._visits[host], is_environment)
             self._remove(tree)
             self._decide(tree)
         answering = [visit.remote for visit in self._visits.values()]
@@ -113,10 +114,17 @@ class Collection:
         self._ledger.note_activity(remote, report.activity)
         self._visits[remote.host] = _Visit(remote, report)
 
-    def _take_report(self, visit: _Visit) -> None:
+    def _take_report(self, visit: _Visit, is_environment: Callable[[str], bool]) -> None:
         remote = visit.remote
+
+        @functools.cache
+        def is_in_environment(directory: str) -> bool:
+            # One that the host has a base for was made by a task, and had begun to travel before it got its mark.
+            unknown = (each for each in (directory, *parents_of(directory)) if each not in remote.bases)
+            return any(self._project.mirrors(each, is_directory=True) and is_environment(each) for each in unknown)
+
         for name, version in visit.report.versions.items():
-            if self._may_come_back(name, version):
+            if self._may_come_back(name, version, is_in_environment):
                 details = version.stamp.size, version.origin, version.is_written, version.has_new_mode
                 self._changes[name][remote.host] = Change(remote.bases.get(name), version.digest, *details)
             else:
@@ -128,12 +136,21 @@ class Collection:
             else:
                 visit.failed[name] = _NOT_MIRRORED
 
-    def _may_come_back(self, name: str, version: Version) -> bool:
+    def _may_come_back(self, name: str, version: Version, is_in_environment: Callable[[str], bool]) -> bool:
         stamp = version.stamp
         if not self._project.mirrors(name, is_directory=stamp.is_directory) or self._project.is_repository(name):
             return False
+        if is_in_environment(name if stamp.is_directory else name.rpartition("/")[0]):
+            return False
         if stamp.is_link:
-            return version.digest == stamp and self._project.carries_link(name, stamp.target)
+            if version.digest != stamp or not self._project.carries_link(name, stamp.target):
+                return False
+            end = os.path.normpath(os.path.join(os.path.dirname(name), stamp.target))
+            real = self._project.without_alias(os.path.realpath(end))
+            if real in self._project.roots:
+                return False  # Through it, other links would reach what is skipped, such as `.git`.
+            is_inside = self._project.carries_link(name, real) or real in self._project.followed.values()
+            return is_inside and not is_in_environment(real)
         return stamp.is_directory == (version.digest == DIRECTORY) and stamp.is_directory != stamp.is_file
 
     # --- deciding
@@ -271,7 +288,9 @@ class Collection:
             path = self._ledger.aside.keep(held.path, name, "replaced")
             self.kept.append(_Kept(name, self._source_of(name), ours.origin, path))
             held = None
-        is_output = action is not Action.TOUCH or ours.is_fetched
+        is_output = ours.is_fetched
+        if ours.digest is None:
+            is_output = version.digest not in self._ledger.deleted_originals
         self._ledger.note_arrival(name, version.digest)
         self._ledger.add(name, Fetched(stamp, version.origin, visit.remote, is_output), visit.running, held)
         self._ours[name] = Ours(version.digest, stamp, version.origin, is_output)
@@ -313,6 +332,8 @@ class Collection:
             return change.base  # If the script has a newer time or mode, the host still has to get that.
         self._ledger.note_arrival(name, base.digest)
         self._ledger.merged.add(name)
+        if change.origin is Origin.ABANDONED and base.stamp.is_file and self._ledger.fetched(name, base.stamp) is None:
+            self._inherited.append(self._project.shown(name))  # It has arrived just before the script was killed.
         return base
 
     # --- messages

@@ -34,7 +34,7 @@ class Origin(enum.IntEnum):
 
     FINISHED = 0
     SUSPECT = 1
-    """A task that was running on its host has raised ``OSError``."""
+    """A task that was running on its host has raised ``OSError``, or may have met a full disk."""
     INTERRUPTED = 2
     """A task that was running on its host was lost or has timed out."""
     REPEATED = 3

@@ -22,7 +22,7 @@ class Cause(enum.IntEnum):
     HELD = enum.auto()
     """The host has a change of its own, which must come back first."""
     LOCKED = enum.auto()
-    """The script must close the file."""
+    """A process must close the file."""
     NO_ROOM = enum.auto()
     OTHER = enum.auto()
 

@@ -45,7 +45,7 @@ class Fetched(NamedTuple):
     origin: Origin
     source: Remote
     is_output: bool = True
-    """False if only the time or the mode of the script's own file has changed."""
+    """False if it stands for one of the script's own files, which a task has changed or renamed."""
 
 
 class Held(NamedTuple):
@@ -75,6 +75,8 @@ class Ledger:
         """The worst failure of this round on the hosts that work in place."""
         self.merged: set[str] = set()
         """The files to which several machines have given the same new content in this round."""
+        self.deleted_originals: set[str] = set()
+        """The digests of the script's own files that tasks have deleted or renamed in this round."""
         self._lock = threading.RLock()
         self._flushing = threading.Lock()
         self._fetched: dict[str, Fetched] = {}
@@ -86,6 +88,8 @@ class Ledger:
         """By the chunks that they wait for, the oldest first."""
         self._released: list[Held] = []
         self._unflushed: set[str] = set()
+        self._interrupted: set[str] = set()
+        """The files that were on trial when a task was lost."""
         self._saved: list[str] = []
         """The lines of the warning about old versions."""
         self._deleted_in: set[str] = set()
@@ -104,6 +108,11 @@ class Ledger:
             self._fetched[name] = fetched
             self._unforwarded.setdefault(name, self.now())
             trial = self._trials.setdefault(fetched.source, {}).setdefault(running, {})
+            if held is not None:
+                self._unflushed.add(held.path)  # It may be a copy from another disk.
+                if held.is_deleted_original:
+                    self.deleted_originals.add(held.digest)
+            self._interrupted.discard(name)
             if held is not None and fetched.origin is not Origin.FINISHED:
                 self._save(held)
                 held = None
@@ -178,6 +187,8 @@ class Ledger:
         fetched = self._fetched.get(name)
         if fetched is not None and fetched.source is remote:
             self._fetched[name] = fetched._replace(origin=max(fetched.origin, origin))
+            if origin is Origin.INTERRUPTED and fetched.stamp is not None and fetched.stamp.is_file:
+                self._interrupted.add(name)
 
     def _save(self, held: Held) -> None:
         path = self.aside.keep(held.path, held.name, "replaced")
@@ -230,9 +241,16 @@ class Ledger:
             self.note_losses()
             saved, self._saved = self._saved, []
             self.in_place = Origin.FINISHED
+            interrupted = list(map(self._project.shown, self._interrupted))
+            self._interrupted.clear()
+            self.deleted_originals.clear()
             self._arrived.clear()
             self._unforwarded.clear()
         self.aside.tidy()
+        if interrupted:
+            log.warning(
+                "files have come back beside tasks that were then lost, and may be theirs:%s", listed(interrupted)
+            )
         if saved:
             text = "tasks that have failed may have left files incomplete, so the earlier versions are kept:%s"
             log.warning(text, listed(saved))

@@ -2,7 +2,7 @@
 
 * While a process runs a chunk, the directory of marks has the empty file ``PID-SERIAL``. If the process is gone and its
   mark is not, a task was lost.
-* After an ``OSError``, the mark is renamed instead of removed, which works on a full disk too.
+* After an error of writing, the mark is renamed instead of removed, which works on a full disk too.
 * At the end of a chunk, the process touches the prefix of the tree, the *bell*. What has changed later belongs to tasks
   that still run. The bell has the clock of the tree's file system, and its event is in order with those of the files.
 """
@@ -13,6 +13,8 @@ import contextlib
 import itertools
 import json
 import os
+import shutil
+import subprocess
 import time
 from collections.abc import Iterable
 
@@ -21,6 +23,8 @@ from .stamps import TICK
 
 _RAISED, _BEGUN, _SCANS = ".raised", ".begun", ".scans"
 """The suffixes of files beside the directory."""
+_NEARLY_FULL_BYTES = 64 << 20
+_MAX_CAUSES = 20
 _KILL_TIMEOUT = 10.0
 """A task that was cancelled goes on writing until its process is killed, usually after a second."""
 
@@ -42,6 +46,18 @@ class Marker:
         if os.access(self._directory + _SCANS, os.F_OK):
             # Without events, only their times tell this chunk's files from those of the last one.
             time.sleep(max(self._rung_at + TICK - time.monotonic(), 0))
+
+    def may_have_cut_files(self, error: BaseException | None) -> bool:
+        """Return whether an exception may stand for a failed write. Some libraries raise their own on a full disk."""
+        for _ in range(_MAX_CAUSES):
+            if error is None:
+                break
+            if isinstance(error, (OSError, subprocess.SubprocessError, MemoryError)):
+                return True
+            error = error.__context__ if error.__cause__ is None else error.__cause__
+        with contextlib.suppress(OSError):
+            return shutil.disk_usage(self._bell).free < _NEARLY_FULL_BYTES
+        return False
 
     def note_repetition(self, paths: Iterable[str]) -> None:
         """Name the files that a failed task has begun, so that they lose against those of its second run."""

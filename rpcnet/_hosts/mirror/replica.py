@@ -30,7 +30,7 @@ from .stamps import DIRECTORY, OTHER, Stamp, let_a_tick_pass
 from .transfer import Arrival
 from .tree import Attributes, Old, Tree
 
-_OPEN = Failure(Cause.HELD, "a process there still has its old version open for writing")
+_OPEN = Failure(Cause.LOCKED, "a process there still has its old version open for writing")
 
 
 class Replica:
@@ -65,9 +65,15 @@ class Replica:
                         self._empty(tree, name)
                     tree.remove(name, Old(stamp))
                 self.index.remove(name)
+                self._disown(name)
             except OSError as error:
                 failed[name] = failure_of(error)
         return failed
+
+    def _disown(self, name: str) -> None:
+        """Note that the script has changed a name, and with that the times of its directory."""
+        self.outputs.discard(name)
+        self.outputs.discard(name.rpartition("/")[0])
 
     def _empty(self, tree: Tree, directory: str) -> None:
         """Move away what a directory has that never comes back."""
@@ -77,7 +83,7 @@ class Replica:
             if not (is_skipped or self._project.is_repository(name) or tree.is_environment(name)):
                 raise Refused(HELD)
         for name in left:
-            self._keep(name)
+            self.keep(name)
 
     def store(self, tree: Tree, link: Link, request: Store) -> dict[str, Failure]:
         """Store the script's files, and return the reasons for those that have failed."""
@@ -96,7 +102,7 @@ class Replica:
                     arrival.skip()
             else:
                 self.index.add_input(entry.name, record)
-                self.outputs.discard(entry.name)
+                self._disown(entry.name)
                 stamps.append(record.stamp)
         self.index.save_if_long()
         let_a_tick_pass(stamps)
@@ -146,6 +152,8 @@ class Replica:
         raise Refused(HELD)
 
     def _is_of_running_task(self, name: str, stamp: Stamp, record: Record) -> bool:
+        if not stamp.is_file:  # Its stamp has no times.
+            return name in self.outputs and os.lstat(self.prefix + name).st_ctime_ns > last_ring(self.prefix)
         is_written_here = name in self.outputs or stamp.modified != record.stamp.modified
         return is_written_here and min(stamp.modified, stamp.changed) > last_ring(self.prefix)
 
@@ -165,7 +173,7 @@ class Replica:
                         tree.remove(name, Old(stamp))
                 with contextlib.suppress(OSError):
                     if (stamp := tree.stamp(name)) is not None and stamp.is_file:
-                        self._keep(name)
+                        self.keep(name)
                 self.index.remove(name)
         self.index.save()
 
@@ -182,9 +190,10 @@ class Replica:
                 elif is_copied(path) or PARTIAL.fullmatch(path.name):
                     path.unlink()
                 else:
-                    self._keep(name)
+                    self.keep(name)
 
-    def _keep(self, name: str) -> None:
+    def keep(self, name: str) -> None:
+        """Move a name away, with a notice."""
         self._moved.append(self.move_away(name))
 
     def move_away(self, name: str) -> str:

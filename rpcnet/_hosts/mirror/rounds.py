@@ -180,6 +180,12 @@ class Mirror:
         with self._all_hosts() as remotes:
             problems = self._fetch_all(remotes, expects_leftovers=True) + self._commit(remotes)
             self._reminders.warn()
+        if pending := list(map(self.project.shown, self.ledger.aside.pending_of_others())):
+            log.warning(
+                "unless another script is still running, one was killed while its tasks replaced or deleted files. "
+                "Those may be incomplete; restore or remove the earlier versions in:%s",
+                listed(pending),
+            )
         return problems
 
     def begin_round(self) -> list[str]:

@@ -118,7 +118,7 @@ class FileWatch:
     def note_error(self, error: BaseException) -> None:
         """Find the file whose absence has ended the chunk. Some libraries only name it in their message."""
         self.room = 0
-        self._has_raised = isinstance(error, OSError)  # A full disk may have cut its files short.
+        self._has_raised = self._marker is not None and self._marker.may_have_cut_files(error)
         if isinstance(error, FileNotFoundError):
             with suppress(Exception):
                 named = (each for each, _ in self._calls if isinstance(each, str) and each in str(error))
