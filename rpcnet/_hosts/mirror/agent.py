@@ -133,6 +133,8 @@ class Agent:
                 case Store():
                     failed = replica.store(tree, self.link, request)
                     changes.expect(tree, request.entries)
+                    if not changes.feed.has_events:  # A new tree only finds that out with its first directory.
+                        self._marks.announce_scans()
                     return Answer(failed)
                 case Fetch():
                     changes.send(tree, self.link, request.names)
