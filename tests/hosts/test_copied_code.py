@@ -202,7 +202,7 @@ def test_only_copies_whose_keeper_has_died_on_this_machine_are_abandoned(used_co
 @pytest.fixture
 def environment(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    return Environment(Installation([], [], [], [], "", ("", "")))
+    return Environment(Installation(["trio==0.34"], [], [], [], "", ("", "")))
 
 
 def test_an_environment_of_another_user_is_refused(tmp_path, environment, monkeypatch):
