@@ -297,3 +297,19 @@ def test_what_an_earlier_run_has_left_in_git_is_kept_on_its_host(here, start):
     start(mirror=["."]).begin()
     assert files_of(a.root / ".git") == {"HEAD": "ours"}
     assert sorted(files_of(Path(a.agent.prefix).with_name("kept")).values()) == ["", "theirs"]
+
+
+def test_a_scratch_name_that_the_next_task_takes_during_a_look_waits(here, start, monkeypatch, has_events):
+    [a] = (run := start()).begin()
+    (a.data / "tmp").mkdir()
+    (a.data / "tmp").rmdir()
+    host_feed = a.agent._mirrored.changes.feed
+    follow = host_feed._follow
+
+    def follow_late(*args):
+        (a.data / "tmp").mkdir(exist_ok=True)
+        return follow(*args)
+
+    monkeypatch.setattr(host_feed, "_follow", follow_late)
+    assert (run.result_from(a), (here / "data/tmp").exists()) == ("", False)
+    assert (run.result_from(a), (here / "data/tmp").exists()) == ("", has_events)

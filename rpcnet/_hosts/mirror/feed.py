@@ -69,6 +69,8 @@ class Feed:
         self._tops: dict[str, int | None] = {}
         """The watches of the listed paths."""
         self._newborn: set[str] = set()
+        self._late_events: list[Any] = []
+        """Those that came during the last look. They belong to the next one."""
         self._needs_scan = True
         if sys.platform == "linux" and INotify is not None:
             try:
@@ -98,13 +100,17 @@ class Feed:
         Raises:
             OSError: a directory cannot be read, or there are too many files. The next look misses nothing.
         """
-        events = [] if self._inotify is None else self._inotify.read(timeout=0)
+        events = self._late_events + self._read_events()
+        self._late_events = []
         has_gap = self._needs_scan or self._inotify is None or any(event.mask & _OVERFLOW for event in events)
         self._needs_scan = True  # in case that this look fails
         sight = self._scan(tree) if scans or has_gap else self._follow(tree, events, also)
         tree.renew(sight.stamps, digests)
         self._needs_scan = False
         return sight
+
+    def _read_events(self) -> list[Any]:
+        return [] if self._inotify is None else list(self._inotify.read(timeout=0))
 
     def _scan(self, tree: Tree) -> Sight:
         self._newborn.clear()
@@ -140,7 +146,16 @@ class Feed:
                 continue
             if not (stamp.is_directory and tree.is_environment(name)):
                 stamps[name] = stamp
+        if self._bell is not None:
+            self._note_late_births()
         return Sight(stamps, names, moved)
+
+    def _note_late_births(self) -> None:
+        """Note what was created since the events were read: the next task may have reused a deleted scratch name."""
+        self._late_events = self._read_events()
+        for watch, mask, _, last in self._late_events:
+            if mask & _CREATE and watch in self._directories:
+                self._newborn.add(f"{self._directories[watch]}/{last}")
 
     def _named(self, events: Iterable[Any]) -> Iterator[tuple[str, int]]:
         """Yield the name and the mask of each event about an entry of a watched directory."""
