@@ -102,7 +102,7 @@ class OwnConnection:
                     thread.start()
                     self._thread = thread
             if self._is_closed:  # `close` may have come too early to see this thread
-                thread.stop()  # type: ignore[unreachable]  # another thread sets it
+                thread.stop()  # type: ignore[unreachable, unused-ignore]  # another thread sets it
         return thread.opened(until)
 
     async def _opened_in_simulation(self, until: float) -> tuple[ThreadBridge, Any]:
