@@ -67,6 +67,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._written, self._buffers, self._ranges = written, buffers, ranges
         self._cells: dict[int, CellType] = {}
         """An empty cell for each variable of a closure, by its address. The memo keeps those alive."""
+        self._ordinary_class: type | None = None
+        """The latest one whose instances need nothing special. Data often has thousands of them in a row."""
         super().__init__(SimpleNamespace(write=write), PROTOCOL, is_in_band)
 
     def pickled(self, value: object) -> Pickle:
@@ -99,6 +101,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def reducer_override(self, value: Any) -> Reduced:
         kind = type(value)
+        if kind is self._ordinary_class:
+            return NotImplemented
         if kind is FunctionType or kind is CachedFunction or issubclass(kind, type):
             return self._reduce_definition(value)
         if kind in reducers.BY_TYPE:
@@ -329,6 +333,7 @@ class TaskPickler(Pickler):
     def _reduce_class(self, cls: type, reduced: ReducedClass) -> Reduced:
         self.contents.classes[reduced.key] = scopes.own_classes[reduced.key] = cls
         self._open_classes[cls] = False
+        self._ordinary_class = None  # its next instance may be one of this class
         has_instances = _Callback(self._open_classes.pop, cls, None)
         # A tuple is pickled in order: the hooks before the other attributes, and the callback after all of them.
         hooks = []
@@ -370,6 +375,8 @@ class TaskPickler(Pickler):
         elif is_generator(kind):
             by_name = generators.reduce_by_name(value)
             return _watched(value, serial_of(value)) if by_name is NotImplemented else by_name
+        else:
+            self._ordinary_class = kind
         return NotImplemented
 
     def _reduce_view(self, array: Any) -> Reduced:
