@@ -3,6 +3,7 @@
 import gc
 import io
 import os
+import subprocess
 import sys
 import time
 from contextlib import ExitStack, contextmanager, suppress
@@ -13,7 +14,6 @@ import numpy as np
 import pytest
 
 from rpcnet._net.rpc import sealed_parts
-from rpcnet._net.rpc.sealed_parts import create_file
 from rpcnet.ext.futures import ClusterExecutor, WorkerLost, _files
 from rpcnet.ext.futures._files import file_of
 from rpcnet.ext.futures._journal import Journal, Remains
@@ -219,18 +219,30 @@ def test_a_crash_while_the_reply_is_made_fails_only_the_last_task_of_that_chunk(
         next(results)
 
 
+USE_ALL_DESCRIPTORS = """
+import os, resource
+from contextlib import suppress
+from rpcnet._net.rpc.sealed_parts import create_file
+from rpcnet.ext.futures._files import file_of
+
+resource.setrlimit(resource.RLIMIT_NOFILE, (100, 100))
+kept = [file_of(memoryview(bytearray(200_000)))]
+assert kept[0] is not None
+with suppress(OSError):
+    while True:
+        kept.append(create_file())
+assert len(kept) > 30
+assert file_of(memoryview(bytearray(200_000))) is kept[0]
+assert file_of(memoryview(bytearray(300_000))) is None
+for _ in range(20):
+    os.open(os.devnull, os.O_RDONLY)
+"""
+
+
+@pytest.mark.slow
 def test_files_leave_descriptors_for_the_script():
-    kept, most = [], max(map(int, os.listdir("/proc/self/fd"))) + 100  # noqa: PTH208 - only the numbers
-    with limited(0, "RLIMIT_NOFILE", most), ExitStack() as stack:
-        kept.append(file_of(memoryview(bytearray(200_000))))
-        with suppress(OSError):
-            while True:
-                kept.append(stack.enter_context(io.FileIO(create_file())))
-        assert len(kept) > 30
-        assert file_of(memoryview(bytearray(200_000))) is kept[0]
-        assert file_of(memoryview(bytearray(300_000))) is None
-        for _ in range(20):
-            stack.enter_context(io.FileIO(os.devnull))
+    """It needs its own process: in this one, a pool or the garbage collector may close a descriptor at any time."""
+    subprocess.run([sys.executable, "-c", USE_ALL_DESCRIPTORS], check=True)
 
 
 def test_chunks_stay_whole_if_a_worker_cannot_write_their_journals(pool, monkeypatch):
