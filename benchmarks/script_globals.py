@@ -31,14 +31,12 @@ CANDIDATES = {
     "host": "on a host",
     "default": "by default",
 }
-FAST_BY_DEFAULT = ("array", "cached")
-"""Without ``keep_globals``, the others take up to a minute, and get a warning."""
 
 
 def measure(name: str, children: dict[str, Child], rounds: int) -> str:
     """Return the row of a script."""
     times = defaultdict(list)
-    left_out = ["default"] * (name not in FAST_BY_DEFAULT) + ["chunks"] * (name == "submit")
+    left_out = ["chunks"] if name == "submit" else []
     for number in range(rounds):
         for candidate in [each for each in children if each not in left_out][:: -1 if number % 2 else 1]:
             children[candidate].send(name)
