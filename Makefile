@@ -12,11 +12,13 @@ INSTALL := RPCNET_BUILD_ENGINE=off $(PIP) $(if $(CONSTRAINTS),--constraint $(CON
 # Many tests wait for processes and timers, so it takes four at a time to keep two cores busy.
 JOBS ?= $(shell $(PYTHON) -c 'import os; print(max(4, len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()))')
 PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist worksteal
+# Collecting is a large part of a short run, so each process collects only its own files.
+SHORT = $(BIN)/python -m pytest -n $(JOBS) --dist each --shards --short
 # Hundreds of tests start processes, which would otherwise compile every module again.
 unexport PYTHONDONTWRITEBYTECODE
 ENGINE := rpcnet/_net/quic/_native.abi3.so
 
-.PHONY: help demo quick test test-all test-torch check format engine wheels docs site bench bench-stable campaign mutations fuzz \
+.PHONY: help demo quick test test-medium test-all test-torch check format engine wheels docs site bench bench-stable campaign mutations fuzz \
 	test-net test-aioquic test-newest test-lowest test-windows test-pythons test-uncapped test-log-export \
 	clean prepare python cover-core cover-rest
 
@@ -33,10 +35,13 @@ help: ## List the targets
 
 # This does not wait for a first build of the engine, but it rebuilds an outdated one.
 quick: $(VENV)/.installed $(wildcard $(ENGINE)) ## Run the most important tests, in less than a minute
-	$(PYTEST) --short -m quick $$(grep -rl --include='test_*.py' 'pytest.mark.quick' tests) $(ARGS)
+	$(SHORT) -m 'quick and not medium' $$(grep -rl --include='test_*.py' 'pytest.mark.quick' tests) $(ARGS)
 
-test: prepare ## Run all tests except the slow ones
-	$(PYTEST) --short $(ARGS)
+test: prepare ## Test every feature, in two or three minutes
+	$(SHORT) -m 'not medium' $(ARGS)
+
+test-medium: prepare ## Run the short tests that do not fit into that time
+	$(SHORT) -m medium $(ARGS)
 
 # With COVERAGE=1, the tests of _core must cover all of its branches, and the other tests 95 % of the rest.
 # Tracing doubles the time, so most tests with whole nodes are not traced: see tests/conftest.py.

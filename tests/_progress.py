@@ -9,7 +9,7 @@ from collections import defaultdict
 
 import pytest
 
-SECONDS = {"no mark": (0, 1.0), "slow": (0.02, 10.0), "release": (0, math.inf)}
+SECONDS = {"no mark": (0, 0.3), "medium": (0.02, 1.0), "slow": (0.02, 10.0), "release": (0, math.inf)}
 """What a test of each tier may cost. The ranges overlap, so that the speed of a machine does not move tests."""
 WAITING_SHARE = 0.25
 """Four tests run concurrently, so one that waits costs this share of its time."""

@@ -1,6 +1,7 @@
 """Settings for all tests: Hypothesis draws the same examples in every run, so that failures are reproducible.
 
-``make test`` passes ``--short``, which has to stay near four minutes on two cores. It leaves out
+``make test`` has a budget, which CONTRIBUTING.md states, so it leaves the tests marked ``medium`` to
+``make test-medium``. Both pass ``--short``, which leaves out
 
 * tests marked ``slow``. Mark a test that ``--tiers`` lists, or one set of its parameters with
   ``pytest.param(..., marks=pytest.mark.slow)``, unless nothing faster covers the same feature;
@@ -46,6 +47,7 @@ from _left_behind import (  # noqa: F401 - hooks
 )
 from _machine import clean_environment
 from _progress import Progress, cpu_seconds
+from _shards import register_shards
 from campaign.job_counts import counted_jobs
 from rpcnet._net.quic.engines import engine_name
 
@@ -68,7 +70,6 @@ YOUNG_OBJECTS = 20_000
 SHORT_SEEDS = 1
 USUAL_SEEDS = 2
 SHORT_EXAMPLES = 10
-SLOW_FILE = re.compile(rb"^pytestmark = (.|\n    )*pytest\.mark\.slow\b", re.MULTILINE)
 WHOLE_RUNS = {"docs", "e2e", "examples"}
 LONG_RUNS = {"large", "packages", "realnet"}
 LONG_TIMEOUT = 3600
@@ -87,6 +88,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--short", action="store_true", help="leave out slow tests, and most seeds and examples")
     parser.addoption("--release", action="store_true", help="also run the tests that are marked `release`")
     parser.addoption("--after-short", action="store_true", help="leave out short tests that are not about an engine")
+    parser.addoption("--shards", action="store_true", help="with --dist each, give each file to one process")
     parser.addoption("--tiers", action="store_true", help="list the tests whose time does not fit their mark")
     parser.addoption("--native-simulations", action="store_true", help="run tests/sim on the native engine, if built")
 
@@ -100,13 +102,17 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ["XDG_DATA_HOME"] = folder.name
     if not hasattr(config, "workerinput"):
         config.pluginmanager.register(Progress(config))
+    if config.getoption("--shards"):
+        register_shards(config)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Spare each process of the short run the import of files that are slow as a whole."""
-    if config.getoption("--short") and collection_path.match("test_*.py"):
-        return bool(SLOW_FILE.search(collection_path.read_bytes())) or None
-    return None
+    """Spare a short run the import of files that it leaves out as a whole."""
+    if not (config.getoption("--short") and collection_path.match("test_*.py")):
+        return None
+    marks = b"slow|medium" if config.getoption("markexpr") == "not medium" else b"slow"
+    marked_file = rb"(?m)^pytestmark = (.|\n    )*pytest\.mark\.(%s)\b" % marks
+    return bool(re.search(marked_file, collection_path.read_bytes())) or None
 
 
 def mark_further_seeds(items: list[pytest.Item]) -> None:
@@ -199,7 +205,8 @@ def job_counts(request: pytest.FixtureRequest) -> Generator[None]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
-    before, tier = cpu_seconds(), next(filter(item.get_closest_marker, ("release", "slow")), "no mark")
+    tier = next(filter(item.get_closest_marker, ("release", "slow", "medium")), "no mark")
+    before = cpu_seconds()
     try:
         return (yield)
     finally:

@@ -3,8 +3,11 @@
 import importlib
 import sys
 
+import pytest
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
+
+pytestmark = pytest.mark.medium
 
 
 def examples():

@@ -28,5 +28,5 @@ jobs:
         with:
           python-version: "3.11"
       - run: make check
-      - run: make test
+      - run: make test test-medium
         if: ${{ !cancelled() }}

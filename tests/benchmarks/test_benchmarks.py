@@ -16,6 +16,8 @@ import stable
 from harness import building, network
 from peers import memberlist_peer, rust_peer
 
+pytestmark = pytest.mark.medium
+
 
 def result(name, peer, rate, *, network="MTU 1500"):
     side = {"cpu_seconds": 1.0, "rss_bytes": 1, "rss_growth": 60_000 * rate, "heap_growth": 0}

@@ -12,6 +12,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 import cliffs
 from cliff_cases.case import Case, Row
 
+pytestmark = pytest.mark.medium
+
 
 def test_turns_alternate_and_their_medians_are_compared():
     figures = iter([9000, 100, 2500, 2000, 10, 1000])

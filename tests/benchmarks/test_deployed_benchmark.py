@@ -15,6 +15,8 @@ from harness.layers import make_token
 from harness.ordinary_report import Turn
 from harness.session import PeerFailed
 
+pytestmark = pytest.mark.medium
+
 
 @pytest.mark.parametrize("row", ROWS)
 def test_a_row_has_the_layers_of_its_reference(row):

@@ -11,6 +11,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 from harness import BENCHMARKS
 from harness.farm_scenarios import Job, Machine, cost, ideal_runs, runs_by_slot
 
+pytestmark = pytest.mark.medium
+
 
 def test_the_ideal_queue_gives_each_job_to_the_first_free_slot():
     jobs = [Job(number, 2.0) for number in range(5)]

@@ -11,6 +11,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 from harness import BENCHMARKS
 from harness.link_cases import Case, ideal_seconds
 
+pytestmark = pytest.mark.medium
+
 ONE_SECOND = 1_187_500
 
 

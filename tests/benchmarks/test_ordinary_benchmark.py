@@ -15,6 +15,8 @@ import ordinary
 from harness.ordinary_calls import DATACLASSES, KEY, ROWS, WORKLOADS, read_order, value_of
 from harness.ordinary_report import CANDIDATES, CELLS, RIVALS, Turn, rates, rivals_table, rounded, table
 
+pytestmark = pytest.mark.medium
+
 SESSION = {
     "machine": {"processor": "A processor", "usable_cores": 2, "date": "2026-12-20T10:00:00+00:00"},
     "versions": {"python": "3.11.7", "grpcio": "1.85.0"},

@@ -11,6 +11,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 
 import overload
 
+pytestmark = pytest.mark.medium
+
 
 def test_goodput_is_the_work_answered_after_the_warm_up() -> None:
     warm = [(1.0, "in_thread", "answered", 1.0)] * 100

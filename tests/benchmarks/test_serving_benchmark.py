@@ -17,6 +17,8 @@ from harness.serving_load import is_right
 from harness.serving_models import VECTOR, WORDS
 from harness.serving_report import Turn, markdown
 
+pytestmark = pytest.mark.medium
+
 
 def events(words):
     return "".join(f'data: "{word}"\n\n' for word in words).encode()

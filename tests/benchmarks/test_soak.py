@@ -18,6 +18,8 @@ from harness.windows import KINDS, Sample, TooFewSamplesError, table, windows
 # isort: split
 from _work import Times  # importing ``harness`` has added its folder to the path
 
+pytestmark = pytest.mark.medium
+
 ALLOWED = {"memory": 3.0, "descriptors": 0}
 
 

@@ -132,6 +132,7 @@ def test_arguments_are_converted_by_their_annotations(started):
     assert (type(given["version"]), str(given["price"])) == (str, "2.50")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("word", "value"),
     [
@@ -155,6 +156,7 @@ def test_without_an_annotation_the_type_of_the_default_counts(started, word, val
     assert (type(given), given) == (type(value), value)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("word", "value", "warns"),
     [
@@ -205,6 +207,7 @@ def test_the_command_line_overrides_the_settings_file(started):
     }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -247,6 +250,7 @@ def test_an_agent_rejects_the_settings_of_an_application(tmp_path):
     assert "line 2: arguments is only for 'rpcnet run'" in str(result.exception) + result.stderr
 
 
+@pytest.mark.medium
 def test_a_pool_passes_the_values_as_they_were_when_it_was_created():
     async def scenario(cluster):
         [member] = await cluster.start(1, services=lambda _: [pool])
@@ -266,6 +270,7 @@ def test_a_pool_rejects_arguments_that_cannot_reach_a_worker_process(arguments, 
         rpcnet.ProcessPool("shop:Shop", arguments=arguments)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("size", "mebibytes"), [("512M", 512), ("1.5 GiB", 1536), ("2gb", 2048), ("1024Ki", 1)])
 def test_the_settings_file_has_the_options_for_worker_processes(tmp_path, monkeypatch, size, mebibytes):
     async def serve(node, **_):

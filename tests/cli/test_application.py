@@ -85,6 +85,7 @@ def test_an_unknown_name_is_reported_with_the_part_that_does_not_exist(spec: str
     assert all(word in str(caught.value) for word in words), str(caught.value)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("attribute", "words"),
     [
@@ -145,6 +146,7 @@ class AsyncStart:
     def work(self) -> None: ...
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("service", "method"), [(PlainStart, "__enter__"), (AsyncStart, "__aenter__")])
 async def test_the_traceback_of_a_failed_start_begins_in_the_service(service: type, method: str) -> None:
     with pytest.raises(LookupError) as caught:

@@ -114,6 +114,7 @@ def test_help_is_found_in_the_usual_ways(words: str) -> None:
     assert result.stdout.startswith(f"Usage: rpcnet {'cert issue ' if 'cert' in words else ''}[OPTIONS]")
 
 
+@pytest.mark.medium
 def test_the_help_lists_every_command_and_begins_with_run_and_call() -> None:
     lines = CliRunner().invoke(app, ["--help"]).output.splitlines()
     listed = [line.split()[0] for line in lines[lines.index("Serve and call:") :] if line.startswith("  ")]

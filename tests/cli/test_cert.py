@@ -88,6 +88,7 @@ def test_errors_are_one_line(pki: Path, arguments: str, words: str) -> None:
     assert (failed.exit_code, words in failed.stderr, failed.stderr.count("\n")) == (2, True, 1), failed.stderr
 
 
+@pytest.mark.medium
 def test_only_the_option_makes_a_certificate_for_a_prefix(pki: Path) -> None:
     assert cert("issue", "web-", "--prefix", "--dir", str(pki)).exit_code == 0
     assert ": prefix web- of cluster shop; valid" in cert("show", str(pki / "web-.pem")).stdout

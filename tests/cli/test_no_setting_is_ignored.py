@@ -40,6 +40,8 @@ from rpcnet.cli._quick_ping import quick_ping
 from rpcnet.cli.app import app
 from rpcnet.testing import local_cluster, run
 
+pytestmark = pytest.mark.medium
+
 SECRET = Random(0).randbytes(20).hex()
 GROUP = typer.main.get_command(app)
 

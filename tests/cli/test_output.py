@@ -116,6 +116,7 @@ def test_bytes_are_base64_and_times_of_this_process_are_left_out() -> None:
     assert data == {"sender": "x", "name": "load", "payload": "/w==", "number": 1, "boot_id": 0}
 
 
+@pytest.mark.medium
 async def test_all_messages_are_written_in_order_before_the_end(pipe: Pipe) -> None:
     output = Output(as_json=False, descriptor=pipe.writer.fileno())
     async with trio.open_nursery() as nursery:

@@ -26,6 +26,8 @@ from rpcnet.cli import _replay
 from rpcnet.cli.app import app
 from rpcnet.testing import Message, SimulatedCluster, Trace, TraceEntry, run
 
+pytestmark = pytest.mark.medium
+
 SVG = "{http://www.w3.org/2000/svg}"
 
 

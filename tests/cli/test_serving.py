@@ -208,6 +208,7 @@ class Brief(rpcnet.Node):
         return self
 
 
+@pytest.mark.medium
 async def test_a_node_prints_how_others_join_it_and_that_it_is_alone(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -237,6 +238,7 @@ async def test_a_drain_that_exceeds_its_timeout_exits_with_1() -> None:
     assert said[-1] == "stopped; calls that took longer than 0 s were cut"
 
 
+@pytest.mark.medium
 def test_a_stop_waits_for_a_long_call_only_once() -> None:
     @rpcnet.service
     class Endless:
@@ -282,6 +284,7 @@ async def test_a_signal_cancels_a_server_that_is_still_starting() -> None:
     assert shop.happened == ["entered"]
 
 
+@pytest.mark.medium
 async def test_a_slow_start_is_reported_before_the_server_is_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     is_entering, has_said, notify_starting = trio.Event(), trio.Event(), _Serving.notify_starting
 

@@ -72,6 +72,7 @@ def test_options_and_environment_override_a_file(tmp_path: Path, monkeypatch: py
     assert config.gossip == rpcnet.NodeConfig.lan().gossip
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("text", "words"),
     [

@@ -58,6 +58,7 @@ def test_a_run_shows_requirements_and_measured_values(fast: str) -> None:
     assert "ok" in shown.stdout
 
 
+@pytest.mark.medium
 def test_a_run_as_json_is_one_object(fast: str) -> None:
     told = json.loads(invoke("run", fast, "--json").stdout)
     assert told["scenario"] == "fast"
@@ -74,18 +75,21 @@ def test_a_missed_requirement_exits_with_1(fast: str) -> None:
     assert required["met"] is False
 
 
+@pytest.mark.medium
 def test_a_picture_is_written_to_a_file(fast: str, tmp_path: Path) -> None:
     target = tmp_path / "out.svg"
     assert invoke("run", fast, "--plot", str(target)).exit_code == 0
     assert target.read_text().startswith("<svg")
 
 
+@pytest.mark.medium
 def test_faults_are_scaled_with_the_number_of_nodes() -> None:
     told = json.loads(invoke("run", "gone-100", "--nodes", "5", "--seconds", "20", "--json").stdout)
     assert told["nodes"] == 5
     assert told["figures"]["all_know"]["max"] <= 15
 
 
+@pytest.mark.medium
 def test_changes_are_shown_in_the_title_and_in_the_picture(tmp_path: Path) -> None:
     target = tmp_path / "out.svg"
     shown = invoke("run", "killed-10", "--nodes", "5", "--seconds", "9", "--loss", "0.1", "--plot", str(target))
@@ -108,6 +112,7 @@ def test_a_limit_below_all_scenarios_is_rejected() -> None:
     assert shown.stderr == "--up-to 9: there is no scenario with so few nodes\n"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
     [
@@ -136,6 +141,7 @@ def test_an_invalid_scenario_file_is_rejected_in_one_line(tmp_path: Path) -> Non
     assert shown.stderr == f"{path}: nodes = 0: must be a number from 1 to 20000\n"
 
 
+@pytest.mark.medium
 def test_a_picture_that_cannot_be_written_is_an_error(fast: str, tmp_path: Path) -> None:
     shown = invoke("run", fast, "--plot", str(tmp_path / "no" / "out.svg"))
     assert shown.exit_code == 2

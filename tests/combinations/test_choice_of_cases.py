@@ -44,6 +44,7 @@ def check_all_pairs(cases, dimensions):
     assert pairs_in(choices) == possible_pairs(dimensions)
 
 
+@pytest.mark.medium
 def test_the_short_run_has_every_value():
     cases = chosen_cases(has_native=True)[0]
     for name, values in WITHOUT_FRAMES.items():

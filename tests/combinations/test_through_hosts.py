@@ -21,7 +21,7 @@ from .stage import NodeStage, Stage, is_running
 from .table import WITHOUT_FRAMES, Case
 from .test_combinations import HAS_NATIVE
 
-pytestmark = pytest.mark.untraced
+pytestmark = [pytest.mark.medium, pytest.mark.untraced]
 
 NATIVE = "native" if HAS_NATIVE else "aioquic"
 OF_A_CLUSTER = ["late_call", "drain", "periodic_run", "stopped_node", "failed_service"]

@@ -13,7 +13,7 @@ from .handlers import HANDLERS, service_class, service_name
 from .plans import SHAPES
 from .table import UNSUPPORTED
 
-pytestmark = pytest.mark.untraced
+pytestmark = [pytest.mark.medium, pytest.mark.untraced]
 
 
 def declare_a_batched_stream(handler, shape):

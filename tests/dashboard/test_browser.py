@@ -24,7 +24,7 @@ from rpcnet._dashboard import watcher
 from rpcnet._dashboard.server import serve_dashboard
 from rpcnet._util.hidden import Hidden
 
-pytestmark = pytest.mark.untraced
+pytestmark = [pytest.mark.medium, pytest.mark.untraced]
 
 NAMES = ["lead", *(f"worker-{number}" for number in range(1, 9))]
 LOST = NAMES[6:]

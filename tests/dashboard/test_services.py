@@ -59,6 +59,7 @@ async def test_a_service_has_a_row_until_its_last_node_has_left(autojump_clock):
     ]
 
 
+@pytest.mark.medium
 def test_a_farm_shows_its_slots_and_backlog_and_jobs_of_minutes():
     @rpcnet.service
     class Farm:
@@ -200,6 +201,7 @@ async def test_the_oldest_calls_of_all_nodes_are_listed_and_an_older_node_keeps_
     assert (await look(world, book))["oldest"] == []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seconds", [1.01, 1.7, 2.4])
 def test_a_full_method_is_not_hidden_by_a_wide_one_and_its_jobs_show_their_duration(seconds):
     @rpcnet.service

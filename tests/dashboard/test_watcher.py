@@ -9,6 +9,8 @@ from _fake_cluster import World, WorldAdmin
 
 from rpcnet._dashboard.watcher import Watcher
 
+pytestmark = pytest.mark.medium
+
 
 @pytest.mark.parametrize(("slow_queries", "least", "most"), [(1, 45, 60), (100, 2, 2)])
 async def test_only_repeated_slow_queries_make_the_next_ones_rare(slow_queries, least, most, autojump_clock):

@@ -39,6 +39,7 @@ async def dashboard(source: ClusterSource, token: str | None = None) -> AsyncGen
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.medium
 async def test_a_page_is_notified_of_a_failed_member() -> None:
     world = World(["a", "b", "c"], Random(1))
     async with dashboard(world.source) as client, listening(client.base_url.port) as page:
@@ -47,6 +48,7 @@ async def test_a_page_is_notified_of_a_failed_member() -> None:
         assert [(record["name"], record["state"]) for record in await page.wait_for("members")] == [("b", "failed")]
 
 
+@pytest.mark.medium
 async def test_members_are_selected_by_tags_and_show_their_counters() -> None:
     world = World(["a", "b", "c"], Random(1))
     async with dashboard(world.source) as client:
@@ -93,11 +95,13 @@ async def test_an_unreachable_member_is_not_an_error_of_the_dashboard() -> None:
         assert (answer.status_code, answer.json()) == (504, {"error": "nobody listens there"})
 
 
+@pytest.mark.medium
 async def test_a_page_shows_why_there_is_no_data() -> None:
     async with dashboard(ClusterSource(Silent, lambda _: Silent())) as client, listening(client.base_url.port) as page:
         assert await page.wait_for("cluster") == {"problem": "nobody listens there"}
 
 
+@pytest.mark.medium
 async def test_only_pages_of_this_server_get_data_and_requests_are_read_only() -> None:
     async with dashboard(World(["a"], Random(1)).source) as client:
         page = await client.get("")
@@ -126,6 +130,7 @@ async def test_only_pages_of_this_server_get_data_and_requests_are_read_only() -
         assert (await client.get("api/select", headers=upgrade)).status_code == 200  # and not 101
 
 
+@pytest.mark.medium
 async def test_with_a_token_configured_only_requests_that_contain_it_get_data(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(0)
     async with dashboard(World(["a"], Random(1)).source, TOKEN) as client:
@@ -157,6 +162,7 @@ def test_a_public_address_requires_a_token(monkeypatch: pytest.MonkeyPatch) -> N
     assert "sesame" not in str(refused.value)
 
 
+@pytest.mark.medium
 async def test_an_address_in_use_is_reported() -> None:
     source = World(["a"], Random(1)).source
     async with dashboard(source) as client:
@@ -175,6 +181,7 @@ async def test_shutdown_does_not_wait_for_readers(monkeypatch: pytest.MonkeyPatc
             await other.wait_for("members")
 
 
+@pytest.mark.medium
 async def test_the_number_of_connections_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_http, "_MOST_CONNECTIONS", 1)
     async with dashboard(World(["a"], Random(1)).source) as client, listening(client.base_url.port) as page:

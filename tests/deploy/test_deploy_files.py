@@ -39,6 +39,7 @@ COMPOSED = yaml.safe_load((DEPLOY / "compose.yml").read_text(encoding="utf-8"))[
 UNIT = dict(re.findall(r"^(\w+)=(.*)", (DEPLOY / "systemd" / "rpcnet.service").read_text("utf-8"), re.MULTILINE))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", [name for name in MANIFESTS if name != "autoscaling ScaledObject"])  # KEDA's own
 @pytest.mark.parametrize("version", ["1.30", "1.37"])
 def test_a_manifest_matches_the_schemas_of_kubernetes(name: str, version: str) -> None:

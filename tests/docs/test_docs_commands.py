@@ -15,6 +15,8 @@ from rpcnet.cli.app import app
 from rpcnet.cli.members import members_table
 from rpcnet.errors import error_for_status
 
+pytestmark = pytest.mark.medium
+
 PAGES = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
 TEXTS = [page.read_text(encoding="utf-8") for page in PAGES]
 SHOWN = sorted({found for text in TEXTS for found in re.findall(r"rpcnet ([a-z][^`\n|]* --[^`\n|]*)", text)})

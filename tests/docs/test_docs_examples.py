@@ -33,12 +33,12 @@ SLOW = re.compile(r"^python |\bpytest\b|rpcnet (run|sim)\b", re.MULTILINE)
 
 
 def sections() -> Iterator[object]:
-    """Yield the sections of all pages; the short run plays those that need no process, and the README."""
+    """Yield the sections of all pages; ``make test`` plays only those of the README."""
     for page in PAGES:
         for section in read_sections(page):
             has_processes = any(example.is_process or SLOW.search(example.text) for example in section.examples)
-            is_slow = has_processes and page.name != "README.md"
-            yield pytest.param(section, marks=[pytest.mark.slow] if is_slow else [], id=str(section))
+            tier = pytest.mark.slow if has_processes else pytest.mark.medium
+            yield pytest.param(section, marks=[] if page.name == "README.md" else [tier], id=str(section))
 
 
 @pytest.mark.parametrize("section", list(sections()))

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from _examples import ROOT
 
-pytestmark = pytest.mark.quick
+pytestmark = [pytest.mark.medium, pytest.mark.quick]
 
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").rglob("*.md")])
 

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 
 import attrs
+import pytest
 from _examples import ROOT, tables_of
 
 import rpcnet
@@ -47,6 +48,7 @@ def test_the_profiles_differ_in_what_is_listed_and_nothing_else() -> None:
     assert differing <= {name for name, _ in rows}
 
 
+@pytest.mark.medium
 def test_every_public_name_is_explained_somewhere() -> None:
     pages = (ROOT / "docs").rglob("*.md")
     mentioned = {word for page in pages for word in re.findall(r"\w+", page.read_text(encoding="utf-8"))}

@@ -20,6 +20,7 @@ DOCS = ROOT / "docs"
 SETTINGS = DOCS / "reference" / "settings.md"
 
 
+@pytest.mark.medium
 def test_the_generated_tables_are_current() -> None:
     with_tables = runpy.run_path(str(DOCS / "_site" / "tables.py"))["with_tables"]
     pages = {page: page.read_text(encoding="utf-8") for page in DOCS.rglob("*.md")}

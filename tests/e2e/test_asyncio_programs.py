@@ -172,6 +172,7 @@ def test_files_are_sent_and_saved_from_asyncio(tmp_path: Path) -> None:
     play(scenario)
 
 
+@pytest.mark.medium
 def test_bound_arguments_of_a_method_are_not_lost() -> None:
     async def scenario(_: Printing, __: rpcnet.Node, office: rpcnet.Node) -> None:
         bound = functools.partial(office.stub(Printing).submit, words=["a"])
@@ -183,6 +184,7 @@ def test_bound_arguments_of_a_method_are_not_lost() -> None:
     play(scenario)
 
 
+@pytest.mark.medium
 def test_cancellation_and_deadlines_reach_handlers_of_both_kinds() -> None:
     async def scenario(service: Printing, _: rpcnet.Node, office: rpcnet.Node) -> None:
         printing = office.stub(Printing)
@@ -223,6 +225,7 @@ def test_leaving_a_stream_early_ends_its_handler() -> None:
     play(scenario)
 
 
+@pytest.mark.medium
 def test_members_and_events_are_available_from_asyncio() -> None:
     async def scenario(_: Printing, printer: rpcnet.Node, office: rpcnet.Node) -> None:
         assert {node.name for node in await office.registry.wait_for(2)} == {"printer", "office"}
@@ -244,6 +247,7 @@ def test_members_and_events_are_available_from_asyncio() -> None:
     play(scenario)
 
 
+@pytest.mark.medium
 def test_clients_and_servers_without_a_cluster_work_from_asyncio() -> None:
     async def main() -> None:
         async with rpcnet.ext.asyncio.Server([Printing()], security=SECURITY) as server:

@@ -224,6 +224,7 @@ def reflected(target: rpcnet.Node) -> list[bytes]:
     return [sealer.seal(b"hello") for _ in range(5)]
 
 
+@pytest.mark.medium
 async def test_a_malformed_datagram_from_a_member_is_counted_and_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -376,6 +377,7 @@ async def test_an_unexpected_frame_closes_its_connection_and_is_named_in_the_rea
     await against_a_member_gone_bad(misbehave, judge, limits)
 
 
+@pytest.mark.medium
 async def test_a_client_with_another_protocol_version_is_told_both_ranges(limits: rpcnet.RpcConfig) -> None:
     async def judge(mallory: RawClient) -> None:
         end = await mallory.until_terminated()
@@ -429,6 +431,7 @@ async def test_an_invalid_call_is_rejected_without_closing_the_connection(
     await against_a_member_gone_bad(misbehave, judge, limits)
 
 
+@pytest.mark.medium
 async def test_calls_above_the_in_flight_limit_are_rejected_and_the_others_run(
     limits: rpcnet.RpcConfig,
 ) -> None:
@@ -446,6 +449,7 @@ async def test_calls_above_the_in_flight_limit_are_rejected_and_the_others_run(
     await against_a_member_gone_bad(lane(calls), judge, limits)
 
 
+@pytest.mark.medium
 async def test_a_duplicate_call_id_closes_the_connection(limits: rpcnet.RpcConfig) -> None:
     async def judge(mallory: RawClient) -> None:
         assert (await mallory.until_terminated()).reason_phrase == "CALL frame: call 1 is in flight already"
@@ -453,6 +457,7 @@ async def test_a_duplicate_call_id_closes_the_connection(limits: rpcnet.RpcConfi
     await against_a_member_gone_bad(lane(twice(call(1, number_of("square"), 1))), judge, limits)
 
 
+@pytest.mark.medium
 async def test_a_result_above_the_callers_limit_becomes_an_error_with_both_sizes(limits: rpcnet.RpcConfig) -> None:
     def misbehave(client: RawClient) -> None:
         say_hello(client, attrs.evolve(HELLO, max_message_bytes=1000))
@@ -469,6 +474,7 @@ async def test_a_result_above_the_callers_limit_becomes_an_error_with_both_sizes
     await against_a_member_gone_bad(misbehave, judge, limits)
 
 
+@pytest.mark.medium
 async def test_a_client_that_only_opens_streams_does_not_delay_others(limits: rpcnet.RpcConfig) -> None:
     def misbehave(client: RawClient) -> None:
         say_hello(client)
@@ -531,6 +537,7 @@ async def test_results_far_above_the_watermark_all_arrive_when_they_are_read() -
 # --- checks on the caller's side
 
 
+@pytest.mark.medium
 async def test_a_request_above_the_limit_is_rejected_before_it_is_sent(limits: rpcnet.RpcConfig) -> None:
     with trio.fail_after(PATIENCE):
         async with node("target", rpc=limits) as target, node("friend", target.address) as friend:

@@ -19,6 +19,8 @@ from rpcnet._core.codec.bulky import BULKY_ELEMENTS
 from rpcnet._net.rpc.codec_threads import decode_in_thread
 from rpcnet.ext import asyncio as aio
 
+pytestmark = pytest.mark.medium
+
 PATIENCE = 60
 NUMBERS = [1000] * (BULKY_ELEMENTS + 1)
 

@@ -38,6 +38,7 @@ def run(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> R
     return Runner(capfd)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("arguments", "result"),
     [
@@ -127,6 +128,7 @@ def test_results_are_printed_immediately_and_a_signal_stops_the_wait_for_more(pr
         assert call.wait() == 128 + signal.SIGTERM
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("stdin", "problem"),
     [
@@ -145,6 +147,7 @@ def test_an_invalid_request_ends_the_call_and_reports_its_line(
     assert failed.complained.startswith(f"rpcnet: {problem}")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
     [
@@ -178,6 +181,7 @@ def test_an_invalid_timeout_is_rejected(run: Runner, timeout: str) -> None:
     assert (result.exit_code, result.stderr) == (2, f"rpcnet: --timeout {timeout}: must be above 0\n")
 
 
+@pytest.mark.medium
 def test_a_declared_error_is_shown_with_its_fields(printer: Server, run: Runner) -> None:
     submit = ("call", "--node", printer.address, "Printing.submit", JOB)
     failed = run(*submit, "copies=100")
@@ -200,6 +204,7 @@ def test_an_error_as_json_contains_the_call_id_and_the_nodes_it_passed(printer: 
     assert told["hops"] == [{"node": "printer", "method": "Printing.submit", "call_id": call_id}]
 
 
+@pytest.mark.medium
 def test_built_in_services_can_be_called(printer: Server, run: Runner) -> None:
     status = {"live": True, "ready": True, "draining": False}
     assert run("call", "--node", printer.address, "rpcnet.Health.check").value == status
@@ -236,6 +241,7 @@ def test_a_caller_with_another_secret_is_rejected(
     assert (failed.code, json.loads(failed.complained)["status"]) == (80, "UNAUTHENTICATED")
 
 
+@pytest.mark.medium
 def test_a_refused_command_names_what_saving_has_added_to_its_secret(
     printer: Server, run: Runner, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -288,6 +294,7 @@ def test_a_single_method_is_shown_with_the_types_it_uses(printer: Server, run: R
     assert ("flag Rights" in shown, "class Job" in shown) == (True, False)
 
 
+@pytest.mark.medium
 def test_a_schema_can_be_printed_as_json_or_cddl(printer: Server, run: Runner) -> None:
     told = run("schema", "--node", printer.address, "--json").value
     assert (told["name"], told["version"]) == ("Printing", 2)
@@ -359,6 +366,7 @@ def test_arguments_are_read_from_a_file_or_from_standard_input(
     assert (refused.code, "write --data @FILE" in refused.complained) == (2, True)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("depth", [200, 900, 50_000])
 def test_deeply_nested_json_is_rejected_and_not_sent_as_text(printer: Server, run: Runner, depth: int) -> None:
     nested = "[" * depth + "]" * depth

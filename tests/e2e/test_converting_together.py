@@ -16,6 +16,8 @@ import trio
 import rpcnet
 from rpcnet._core.codec.bulky import BULKY_ELEMENTS
 
+pytestmark = pytest.mark.medium
+
 PATIENCE = 60
 HELD = 1000
 """The number of the order whose conversion is stopped."""

@@ -93,6 +93,7 @@ def no_collector(monkeypatch):
     gc.enable()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("call", [hedged, in_thread, child, started_child, scatter_that_raises, all_workers])
 async def test_nothing_of_a_call_is_left(no_collector, call):
     async def make(node, job):

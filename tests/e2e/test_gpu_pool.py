@@ -18,6 +18,8 @@ from examples.gpu_pool.fractal import Picture, render_row
 from examples.gpu_pool.worker import Device, Row
 from rpcnet.testing import SimulatedCluster, SimulatedNode, run
 
+pytestmark = pytest.mark.medium
+
 PICTURE = Picture(columns=20, rows=10, depth=50)
 ROW_SECONDS = 1.0
 TAGS = ({"gpu": "a100", "memory": "80"}, {"gpu": "a100", "memory": "40"}, {"gpu": "t4", "memory": "16"})

@@ -14,6 +14,8 @@ from _processes import PeerProcess, Processes, processes
 
 import rpcnet
 
+pytestmark = pytest.mark.medium
+
 SECRET = secrets.token_urlsafe(32)
 PAUSE = 1.0
 """Seconds for which a process is stopped: well below the two that NodeConfig.local() tolerates."""

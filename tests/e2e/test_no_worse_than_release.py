@@ -12,6 +12,8 @@ from campaign.compare.verdict import RUNS_OF_A_FARM, Comparison, Totals, check_f
 from campaign.compare.versions import RELEASES, ROOT, Outcome, started
 from campaign.mutations.table import MUTATIONS, apply
 
+pytestmark = pytest.mark.medium
+
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory):

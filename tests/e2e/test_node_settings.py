@@ -136,6 +136,7 @@ async def test_a_node_that_fails_to_join_releases_its_port(address: str) -> None
     bind_udp(address).close()
 
 
+@pytest.mark.medium
 async def test_the_name_of_a_live_node_is_rejected_and_the_live_node_keeps_it() -> None:
     with trio.fail_after(PATIENCE):
         async with rpcnet.Node("a", services=[Peer("first")], security=SECURITY, config=config()) as first:
@@ -145,6 +146,7 @@ async def test_the_name_of_a_live_node_is_rejected_and_the_live_node_keeps_it() 
                 assert await other.stub(Peer).who() == "first"
 
 
+@pytest.mark.medium
 async def test_invalid_selectors_and_tags_are_rejected_while_the_node_runs() -> None:
     with trio.fail_after(PATIENCE):
         async with rpcnet.Node("a", services=[Peer("a")], security=SECURITY, config=config()) as node:
@@ -271,6 +273,7 @@ async def test_a_data_directory_that_cannot_be_created_is_reported_by_name(data_
     assert str(data_home / "rpcnet" / "secret") in str(caught.value)
 
 
+@pytest.mark.medium
 async def test_the_default_secret_is_created_once_and_reused(data_home: Path) -> None:
     with trio.fail_after(PATIENCE):
         async with (

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 
 from rpcnet.cli.app import app
 
-pytestmark = pytest.mark.traced
+pytestmark = [pytest.mark.medium, pytest.mark.traced]
 
 
 @attrs.frozen

@@ -15,6 +15,8 @@ import rpcnet
 from _machine import needs_ipv6
 from _ports import free_address, free_port
 
+pytestmark = pytest.mark.medium
+
 MIB = 1 << 20
 
 

@@ -12,6 +12,8 @@ from _peer import PATIENCE, config
 import rpcnet
 from rpcnet.errors import InvalidArgument
 
+pytestmark = pytest.mark.medium
+
 
 class Table(pydantic.BaseModel):
     ordinary: list[list[str]] = []

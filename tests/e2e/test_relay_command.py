@@ -20,6 +20,8 @@ import rpcnet
 import rpcnet.ext.asyncio
 from test_released_api import unpack_release
 
+pytestmark = pytest.mark.medium
+
 RELEASED_NODE = """
 import sys, rpcnet, trio
 

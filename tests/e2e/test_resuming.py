@@ -16,7 +16,7 @@ import rpcnet
 
 FILM = bytes(range(256)) * 12_000
 """A film of about three blocks."""
-pytestmark = pytest.mark.traced
+pytestmark = [pytest.mark.medium, pytest.mark.traced]
 
 
 @pytest.fixture(scope="module")

@@ -80,6 +80,7 @@ async def test_certificates_are_replaced_on_disk_while_a_connection_stays_open(t
             assert issuer_shown(first, server) == old.own.certificate.subject
 
 
+@pytest.mark.medium
 async def test_a_peer_of_a_removed_authority_keeps_its_connection_and_gets_no_new_one(
     tmp_path: Path,
 ) -> None:
@@ -151,6 +152,7 @@ async def test_gossip_keys_changed_in_one_nodes_file_are_adopted_by_all_nodes(tm
             await eventually(lambda: second.statistics().sealing.opened > heard)
 
 
+@pytest.mark.medium
 async def test_a_later_change_of_the_file_replaces_keys_that_were_set_by_command(tmp_path: Path) -> None:
     authority, other = root(), base64.b64encode(bytes(range(100, 132))).decode()
     files = write(tmp_path, authority, "first")
@@ -173,6 +175,7 @@ async def test_a_later_change_of_the_file_replaces_keys_that_were_set_by_command
             assert len(ring(second)) == 2
 
 
+@pytest.mark.medium
 async def test_nodes_with_different_gossip_keys_ignore_each_other(tmp_path: Path) -> None:
     authority = root()
     server_files = write(tmp_path, authority, "server")

@@ -89,6 +89,7 @@ async def test_a_raw_client_with_valid_credentials_is_served() -> None:
     assert counter.count == 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("forge", "why"),
     [
@@ -118,6 +119,7 @@ async def test_a_client_without_valid_credentials_is_rejected_with_the_reason(
     assert counter.count == 1
 
 
+@pytest.mark.medium
 async def test_a_client_whose_key_does_not_match_its_certificate_is_rejected() -> None:
     counter = Counter()
     with trio.fail_after(PATIENCE):
@@ -130,6 +132,7 @@ async def test_a_client_whose_key_does_not_match_its_certificate_is_rejected() -
     assert counter.count == 1
 
 
+@pytest.mark.medium
 async def test_a_client_with_another_protocol_is_rejected() -> None:
     counter = Counter()
     with trio.fail_after(PATIENCE):
@@ -143,6 +146,7 @@ async def test_a_client_with_another_protocol_is_rejected() -> None:
 # --- errors seen by the client
 
 
+@pytest.mark.medium
 async def test_a_node_with_other_credentials_gets_a_join_error_with_the_reason() -> None:
     strangers = [security(OTHER_SECRET), security(cluster="other")]
     patient = attrs.evolve(config(), join_timeout=3.0)
@@ -225,6 +229,7 @@ async def test_a_node_without_a_valid_certificate_is_rejected_as_unauthenticated
             assert await client.stub(Counter).ask() == 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("impostor", "why"),
     [
@@ -329,6 +334,7 @@ async def test_processes_that_create_the_default_secret_concurrently_share_one(t
 # --- secrets in output
 
 
+@pytest.mark.medium
 async def test_secrets_and_keys_never_appear_in_logs_errors_or_reprs(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
     for name in ("quic", "rpcnet", "rpcnet.quic", "rpcnet.rpc"):

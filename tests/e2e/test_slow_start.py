@@ -10,7 +10,7 @@ import trio
 import rpcnet
 from rpcnet.cli._quick_ping import quick_ping
 
-pytestmark = pytest.mark.traced
+pytestmark = [pytest.mark.medium, pytest.mark.traced]
 
 
 @rpcnet.service

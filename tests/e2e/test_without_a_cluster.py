@@ -85,6 +85,7 @@ async def test_a_cluster_can_be_formed_and_followed_over_ipv4_and_ipv6(bind: str
                 assert [info.address for info in client.registry.nodes()] == [a.address, b.address]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("bind", ["0.0.0.0:0", pytest.param("[::]:0", marks=needs_ipv6)])
 async def test_a_server_bound_to_all_addresses_is_reachable_at_each(bind: str) -> None:
     host = "127.0.0.1" if "." in bind else "[::1]"
@@ -97,6 +98,7 @@ async def test_a_server_bound_to_all_addresses_is_reachable_at_each(bind: str) -
                 assert await connection.stub(Peer).who() == "s"
 
 
+@pytest.mark.medium
 async def test_a_loopback_seed_leads_to_members_at_other_addresses() -> None:
     """If this machine has only loopback addresses, the node is dialled there, too."""
     with trio.fail_after(PATIENCE):
@@ -108,6 +110,7 @@ async def test_a_loopback_seed_leads_to_members_at_other_addresses() -> None:
                 assert await admin.change_tags({"seen": "yes"}, []) == {"seen": "yes"}
 
 
+@pytest.mark.medium
 async def test_the_host_name_of_this_machine_can_be_dialled() -> None:
     with trio.fail_after(PATIENCE):
         async with server() as served:
@@ -121,6 +124,7 @@ async def test_the_host_name_of_this_machine_can_be_dialled() -> None:
                 assert await client.stub(Peer).who() == "a"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("bind", LOOPBACKS)
 @pytest.mark.parametrize("ips", [("127.0.0.1", "::1"), ("::1", "127.0.0.1")])
 async def test_if_only_one_address_family_answers_it_is_used(bind: str, ips: tuple[str, str]) -> None:
@@ -137,6 +141,7 @@ async def test_if_only_one_address_family_answers_it_is_used(bind: str, ips: tup
                 await eventually(lambda: open_files() <= as_many)  # the port of the other family is closed
 
 
+@pytest.mark.medium
 @needs_ipv6
 async def test_if_both_address_families_answer_the_first_one_is_used() -> None:
     with trio.fail_after(PATIENCE):
@@ -149,6 +154,7 @@ async def test_if_both_address_families_answer_the_first_one_is_used() -> None:
                         assert connection.server == name
 
 
+@pytest.mark.medium
 async def test_if_one_family_refuses_and_the_other_is_silent_the_refusal_is_reported() -> None:
     set_environment(Named("::1", "127.0.0.1"))
     with trio.fail_after(PATIENCE):
@@ -172,6 +178,7 @@ async def test_a_name_without_a_usable_address_is_reported() -> None:
 # --- permissions
 
 
+@pytest.mark.medium
 async def test_the_default_secret_works_only_on_this_machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.delenv("RPCNET_SECRET", raising=False)
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
@@ -209,6 +216,7 @@ async def test_without_a_cluster_certificates_need_no_gossip_keys_and_provide_th
                         pass
 
 
+@pytest.mark.medium
 async def test_a_node_without_a_name_uses_the_one_in_its_certificate(tmp_path: Path) -> None:
     authority = root()
     files = Files(tmp_path / "shop").write(ca=authority.pem, leaf=authority.leaf("shop"), keys=GOSSIP_KEY)

@@ -122,6 +122,7 @@ def test_scatter_sends_a_bulky_item_as_it_was_and_returns_the_item_itself(middle
     run_in("asyncio", main)
 
 
+@pytest.mark.medium
 @layers
 async def test_trio_callers_get_their_own_results(middleware):
     async def check(kind, user):

@@ -68,6 +68,7 @@ async def serving(**settings: Any) -> AsyncGenerator[tuple[Any, Counter, Any]]:
         yield server, counter, connection.stub(Counter)
 
 
+@pytest.mark.medium
 @in_loops("asyncio", "uvloop")
 async def test_an_ordinary_call_needs_no_trio_task_on_either_side() -> None:
     async with serving() as (_, counter, stub):
@@ -104,6 +105,7 @@ async def test_calls_wait_for_a_free_handler_and_a_cancelled_one_never_starts() 
         assert counter.begun.empty()
 
 
+@pytest.mark.medium
 @in_loops("asyncio")
 async def test_the_limit_of_a_method_counts_running_handlers() -> None:
     async with serving(method_limits={"Counter.wait": 1}) as (_, counter, stub):
@@ -133,6 +135,7 @@ async def test_the_server_ends_a_handler_at_the_deadline_without_a_cancellation(
         assert server.statistics().active_calls == 0
 
 
+@pytest.mark.medium
 @in_loops("asyncio", "uvloop", "simulation")
 async def test_a_handler_that_outlasts_the_drain_is_cancelled() -> None:
     counter = Counter()
@@ -146,6 +149,7 @@ async def test_a_handler_that_outlasts_the_drain_is_cancelled() -> None:
             await call
 
 
+@pytest.mark.medium
 @in_loops("asyncio")
 async def test_a_handler_that_blocks_the_loop_is_named(caplog: pytest.LogCaptureFixture) -> None:
     async with serving(blocked_warning=0.02) as (_, _, stub):
@@ -238,6 +242,7 @@ async def test_a_timeout_rejects_misuse() -> None:
             await once.__aenter__()
 
 
+@pytest.mark.medium
 @in_loops("asyncio", "uvloop")
 async def test_a_node_still_reads_its_port_after_a_datagram_to_a_closed_port() -> None:
     closed = free_address()

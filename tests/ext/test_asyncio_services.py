@@ -167,6 +167,7 @@ async def serving(service: Any, *, server: Any = (), client: Any = (), **options
         yield connection.stub(type(service))
 
 
+@pytest.mark.medium
 @in_loops()
 async def test_all_four_shapes_run_between_entering_and_leaving_the_service() -> None:
     shop = Shop()
@@ -236,6 +237,7 @@ async def test_a_generator_of_requests_that_never_waits_needs_few_turns_and_lets
     assert 10 <= len(turns_seen) <= 20
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("last", [KeyError("mine"), "not a number"])
 @in_loops("asyncio")
 async def test_requests_that_fail_after_some_values_do_not_look_complete(last: object) -> None:
@@ -263,6 +265,7 @@ async def test_requests_that_fail_after_some_values_do_not_look_complete(last: o
         assert await ending is not None
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("request_", "error"),
     [(7, rpcnet.InvalidArgument), ("x" * 100_000, rpcnet.ResourceExhausted)],
@@ -292,6 +295,7 @@ async def test_a_request_that_cannot_be_sent_fails_its_call_whatever_the_cleanup
         released.set()
 
 
+@pytest.mark.medium
 @in_loops("asyncio")
 async def test_a_task_that_fails_while_its_generator_is_suspended_is_raised_as_an_ordinary_group() -> None:
     async def fail() -> None:
@@ -315,6 +319,7 @@ async def test_a_task_that_fails_while_its_generator_is_suspended_is_raised_as_a
             await anext(results)
 
 
+@pytest.mark.medium
 @in_loops("asyncio")
 async def test_a_generator_of_requests_that_catches_its_cancellation_is_closed() -> None:
     async def numbers() -> AsyncIterator[int]:
@@ -337,6 +342,7 @@ async def test_a_generator_of_requests_that_catches_its_cancellation_is_closed()
         assert (call.cancelled(), log) == (True, ["closed"])
 
 
+@pytest.mark.medium
 @in_loops()
 async def test_leaving_a_stream_closes_its_generator() -> None:
     shop = Shop()
@@ -401,6 +407,7 @@ async def test_the_node_and_the_drain_of_the_current_call_are_awaited_from_async
         assert await call == "draining"
 
 
+@pytest.mark.medium
 def test_a_handler_awaits_the_stubs_of_a_trio_program() -> None:
     async def scenario(cluster: rpcnet.testing.SimulatedCluster) -> None:
         shop = Shop()
@@ -444,6 +451,7 @@ class Notes:
                 yield text
 
 
+@pytest.mark.medium
 @in_loops("asyncio", "uvloop", "trio")
 async def test_a_service_keeps_a_database_connection_open(tmp_path: Path) -> None:
     async with serving(Notes(tmp_path / "notes")) as stub:
@@ -474,6 +482,7 @@ class Fragile:
     async def nothing(self) -> None: ...
 
 
+@pytest.mark.medium
 @in_loops("asyncio", "simulation")
 async def test_an_error_at_the_start_is_raised_and_leaves_the_earlier_services() -> None:
     shop = Shop()
@@ -524,6 +533,7 @@ async def test_asyncio_middleware_runs_on_both_sides_of_every_kind_of_call() -> 
             await stub.whoami()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("side", ["client", "server"])
 @in_loops("asyncio", "simulation")
 async def test_cancellation_passes_through_asyncio_middleware_in_both_directions(side: str) -> None:
@@ -669,6 +679,7 @@ class ForgetfulAtTheStart(Forgetful):
     async def __aexit__(self, *_: object) -> None: ...
 
 
+@pytest.mark.medium
 @in_loops("asyncio", "trio")
 async def test_the_first_failure_names_the_flag(caplog: pytest.LogCaptureFixture) -> None:
     async with serving(Forgetful()) as stub:
@@ -680,6 +691,7 @@ async def test_the_first_failure_names_the_flag(caplog: pytest.LogCaptureFixture
             pass
 
 
+@pytest.mark.medium
 def test_an_asyncio_program_does_not_need_trio_asyncio(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with serving(Shop()) as stub:
@@ -689,6 +701,7 @@ def test_an_asyncio_program_does_not_need_trio_asyncio(monkeypatch: pytest.Monke
     run_program(main())
 
 
+@pytest.mark.medium
 @needs_trio_asyncio
 def test_a_failed_task_that_nobody_awaits_is_logged_and_the_node_of_a_trio_program_goes_on(caplog):
     async def send_receipt():

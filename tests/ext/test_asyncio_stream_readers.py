@@ -38,6 +38,7 @@ async def feeding():
         yield feed.queue.put_nowait, numbers
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("long_step", [600, 0], ids=["idle machine", "busy machine"])
 @in_loops("asyncio", "uvloop")
 async def test_waiting_for_values_and_for_their_end_starts_no_trio_task(long_step, monkeypatch):
@@ -63,6 +64,7 @@ async def test_a_reader_that_is_cancelled_at_any_moment_loses_no_value():
             assert (await anext(numbers) if reader.cancelled() else reader.result()) == iterations
 
 
+@pytest.mark.medium
 @in_loops("asyncio")
 async def test_a_second_reader_is_refused_and_the_first_ends_with_the_block():
     async with feeding() as (_, numbers):

@@ -48,6 +48,7 @@ async def check_method(node, method, *more):
     assert await member.report() == (["SPRING"], [])
 
 
+@pytest.mark.medium
 @kinds
 @in_asyncio
 async def test_in_front_of_every_kind_of_handler(kind):
@@ -108,6 +109,7 @@ async def test_middleware_can_answer_an_invalid_call_unless_it_returns_a_stream(
             await redeem(link.stub(Coupons), "streamed", "WINTER")
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_arguments_that_become_invalid_do_not_hide_that_the_handler_has_run(monkeypatch):
     class UsedUp(list):

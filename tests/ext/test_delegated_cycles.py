@@ -5,8 +5,11 @@ from collections.abc import Callable
 from typing import Annotated, Any
 
 import pydantic
+import pytest
 
 import rpcnet
+
+pytestmark = pytest.mark.medium
 
 
 @dataclasses.dataclass(eq=False)

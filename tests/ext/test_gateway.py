@@ -153,6 +153,7 @@ class Agenda:
         raise Taken(moment.astimezone(BERLIN))
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_a_datetime_with_a_zone_is_a_text_with_its_offset():
     gateway, moment, expected = Gateway(["Agenda"]), "2030-10-27T01:30:00Z", "2030-10-27T02:30:00+01:00"
@@ -256,6 +257,7 @@ async def test_the_size_of_a_body_is_limited_however_it_is_sent():
 # --- errors
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_a_declared_error_has_its_fields_as_a_detail():
     async with site() as at:
@@ -272,6 +274,7 @@ HIDDEN = {"CANCELLED": 499, "UNKNOWN": 500, "DEADLINE_EXCEEDED": 504, "PERMISSIO
 HIDDEN |= {"RESOURCE_EXHAUSTED": 429, "INTERNAL": 500, "UNAVAILABLE": 503, "DATA_LOSS": 500, "UNAUTHENTICATED": 401}
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_only_messages_about_the_request_reach_the_client(caplog):
     caplog.set_level(logging.INFO, "rpcnet.gateway")
@@ -288,6 +291,7 @@ async def test_only_messages_about_the_request_reach_the_client(caplog):
     assert "secret-role" in caplog.text
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_a_rejected_call_of_a_handler_does_not_reveal_its_method(caplog):
     caplog.set_level(logging.INFO, "rpcnet.gateway")
@@ -298,6 +302,7 @@ async def test_a_rejected_call_of_a_handler_does_not_reveal_its_method(caplog):
             assert method in caplog.text
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_a_bug_in_the_gateway_is_logged_but_not_shown(monkeypatch, caplog):
     monkeypatch.setattr(_catalog.Method, "is_large", lambda *_: {}["a secret"])
@@ -306,6 +311,7 @@ async def test_a_bug_in_the_gateway_is_logged_but_not_shown(monkeypatch, caplog)
     assert "Traceback" in caplog.text
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_a_message_above_the_limit_of_the_nodes_is_no_overload(caplog):
     config, gateway = rpcnet.RpcConfig(max_message_bytes=BLOCK // 2, lane_limit_bytes=1024), Gateway(["Store", "Types"])
@@ -331,6 +337,7 @@ async def test_a_message_above_the_limit_of_the_nodes_is_no_overload(caplog):
 # --- access
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_only_what_is_exposed_can_be_called_or_seen():
     async with site(["Types.order", "rpcnet", "Types.missing"]) as at:
@@ -345,6 +352,7 @@ async def test_only_what_is_exposed_can_be_called_or_seen():
         assert (await at.http.post("/openapi.json")).status_code == 405
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("options", "text"),
     [
@@ -370,6 +378,7 @@ def test_unsafe_settings_are_rejected(options, text):
         Gateway(**{"expose": ["Store"], **options})
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "limit", [{"max_depth": 0}, {"max_requests": 1.5}, {"timeout": float("nan")}, {"timeout": "1"}]
 )
@@ -378,6 +387,7 @@ def test_a_limit_must_be_a_positive_number(limit):
         GatewayLimits(**limit)
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_with_a_token_every_request_needs_it():
     async with site(token=TOKEN) as at, client_of(at.gateway, "192.0.2.1") as remote:
@@ -399,6 +409,7 @@ async def test_with_a_token_every_request_needs_it():
         assert (await remote.get("/openapi.json")).json()["security"] == [{"token": []}]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("no_token", [False, True])
 @in_asyncio
 async def test_without_a_token_other_machines_need_an_explicit_setting(no_token):
@@ -465,6 +476,7 @@ async def test_pages_of_other_origins_must_be_listed():
         assert (await at.http.post("/Store/history", json={}, headers={"origin": URL, **token})).json() == []
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_no_content_type_of_a_form_is_accepted():
     kinds = ["text/plain", "application/x-www-form-urlencoded", "multipart/form-data", "text/plain;application/json"]
@@ -493,6 +505,7 @@ async def test_only_listed_headers_become_metadata():
 # --- time
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_a_client_can_shorten_the_deadline_but_not_extend_it():
     async with site(limits=GatewayLimits(timeout=5000)) as at:
@@ -509,6 +522,7 @@ async def test_a_client_can_shorten_the_deadline_but_not_extend_it():
             assert "Connect-Timeout-Ms" in error_of(await post("/Store/about", invalid))[2]
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_a_deadline_that_the_gateway_has_set_names_its_limit():
     async with site(limits=GatewayLimits(timeout=0.05, stream_timeout=0.25)) as at:
@@ -574,6 +588,7 @@ async def test_a_body_that_never_ends_runs_into_the_time_limit():
             await connection.task
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("path", "body"),
     [("wait", {}), ("news", {"count": 1, "then": "wait"}), ("download", {"count": 0, "then": "wait"})],
@@ -610,6 +625,7 @@ async def test_results_are_events_and_the_last_one_says_how_they_ended():
         assert len((await at.http.post("/Types/countdown", json={"start": 1})).text.splitlines()) == 5
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_a_silent_stream_starts_and_stays_open(monkeypatch):
     monkeypatch.setattr(_responses, "HEAD_AFTER", 0.01)
@@ -625,6 +641,7 @@ async def test_a_silent_stream_starts_and_stays_open(monkeypatch):
         await connection.disconnect()
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_bytes_are_plain_bodies():
     data = b"\0" * BLOCK + b"\1" * BLOCK
@@ -647,6 +664,7 @@ async def test_bytes_are_plain_bodies():
             assert text in error_of(await at.http.post(f"/Store/upload?{query}", headers=BYTES))[2]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("end", ["disconnect", "limit"])
 @in_asyncio
 async def test_an_upload_that_is_cut_off_does_not_look_complete(end):
@@ -662,6 +680,7 @@ async def test_an_upload_that_is_cut_off_does_not_look_complete(end):
         assert at.store.log == ["receiving", "broken"]
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_other_requests_are_json_lines():
     async def pieces(*blocks):
@@ -677,6 +696,7 @@ async def test_other_requests_are_json_lines():
             assert error_of(await post(content=pieces(*blocks)))[2] == "a line is larger than the limit of 40 bytes"
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_a_stream_of_lines_has_the_limits_of_a_body_and_of_an_upload():
     async def lines():
@@ -739,6 +759,7 @@ async def test_a_slow_side_slows_down_the_other_one():
         await asyncio.wait([writer, upload.task])
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_a_client_that_does_not_read_an_error_is_cut_off(monkeypatch):
     monkeypatch.setattr(_errors, "WRITE_TIMEOUT", 0.01)
@@ -751,6 +772,7 @@ async def test_a_client_that_does_not_read_an_error_is_cut_off(monkeypatch):
                 await connection.task
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_comments_between_events_lose_no_value(monkeypatch):
     monkeypatch.setattr(_responses, "HEAD_AFTER", 0)
@@ -824,6 +846,7 @@ async def test_the_gateway_follows_an_upgrade():
         assert (await at.http.post("/Till/pay", json={"cents": 5})).status_code == 503
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_a_worker_that_describes_another_service_is_asked_again(monkeypatch, caplog):
     read = _catalog.read_service
@@ -839,6 +862,7 @@ async def test_a_worker_that_describes_another_service_is_asked_again(monkeypatc
 # --- as an application
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_it_can_be_mounted_in_fastapi():
     gateway, app = Gateway(["Types.order"]), FastAPI()
@@ -860,6 +884,7 @@ async def test_websockets_are_refused():
     assert sent.get_nowait() == {"type": "websocket.close"}
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_the_document_describes_the_json_that_is_taken_and_sent():
     jsonschema = pytest.importorskip("jsonschema")

@@ -3,10 +3,13 @@
 import dataclasses
 
 import pydantic
+import pytest
 from _accounts import HAS_EXCLUDE_IF
 from _sites import call, in_asyncio, in_both_styles, site
 
 import rpcnet
+
+pytestmark = pytest.mark.medium
 
 
 @dataclasses.dataclass

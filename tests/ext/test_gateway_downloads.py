@@ -32,6 +32,8 @@ import rpcnet.ext.asyncio
 from _stepping import PATIENCE, run_program
 from rpcnet.ext.gateway import Gateway, _spool
 
+pytestmark = pytest.mark.medium
+
 APPLICATION = """
 import contextlib, os, sys, fastapi, uvicorn, rpcnet.ext.asyncio
 from fastapi.middleware.gzip import GZipMiddleware

@@ -20,6 +20,8 @@ import rpcnet.ext.asyncio
 from rpcnet._builtin.reflection import ReflectionService
 from rpcnet.ext.gateway import Gateway, _catalog
 
+pytestmark = pytest.mark.medium
+
 with_processes = pytest.mark.skipif(sys.platform == "win32", reason="needs worker processes")
 
 

@@ -35,6 +35,8 @@ from test_gateway_validators import (
 import rpcnet
 from test_released_api import unpack_release
 
+pytestmark = pytest.mark.medium
+
 
 def serialized(data):
     return json.loads(json.dumps(data))

@@ -211,6 +211,7 @@ async def test_requests_may_have_either_name_and_either_form_of_a_union(style):
         assert "greater than or equal to 1" in await refusal(http, "/Catalog/page", size=0)
 
 
+@pytest.mark.medium
 @in_both_styles
 @in_asyncio
 async def test_an_alias_cannot_replace_the_value_that_middleware_sees_under_the_name_of_a_field(style):
@@ -222,6 +223,7 @@ async def test_an_alias_cannot_replace_the_value_that_middleware_sees_under_the_
         assert await call(http, "/Catalog/tally", found={"a": [{"pageSize": 1}]}, other=twice) == 1
 
 
+@pytest.mark.medium
 @in_both_styles
 @in_asyncio
 async def test_structs_have_the_json_of_msgspec_in_the_style_of_fastapi(style):
@@ -266,6 +268,7 @@ async def test_values_arrive_unchanged(style):
         assert (error["message"], error["details"][0]["debug"]) == ("_Hidden(size=1)", {"size": 1})
 
 
+@pytest.mark.medium
 @in_both_styles
 @in_asyncio
 async def test_a_query_has_text_and_lines_have_json(style):
@@ -414,6 +417,7 @@ class Strange:
         return Indescribable()
 
 
+@pytest.mark.medium
 @in_both_styles
 @in_asyncio
 async def test_a_type_that_cannot_be_described_can_still_be_sent(style, caplog):

@@ -25,6 +25,8 @@ from rpcnet._json.node_codec import NodeCodec
 from rpcnet._json.styles import Style
 from rpcnet.service import definition_of
 
+pytestmark = pytest.mark.medium
+
 HEAD = """
 import dataclasses, datetime, decimal, enum, ipaddress, math, uuid
 from typing import *

@@ -16,6 +16,8 @@ import rpcnet.ext.asyncio
 from rpcnet._core.codec import conversion
 from rpcnet._core.schemas import contracts
 
+pytestmark = pytest.mark.medium
+
 
 class Keys(BaseModel, extra="allow"):
     __pydantic_extra__: dict[str, SecretStr]

@@ -177,6 +177,7 @@ def test_refusals_end_within_seconds_when_clients_stop_leaving(seed, threads, wo
     assert queue.run(10, rate, always(math.inf))["refused"] == 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize(("load", "patient"), [(1.3, 0), (3, 0.2)])
 def test_refusals_go_on_in_a_mild_overload_and_beside_some_patient_clients(seed, load, patient):
@@ -263,6 +264,7 @@ async def test_clients_of_a_gateway_that_only_disconnect_get_answers_or_an_immed
     assert counts[200] + counts[429] >= 0.95 * counted
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_a_probe_whose_client_stays_is_served(monkeypatch):
     monkeypatch.setattr(Shedder, "refuses", lambda *_: True)

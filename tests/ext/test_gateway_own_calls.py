@@ -3,11 +3,14 @@
 from contextvars import ContextVar
 
 import httpx
+import pytest
 from _sites import in_asyncio
 
 import rpcnet
 import rpcnet.ext.asyncio
 from rpcnet.ext.gateway import Gateway
+
+pytestmark = pytest.mark.medium
 
 token = ContextVar("token", default="")
 

@@ -116,6 +116,7 @@ ENDLESS = {
 }
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("start", "part"), ENDLESS.values(), ids=ENDLESS)
 def test_everything_but_the_body_has_a_limit(url, start, part):
     with Client(url, start + part * (72_000 // len(part))) as client:
@@ -157,6 +158,7 @@ def test_a_request_that_offers_an_upgrade_keeps_its_body(url, protocol):
         assert json.loads(client.answer()[1])["name"] == "Ann"
 
 
+@pytest.mark.medium
 def test_pipelined_requests_are_answered_in_order_even_before_invalid_http(url):
     data = b"".join(request("/Types/customer", name=str(number)) for number in range(60))
     with Client(url, data + b"nonsense\r\n\r\n") as client:
@@ -217,6 +219,7 @@ def test_a_header_with_a_line_break_is_never_sent(caplog):
     assert "line break" in caplog.text
 
 
+@pytest.mark.medium
 def test_a_connection_is_used_again_after_an_early_answer_and_after_head(url):
     with Client(url, head("/Store/missing", JSON, "Content-Length: 200003") + bytes(200_000)) as client:
         assert client.answer()[0] == 404
@@ -242,6 +245,7 @@ def test_a_connection_is_not_used_again_if_its_client_was_never_asked_for_its_bo
         assert is_closed(client.socket)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("end", [b"", b"not a chunk\r\n"])
 def test_an_upload_that_breaks_off_does_not_look_complete(url, end):
     with Client(url, head("/Store/upload?name=a", BYTES, CHUNKED) + b"1\r\na\r\n") as client:
@@ -262,6 +266,7 @@ def test_http_1_0_gets_no_chunks_and_gets_a_download_as_it_arrives(url):
     wait_for_history(url, "cancelled")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("path", ["/Store/history", "/Store/missing"])
 def test_every_response_has_the_headers_that_keep_browsers_from_running_it(url, path):
     with client_of(url) as pooled:

@@ -14,6 +14,8 @@ from _stepping import PATIENCE
 from rpcnet._builtin.reflection import ReflectionService
 from rpcnet.ext.gateway import _catalog
 
+pytestmark = pytest.mark.medium
+
 SERVICE = """
 import pydantic, rpcnet
 

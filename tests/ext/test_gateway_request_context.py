@@ -64,6 +64,7 @@ async def test_headers_above_the_limit_of_the_gateway_or_of_the_node_get_431(cap
     assert "zzzz" not in caplog.text
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_the_token_of_the_user_is_forwarded_and_that_of_the_gateway_never():
     own, bearer = {"x-door": TOKEN}, {"authorization": f"Bearer {TOKEN}"}
@@ -78,6 +79,7 @@ async def test_the_token_of_the_user_is_forwarded_and_that_of_the_gateway_never(
     assert document["security"] == [{"token": [], "user": []}, {"token": []}]
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_no_variable_of_the_gateway_shows_a_token_to_an_error_reporter():
     shown = []
@@ -111,6 +113,7 @@ def test_settings_that_would_reveal_a_token_or_do_nothing_are_refused(options, m
         Gateway(["Echo"], **options)
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_every_request_is_logged_with_its_id(caplog):
     own, key = {"authorization": f"Bearer {TOKEN}"}, "x-request-id"

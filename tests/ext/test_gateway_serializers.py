@@ -167,6 +167,7 @@ def written(annotation, value, style):
     return found
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("style", Style)
 @pytest.mark.parametrize(("annotation", "value"), CASES, ids=range(len(CASES)))
 def test_a_value_has_the_json_that_pydantic_gives_it(annotation, value, style, caplog):

@@ -30,6 +30,7 @@ class Rows:
         return len(list(rows))
 
 
+@pytest.mark.medium
 @in_both_styles
 @pytest.mark.parametrize("method", ["in_task", "in_thread"])
 @in_asyncio
@@ -56,6 +57,7 @@ def events_up_to(count: int) -> bytes:
     return b"".join(b"data: %d\n\n" % number for number in range(count))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("has_large_values", [False, True])
 @in_asyncio
 async def test_events_that_have_arrived_are_written_together_and_none_waits_for_the_next(monkeypatch, has_large_values):

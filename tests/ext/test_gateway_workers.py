@@ -74,6 +74,7 @@ async def test_the_followed_node_counts_the_requests_unless_the_gateway_is_scrap
         await request.disconnect()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("wait", "limit", "status"), [(0.05, 3600, 503), (3600, 0.05, 504)])
 @in_asyncio
 async def test_a_wait_ends_at_its_own_limit_or_that_of_the_request(wait, limit, status):

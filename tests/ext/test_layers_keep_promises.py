@@ -60,6 +60,7 @@ async def test_an_attribute_that_middleware_gives_a_call_lasts_beyond_its_end():
         assert jobs.context.run(rpcnet.current_call).user == "guest"
 
 
+@pytest.mark.medium
 async def test_the_watcher_of_each_attempt_has_the_variables_of_its_hook():
     seen = []
 
@@ -79,6 +80,7 @@ async def test_the_watcher_of_each_attempt_has_the_variables_of_its_hook():
     assert seen == ["guest"] * 2 * rpcnet.RetryPolicy().max_attempts
 
 
+@pytest.mark.medium
 async def test_a_wrapper_can_run_asyncio_middleware_if_the_list_has_such_middleware():
     @rpcnet.service(asyncio=True)
     class Answers:
@@ -98,6 +100,7 @@ async def test_a_wrapper_can_run_asyncio_middleware_if_the_list_has_such_middlew
         assert await link.stub(Answers).one() == 3
 
 
+@pytest.mark.medium
 async def test_a_frozen_error_passes_a_hook_unchanged():
     @dataclasses.dataclass(frozen=True)
     class SoldOut(Exception):

@@ -161,6 +161,7 @@ def through_three_nodes(seen: Seen, scenario: Callable[[rpcnet.Node], Awaitable[
     run(main)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("shape", SHAPES)
 def test_a_call_through_three_nodes_is_one_trace(seen: Seen, shape: str) -> None:
     async def scenario(caller: rpcnet.Node) -> None:
@@ -205,6 +206,7 @@ def test_an_error_marks_the_server_span_only_if_the_server_caused_it(seen: Seen)
     assert said(clients[1], "rpcnet.call_id") != (None,)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("shape", SHAPES)
 def test_baggage_of_the_caller_reaches_every_handler_of_its_call_only(seen: Seen, shape: str) -> None:
     async def scenario(caller: rpcnet.Node) -> None:
@@ -236,6 +238,7 @@ class Lazy:
         raise rpcnet.Unavailable("not here")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("hangs", [False, True])
 def test_retries_have_spans_that_link_to_the_previous_attempt(seen: Seen, hangs: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -319,6 +322,7 @@ async def test_a_batch_has_a_span_with_links_and_no_baggage(simulated_cluster, s
         assert said(seen.one(SpanKind.INTERNAL, "say"), "tenant") == (None,)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("is_explicit", [False, True])
 async def test_the_instrumentor_traces_each_call_once_until_it_is_removed(simulated_cluster, seen: Seen, is_explicit):
     layers = {"middleware": [seen.tracing], "client_middleware": [seen.tracing]} if is_explicit else {}

@@ -72,6 +72,7 @@ async def shopping(cluster: SimulatedCluster, others: int = 0) -> str:
             return scraped(exporters[0]) + "# next\n" + scraped(exporters[1])
 
 
+@pytest.mark.medium
 def test_calls_are_counted_on_both_sides_by_method_and_status() -> None:
     seen = list[str]()
 
@@ -160,6 +161,7 @@ async def test_the_endpoint_releases_its_port_and_reports_one_in_use() -> None:
     await on_loopback(use)
 
 
+@pytest.mark.medium
 async def test_metrics_of_the_application_are_served_too() -> None:
     registry = CollectorRegistry()
     prometheus_client.Counter("sales", "Things sold.", registry=registry).inc(3)
@@ -220,6 +222,7 @@ class Scanner:
     def scan(self) -> None: ...
 
 
+@pytest.mark.medium
 def test_waiting_calls_are_counted_by_service_on_both_sides() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         set_thread_runner(functools.partial(run_plain, seconds=5))
@@ -281,6 +284,7 @@ def test_the_autoscalers_query_counts_each_call_once_with_and_without_workers(ca
     run(scenario)
 
 
+@pytest.mark.medium
 def test_reports_of_demand_are_bounded_and_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rpcnet._clients.demand._MAX_CALLERS", 1)
 

@@ -104,6 +104,7 @@ def play(request, monkeypatch):
     return partial(trio.run, main, rpcnet)
 
 
+@pytest.mark.medium
 def test_a_job_has_stages_streams_and_the_context_of_its_caller(play):
     async def scenario(api):
         async def job(extra, pair):
@@ -143,6 +144,7 @@ def test_only_transient_errors_are_retried_and_only_with_a_policy(play):
     play(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("error", "return_errors"), [(rpcnet.NotFound, False), (KeyError, True), (SystemExit, True)])
 def test_an_error_names_its_item_and_the_block_waits_for_the_cancelled_jobs(play, error, return_errors):
     async def scenario(api):
@@ -168,6 +170,7 @@ def test_an_error_names_its_item_and_the_block_waits_for_the_cancelled_jobs(play
     play(scenario)
 
 
+@pytest.mark.medium
 def test_finished_and_failed_items_are_freed_without_the_collector(play):
     class Item:
         def __init__(self, number):
@@ -192,6 +195,7 @@ def test_finished_and_failed_items_are_freed_without_the_collector(play):
         gc.enable()
 
 
+@pytest.mark.medium
 def test_mistakes_are_explained(play):
     async def scenario(api):
         with pytest.raises(rpcnet.ConfigError, match="pass the selector to its stubs"):

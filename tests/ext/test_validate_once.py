@@ -39,6 +39,7 @@ async def check_orders(http):
     assert numbers == list(range(numbers[0], numbers[0] + 4))
 
 
+@pytest.mark.medium
 @in_both_styles
 @in_asyncio
 async def test_validators_and_factories_run_once_with_aliases_dicts_and_text(style):
@@ -64,6 +65,7 @@ def test_a_settings_file_has_it(tmp_path):
     assert configured(rpcnet.NodeConfig(), tmp_path / "node.toml") == ONCE
 
 
+@pytest.mark.medium
 @in_asyncio
 async def test_stubs_work_as_without_the_setting():
     order = _orders.Order.model_validate(BY_ALIAS)
@@ -122,6 +124,7 @@ def team_with(validator):
     return pydantic.create_model("Team", user=(Annotated[User, BeforeValidator(validator)], ...))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "annotation",
     [
@@ -153,6 +156,7 @@ def test_a_validator_that_finds_its_field_is_accepted(annotation):
     rpcnet.Server(services=[service_for(annotation)], config=ONCE.rpc)
 
 
+@pytest.mark.medium
 @in_both_styles
 @in_asyncio
 async def test_a_check_of_the_alias_also_applies_to_a_request_with_the_name(style):

@@ -122,6 +122,7 @@ async def test_a_thread_that_does_not_return_is_abandoned(method: str, caplog: p
             await trio.sleep(0.01)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("method", ["shield", "shield_a_child", "shield_a_stream"])
 async def test_shields_are_removed_after_the_timeout(method: str, caplog: pytest.LogCaptureFixture) -> None:
     service = Stubborn()
@@ -163,6 +164,7 @@ class Resident:
         """Be a method, because a service needs one."""
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("how", ["thread", "shield"])
 async def test_a_service_object_that_does_not_exit_is_abandoned(how: str, caplog: pytest.LogCaptureFixture) -> None:
     service = Resident(how)

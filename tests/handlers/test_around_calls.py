@@ -103,6 +103,7 @@ async def passes(_, proceed):
     return await proceed()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("middleware", [[], [passes]], ids=["direct", "middleware"])
 async def test_it_surrounds_each_shape_and_sees_its_errors(middleware):
     shop = Shop()
@@ -135,6 +136,7 @@ async def test_it_ends_after_a_stream_that_its_caller_has_left_and_leaves_async_
     assert shop.events == ["open", "inner", "work", "close"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("middleware", [[], [passes]], ids=["direct", "middleware"])
 async def test_a_call_whose_thread_cannot_start_is_refused_and_never_ran(middleware, monkeypatch):
     def refuse(*_, **__):

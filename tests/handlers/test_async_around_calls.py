@@ -110,6 +110,7 @@ def run(library, cls, scenario, middleware=()):
 in_both = pytest.mark.parametrize("library", [trio, asyncio])
 
 
+@pytest.mark.medium
 @in_both
 @pytest.mark.parametrize("middleware", [[], [passes]], ids=["direct", "middleware"])
 def test_it_surrounds_each_shape_and_sees_its_errors(library, middleware):
@@ -143,6 +144,7 @@ def test_it_rolls_back_a_stream_that_its_caller_has_left_and_leaves_plain_method
     run(library, Shop, scenario)
 
 
+@pytest.mark.medium
 @in_both
 def test_it_surrounds_a_periodic_run(library):
     class Tidying(Base):
@@ -157,6 +159,7 @@ def test_it_surrounds_a_periodic_run(library):
     run(library, Tidying, scenario)
 
 
+@pytest.mark.medium
 def test_a_block_that_cancels_its_handler_fails_only_that_call():
     class Impatient(Shop):
         @rpcnet.around_calls

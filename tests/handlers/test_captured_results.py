@@ -159,6 +159,7 @@ def test_each_caller_gets_what_asyncio_middleware_has_answered_for_it():
     run_in("asyncio", main)
 
 
+@pytest.mark.medium
 async def test_middleware_changes_the_answer_but_not_the_object_of_the_handler():
     async def redact(_call, proceed):
         try:
@@ -193,6 +194,7 @@ def embeddings(output, numbers):
     return [DeniedError({"values": row}) if row[0] % 5 == 0 else Embedding(row) for row in rows]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("middleware", [[], [waiting]], ids=["bare", "middleware"])
 @pytest.mark.parametrize("method", ["plain", "in_trio", "in_asyncio"])
 def test_each_call_of_a_batch_gets_its_own_row(method, middleware):

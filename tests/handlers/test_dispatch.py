@@ -110,6 +110,7 @@ async def test_calls_wait_while_the_maximum_of_handlers_is_suspended(autojump_cl
         assert await harness.outcomes(quick) == ["quick"]
 
 
+@pytest.mark.medium
 async def test_the_number_of_idle_workers_is_bounded(autojump_clock: MockClock) -> None:
     async with open_harness(max_running=1000) as harness:
         await harness.outcomes(*[slow] * 500)

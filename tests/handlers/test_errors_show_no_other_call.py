@@ -49,6 +49,7 @@ async def failing(method, argument):
         await method(argument)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", ["plain", "grouped", "of an extension"])
 async def test_each_call_of_a_failed_batch_has_only_the_frames_of_its_own_middleware(reports, kind):
     failed = {"user-a": trio.Event(), "user-b": trio.Event()}

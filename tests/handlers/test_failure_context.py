@@ -116,6 +116,7 @@ async def fail_twice(service, methods, middleware):
     return sorted((f"{service.__name__}.{method}", name) for method, name in calls)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("service", [InTrio, InAsyncio])
 @pytest.mark.parametrize(
     "layer", [as_hook, as_function, rpcnet.ext.asyncio.middleware(as_function)], ids=["hook", "trio", "asyncio"]
@@ -132,6 +133,7 @@ async def test_a_traceback_has_the_variables_of_around_calls(logged, service, me
     assert await fail_twice(service, [method, f"{method}_stream"], []) == sorted(logged)
 
 
+@pytest.mark.medium
 async def test_the_context_is_freed_if_middleware_handles_the_error():
     values = weakref.WeakSet()
 

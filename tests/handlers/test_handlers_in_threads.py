@@ -129,6 +129,7 @@ async def test_a_plain_function_runs_in_a_thread_and_does_not_block_other_handle
     assert press.left == ["a"]
 
 
+@pytest.mark.medium
 async def test_calls_wait_while_the_maximum_of_threads_runs() -> None:
     async with serving(max_threads=2) as (node, press, stub), trio.open_nursery() as nursery:
         for key in "abc":
@@ -140,6 +141,7 @@ async def test_calls_wait_while_the_maximum_of_threads_runs() -> None:
     assert sorted(press.left) == ["a", "b", "c"]
 
 
+@pytest.mark.medium
 async def test_a_cancelled_caller_continues_immediately_while_the_thread_finishes() -> None:
     async with serving() as (node, press, stub):
         with trio.CancelScope() as scope:
@@ -155,6 +157,7 @@ async def test_a_cancelled_caller_continues_immediately_while_the_thread_finishe
         assert press.left == ["a"]
 
 
+@pytest.mark.medium
 async def test_a_function_can_check_whether_its_call_was_cancelled() -> None:
     async with serving() as (node, press, stub):
         with trio.CancelScope() as scope:
@@ -166,6 +169,7 @@ async def test_a_function_can_check_whether_its_call_was_cancelled() -> None:
         assert press.left == ["cancelled"]
 
 
+@pytest.mark.medium
 async def test_a_call_that_is_cancelled_while_it_waits_for_a_thread_never_runs() -> None:
     async with serving(max_threads=1) as (node, press, stub), trio.open_nursery() as nursery:
         nursery.start_soon(stub.hold, "a")
@@ -180,6 +184,7 @@ async def test_a_call_that_is_cancelled_while_it_waits_for_a_thread_never_runs()
     assert press.entered == ["a"]
 
 
+@pytest.mark.medium
 async def test_a_function_in_a_thread_knows_its_call_and_can_make_calls() -> None:
     async with serving() as (node, *_):
         traced = node.client.stub(Press, metadata={"trace": "abc"})
@@ -188,6 +193,7 @@ async def test_a_function_in_a_thread_knows_its_call_and_can_make_calls() -> Non
             assert await traced.ask() == ["Press.look", "press", "", "soon"]
 
 
+@pytest.mark.medium
 async def test_errors_of_functions_in_threads_reach_the_caller_like_any_others(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -202,6 +208,7 @@ async def test_errors_of_functions_in_threads_reach_the_caller_like_any_others(
             assert failed.value.call_id in caplog.text
 
 
+@pytest.mark.medium
 async def test_a_node_that_drains_waits_for_its_threads() -> None:
     async with serving() as (node, press, stub), trio.open_nursery() as nursery:
         nursery.start_soon(stub.hold, "a")
@@ -220,6 +227,7 @@ async def test_a_node_that_drains_waits_for_its_threads() -> None:
         assert press.left == ["a"]
 
 
+@pytest.mark.medium
 async def test_a_generator_stays_in_one_thread_and_may_reuse_its_objects() -> None:
     async with serving() as (_, press, stub):
         async with stub.rows(1000) as rows:
@@ -229,6 +237,7 @@ async def test_a_generator_stays_in_one_thread_and_may_reuse_its_objects() -> No
             assert [list(row) async for row in rows] == [[0, 0], [1, 1], [2, 4]]
 
 
+@pytest.mark.medium
 async def test_a_value_arrives_before_the_generator_goes_on() -> None:
     async with serving(max_threads=1) as (node, press, stub):
         async with stub.hold_after_one(iter([1, 2, 3])) as numbers:

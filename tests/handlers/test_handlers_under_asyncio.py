@@ -147,6 +147,7 @@ def simulate(scenario: Callable[[Knot, Knot], Any]) -> None:
     run(main)
 
 
+@pytest.mark.medium
 @needs_trio_asyncio
 def test_handlers_under_asyncio_run_side_by_side_in_one_loop() -> None:
     async def scenario(knot: Knot, stub: Knot) -> None:
@@ -161,6 +162,7 @@ def test_handlers_under_asyncio_run_side_by_side_in_one_loop() -> None:
     simulate(scenario)
 
 
+@pytest.mark.medium
 @needs_trio_asyncio
 def test_cancelling_a_caller_cancels_the_asyncio_task() -> None:
     async def scenario(knot: Knot, stub: Knot) -> None:
@@ -174,6 +176,7 @@ def test_cancelling_a_caller_cancels_the_asyncio_task() -> None:
     simulate(scenario)
 
 
+@pytest.mark.medium
 @needs_trio_asyncio
 def test_an_asyncio_handler_that_ignores_its_cancellation_does_not_delay_others() -> None:
     async def scenario(_: Knot, stub: Knot) -> None:
@@ -186,6 +189,7 @@ def test_an_asyncio_handler_that_ignores_its_cancellation_does_not_delay_others(
     simulate(scenario)
 
 
+@pytest.mark.medium
 @needs_trio_asyncio
 def test_errors_of_asyncio_handlers_reach_the_caller_like_any_others(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(_: Knot, stub: Knot) -> None:
@@ -200,6 +204,7 @@ def test_errors_of_asyncio_handlers_reach_the_caller_like_any_others(caplog: pyt
     simulate(scenario)
 
 
+@pytest.mark.medium
 @needs_trio_asyncio
 def test_a_handler_under_asyncio_knows_its_call_and_what_it_calls_inherits_the_deadline() -> None:
     async def scenario(_: Knot, stub: Knot) -> None:

@@ -105,6 +105,7 @@ async def passing_on(_call, proceed):
     return await proceed()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("middleware", [[], [passing_on]], ids=["bare", "middleware"])
 def test_code_of_a_class_that_exits_ends_only_its_call(middleware, caplog):
     async def main():

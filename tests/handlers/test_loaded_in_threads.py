@@ -77,6 +77,7 @@ async def test_a_value_is_closed_in_the_thread_that_has_opened_it():
     assert tenants.closed.is_set()
 
 
+@pytest.mark.medium
 async def test_a_value_stays_open_for_a_thread_that_outlives_its_server():
     async def call():
         async with rpcnet.connect(address) as connection:
@@ -94,6 +95,7 @@ async def test_a_value_stays_open_for_a_thread_that_outlives_its_server():
         tenants.may_end.set()
 
 
+@pytest.mark.medium
 async def test_a_failed_service_ends_the_block_of_its_server_although_a_value_is_in_use():
     is_held, block_has_ended = trio.Event(), trio.Event()
 
@@ -183,6 +185,7 @@ async def with_two_threads(models):
                 models.may_end.set()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("streams", [False, True])
 async def test_calls_that_wait_for_a_load_leave_a_thread_for_others_and_then_obey_max_threads(streams, monkeypatch):
     async def ask(name):
@@ -212,6 +215,7 @@ async def test_calls_that_wait_for_a_load_leave_a_thread_for_others_and_then_obe
     assert (len(models.computing), threads.usage()[1]) == (5, 0)
 
 
+@pytest.mark.medium
 async def test_a_thread_that_has_stepped_aside_with_a_lock_does_not_deadlock(monkeypatch):
     monkeypatch.setattr(limiter, "_DEADLOCK_AFTER", 0.05)
     async with with_two_threads(models := Models()) as (stub, nursery, threads):

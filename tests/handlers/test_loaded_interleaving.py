@@ -13,6 +13,8 @@ from _trio_asyncio import needs_trio_asyncio
 from rpcnet._handlers import batcher
 from tests.handlers.test_loaded_in_threads import until
 
+pytestmark = pytest.mark.medium
+
 IN_ASYNCIO = pytest.param("asyncio_batch", marks=needs_trio_asyncio)
 
 

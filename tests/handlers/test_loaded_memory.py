@@ -75,6 +75,7 @@ async def until_empty(alive):
             await trio.sleep(0.005)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", KINDS)
 async def test_the_variables_of_a_failed_load_are_freed(kind):
     alive = weakref.WeakSet()

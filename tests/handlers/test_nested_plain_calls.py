@@ -121,6 +121,7 @@ def test_every_way_to_wait_leaves_a_thread():
             assert cluster.stub(Tree).depth(how, 4) == 4
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("max_threads", "seconds"), [(1, 16), (2, 8)])
 def test_max_threads_holds_after_the_wait_and_a_single_thread_is_not_shared(max_threads, seconds):
     async def scenario(tree, stub, begun):
@@ -165,6 +166,7 @@ def test_unrelated_calls_wait_behind_a_slow_call_of_the_only_thread(is_own):
     run(main)
 
 
+@pytest.mark.medium
 def test_a_nested_call_gets_a_thread_beside_streams():
     async def scenario(_, stub, begun):
         async with stub.ticks():

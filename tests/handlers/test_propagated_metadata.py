@@ -75,6 +75,7 @@ async def test_nothing_follows_by_default():
         assert await inside(front.echo.seen) == {}
 
 
+@pytest.mark.medium
 async def test_a_key_that_is_spelled_like_a_header_matches_what_the_gateway_forwards(caplog, monkeypatch):
     monkeypatch.setattr("rpcnet._util.logs._field_names", {})
 
@@ -95,6 +96,7 @@ async def test_a_stub_overrides_a_key_in_its_listed_spelling():
         assert await inside(lambda: rpcnet.current_node().stub(Echo, metadata=own).seen()) == own
 
 
+@pytest.mark.medium
 async def test_the_listed_keys_follow_through_every_client_of_the_node():
     async def passing(call, proceed):
         return await proceed()
@@ -130,6 +132,7 @@ async def test_concurrent_users_of_one_stub_keep_their_own_tokens():
             nursery.start_soon(user, f"user {number}")
 
 
+@pytest.mark.medium
 async def test_nothing_reaches_another_cluster_with_the_same_names_secret_and_settings():
     options = {"security": SECURITY, "config": CONFIG.rpc}
     async with (
@@ -142,6 +145,7 @@ async def test_nothing_reaches_another_cluster_with_the_same_names_secret_and_se
             assert await inside(client.stub(Echo).seen) == {}
 
 
+@pytest.mark.medium
 async def test_nothing_reaches_a_builtin_service_a_batch_or_a_loader():
     sent = {}
 
@@ -160,6 +164,7 @@ async def test_nothing_reaches_a_builtin_service_a_batch_or_a_loader():
         assert sent["Front.batch"] == ANN  # for the middleware around each call of the batch
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("ending", ["result", "error", "cancelled"])
 async def test_nothing_reaches_work_that_is_detached_or_outlives_its_call(ending):
     seen = []
@@ -187,6 +192,7 @@ async def test_nothing_reaches_work_that_is_detached_or_outlives_its_call(ending
     assert seen == [{}] * 3
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("size", [1, 100_000])
 async def test_the_variables_of_a_failed_nested_call_do_not_show_the_token(size):
     async def body():

@@ -53,6 +53,7 @@ async def failing(method, *arguments):
         await method(*arguments)
 
 
+@pytest.mark.medium
 async def test_each_call_has_one_access_record_however_it_ends(records):
     async with shop() as stub:
         await failing(stub("r1").fail, "")
@@ -102,6 +103,7 @@ async def test_the_text_of_a_caller_cannot_begin_a_line(records):
         assert record.name == "shop" or record.message.isprintable()  # in the application's own format, too
 
 
+@pytest.mark.medium
 async def test_a_failing_filter_of_the_access_log_does_not_disturb_the_server(monkeypatch, capsys, records):
     monkeypatch.setattr(logging.getLogger("rpcnet.access"), "filters", [lambda _: 1 / 0])
     async with shop() as stub:

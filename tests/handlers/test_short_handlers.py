@@ -126,6 +126,7 @@ async def test_an_error_only_ends_its_own_call(caplog):
     assert "ZeroDivisionError" in caplog.text
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("together")
 async def test_handlers_that_block_delay_neither_each_other_nor_later_calls():
     barrier = threading.Barrier(11, timeout=60)
@@ -241,6 +242,7 @@ async def test_calls_that_take_long_to_start_are_named_and_let_other_tasks_run(m
     assert "Runner.plain" in caplog.text
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("together")
 async def test_middleware_keeps_the_task_in_which_it_started():
     async def in_one_task(call, proceed):

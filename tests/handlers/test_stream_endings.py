@@ -67,6 +67,7 @@ async def test_an_upload_that_was_cancelled_before_it_was_accepted_does_not_look
     assert store.endings == [rpcnet.CallCancelled]
 
 
+@pytest.mark.medium
 async def test_a_task_that_outlives_its_handler_gets_an_error_instead_of_the_end():
     async with trio.open_nursery() as nursery:
         store = Store(nursery)
@@ -101,6 +102,7 @@ class Careless:
         return never_closing([1, "two", 3])
 
 
+@pytest.mark.medium
 def test_values_whose_generator_takes_too_long_to_close_do_not_look_complete():
     async def scenario(cluster):
         store = Store()
@@ -120,6 +122,7 @@ def test_values_whose_generator_takes_too_long_to_close_do_not_look_complete():
     run(scenario)
 
 
+@pytest.mark.medium
 def test_an_asyncio_generator_that_is_cancelled_between_two_values_fails_its_call():
     async def cancelled_meanwhile():
         task = asyncio.current_task()
@@ -145,6 +148,7 @@ def test_an_asyncio_generator_that_is_cancelled_between_two_values_fails_its_cal
         run_in("asyncio", main)
 
 
+@pytest.mark.medium
 def test_results_in_asyncio_do_not_end_normally_when_their_requests_have_failed():
     @rpcnet.service(asyncio=True)
     class Echo:

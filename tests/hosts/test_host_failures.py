@@ -45,6 +45,7 @@ def little_code(monkeypatch):
     monkeypatch.setattr(client, "collect_code", lambda *_: Code(pack({"file.py": Path(__file__)}), [], []))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("settings", "message"),
     [

@@ -46,6 +46,7 @@ def test_a_node_that_has_stopped_reading_holds_up_its_keeper_only_once(sockets, 
     keeper.send(DATAGRAMS)
 
 
+@pytest.mark.medium
 async def test_a_pipe_keeps_the_order_of_what_it_queues():
     rng, pipe, received = Random(0), Pipe(is_input=True), bytearray()
     parts = [rng.randbytes(rng.choice([0, 1, 5, 16_000, 100_000])) for _ in range(600)]

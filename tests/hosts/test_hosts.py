@@ -73,6 +73,7 @@ def begin_waiting(script, method, path, count=1):
     script.wait_for_line("] waiting", count)
 
 
+@pytest.mark.medium
 def test_hosts_run_the_code_of_the_start_and_leave_nothing(script, project, temporary, tmp_path):
     (project / "late").mkdir()
     (project / "late" / "prices.py").write_text("PRICE = 3")

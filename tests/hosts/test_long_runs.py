@@ -285,6 +285,7 @@ def eventful(number, ending):
     return number
 
 
+@pytest.mark.medium
 def test_a_task_that_hangs_is_stopped_and_not_repeated_and_its_successor_has_its_variables():
     def variables():
         return os.environ["GPU"], os.environ["OMP_NUM_THREADS"]

@@ -34,6 +34,7 @@ here = _mirror_lab.here
 start = _mirror_lab.start
 
 
+@pytest.mark.medium
 def test_files_with_any_name_go_out_come_back_and_reach_the_other_hosts(here, start, caplog):
     odd = dict.fromkeys(["a b", "-rf", "new\nline", "\udcff", "ü*?[", '"\\', "$(x)", ".hidden", "n" * 255, "d/e/f"], "")
     write(here / "data", odd | {"x.tmp": "excluded"})
@@ -83,6 +84,7 @@ def test_deletions_between_runs_only_go_out(here, start):
     assert not (a.data / "old").exists()
 
 
+@pytest.mark.medium
 def test_a_conflict_keeps_all_versions_and_ends_with_its_round(here, start):
     a, b = (run := start("ab")).begin()
     write(a.data, {"in": "of a", "equal": "1", "kind": "file"})
@@ -97,6 +99,7 @@ def test_a_conflict_keeps_all_versions_and_ends_with_its_round(here, start):
     assert run.end() == ""
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("time", [0, 2**32], ids=["past", "future"])
 def test_changes_are_seen_with_a_wrong_and_unchanged_time(here, start, time):
     def change(path, text):
@@ -112,6 +115,7 @@ def test_changes_are_seen_with_a_wrong_and_unchanged_time(here, start, time):
         assert (run.end(), (here / "data" / "in").read_text()) == ("", "x")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("make", [os.mkfifo, lambda path: path.symlink_to("..")], ids=["fifo", "link"])
 def test_links_and_special_files_are_named_and_stay(here, start, make):
     make(here / "data" / "odd")
@@ -299,6 +303,7 @@ def test_the_old_content_written_again_conflicts_and_a_private_directory_stays_p
     assert ("conflict" in run.end(), (here / "data" / "private").stat().st_mode & 0o777) == (True, 0o700)
 
 
+@pytest.mark.medium
 def test_a_file_that_was_not_flushed_before_a_power_cut_stays_whole_somewhere(here, start):
     [a] = (run := start()).begin()
     write(a.data, {"out": "whole"})
@@ -309,6 +314,7 @@ def test_a_file_that_was_not_flushed_before_a_power_cut_stays_whole_somewhere(he
     assert kept_aside(here) == ["whole"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("count", [1, 40])
 def test_a_host_only_stores_that_files_have_arrived_after_they_are_flushed(start, monkeypatch, count):
     def failing_disk(_):
@@ -346,6 +352,7 @@ def test_the_shutdown_stops_the_transfer_to_a_host_that_joins(here, start, tmp_p
     assert (b.traffic < 1 << 20, files_of(b.data)) == (True, {})
 
 
+@pytest.mark.medium
 def test_an_input_that_a_power_cut_has_emptied_does_not_come_back(here, start):
     [a] = (run := start()).begin()
     run.kill()
@@ -355,6 +362,7 @@ def test_an_input_that_a_power_cut_has_emptied_does_not_come_back(here, start):
     assert files_of(here / "data") == files_of(a.data) == {"in": "input"}
 
 
+@pytest.mark.medium
 def test_an_input_of_an_interrupted_transfer_does_not_return_after_its_deletion(here, start):
     (here / "data" / "large").write_bytes(bytes(8 << 20))
     a = (run := start()).hosts["a"]
@@ -388,6 +396,7 @@ def test_two_scripts_and_two_machines_with_one_home_have_their_own_trees(here, s
     assert (two.end(), files_of(here / "data").keys()) == ("", {"in", "one", "two"})
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("is_expired", [False, True])
 def test_a_tree_that_is_no_longer_needed_loses_its_inputs_but_no_output(start, is_expired):
     [a] = (run := start()).begin()
@@ -405,6 +414,7 @@ def test_a_tree_that_is_no_longer_needed_loses_its_inputs_but_no_output(start, i
         assert start().hosts["a"].notices == later.notices
 
 
+@pytest.mark.medium
 def test_a_later_run_fetches_the_outputs_of_the_second_of_two_scripts(here, start):
     one, two = start(), start()
     [b] = two.begin()
@@ -417,6 +427,7 @@ def test_a_later_run_fetches_the_outputs_of_the_second_of_two_scripts(here, star
     assert start().hosts["a"].root == one.hosts["a"].root
 
 
+@pytest.mark.medium
 def test_a_host_that_ends_during_a_fetch_does_not_disturb_the_others(here, start):
     a, b = (run := start("ab")).begin()
     write(a.data, {"a": "x" * (2 << 20)})
@@ -463,6 +474,7 @@ class TestOnTmpfs:
         with (directory / "in").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
             mapped[index] += 1  # after a read, even the first write leaves the times as they are
 
+    @pytest.mark.medium
     def test_writes_through_a_memory_map_travel_both_ways(self, here, start):
         a, b = (run := start("ab")).begin()
         self.increment(a.data, 0)
@@ -560,6 +572,7 @@ def test_a_whole_project_travels_without_environments_and_its_git_never_comes_ba
     assert "'.git/config_': it is not below" in run.end()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("mirror", [["big", "one"], [".", "big", "one"]])
 def test_listed_links_are_followed_and_stay_links(here, start, tmp_path, mirror):
     write(disk := tmp_path / "disk", {"big/a": "1", "big/b": "2", "one": "3"})
@@ -574,6 +587,7 @@ def test_listed_links_are_followed_and_stay_links(here, start, tmp_path, mirror)
     assert [(here / name).readlink() for name in ("big", "one")] == [disk / "big", disk / "one"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("name", "target", "travels"),
     [
@@ -613,6 +627,7 @@ def test_a_message_of_another_form_is_an_error(start):
         run.end()
 
 
+@pytest.mark.medium
 def test_all_hosts_are_fetched_if_no_thread_can_start_as_at_the_exit_of_python_3_12(here, start, monkeypatch):
     def refuse(_):
         raise RuntimeError("can't create new thread at interpreter shutdown")

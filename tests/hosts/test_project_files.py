@@ -94,6 +94,7 @@ def run(project):
     return run
 
 
+@pytest.mark.quick
 def test_every_way_to_name_a_file_leads_into_the_mirror(run, project):
     (link := project.with_name("link")).symlink_to(project)
     program = """
@@ -571,6 +572,7 @@ def test_translate_text_covers_arguments_globals_initializers_results_and_errors
     assert run(program) == ""
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("options", [{"translate_text": True}, {"translate_text": "yes", "mirror": ["data"]}])
 def test_translate_text_is_a_flag_of_a_mirror(options):
     with pytest.raises(rpcnet.ConfigError, match="translate_text"):

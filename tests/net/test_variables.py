@@ -55,6 +55,7 @@ def test_a_name_after_the_option_counts_unless_the_usual_one_is_set(monkeypatch:
     ]
 
 
+@pytest.mark.medium
 def test_every_variable_that_the_source_reads_is_known() -> None:
     source = "".join(path.read_text(encoding="utf-8") for path in Path(rpcnet.__file__).parent.rglob("*.py"))
     named = set(re.findall(r'"(RPCNET_[A-Z_]+)"', source)) - variables.ALIASES.keys() - {"RPCNET_PORT"}

@@ -413,6 +413,7 @@ class Idle:
         return 1
 
 
+@pytest.mark.medium
 def test_the_cluster_of_a_test_can_stand_in_for_the_workers():
     with local_cluster(1, services=lambda _: [Idle()]) as cluster:
         assert cluster.method(Idle.one, timeout=100)() == cluster.call(Idle.one) == 1

@@ -130,6 +130,7 @@ async def test_a_scatter_warns_once_with_the_nodes_and_files_that_differ(way, lo
     assert warnings_in(caplog) == ["Of shop_rates.py, there is one version in b; another in this program and a"]
 
 
+@pytest.mark.medium
 async def test_a_single_item_is_enough_and_the_warning_is_not_repeated_at_once(load, tmp_path, caplog):
     async with cluster_of(load, a=write(tmp_path / "old", 1)) as client:
         method = client.stub(load(write(tmp_path / "new", 2))).of
@@ -154,6 +155,7 @@ async def test_a_long_scatter_warns_before_its_end(load, tmp_path, caplog):
     assert len(warnings_in(caplog)) == 1
 
 
+@pytest.mark.medium
 async def test_line_endings_and_the_main_block_are_no_difference(load, tmp_path, caplog):
     other = PRICES.replace("a script", "another script").replace("\n", "\r\n")
     async with cluster_of(load, a=write(tmp_path / "a", 1), b=write(tmp_path / "b", 1, other)) as client:
@@ -161,6 +163,7 @@ async def test_line_endings_and_the_main_block_are_no_difference(load, tmp_path,
     assert warnings_in(caplog) == []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("body", ["...", "raise NotImplementedError('a contract')"])
 async def test_a_caller_with_a_contract_only_compares_the_nodes_that_it_calls(body, load, tmp_path, caplog):
     async with cluster_of(load, a=write(tmp_path / "a", 1), b=write(tmp_path / "b", 2)) as client:
@@ -173,6 +176,7 @@ async def test_a_caller_with_a_contract_only_compares_the_nodes_that_it_calls(bo
     assert warnings_in(caplog) == ["Of shop_rates.py, there is one version in a; another in b"]
 
 
+@pytest.mark.medium
 async def test_any_node_lists_the_digests_of_all_but_reloads_only_worker_processes(load, tmp_path):
     new, old = write(tmp_path / "new", 2), write(tmp_path / "old", 1)
     async with cluster_of(load, a=new, b=new, c=old) as client:
@@ -210,6 +214,7 @@ def test_a_link_to_an_installed_library_does_not_count(load, tmp_path):
     assert "shop_rates.py" not in code.code_of([load(tmp_path / "vendor")()]).files
 
 
+@pytest.mark.medium
 def test_a_file_that_is_saved_while_a_worker_starts_is_a_version_of_its_own(load, tmp_path):
     service = load(write(tmp_path, 1))()
     assert (
@@ -272,6 +277,7 @@ def test_a_line_that_begins_with_a_string_is_no_part_of_the_main_block():
     assert code._digest_of_source(text) == code._digest_of_source(text.replace(b"rest", b"more"))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("part", [b'\\"', b'\\"""\n', b'{f"}'])
 def test_strings_without_an_end_do_not_take_quadratic_time(part):
     began = time.process_time()

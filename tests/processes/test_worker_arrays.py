@@ -14,6 +14,8 @@ from _pools import command, config, connected, needs_workers
 
 import rpcnet
 
+pytestmark = pytest.mark.medium
+
 VALUES = array.array("f", range(100_000))
 
 

@@ -9,6 +9,7 @@ import rpcnet
 pytestmark = needs_workers
 
 
+@pytest.mark.quick
 async def test_a_crash_fails_only_the_calls_of_its_worker(signs, caplog):
     async with serving(pool_of(2)) as (node, work), trio.open_nursery() as nursery:
         nursery.start_soon(work.wait, "bystander")

@@ -108,6 +108,7 @@ def test_a_body_above_the_usual_socket_buffer_leaves_before_the_other_side_reads
         assert sender.unsent_bytes == 0
 
 
+@pytest.mark.medium
 @needs_workers
 async def test_a_channel_sends_what_its_socket_did_not_take_and_survives_the_end_of_the_other_side():
     bodies, received = [os.urandom(size) for size in (10, 12 << 20, 0, 70_000)], []

@@ -96,6 +96,7 @@ async def test_a_call_ends_with_its_answer_while_its_requests_wait(meter: Meter)
     await readings.check_abandoned()
 
 
+@pytest.mark.medium
 async def test_a_stream_can_be_left_while_its_requests_wait(meter: Meter) -> None:
     readings = Readings()
     async with meter.echo(readings) as results:  # type: ignore[arg-type]
@@ -103,6 +104,7 @@ async def test_a_stream_can_be_left_while_its_requests_wait(meter: Meter) -> Non
     await readings.check_abandoned()
 
 
+@pytest.mark.medium
 async def test_scatter_returns_results_and_can_be_left_while_its_items_wait(meter: Meter) -> None:
     readings = Readings()
     async with rpcnet.scatter(meter.square, readings) as results:
@@ -112,6 +114,7 @@ async def test_scatter_returns_results_and_can_be_left_while_its_items_wait(mete
     await readings.check_abandoned()
 
 
+@pytest.mark.medium
 async def test_scatter_takes_no_more_items_than_it_has_room_for_and_leaves_the_rest(meter: Meter) -> None:
     numbers = (number for number in range(100))
     async with rpcnet.scatter(meter.square, numbers, concurrency=5) as results:
@@ -119,6 +122,7 @@ async def test_scatter_takes_no_more_items_than_it_has_room_for_and_leaves_the_r
     assert 20 <= next(numbers) <= 25
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("size", [10, 1_100_000])
 async def test_scatter_sends_each_item_as_its_thread_has_yielded_it(meter: Meter, size: int) -> None:
     def frames() -> Iterator[memoryview]:
@@ -131,6 +135,7 @@ async def test_scatter_sends_each_item_as_its_thread_has_yielded_it(meter: Meter
         assert [result async for result in results] == [0, 1, 2]
 
 
+@pytest.mark.medium
 async def test_scatter_raises_the_error_of_a_plain_generator(meter: Meter) -> None:
     with pytest.raises(ZeroDivisionError):
         async with rpcnet.scatter(meter.square, (1 // number for number in (1, 0))) as results:
@@ -139,6 +144,7 @@ async def test_scatter_raises_the_error_of_a_plain_generator(meter: Meter) -> No
         rpcnet.scatter(meter.square, 5)  # type: ignore[call-overload]
 
 
+@pytest.mark.medium
 async def test_a_collection_with_code_of_its_own_runs_in_a_thread(meter: Meter) -> None:
     class Threads(UserList[int]):
         def __iter__(self) -> Iterator[int]:
@@ -150,6 +156,7 @@ async def test_a_collection_with_code_of_its_own_runs_in_a_thread(meter: Meter) 
         assert [result async for result in results] == [1]
 
 
+@pytest.mark.medium
 async def test_scatter_reads_rows_of_sqlite_in_their_own_thread(meter: Meter) -> None:
     query = "SELECT 1, 2 UNION SELECT 3, 4"
     with closing(sqlite3.connect(":memory:")) as database:
@@ -170,6 +177,7 @@ async def test_scatter_reads_rows_of_sqlite_in_their_own_thread(meter: Meter) ->
                 assert [result async for result in results] == [3, 7]
 
 
+@pytest.mark.medium
 async def test_in_thread_replaces_the_guess_of_scatter(meter: Meter, caplog) -> None:
     def is_in_loop() -> int:
         return int(trio.lowlevel.in_trio_task())
@@ -198,6 +206,7 @@ async def test_in_thread_replaces_the_guess_of_scatter(meter: Meter, caplog) -> 
         rpcnet.scatter(meter.square, receive, in_thread=True)
 
 
+@pytest.mark.medium
 async def test_scatter_keeps_a_generator_that_uses_trio_in_the_event_loop(meter: Meter) -> None:
     send, receive = trio.open_memory_channel[int](0)
 
@@ -221,6 +230,7 @@ async def test_scatter_keeps_a_generator_that_uses_trio_in_the_event_loop(meter:
                     assert [result async for result in results] == [4]
 
 
+@pytest.mark.medium
 async def test_scatter_runs_a_generator_that_is_written_for_a_thread_there(meter: Meter) -> None:
     def items() -> Iterator[int]:
         yield trio.from_thread.run(meter.square, 2)
@@ -229,6 +239,7 @@ async def test_scatter_runs_a_generator_that_is_written_for_a_thread_there(meter
         assert [result async for result in results] == [16]
 
 
+@pytest.mark.medium
 async def test_the_error_of_a_generator_that_needs_the_event_loop_names_the_remedy(meter: Meter) -> None:
     def now() -> int:
         return int(trio.current_time())

@@ -239,6 +239,7 @@ def noisy_run(seed: int) -> list[tuple[float, bytes, str]]:
     return arrivals
 
 
+@pytest.mark.medium
 def test_the_same_seed_gives_the_same_arrivals() -> None:
     assert noisy_run(3) == noisy_run(3)
     assert noisy_run(3) != noisy_run(4)

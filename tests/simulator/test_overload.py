@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from rpcnet._simulator.membership.world import World
+
+pytestmark = pytest.mark.medium
 
 
 def test_no_living_node_is_declared_dead_on_an_overloaded_machine() -> None:

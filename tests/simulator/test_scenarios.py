@@ -76,6 +76,7 @@ def test_every_shipped_scenario_has_a_name_of_its_own_and_requires_something() -
     assert all(scenario.required for scenario in SCENARIOS)
 
 
+@pytest.mark.medium
 def test_scenarios_are_compared_when_both_were_run() -> None:
     reports = [run(shipped("idle-10", seconds=8)), run(attrs.evolve(shipped("idle-10", seconds=8), name="idle-1000"))]
     [row] = compare(reports)

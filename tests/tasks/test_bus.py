@@ -290,6 +290,7 @@ def test_the_latest_snapshot_is_kept() -> None:
     assert bus.latest(Snapshot) == Snapshot(2)
 
 
+@pytest.mark.medium
 def test_a_full_mailbox_does_not_delay_others() -> None:
     bus = Bus(2)
     stuck, quick = bus.mailbox("stuck", NodeEvent), bus.mailbox("quick", NodeEvent)

@@ -224,6 +224,7 @@ BROKEN: dict[type[Base], str] = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", BROKEN, ids=lambda kind: kind.__name__)
 @pytest.mark.timeout(method="thread")  # the check needs SIGALRM itself
 def test_a_broken_strategy_is_reported_with_its_rule(kind: type[Base], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -282,6 +283,7 @@ def test_what_cannot_be_copied_must_be_made() -> None:
     check_balancing(Locked, remembers=FAST)
 
 
+@pytest.mark.medium
 def test_a_type_that_cannot_be_generated_is_reported() -> None:
     class Needy(Base):
         def __init__(self, tag: str) -> None:

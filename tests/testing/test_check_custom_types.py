@@ -7,6 +7,8 @@ import pytest
 import rpcnet
 from rpcnet.testing import check_service
 
+pytestmark = pytest.mark.medium
+
 
 class Even:
     def __init__(self, number):

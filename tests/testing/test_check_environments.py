@@ -247,6 +247,7 @@ BROKEN: dict[type[Environment], str] = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", BROKEN, ids=lambda kind: kind.__name__)
 async def test_a_broken_environment_is_reported_with_its_rule(kind: type[Environment], tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match=BROKEN[kind]):

@@ -321,6 +321,7 @@ def test_a_broken_handler_is_reported_with_its_rule(method: str, example: Any, t
         check_service(Broken, generated=0, examples={method: [example]})
 
 
+@pytest.mark.medium
 def test_handlers_that_need_a_call_are_not_called_directly_if_one_says_so() -> None:
     check_service(Broken, generated=0, compares_direct=False, examples={"asks_who_calls": [((), "n1")]})
 
@@ -330,6 +331,7 @@ def test_an_idempotent_method_may_answer_differently_if_one_says_so() -> None:
     check_service(Broken, generated=0, repeats_idempotent=False, examples={"counts": [((), 1), ((), 2)]})
 
 
+@pytest.mark.medium
 def test_what_is_made_must_have_the_methods_of_the_contract() -> None:
     with pytest.raises(AssertionError, match="the description by the server: differs from the client's"):
         check_service(Printing, generated=0, make=Other, examples={"stop": [((), None)]})

@@ -121,6 +121,7 @@ def test_pytest_reports_the_shrunk_faults_and_the_log(tmp_path: Path) -> None:
         assert words in report
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "opening",
     [lambda seed: rpcnet.Node(seeds=[seed]), lambda seed: rpcnet.connect_cluster([seed]), rpcnet.connect],

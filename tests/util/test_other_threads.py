@@ -60,6 +60,7 @@ async def sync(function: Callable[..., object], *args: object) -> None:
     function(*args)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("run", [in_a_plain_thread, in_another_run, in_another_loop])
 async def test_use_from_another_thread_is_rejected_and_has_no_effect(run: Callable[[Use], object]) -> None:
     with trio.fail_after(100):
@@ -133,6 +134,7 @@ async def test_a_thread_calls_with_the_token_of_the_run() -> None:
         assert results == ["hello "]
 
 
+@pytest.mark.medium
 @needs_trio_asyncio
 async def test_use_from_an_asyncio_task_in_the_thread_of_trio_is_rejected_and_has_no_effect() -> None:
     async with rpcnet.Node("a", services=[Greeter()], security=SECURITY) as node:

@@ -196,6 +196,7 @@ def test_calls_are_shared_in_proportion_to_the_weight() -> None:
     assert counts == {name: pytest.approx(1000 * weight, abs=30) for name, weight in weights.items()}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("concurrency", "least"), [(1, 0.09), (2, 0.08), (8, 0.06), (64, 0.09)])
 def test_a_small_weight_gets_its_share_at_any_load(concurrency: int, least: float) -> None:
     nodes = tuple(attrs.evolve(node, tags={"weight": node.name}) for node in workers("9", "1"))
@@ -276,6 +277,7 @@ def homes(strategy: ConsistentHash, nodes: tuple[NodeInfo, ...], keys: int = 200
     return {f"k{n}": strategy.select(WorkerView(nodes, {}, rng, key=f"k{n}")).name for n in range(keys)}
 
 
+@pytest.mark.medium
 def test_every_client_sends_a_key_to_the_same_worker() -> None:
     nodes = crowd(20)
     assert homes(ConsistentHash(), nodes) == homes(ConsistentHash(), nodes[::-1])
@@ -308,6 +310,7 @@ def test_only_keys_of_joining_or_leaving_workers_move(is_remembered: bool, gone:
     assert not lost & set(now.values())
 
 
+@pytest.mark.medium
 def test_the_path_to_a_set_of_workers_does_not_affect_the_choice() -> None:
     strategy, nodes, rng = ConsistentHash(), crowd(40), random.Random(8)
     for _ in range(60):

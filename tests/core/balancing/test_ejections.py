@@ -101,6 +101,7 @@ def test_if_all_fail_all_are_used_but_a_silent_one(table, outliers):
     assert table.usable(READ, NODES) == (A, B, C)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("share", [0.01, 0.2, 0.9])
 def test_frequent_calls_that_fail_everywhere_eject_no_node(table, share):
     outliers, rng = Outliers(READ, table), Random(0)
@@ -137,6 +138,7 @@ def test_keys_leave_nodes_that_have_only_failed_for_two_seconds_while_others_wor
     assert table.usable(READ, NODES, Tie.STRICT_KEY) == (C, D)
 
 
+@pytest.mark.medium
 def test_bursts_of_bad_keys_move_none(table, outliers):
     rng = Random(0)
     for now in range(0, 900, 3):

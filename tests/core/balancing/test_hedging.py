@@ -44,6 +44,7 @@ def test_extreme_times_fall_into_the_outermost_buckets() -> None:
     assert known.percentile(99) == pytest.approx(1e-5 * 1.1**199)
 
 
+@pytest.mark.medium
 def test_a_method_that_slows_down_is_measured_after_some_thousand_calls() -> None:
     known = ResponseTimes()
     for seconds, calls in ((0.01, 100_000), (1.0, 4000)):
@@ -70,6 +71,7 @@ def test_the_delay_is_a_percentile_of_the_methods_times() -> None:
     assert hedging.begin(("shop", "other")) is None
 
 
+@pytest.mark.medium
 def test_cancelled_attempts_do_not_distort_the_delay() -> None:
     hedging = Hedging(HedgePolicy(percentile=90))
     rng = random.Random(1)

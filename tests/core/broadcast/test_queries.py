@@ -264,6 +264,7 @@ def test_a_pending_reply_is_dropped_at_the_deadline() -> None:
         world.peers[0].respond(query, b"late")
 
 
+@pytest.mark.medium
 def test_an_unacknowledged_reply_is_repeated_until_the_deadline() -> None:
     world = UserWorld(2)
     machine = world.peers[0].machine

@@ -141,6 +141,7 @@ def test_a_message_at_the_limit_is_accepted() -> None:
     check_answer(b"x" * 512, 512)
 
 
+@pytest.mark.medium
 def test_mutated_strings_are_decoded_or_change_nothing() -> None:
     rng, world = random.Random(3), UserWorld(3)
     machine = world.peers[0].machine
@@ -480,6 +481,7 @@ def test_the_state_stays_the_same_object_until_a_change() -> None:
 # --- many nodes
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("loss", [0.0, 0.3])
 def test_every_node_receives_all_events_in_the_order_of_their_senders(loss: float) -> None:
     world = UserWorld(10, seed=4, loss=loss, repeat=0.2, latency=0.15)
@@ -497,6 +499,7 @@ def test_every_node_receives_all_events_in_the_order_of_their_senders(loss: floa
     assert heard >= 10 * 3 * 20 * (0.995 if loss else 1)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("is_sender_gone", [False, True])
 def test_no_event_is_lost_at_a_fifth_of_packet_loss(is_sender_gone: bool) -> None:
     world = UserWorld(8, seed=5, loss=0.2)

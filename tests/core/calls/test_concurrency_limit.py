@@ -80,6 +80,7 @@ class Pool:
                 self._schedule(self.now + self._cost(self._rng, self.now), "answered", call)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("load", [3, 8])
 @pytest.mark.parametrize("varies", [False, True])
 @pytest.mark.parametrize(("places", "seconds"), [(1, 0.05), (1, 0.4), (4, 0.2), (16, 0.8)])

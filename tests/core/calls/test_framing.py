@@ -145,6 +145,7 @@ def test_a_very_long_timeout_is_sent_as_none(seconds: float) -> None:
     assert timeout_to_wire(seconds) == 0
 
 
+@pytest.mark.medium
 @given(
     st.lists(st.sampled_from([65_000, 70_000, 5_000_000, 9_000_000]), min_size=1, max_size=3),
     st.integers(60_000, 6_000_000),

@@ -40,6 +40,7 @@ def test_no_client_input_breaks_a_server(steps: bytes) -> None:
     play(against_a_server, steps)
 
 
+@pytest.mark.medium
 @given(programs)
 @settings(max_examples=80)
 def test_no_server_input_breaks_a_client(steps: bytes) -> None:

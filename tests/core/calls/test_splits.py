@@ -14,6 +14,8 @@ from rpcnet._core.calls.bodies import join_metadata, split_metadata
 from rpcnet._core.calls.framing import HEADER_BYTES, LONG_BYTES, FrameKind, FrameReader, encode_frame
 from rpcnet._core.codec.cbor import reader
 
+pytestmark = pytest.mark.medium
+
 METADATA = cbor2.dumps({"tenant": "shop"})
 COPIED_BYTES = 4 << 20
 """From this size on, the parts of a body are copied while it arrives."""

@@ -69,6 +69,7 @@ arrays = numpy_strategies.arrays(elements, numpy_strategies.array_shapes(min_dim
 ANY_ARRAY = codec(np.ndarray, Any, result=np.ndarray)
 
 
+@pytest.mark.medium
 @given(arrays, st.sampled_from(["as it is", "by column", "every second", "backwards", "read-only"]))
 @settings(max_examples=100, derandomize=True, deadline=None)
 def test_any_array_arrives_as_it_was_sent(value: Any, layout: str) -> None:
@@ -132,6 +133,7 @@ def test_the_memory_of_a_long_message_is_freed_with_its_arrays() -> None:
     body.clear()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("values", [(np.arange(300_000),), (b"x" * 2_000_000,), (np.arange(300_000), b"x" * 2_000_000)])
 def test_long_arguments_are_sent_from_their_own_memory(values: tuple[Any, ...]) -> None:
     one = codec(*map(type, values), result=type(values[0]), max_bytes=1 << 23)
@@ -176,6 +178,7 @@ def joined(body: bytes) -> ReceivedParts:
     return parts
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("receive", [bytes, LongBody, lambda body: in_parts(body, 10), joined])
 @pytest.mark.parametrize("kind", [np.ndarray, Any, memoryview])
 def test_reading_a_message_changes_neither_its_bytes_nor_what_is_decoded_later(kind: Any, receive: Any) -> None:
@@ -200,6 +203,7 @@ def test_reading_a_message_changes_neither_its_bytes_nor_what_is_decoded_later(k
             assert np.shares_memory(np.asarray(found[1]), np.frombuffer(body, "u1"))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("count", [0, 5000])
 def test_decoding_a_message_does_not_change_whether_it_is_bulky(count: int) -> None:
     one = codec(str, np.ndarray, list[str])
@@ -487,6 +491,7 @@ VERSIONS = [
 ]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("client", VERSIONS, ids=lambda version: show(version[0]))
 def test_schemas_of_arrays_are_compatible_exactly_if_calls_succeed(client: Any) -> None:
     for server in VERSIONS:

@@ -153,6 +153,7 @@ def test_arrays_count_when_a_part_of_a_message_is_measured() -> None:
 MEGABYTE = bytes(1 << 20)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("annotation", "value"),
     [
@@ -177,6 +178,7 @@ def test_a_value_far_above_the_limit_is_refused_without_being_encoded(annotation
     assert peak_of(refuse) < 16 << 20
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("element", "values_each"),
     [([], 1), ({}, 1), ([[[[]]]], 4), ({"ab": {"ab": {}}}, 5), (dict.fromkeys(range(22), 0), 2), ("\N{SNAKE}a", 1)],
@@ -204,6 +206,7 @@ class Greedy:
         bytes(self.size)
 
 
+@pytest.mark.medium
 def test_running_out_of_memory_is_not_reported_as_invalid_data(monkeypatch: pytest.MonkeyPatch) -> None:
     for index, (_, decode) in enumerate(directions(codec_of(Greedy))):
         with pytest.raises(rpcnet.ResourceExhausted, match="not enough memory"):

@@ -121,6 +121,7 @@ def test_keys_that_were_chosen_to_collide_are_rejected(annotation: Any, content:
         codec(annotation).decode_arguments(cbor2.dumps([content]))
 
 
+@pytest.mark.medium
 def test_keys_that_collide_by_chance_are_accepted() -> None:
     powers = {Fraction(1, 2**exponent) for exponent in range(400)}
     assert round_trip(set[Fraction], powers) == powers

@@ -98,6 +98,7 @@ def test_elements_that_collide_are_refused(annotation: Any, engine: Any) -> None
         assert_refused(annotation, cbor2.dumps(elements), engine)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "body",
     [

@@ -60,6 +60,7 @@ def pydantic_dataclass(annotation: Any, default: Any) -> Any:
     )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("make", [struct, pydantic_dataclass])
 @pytest.mark.parametrize(("annotation", "default", "sent"), EQUAL)
 def test_a_value_is_not_replaced_by_an_equal_default(make: Any, annotation: Any, default: Any, sent: Any) -> None:

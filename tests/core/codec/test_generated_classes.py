@@ -24,6 +24,8 @@ from _contracts import NATIVE, codec, failure_of
 from rpcnet._types.annotations import check_annotation
 from rpcnet.errors import InvalidArgument
 
+pytestmark = pytest.mark.medium
+
 msgspec = pytest.importorskip("msgspec")
 
 MODELS = ("model", "model with __init__", "struct")

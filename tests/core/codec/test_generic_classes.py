@@ -94,6 +94,7 @@ VERSIONS = [
 ]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("client", VERSIONS, ids=lambda version: str(version[0]))
 def test_schemas_of_generic_classes_are_compatible_exactly_if_calls_succeed(client: Any) -> None:
     for server in VERSIONS:

@@ -179,6 +179,7 @@ BOOKS = (BOOK, BOOK_WITH_PAGES, BOOK_NEEDS_PAGES, BOOK_MAYBE, BookDict, BookTupl
 VERSIONS = [Version.of(*pair) for pair in (*MODELS, *(pair for pair in TABLE if pair[0] in BOOKS))]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("annotation", "values"), MODELS, ids=[show(annotation) for annotation, _ in MODELS])
 def test_models_are_compatible_with_other_versions_exactly_if_calls_succeed(annotation: Any, values: list[Any]) -> None:
     model = Version.of(annotation, values)

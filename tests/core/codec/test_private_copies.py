@@ -147,6 +147,7 @@ def test_what_cannot_be_copied_stays_as_it_is(copy_of):
         assert copy_of(value) is value
 
 
+@pytest.mark.medium
 @copies
 @pytest.mark.parametrize("size", [8, LONG])
 @pytest.mark.parametrize(

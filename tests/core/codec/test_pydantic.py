@@ -215,6 +215,7 @@ VALUES = [
 ]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("value", VALUES, ids=[show(type(value)) for value in VALUES])
 def test_an_ordinary_model_arrives_as_it_was_sent(value: Any) -> None:
     check_annotation(type(value), "here")
@@ -648,6 +649,7 @@ KEEPING = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("takes_names", [False, True])
 @pytest.mark.parametrize("key", ["currency_code", "currencyCode"])
 @pytest.mark.parametrize("extra", ["ignore", "allow", "forbid"])

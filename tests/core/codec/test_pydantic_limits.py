@@ -140,6 +140,7 @@ def test_the_limit_applies_to_named_tuples():
         limited(Pair)(json.loads("[" * 24 + "null" + "]" * 24))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("config", [{}, {"from_attributes": True}, {"revalidate_instances": "always"}])
 def test_a_deep_tree_of_models_arrives(config):
     union = models("A | B | None", **config)
@@ -166,6 +167,7 @@ def test_the_objects_of_a_message_share_the_limit(monkeypatch):
     assert received(list[cls], [one]) == [cls(it=nested(9))]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("config", [{}, {"from_attributes": True}])
 def test_deep_json_is_read_if_literals_tell_the_models_apart(config):
     union = models("list[A | B]", **config)
@@ -182,6 +184,7 @@ class Color(enum.Enum):
     RED = "red"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("config", [{}, {"from_attributes": True}])
 def test_ordinary_trees_do_not_need_the_slow_count(config, monkeypatch):
     monkeypatch.delattr(union_work, "_StepCounter")

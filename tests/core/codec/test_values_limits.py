@@ -210,6 +210,7 @@ def wide_flag(base: Any) -> Any:
     return base("Wide", {f"BIT{bit}": 1 << bit for bit in range(20 if base is enum.Flag else 2)})
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("engine", [None, NATIVE])
 @pytest.mark.parametrize("base", [enum.Flag, enum.IntFlag])
 @pytest.mark.parametrize("place", ["list", "struct", "negative"])

@@ -147,6 +147,7 @@ def test_the_first_item_is_the_message_without_zones() -> None:
     assert method.encode_result(ALIKE) == without + cbor2.dumps(zones)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("size", [10, 2 << 20])
 def test_zones_arrive_beside_arrays_and_long_strings(size: int) -> None:
     method = codec(tuple[np.ndarray, bytes, dt.datetime], max_bytes=1 << 24)
@@ -158,6 +159,7 @@ def test_zones_arrive_beside_arrays_and_long_strings(size: int) -> None:
         assert (array.sum(), len(data), repr(moment)) == (size, size, repr(REPEATED))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("count", [6000, pytest.param(120_000, marks=[pytest.mark.slow, pytest.mark.untraced])])
 def test_the_zones_of_a_bulky_message_arrive(count: int) -> None:
     values = [EVE, FIXED] * (count // 2)

@@ -49,6 +49,7 @@ def test_nodes_in_a_triangle_find_their_distances(seed: int) -> None:
     assert worst_error(settle(3, rtt, seed=seed), rtt) < 0.05
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(5))
 def test_nodes_on_a_line_find_their_distances(seed: int) -> None:
     def rtt(i: int, j: int) -> float:
@@ -57,6 +58,7 @@ def test_nodes_on_a_line_find_their_distances(seed: int) -> None:
     assert median_error(settle(10, rtt, rounds=1500, seed=seed), rtt) < 0.1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(3))
 def test_a_node_behind_a_slow_access_link_gets_a_height(seed: int) -> None:
     def rtt(i: int, j: int) -> float:

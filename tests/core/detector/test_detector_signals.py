@@ -317,6 +317,7 @@ def one_way(n: int = 10) -> OneWay:
     return bench
 
 
+@pytest.mark.medium
 def test_a_member_that_answers_only_helpers_is_reported_once_and_never_suspected() -> None:
     bench = one_way()
     said = bench.run(60)
@@ -326,6 +327,7 @@ def test_a_member_that_answers_only_helpers_is_reported_once_and_never_suspected
     assert bench.phi("n00") == 0.0
 
 
+@pytest.mark.medium
 def test_a_link_is_reported_after_more_than_three_silent_periods() -> None:
     bench = one_way()
     said = bench.run(60)
@@ -346,6 +348,7 @@ def test_a_direct_answer_ends_the_link_problem() -> None:
     assert len(of(LinkDegraded, bench.run(60))) == 1
 
 
+@pytest.mark.medium
 def test_a_one_way_link_does_not_raise_the_measured_loss() -> None:
     bench = one_way()
     bench.run(60)
@@ -469,6 +472,7 @@ def test_an_isolated_node_gives_no_verdicts() -> None:
     assert of(Verdict, bench.run(0.3)) == []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("lag", [0.1, 0.2, 3.0, 60.0])
 def test_no_member_is_given_up_before_the_socket_was_read(lag: float) -> None:
     bench, _ = alone()

@@ -38,6 +38,7 @@ def test_nobody_gets_more_than_a_minute() -> None:
     assert 60.0 < bench.case("n00").min_timeout < 63.0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("stalls", "times"), [(0, 1.0), (1, 1.0), (3, 1.8), (50, 4.0)])
 def test_a_node_with_repeated_stalls_gives_suspects_more_time(stalls: int, times: float) -> None:
     def verdict_after(count: int) -> float:

@@ -156,6 +156,7 @@ def seconds_until(kind: type, bench: Bench, lag: float, within: float = 400.0) -
     return bench.now - began
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("lag", "announced", "refused", "least", "most"),
     [

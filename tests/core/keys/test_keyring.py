@@ -137,6 +137,7 @@ def test_a_key_needs_32_random_bytes(wrong: bytes) -> None:
         GossipKey.of(wrong)
 
 
+@pytest.mark.medium
 def test_id_and_fingerprint_depend_only_on_the_secret() -> None:
     key = GossipKey.of(secret(5))
     code = (

@@ -103,6 +103,7 @@ def test_hashes_can_be_encoded_and_decoded() -> None:
     assert BucketHashes.decode(data) == hashes
 
 
+@pytest.mark.medium
 def test_random_ids_are_spread_evenly_over_the_buckets() -> None:
     counts = [0] * N_BUCKETS
     for record in table(6400):

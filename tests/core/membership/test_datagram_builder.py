@@ -208,6 +208,7 @@ def test_news_about_the_receiver_comes_first() -> None:
 # --- size
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("head", HEADS)
 def test_no_datagram_exceeds_the_size_limit(head: Head | None) -> None:
     rng = random.Random(5)

@@ -32,6 +32,7 @@ def test_a_valid_encoding_is_decoded(decoder: Decoder) -> None:
         decoder.read(seed)
 
 
+@pytest.mark.medium
 @each
 @given(st.data())
 @settings(max_examples=60)
@@ -39,6 +40,7 @@ def test_a_mutated_encoding_is_decoded_or_rejected(decoder: Decoder, data: st.Da
     decoder.survive(mutate(data.draw(st.sampled_from(decoder.seeds)), data.draw(changes)))
 
 
+@pytest.mark.medium
 @each
 @given(st.binary(max_size=300))
 @settings(max_examples=50)
@@ -46,6 +48,7 @@ def test_arbitrary_bytes_are_decoded_or_rejected(decoder: Decoder, data: bytes) 
     decoder.survive(data)
 
 
+@pytest.mark.medium
 @each
 @given(values, st.integers(0, 255))
 @settings(max_examples=50)

@@ -140,6 +140,7 @@ def test_a_changing_load_is_reported_every_two_seconds() -> None:
     assert 8 <= len(news) <= 11
 
 
+@pytest.mark.medium
 def test_large_clusters_report_loads_less_often() -> None:
     crowd = [record("b", id=f"{number:032x}", name=f"n{number}", address=f"h{number}:1") for number in range(1, 400)]
     swim = machine(A, B, *crowd)

@@ -73,6 +73,7 @@ def test_a_node_joins_even_if_its_seed_starts_later() -> None:
     town.run_until(lambda: town.everyone_sees(range(2)), within=15)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("n", [2, 3, 5])
 def test_every_node_detects_a_crash_in_a_small_cluster_in_time(n: int) -> None:
     town = settled(1, n)
@@ -90,6 +91,7 @@ def test_a_crashed_process_is_detected_sooner_than_a_lost_host() -> None:
     assert took < gone.run_until(lambda: gone.all_know(4, NodeState.FAILED), within=ALL_KNOW_WITHIN)
 
 
+@pytest.mark.medium
 def test_half_of_the_cluster_detects_a_crash_of_the_other_half() -> None:
     town = settled(2, 12)
     for number in range(6, 12):
@@ -105,6 +107,7 @@ def test_duplicate_and_late_datagrams_change_nothing() -> None:
     assert town.everyone_sees(range(10))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("n", [2, 3])
 def test_a_node_that_pauses_for_five_seconds_is_not_declared_failed(n: int) -> None:
     town = settled(1, n)
@@ -125,6 +128,7 @@ def test_a_node_that_was_paused_accuses_nobody_when_it_resumes() -> None:
     assert town.everyone_sees(range(10))
 
 
+@pytest.mark.medium
 def test_an_isolated_node_lists_the_others_as_failed_and_reconnects_later() -> None:
     town = settled(1, 5)
     town.partition([0], range(1, 5))
@@ -133,6 +137,7 @@ def test_an_isolated_node_lists_the_others_as_failed_and_reconnects_later() -> N
     town.run_until(lambda: town.everyone_sees(range(5)), within=15)
 
 
+@pytest.mark.medium
 def test_a_node_that_left_is_never_listed_as_failed() -> None:
     town = settled(3, 10)
     town.leave(3)
@@ -143,6 +148,7 @@ def test_a_node_that_left_is_never_listed_as_failed() -> None:
     assert town.subjects(NodeLeft) == {3}
 
 
+@pytest.mark.medium
 def test_a_node_that_restarts_immediately_is_replaced() -> None:
     town = settled(1, 10)
     town.kill(4)
@@ -153,6 +159,7 @@ def test_a_node_that_restarts_immediately_is_replaced() -> None:
     assert town.everyone_sees(range(10))
 
 
+@pytest.mark.medium
 def test_restarting_the_membership_task_causes_no_failures() -> None:
     town = settled(1, 10)
     town.restart_membership(4)

@@ -321,6 +321,7 @@ def test_arbitrary_bytes_are_decoded_or_rejected_cleanly(payload: bytes) -> None
 mutations = st.lists(st.tuples(st.integers(0, 2000), st.integers(0, 255)), min_size=1, max_size=4)
 
 
+@pytest.mark.medium
 @given(heads, updates, refreshes, mutations)
 @settings(max_examples=100, deadline=None)
 def test_decoded_mutations_can_be_encoded_again(

@@ -303,6 +303,7 @@ def test_a_refresh_waits_to_be_piggybacked() -> None:
     assert (refresh.key, refresh.boot, refresh.epoch) == (A.id[:16], 1, swim.local.vitals.epoch)
 
 
+@pytest.mark.medium
 def test_one_refresh_in_32_is_sent_as_an_update() -> None:
     swim = machine(A, B)
     quiet(swim)

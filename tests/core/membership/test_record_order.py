@@ -184,6 +184,7 @@ def fold(told: list[MemberRecord], into: Callable[[MemberRecord, MemberRecord], 
     return result
 
 
+@pytest.mark.medium
 def test_merging_is_commutative_and_associative_and_idempotent() -> None:
     rng = random.Random(11)
     changed = 0
@@ -200,6 +201,7 @@ def test_merging_is_commutative_and_associative_and_idempotent() -> None:
     assert changed > 50, "hardly any of them mixed parts of both"
 
 
+@pytest.mark.medium
 def test_merging_gives_the_same_result_in_any_order() -> None:
     rng = random.Random(12)
     told = [any_record(rng) for _ in range(1000)]

@@ -185,6 +185,7 @@ def test_a_node_cannot_accuse_itself() -> None:
     assert kinds(tell(swim, record("b", state=SUSPECT), by=[Accusation(B.id, 3.0)])) == [NodeSuspected]
 
 
+@pytest.mark.medium
 def test_the_number_of_accusers_per_suspect_is_bounded() -> None:
     swim = machine(A, B)
     for i in range(1000):

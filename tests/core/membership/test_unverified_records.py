@@ -119,6 +119,7 @@ def test_a_forgotten_node_is_not_revived_by_a_node_that_remembers_it_alive() -> 
     assert len(swim._checks) == 0
 
 
+@pytest.mark.medium
 def test_old_news_never_revives_failed_nodes_in_random_clusters() -> None:
     """A node that has learned of a death never lists the dead node again, whatever the others send, in any order."""
     for seed in range(5):

@@ -81,6 +81,7 @@ def hears_from(node, names):
         node.machine.hear(Standing(name, node.now, 0.0), node.now)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("size", [32, pytest.param(150, marks=pytest.mark.slow)])
 def test_a_change_takes_a_logarithmic_number_of_questions_and_rounds(size):
     nodes = slow_nodes(size, size + 1)

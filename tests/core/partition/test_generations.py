@@ -173,6 +173,7 @@ def test_one_restarted_host_is_not_enough_if_the_cluster_shrank_to_three_during_
 # --- partitions that move
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seconds", [1, 55, 59, 62])
 @pytest.mark.parametrize("strategy", [KeepMajority(), KeepOldest()])
 def test_a_node_that_changes_sides_gives_no_quorum_to_those_that_it_has_given_up(strategy, seconds):
@@ -183,6 +184,7 @@ def test_a_node_that_changes_sides_gives_no_quorum_to_those_that_it_has_given_up
     assert world.writable == ("ab" if seconds > 60 or strategy == KeepOldest() else "")
 
 
+@pytest.mark.medium
 def test_a_voter_that_restarts_on_the_other_side_gives_it_no_quorum():
     world = renewed()
     world.start("c", "de")
@@ -190,6 +192,7 @@ def test_a_voter_that_restarts_on_the_other_side_gives_it_no_quorum():
     assert world.writable == "ab"
 
 
+@pytest.mark.medium
 def test_the_three_that_remain_of_a_partition_are_no_cluster_of_three():
     world = renewed()
     world.cut("ab", "c", "de")
@@ -198,6 +201,7 @@ def test_the_three_that_remain_of_a_partition_are_no_cluster_of_three():
     assert world.writable == "a"
 
 
+@pytest.mark.medium
 def test_voters_stay_outdated_after_the_node_that_proved_it_has_left():
     world = renewed()
     for name in "xy":
@@ -215,6 +219,7 @@ def test_voters_stay_outdated_after_the_node_that_proved_it_has_left():
     assert world.writable == "dexy"
 
 
+@pytest.mark.medium
 def test_the_newest_voters_decide_when_halted_sides_meet():
     world = World("abcdefg", KeepMajority())
     world.cut("abcd", "efg")
@@ -226,6 +231,7 @@ def test_the_newest_voters_decide_when_halted_sides_meet():
     assert world.writable == "abg"
 
 
+@pytest.mark.medium
 def test_nodes_that_were_paused_do_not_trust_their_voters():
     world = World("abcde", KeepMajority())
     world.cut("abc")
@@ -236,6 +242,7 @@ def test_nodes_that_were_paused_do_not_trust_their_voters():
     assert world.writable == "ab"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("n_stalls", "calm", "age", "writable"), [(8, 0, 5, False), (8, 0, 60, True), (8, 20, 5, True), (1, 0, 5, True)]
 )
@@ -265,6 +272,7 @@ def slowly(node, seconds, answering):
                 node.machine.hear(Standing(name, question.asked_at, 0.0), node.now)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("answering", "writable"), [("acxy", False), ("acdxy", True)])
 @pytest.mark.parametrize(
     "change",

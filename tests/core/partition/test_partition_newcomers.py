@@ -39,6 +39,7 @@ async def never() -> bool:
 # --- nodes that start inside a part
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("members", "sides", "joins", "writable", "following"),
     [
@@ -62,6 +63,7 @@ def test_a_node_that_starts_inside_a_part_follows_that_part(
     assert (world.writable, world.following) == (members + "x", "")
 
 
+@pytest.mark.medium
 def test_nodes_that_start_together_do_not_vouch_for_each_other() -> None:
     world = World("abcde", KeepMajority())
     world.cut("abc", "de")
@@ -71,6 +73,7 @@ def test_nodes_that_start_together_do_not_vouch_for_each_other() -> None:
     assert (world.writable, world.following) == ("abc", "uvwxyz")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("released", ["", "abc"])
 def test_the_halted_state_survives_a_rolling_restart(released: str) -> None:
     world = World("abcde", KeepMajority(), released=released)
@@ -94,6 +97,7 @@ def test_members_that_all_restart_at_once_continue() -> None:
     assert world.writable == "abcde"
 
 
+@pytest.mark.medium
 def test_new_nodes_wait_until_they_meet_a_part_that_may_continue() -> None:
     world = World("abcde", KeepMajority())
     world.cut("abc", "de")
@@ -117,6 +121,7 @@ def test_a_returning_halted_node_does_not_stop_a_writable_cluster() -> None:
 # --- a node that was cut off alone
 
 
+@pytest.mark.medium
 def test_a_node_that_was_given_up_gives_no_majority_to_others() -> None:
     world = World("abcde", KeepMajority())
     world.cut("abcd", "e")
@@ -126,6 +131,7 @@ def test_a_node_that_was_given_up_gives_no_majority_to_others() -> None:
     assert (world.writable, world.following) == ("abcde", "")
 
 
+@pytest.mark.medium
 def test_halted_parts_do_not_keep_each_other_halted() -> None:
     world = World("abcdef", KeepMajority())
     world.cut("ab", "cd", "ef")
@@ -149,6 +155,7 @@ def test_a_part_that_counts_forgotten_nodes_continues_with_released_nodes() -> N
     assert set(node.machine.snapshot().voters) == set("ae")
 
 
+@pytest.mark.medium
 def test_a_restarted_task_still_follows_the_same_halt() -> None:
     world = World("abcde", KeepMajority())
     world.cut("abc", "de")

@@ -174,6 +174,7 @@ def test_an_answer_is_as_old_as_its_question(strategy):
     assert world.writers() == []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("strategy", [StaticQuorum(2), LEASE])
 @pytest.mark.parametrize(
     "changes",
@@ -204,6 +205,7 @@ def test_many_nodes_stay_writable_with_few_questions_each(size, is_static, loss,
     assert world.questions.total() / size / 40 < questions_per_second
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("strategy", [StaticQuorum(2), LEASE])
 @pytest.mark.parametrize("vitals", [Vitals(TALLYING_EPOCH + 5), NO_VITALS])
 def test_no_proof_is_needed_until_the_last_older_node_has_gone(strategy, vitals):
@@ -225,6 +227,7 @@ def test_a_node_that_is_only_known_from_an_accusation_is_neither_asked_nor_taken
     assert (world.writers(), world.questions[9]) == ([], 0)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("other", [StaticQuorum(2), LEASE, KeepMajority()])
 def test_nodes_with_another_strategy_answer_but_pass_on_no_proof(other):
     world = World(3, other)
@@ -337,6 +340,7 @@ def test_lost_witnesses_are_passed_on_from_one_new_process_to_the_next():
     assert second.writable
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("news", ["left", "died", "address taken", "restarted"])
 def test_a_lost_witness_ends(news):
     world = after_a_failure()
@@ -370,6 +374,7 @@ def test_the_death_of_an_earlier_process_does_not_end_a_lost_witness():
     assert [node.seen.proof.lost[record(2).id].boot_id for node in world.nodes.values()] == [2, 2]
 
 
+@pytest.mark.medium
 def test_a_lost_witness_gets_an_empty_datagram_once_a_minute_in_the_end():
     world = after_a_failure()
     world.run(50)
@@ -379,6 +384,7 @@ def test_a_lost_witness_gets_an_empty_datagram_once_a_minute_in_the_end():
     assert [(knock.address, decode_datagram(knock.payload)) for knock in knocks] == [("n2:1", Datagram(None))] * 2
 
 
+@pytest.mark.medium
 def test_a_grant_counts_if_the_owner_only_answers_other_nodes():
     world = after_a_failure()
     world.start(3, world.nodes.values())

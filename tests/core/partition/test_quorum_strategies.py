@@ -24,6 +24,7 @@ async def never() -> bool:
 # --- tables; the first letter is the lowest id and the oldest node
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("sides", "writable"),
     [
@@ -257,6 +258,7 @@ def a_strategy(rng: random.Random, size: int) -> QuorumStrategy:
     return rng.choice([KeepMajority(), StaticQuorum(size // 2 + 1), KeepOldest(), KeepOldest(down_if_alone=False)])
 
 
+@pytest.mark.medium
 @settings(max_examples=80)
 @given(st.randoms(use_true_random=False))
 def test_a_partition_never_leaves_two_writable_sides(rng: random.Random) -> None:
@@ -273,6 +275,7 @@ def test_a_partition_never_leaves_two_writable_sides(rng: random.Random) -> None
     check(watchers, sides)
 
 
+@pytest.mark.medium
 @settings(max_examples=80)
 @given(st.randoms(use_true_random=False))
 def test_joins_and_departures_inside_a_part_never_make_two_sides_writable(rng: random.Random) -> None:
@@ -293,6 +296,7 @@ def test_joins_and_departures_inside_a_part_never_make_two_sides_writable(rng: r
     check(watchers, remaining)
 
 
+@pytest.mark.medium
 @settings(max_examples=50)
 @given(st.randoms(use_true_random=False))
 def test_no_sequence_of_partitions_makes_two_sides_writable(rng: random.Random) -> None:
@@ -307,6 +311,7 @@ def test_no_sequence_of_partitions_makes_two_sides_writable(rng: random.Random) 
     assert {watcher.status for watcher in watchers.values()} == {PartitionStatus.WHOLE}
 
 
+@pytest.mark.medium
 @settings(max_examples=50)
 @given(st.randoms(use_true_random=False))
 def test_a_static_quorum_holds_during_failures_and_joins(rng: random.Random) -> None:

@@ -133,6 +133,7 @@ TERMS = st.one_of(
 )
 
 
+@pytest.mark.medium
 @pytest.mark.untraced
 @settings(deadline=None, max_examples=150)
 @given(st.lists(TERMS, max_size=4), st.dictionaries(KEYS, VALUES, max_size=4))

@@ -7,6 +7,7 @@ import pytest
 from _farm_model import Caller, Farm, Process, central_latencies
 
 
+@pytest.mark.medium
 def test_short_jobs_from_far_away_keep_the_slots_busy():
     farm = Farm(round_trip=0.04)
     farm.join(1)
@@ -16,6 +17,7 @@ def test_short_jobs_from_far_away_keep_the_slots_busy():
     assert 3 / max(job.ended_at for job in jobs) > 0.9
 
 
+@pytest.mark.quick
 def test_long_jobs_after_short_ones_do_not_stay_where_they_were_prefetched():
     farm = Farm()
     farm.join(1)
@@ -26,6 +28,7 @@ def test_long_jobs_after_short_ones_do_not_stay_where_they_were_prefetched():
     assert max(job.ended_at for job in jobs) < 7
 
 
+@pytest.mark.quick
 def test_one_job_passes_the_batch_of_another_caller():
     farm = Farm()
     farm.join(2)
@@ -37,6 +40,7 @@ def test_one_job_passes_the_batch_of_another_caller():
     assert batch == sorted(batch, key=lambda job: job.ended_at)
 
 
+@pytest.mark.quick
 def test_a_paused_caller_holds_a_slot_only_for_a_moment():
     farm = Farm()
     farm.join(1)
@@ -49,6 +53,7 @@ def test_a_paused_caller_holds_a_slot_only_for_a_moment():
     assert jobs[paused][-1].ended_at < 120
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("callers", [1, 4, 30])
 def test_under_overload_calls_are_refused_and_the_slots_serve_others_in_time(callers):
     farm = Farm()

@@ -22,6 +22,8 @@ from rpcnet._types.annotations import show
 from rpcnet.errors import ApplicationError
 from rpcnet.service import definition_of, rpc, service
 
+pytestmark = pytest.mark.medium
+
 
 class OutOfPaper(ApplicationError):
     tray: int

@@ -37,6 +37,7 @@ from rpcnet.service import MethodDefinition, Parameter, Shape
 VERSIONS = [Version.of(annotation, values) for annotation, values in TABLE]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("client", VERSIONS, ids=lambda version: show(version.annotation))
 def test_versions_are_compatible_exactly_if_calls_succeed(client: Version) -> None:
     assert differences(client.description, client.description) == []

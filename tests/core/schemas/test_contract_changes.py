@@ -197,6 +197,7 @@ EDITS = [
 ]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", EDITS)
 @pytest.mark.parametrize("pairs", [6, pytest.param(60, marks=[pytest.mark.slow, pytest.mark.untraced])])
 def test_after_one_edit_values_keep_their_meaning_or_the_change_is_reported(kind: str, pairs: int) -> None:

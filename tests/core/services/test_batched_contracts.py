@@ -150,6 +150,7 @@ async def test_a_data_frame_is_not_taken_for_the_names_of_its_columns():
 MATRIX = np.array([[0.5, 1.5], [2.5, 3.5]], np.float32)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("annotation", "results", "expected"),
     [

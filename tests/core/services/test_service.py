@@ -523,6 +523,7 @@ def test_a_union_of_two_classes_with_the_same_name_is_rejected() -> None:
         check_annotation(Job | other, "here")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("annotation", "message"), REFUSED)
 def test_unsupported_types_are_rejected_everywhere(annotation: Any, message: str) -> None:
     def declare(result: Any = None, raises: Any = (), **parameters: Any) -> str:

@@ -104,6 +104,7 @@ def outcomes_of(pool, function, items, chunksize=None):
 # --- functions and values
 
 
+@pytest.mark.quick
 def test_lambdas_closures_and_keywords_run_in_other_processes(pool):
     factor = 3
     assert pool.submit(lambda x, *, fn: factor * x + fn, 2, fn=1).result() == 7
@@ -113,6 +114,7 @@ def test_lambdas_closures_and_keywords_run_in_other_processes(pool):
     assert pool.submit(lambda: lambda: factor).result()() == 3
 
 
+@pytest.mark.quick
 def test_asyncio_runs_functions_in_it(pool):
     async def main():
         return await asyncio.gather(*(asyncio.get_running_loop().run_in_executor(pool, pow, 2, n) for n in range(4)))
@@ -121,6 +123,7 @@ def test_asyncio_runs_functions_in_it(pool):
         assert runner.run(main()) == [1, 2, 4, 8]
 
 
+@pytest.mark.quick
 def test_the_timeout_of_a_wait_is_not_that_of_a_task(pool, tmp_path):
     held, begun = pool.submit(hold, tmp_path), time.monotonic()
     for timeout in -1, 0, 0.15:
@@ -144,6 +147,7 @@ def test_waiting_futures_need_no_threads_and_can_be_cancelled(pool, tmp_path):
     assert len(list(tmp_path.glob("ran*"))) == len(kept) <= 2
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("length", [10, 10_000, 20_000, 300_000])
 def test_a_task_gets_its_arguments_as_they_were(pool, length, buffers_travel):
     def refilled():
@@ -157,6 +161,7 @@ def test_a_task_gets_its_arguments_as_they_were(pool, length, buffers_travel):
     assert list(pool.map(lambda pair: pair[0][-1] + np.frombuffer(pair[1])[-1], refilled())) == list(range(0, 16, 2))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("length", [10, 10_000, 20_000, 300_000])
 def test_the_tasks_of_a_chunk_share_nothing(pool, length, buffers_travel):
     seen = []
@@ -174,6 +179,7 @@ def test_the_tasks_of_a_chunk_share_nothing(pool, length, buffers_travel):
     assert list(pool.map(partial(change, np.zeros(length)), [item] * 6, chunksize=3)) == [(1, 1, 1, 2)] * 6
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("size", [0, (64 << 10) - 8, 64 << 10, (128 << 10) - 8, 128 << 10, (1 << 20) + 8])
 def test_buffers_around_the_limits_of_pickle_and_of_the_farm_return_unchanged(pool, size, buffers_travel):
     array = np.arange(size / 8)
@@ -223,6 +229,7 @@ def test_a_result_does_not_overwrite_a_class_of_the_script(pool):
     assert (Point.moved, Point.unit) == (method, "km")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("form", ["keyword", "item", "bytes"])
 def test_a_repeated_buffer_is_sent_once(pool, form, buffers_travel):
     def sent_bytes():
@@ -244,6 +251,7 @@ def test_a_repeated_buffer_is_sent_once(pool, form, buffers_travel):
 # --- chunks
 
 
+@pytest.mark.medium
 def test_quick_tasks_travel_in_few_calls(pool, chunks):
     assert list(pool.map(operator.neg, range(3000))) == [-n for n in range(3000)]
     assert len(chunks) < 300
@@ -254,6 +262,7 @@ def test_chunksize_fixes_the_chunks(pool, chunks):
     assert chunks == [[0, 1, 2], [3, 4, 5], [6]]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("quick_after", [0, 3000])
 def test_slow_tasks_after_quick_ones_spread_over_the_workers(pool, quick_after):
     def work(seconds):

@@ -19,7 +19,7 @@ from rpcnet.ext.futures._files import file_of
 from rpcnet.ext.futures._journal import Journal, Remains
 from rpcnet.ext.futures._script.picklers import TaskPickler
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has sealed files")
+pytestmark = [pytest.mark.medium, pytest.mark.skipif(sys.platform != "linux", reason="only Linux has sealed files")]
 LENGTH = 20_000
 
 

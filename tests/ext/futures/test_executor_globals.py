@@ -27,7 +27,7 @@ from rpcnet.ext.futures._script import functions
 from rpcnet.ext.futures._script.kept import MAX_FUNCTIONS, MAX_KEPT_BYTES, Kept
 from rpcnet.ext.futures._warnings import advisor
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has sealed files")
+pytestmark = [pytest.mark.medium, pytest.mark.skipif(sys.platform != "linux", reason="only Linux has sealed files")]
 SCRIPT = """
 import os, time
 import numpy as np

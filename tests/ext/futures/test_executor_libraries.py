@@ -36,6 +36,7 @@ def test_joblib_uses_threads_in_a_task_that_imports_it(pool):
     assert pool.submit(nested).result()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("return_as", ["list", "generator", "generator_unordered"])
 def test_joblib_runs_its_jobs_in_the_workers(backend, return_as):
     assert joblib.effective_n_jobs(-1) == 3
@@ -52,11 +53,13 @@ def test_nested_jobs_stay_in_their_worker(pool, backend):
     assert Parallel()(map(delayed(outer), [None, pool.joblib_backend()] * 3)) == [True] * 6
 
 
+@pytest.mark.medium
 def test_the_jobs_of_joblib_can_come_from_the_same_executor(pool, backend):
     first = Parallel(return_as="generator")(map(delayed(abs), pool.map(abs, range(100), buffersize=4)))
     assert Parallel(timeout=120)(map(delayed(str), first)) == list(map(str, range(100)))
 
 
+@pytest.mark.medium
 def test_batches_grow_although_they_wait_long_for_the_script(pool):
     class Delayed(type(pool.joblib_backend())):
         def batch_completed(self, batch_size, duration):
@@ -69,6 +72,7 @@ def test_batches_grow_although_they_wait_long_for_the_script(pool):
     assert max(sizes) > 1
 
 
+@pytest.mark.medium
 def test_the_small_last_batches_of_joblib_are_merged(pool):
     class OfFixedSize(type(pool.joblib_backend())):
         def batch_completed(self, batch_size, duration):

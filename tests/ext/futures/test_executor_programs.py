@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+pytestmark = [pytest.mark.medium, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
 LIMIT = 200
 
 

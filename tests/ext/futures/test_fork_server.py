@@ -75,6 +75,7 @@ def has_ended(pid):
 # --- what a program sees
 
 
+@pytest.mark.medium
 def test_workers_are_forks_of_one_process_and_a_crash_has_its_cause():
     program = """
 with ClusterExecutor(1) as pool:

@@ -103,12 +103,14 @@ def ctrl_c_when_it_hangs(shop):
 # --- unary calls
 
 
+@pytest.mark.quick
 def test_a_call_returns_its_result(stub):
     assert stub.double(4, plus=1) == 9
     assert stub.echo(b"x" * 300_000) == b"x" * 300_000
     assert "Shop.double" in repr(stub.double)
 
 
+@pytest.mark.quick
 def test_errors_have_their_classes(stub):
     with pytest.raises(SoldOut) as caught:
         stub.buy("tea")
@@ -117,6 +119,7 @@ def test_errors_have_their_classes(stub):
         stub.double("four")
 
 
+@pytest.mark.quick
 def test_the_typed_forms_make_the_same_calls(client):
     assert client.call(Shop.double, 4) == client.call(Shop.double, number=4) == client.call("Shop.double", 4) == 8
     assert 0 < client.method(Shop.time_left, timeout=500)() <= 500
@@ -180,6 +183,7 @@ def test_a_thread_that_runs_asyncio_can_call(address):
         assert runner.run(main()) == 8
 
 
+@pytest.mark.medium
 def test_a_balancing_strategy_that_raises_only_fails_its_call():
     class Broken(rpcnet.RoundRobin):
         def select(self, view):
@@ -248,6 +252,7 @@ def test_making_a_client_starts_nothing():
         assert client_threads() <= before
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("connect", [sync.connect, lambda at, **more: sync.connect_cluster([at], **more)])
 def test_a_call_fails_while_the_cluster_is_down_and_a_later_one_succeeds(connect):
     with silent_address() as address:
@@ -362,6 +367,7 @@ def test_results_are_read_in_a_block(stub):
         assert list(numbers) == []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("then", "error"), [("fail", rpcnet.Aborted), ("hang", rpcnet.CallCancelled)])
 def test_a_broken_stream_does_not_end_normally_if_middleware_catches_the_cause(address, shop, then, error):
     cancels = queue.SimpleQueue()
@@ -449,6 +455,7 @@ def test_requests_can_depend_on_results(stub):
 # --- files
 
 
+@pytest.mark.medium
 def test_files_are_sent_and_saved(cluster, tmp_path):
     stub, data, positions = cluster.stub(Shop), bytes(range(256)) * 4000, []
     (tmp_path / "a").write_bytes(data)
@@ -475,6 +482,7 @@ def test_a_damaged_file_is_not_kept(tmp_path):
 # --- scatter
 
 
+@pytest.mark.medium
 def test_scatter_returns_results_in_order_with_their_items_and_workers(stub):
     with sync.scatter(functools.partial(stub.double, plus=1), range(200), concurrency=8) as results:
         with pytest.raises(RuntimeError, match="no result"):
@@ -569,6 +577,7 @@ def test_the_calls_of_a_handler_inherit_its_deadline(cluster, shop, inner_stub):
     assert 400 < cluster.stub(Shop, timeout=1000).relay() <= 501
 
 
+@pytest.mark.medium
 def test_the_calls_of_a_batched_handler_inherit_the_deadline_of_its_batch(cluster):
     @rpcnet.service
     class Batched:
@@ -613,12 +622,14 @@ def has_no_node(message):
     return 1.0
 
 
+@pytest.mark.medium
 def test_a_server_has_no_node_to_call_through():
     with server(shop := Shop()) as opened, sync.connect(opened.address) as connection:
         shop.inner = lambda: has_no_node("not part of a cluster")
         assert connection.call(Shop.relay) == 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("connect", [sync.connect, lambda address: sync.connect_cluster([address])])
 def test_clients_stubs_and_methods_can_be_pickled_before_and_after_their_first_call(address, connect):
     with connect(address) as client:

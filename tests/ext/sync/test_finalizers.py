@@ -107,6 +107,7 @@ def test_only_the_collecting_thread_counts_as_collecting():
     assert (seen, is_collecting()) == ([True, False], False)
 
 
+@pytest.mark.medium
 @each_place
 @pytest.mark.parametrize(
     "open_block",

@@ -60,6 +60,7 @@ async def test_a_process_that_moves_much_data_on_aioquic_is_told_once(caplog: py
     assert ADVICE in message
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("not_built")
 async def test_a_server_is_told_while_it_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     told = trio.Event()
@@ -71,6 +72,7 @@ async def test_a_server_is_told_while_it_runs(monkeypatch: pytest.MonkeyPatch) -
             await told.wait()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("chosen", ["aioquic", ""])
 async def test_a_chosen_or_native_engine_is_not_reported(
     chosen: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

@@ -358,6 +358,7 @@ def test_the_number_of_repeated_closes_is_limited() -> None:
     assert len(pair.ports[CLIENT].sent) - before <= 8
 
 
+@pytest.mark.medium
 def test_a_closed_connection_leaves_nothing_behind() -> None:
     pair = Pair()
     for _ in range(20):
@@ -512,6 +513,7 @@ def lossy_run(seed: int) -> list[tuple[float, str, int]]:
     return pair.trace
 
 
+@pytest.mark.medium
 def test_the_same_seed_gives_the_same_datagrams_at_the_same_times() -> None:
     first = lossy_run(5)
     assert len(first) > 200

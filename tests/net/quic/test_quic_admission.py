@@ -122,6 +122,7 @@ def test_a_flood_of_fake_first_packets_gets_no_answer_and_costs_newcomers_no_rou
     assert pair.server._routes.keys() == {cid for link in pair.server._links for cid in link.cids}
 
 
+@pytest.mark.medium
 def test_an_answer_to_an_unknown_source_is_smaller_than_its_datagram_and_needs_no_memory() -> None:
     pair = Pair(config=RpcConfig(max_unauthenticated=4))
     strangers = UnknownSourceLimiter(pair)
@@ -153,6 +154,7 @@ def test_a_flood_from_one_real_address_blocks_no_other_address() -> None:
     assert_gets_in(pair)
 
 
+@pytest.mark.medium
 def test_the_total_number_of_handshakes_is_limited() -> None:
     pair = Pair(config=RpcConfig(max_unauthenticated=8))
     strangers = UnknownSourceLimiter(pair)
@@ -218,6 +220,7 @@ def test_early_data_for_a_full_server_does_not_run() -> None:
     assert len(pair.accepted) == heard
 
 
+@pytest.mark.medium
 def test_a_server_with_too_many_handshakes_says_so_immediately(caplog: pytest.LogCaptureFixture) -> None:
     pair = Pair(config=RpcConfig(max_unauthenticated=8))
     strangers = UnknownSourceLimiter(pair)

@@ -133,6 +133,7 @@ def test_the_fast_path_is_used_again_after_the_client_has_migrated(monkeypatch: 
     assert sum(taken.values()) == 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("accepts_early", [True, False])
 def test_a_connection_with_early_data_uses_the_fast_path(accepts_early: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     pair = Pair(accepts_early=accepts_early)

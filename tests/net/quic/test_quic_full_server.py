@@ -9,6 +9,8 @@ from _quic_engines import pytest_generate_tests, quic_engine  # noqa: F401
 import rpcnet
 from rpcnet._net.quic.admission import Verdict
 
+pytestmark = pytest.mark.medium
+
 
 @rpcnet.service
 class Echo:

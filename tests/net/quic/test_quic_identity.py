@@ -264,6 +264,7 @@ def without_a_name(ticket: tls.SessionTicket) -> tls.SessionTicket:
     return dataclasses.replace(ticket, ticket=b"")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("spoil", [without_its_secret, under_another_name, without_a_name])
 @pytest.mark.parametrize("early", [False, True])
 def test_a_client_with_a_foreign_ticket_is_rejected_before_any_handler_runs(
@@ -435,6 +436,7 @@ def test_the_fastest_cipher_is_chosen() -> None:
     assert schedule.cipher_suite is tls.CipherSuite.AES_128_GCM_SHA256
 
 
+@pytest.mark.medium
 def test_streams_in_one_datagram_are_served_in_a_reproducible_order() -> None:
     noise = Random(1)
     junk: list[bytearray] = []

@@ -162,6 +162,7 @@ def test_a_peer_without_the_unusual_key_of_its_certificate_is_rejected(tmp_path:
     assert side == "client" or "ready" not in client.kinds
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", ["ed25519", "p256", "p384", "rsa2048"])
 def test_a_signature_is_accepted_only_with_its_key_scheme_and_message(kind: str) -> None:
     leaf = TOP.leaf(kind=kind)

@@ -103,6 +103,7 @@ def test_an_answer_that_arrives_after_the_handshake_does_not_end_the_connection(
     assert list(pair.accepted[-1].received.values()) == [b"still open"]
 
 
+@pytest.mark.medium
 @clients
 async def test_a_client_is_told_while_calls_and_cut_packets_use_the_same_socket(
     client_engine: str, monkeypatch: pytest.MonkeyPatch

@@ -138,6 +138,7 @@ def test_a_rejected_client_gets_no_valid_ticket() -> None:
     assert resumed(pair) == (0, 0)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("side", ["client", "server"])
 def test_a_ticket_is_valid_for_its_lifetime(side: str) -> None:
     pair = Pair(config=RpcConfig(ticket_lifetime=100.0))
@@ -174,6 +175,7 @@ def test_a_ticket_expires_with_the_certificate_it_replaces(side: str) -> None:
     assert pair.server.statistics().established == 4
 
 
+@pytest.mark.medium
 def test_the_number_of_tickets_is_limited_on_both_sides() -> None:
     pair = Pair(config=RpcConfig(max_tickets=2, max_resumable_peers=3))
     pair.connect()
@@ -223,6 +225,7 @@ def test_data_remembered_with_a_ticket_is_available_after_resumption() -> None:
     assert link.remembered is None
 
 
+@pytest.mark.medium
 def test_a_resumed_handshake_succeeds_over_a_lossy_network() -> None:
     for lost in range(8):
         pair = Pair()
@@ -241,6 +244,7 @@ def test_a_resumed_handshake_succeeds_over_a_lossy_network() -> None:
         assert resumed(pair) == (1, 1)
 
 
+@pytest.mark.medium
 def test_resumed_handshakes_always_have_the_same_sizes() -> None:
     traces = set()
     for _ in range(5):
@@ -277,6 +281,7 @@ def test_connections_with_certificates_from_files_are_resumed(by_files: FilesPai
     assert resumed(by_files.pair) == (1, 1)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("side", ["client", "server"])
 def test_changed_certificate_files_invalidate_all_tickets_and_keep_open_connections(
     by_files: FilesPair, side: str

@@ -120,6 +120,7 @@ async def test_membership_datagrams_between_others_arrive_in_order(bind: str) ->
         assert a.port.statistics().datagrams_received == 120
 
 
+@pytest.mark.medium
 @addresses
 async def test_calls_go_on_while_others_send_to_their_connection(bind: str) -> None:
     async with talking(bind) as (server, client):
@@ -147,6 +148,7 @@ async def test_a_port_without_a_listener_is_reported(bind: str) -> None:
     assert a.port.statistics().refusals > 0
 
 
+@pytest.mark.medium
 async def test_a_transfer_survives_a_full_send_buffer() -> None:
     async with talking() as (_, client):
         port = client._parts.endpoint._port
@@ -155,6 +157,7 @@ async def test_a_transfer_survives_a_full_send_buffer() -> None:
         assert await client.stub(Echo).echo(data) == data
 
 
+@pytest.mark.medium
 @pytest.mark.skipif(sys.platform != "linux", reason="other kernels never split datagrams")
 async def test_datagrams_go_out_one_by_one_if_the_kernel_cannot_split_them() -> None:
     async with talking() as (_, client):

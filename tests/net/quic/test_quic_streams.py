@@ -38,6 +38,7 @@ def use_all(pair: Pair, link: QuicLink, *, unidirectional: bool = False) -> list
     return opened
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("unidirectional", [False, True])
 def test_a_verified_peer_may_open_128_streams_more_than_the_call_limit(unidirectional: bool) -> None:
     pair = Pair(config=RpcConfig(max_calls_per_connection=1000))

@@ -68,6 +68,7 @@ async def test_a_connection_is_with_the_named_member():
                 pass
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("ip", "host"), [("127.0.0.1", "localhost"), pytest.param("::1", "[::1]", marks=needs_ipv6)])
 async def test_members_may_advertise_names_and_ipv6_addresses(ip, host):
     port = free_port()
@@ -131,6 +132,7 @@ async def test_a_silent_member_behind_a_working_tunnel_is_avoided_until_it_answe
         assert client.statistics().failures == 0
 
 
+@pytest.mark.medium
 async def test_a_tunnel_that_has_gone_silent_is_replaced(monkeypatch):
     monkeypatch.setattr(port_module, "_ASK_INTERVAL", 0.1)
     async with node("a") as a, relay_of(a) as (_, url), forwarding(url) as path, connect_cluster(path.url) as client:
@@ -163,6 +165,7 @@ async def test_a_dial_begins_again_if_its_tunnel_ends_during_the_handshake(engin
         assert relay.counters.connections["accepted"] >= 2
 
 
+@pytest.mark.medium
 async def test_a_client_outlives_an_invalid_first_answer_of_a_relay(monkeypatch):
     async with (
         node("a") as a,
@@ -300,6 +303,7 @@ async def test_errors_name_the_relay_and_calls_work_again_when_it_is_back():
         assert await connection.stub(Echo).echo(b"") == ("a", b"")
 
 
+@pytest.mark.medium
 async def test_a_client_that_joins_in_the_background_waits_for_its_relay():
     async with (
         node("a") as a,

@@ -81,6 +81,7 @@ async def exchange(tunnel, *frames):
 # --- the proof
 
 
+@pytest.mark.medium
 async def test_another_secret_is_refused_and_learns_nothing_about_the_cluster():
     async with node("a") as a, relay_of(a) as (relay, url):
         with pytest.raises(rpcnet.Unauthenticated, match=f"the relay {url}: it does not accept these credentials"):
@@ -129,6 +130,7 @@ async def test_a_tunnel_ends_when_its_authority_is_no_longer_trusted(tmp_path, m
             await next_frames(tunnel)
 
 
+@pytest.mark.medium
 async def test_a_recorded_connection_cannot_be_repeated():
     async with node("a") as a, relay_of(a) as (relay, url), forwarding(url) as path:
         async with tunnel_to(path.url) as tunnel:
@@ -139,6 +141,7 @@ async def test_a_recorded_connection_cannot_be_repeated():
         assert relay.counters.connections == {"accepted": 1, "invalid": 1}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", ["repeated", "without the key"])
 async def test_nothing_can_be_added_to_an_open_tunnel(kind):
     async with node("a") as a, relay_of(a) as (relay, url), tunnel_to(url) as tunnel:
@@ -151,6 +154,7 @@ async def test_nothing_can_be_added_to_an_open_tunnel(kind):
         assert not relay.counters.forwarded_bytes
 
 
+@pytest.mark.medium
 async def test_a_false_relay_is_not_believed_and_cannot_use_the_proof_that_it_gets():
     proofs = []
 
@@ -236,6 +240,7 @@ async def test_a_relay_without_its_cluster_is_live_but_not_ready():
                     pass
 
 
+@pytest.mark.medium
 async def test_a_slow_connection_is_closed():
     async with node("a") as a, relay_of(a, handshake_timeout=0.1) as (relay, url), await dial(url) as stream:
         await stream.send_all(REQUEST)
@@ -243,6 +248,7 @@ async def test_a_slow_connection_is_closed():
         assert relay.counters.connections == {"slow": 1}
 
 
+@pytest.mark.medium
 async def test_idle_connections_do_not_lock_a_client_out():
     async with node("a") as a, relay_of(a, max_unauthenticated=2) as (relay, url), await dial(url) as oldest:
         await eventually(lambda: len(relay.unauthenticated) == 1)
@@ -273,6 +279,7 @@ async def test_the_addresses_of_one_ipv6_network_do_not_push_a_client_out():
 # --- after the proof
 
 
+@pytest.mark.medium
 async def test_the_number_of_clients_is_limited():
     async with node("a") as a, relay_of(a, max_clients=1) as (relay, url):
         async with tunnel_to(url):
@@ -323,6 +330,7 @@ async def test_a_name_gets_only_its_share_and_a_full_relay_is_not_ready(limits, 
             assert await response_to(url, "GET /readyz") == (200, b"ready\n")
 
 
+@pytest.mark.medium
 async def test_a_response_to_head_has_no_body():
     async with node("a") as a, relay_of(a) as (_, url):
         for path, status in ("/livez", 200), ("/readyz", 200), ("/", 400):
@@ -375,6 +383,7 @@ async def test_a_name_gets_its_place_back_however_its_tunnel_ends_amid_other_tra
         assert relay.counters.connections["accepted"] == 1 + 2 * len(endings)
 
 
+@pytest.mark.medium
 async def test_a_silent_client_loses_its_place(monkeypatch):
     monkeypatch.setattr(server, "_CHECK_INTERVAL", 0.01)
     async with node("a") as a, relay_of(a) as (_, url), tunnel_to(url) as tunnel:
@@ -382,6 +391,7 @@ async def test_a_silent_client_loses_its_place(monkeypatch):
             await next_frames(tunnel)
 
 
+@pytest.mark.medium
 async def test_only_quic_goes_out_and_only_to_members():
     async with node("a") as a, relay_of(a) as (relay, url), tunnel_to(url) as tunnel:
         with udp_socket() as other:
@@ -398,6 +408,7 @@ async def test_only_quic_goes_out_and_only_to_members():
         assert not relay.counters.forwarded_bytes
 
 
+@pytest.mark.medium
 async def test_a_member_cannot_make_the_relay_forward_to_an_address_that_is_not_its_own():
     async with node("a") as a, relay_of(a) as (relay, url), tunnel_to(url) as tunnel:
         with udp_socket() as other:
@@ -458,6 +469,7 @@ async def lent(**limits):
             yield Lent(relay, tunnel, member, text, port)
 
 
+@pytest.mark.medium
 async def test_only_datagrams_of_members_come_back():
     async with lent() as it:
         with udp_socket() as other:
@@ -469,6 +481,7 @@ async def test_only_datagrams_of_members_come_back():
         await eventually(lambda: it.relay.counters.dropped == {"stranger": 2})
 
 
+@pytest.mark.medium
 async def test_the_last_datagram_of_a_client_that_leaves_is_forwarded():
     async with lent() as it:
         it.tunnel.send([encode_frame(DATAGRAM, it.text, QUIC + b" and says goodbye"), encode_frame(FIND)])
@@ -476,6 +489,7 @@ async def test_the_last_datagram_of_a_client_that_leaves_is_forwarded():
         assert await it.member.recv(100) == QUIC + b" and says goodbye"
 
 
+@pytest.mark.medium
 @pytest.mark.skipif(not hasattr(socket, "MSG_ERRQUEUE") or not hasattr(socket, "AF_NETLINK"), reason="needs Linux")
 async def test_a_client_learns_that_the_port_of_a_member_is_closed():
     async with lent() as it:
@@ -484,6 +498,7 @@ async def test_a_client_learns_that_the_port_of_a_member_is_closed():
         assert await next_frames(it.tunnel) == [(REFUSED, it.text, b"")]
 
 
+@pytest.mark.medium
 async def test_a_client_that_does_not_read_loses_datagrams_instead_of_filling_memory():
     async with lent() as it:
         sent = 0
@@ -500,6 +515,7 @@ async def test_an_idle_relay_reviews_its_members_only_now_and_then(monkeypatch):
         await eventually(lambda: len(times) >= 2 and times[-1] - times[-2] > 0.5)
 
 
+@pytest.mark.medium
 async def test_the_rate_of_a_client_is_limited():
     async with lent(max_bytes_per_second=10) as it:
         await exchange(it.tunnel, encode_frame(DATAGRAM, it.text, QUIC * 500))
@@ -507,6 +523,7 @@ async def test_the_rate_of_a_client_is_limited():
         assert it.relay.counters.dropped["rate"] >= 1
 
 
+@pytest.mark.medium
 async def test_a_burst_is_cut_at_the_limit_so_that_no_long_silence_follows():
     async with lent(max_bytes_per_second=1 << 16) as it:
         await exchange(it.tunnel, *[encode_frame(DATAGRAM, it.text, QUIC.ljust(1000))] * 40)
@@ -514,6 +531,7 @@ async def test_a_burst_is_cut_at_the_limit_so_that_no_long_silence_follows():
         assert it.relay.counters.dropped == {"rate": 23}
 
 
+@pytest.mark.medium
 async def test_empty_frames_that_someone_on_the_path_adds_end_the_tunnel():
     async with node("a") as a, relay_of(a) as (_, url), tunnel_to(url) as tunnel:
         pongs = b"\x8a\x80\0\0\0\0" * 200
@@ -525,6 +543,7 @@ async def test_empty_frames_that_someone_on_the_path_adds_end_the_tunnel():
             await exchange(tunnel)
 
 
+@pytest.mark.medium
 async def test_an_oversized_message_ends_the_tunnel_before_it_is_complete():
     async with node("a") as a, relay_of(a) as (_, url), tunnel_to(url) as tunnel, trio.open_nursery() as nursery:
         nursery.start_soon(tunnel.keep_sending)
@@ -534,6 +553,7 @@ async def test_an_oversized_message_ends_the_tunnel_before_it_is_complete():
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.medium
 async def test_a_ping_of_a_proxy_is_answered():
     async with node("a") as a, relay_of(a) as (_, url), tunnel_to(url) as tunnel:
         tunnel.write(b"\x89\x82\0\0\0\0hi")

@@ -129,6 +129,7 @@ def test_the_credentials_for_a_proxy_are_sent_byte_for_byte(user, encoded, monke
     assert (proxy, header.reveal()) == (("proxy.test", 80), f"Proxy-Authorization: Basic {encoded}\r\n")
 
 
+@pytest.mark.medium
 async def test_a_proxy_gets_the_name_of_the_relay_and_the_password(monkeypatch):
     async def proxy(stream):
         request = await stream.receive_some()

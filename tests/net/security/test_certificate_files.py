@@ -38,6 +38,7 @@ def good(files: Files, authority: Authority | None = None, **about: Any) -> File
 # --- accepted files
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", ["ed25519", "p256", "p384", "rsa2048"])
 @pytest.mark.parametrize("of_root", ["ed25519", "p384", "rsa2048"])
 def test_keys_of_every_usual_kind_are_accepted(files: Files, kind: str, of_root: str) -> None:
@@ -527,6 +528,7 @@ def spoil_absent(files: Files, authority: Authority) -> None:
     files.cert.unlink()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "spoil", [spoil_half, spoil_key, spoil_expired, spoil_name, spoil_cluster, spoil_mode, spoil_absent]
 )
@@ -574,6 +576,7 @@ def test_a_certificate_written_before_its_key_applies_when_the_key_is_there(file
 # --- prefixes
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", ["ed25519", "p256", "rsa2048"])
 def test_the_holder_of_a_prefix_proves_each_name_under_it(files: Files, kind: str) -> None:
     top = root()

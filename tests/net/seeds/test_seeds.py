@@ -113,6 +113,7 @@ def test_an_invalid_seed_is_rejected_when_it_is_given(seed: object, message: str
         assert str(caught.value).startswith("seeds")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", [A, "[::1]:7946", "node-a.example:1", NAME, "DNS://x:1", SERVICE, "file:///a%20b"])
 def test_a_seed_is_named_as_it_was_given(seed: str) -> None:
     assert check_seed("seeds", seed).label == seed
@@ -183,6 +184,7 @@ def test_records_are_ordered_by_priority_and_weight() -> None:
     assert 0 < firsts["0"] < 100
 
 
+@pytest.mark.medium
 def test_ordering_many_records_is_bounded_work() -> None:
     records = [ServiceRecord(1, 1, 1, f"{number}.example") for number in range(5000)]
     assert len(set(in_order(records, Random(1)))) == 65
@@ -272,6 +274,7 @@ async def test_lines_are_numbered_as_in_editors(tmp_path: Path, caplog: pytest.L
     assert told(caplog)[0].startswith(f"{path}, line 2, is skipped")
 
 
+@pytest.mark.medium
 async def test_a_real_node_joins_through_a_real_file(tmp_path: Path) -> None:
     security = rpcnet.Security.shared_secret("a secret for real files")
     with trio.fail_after(30):
@@ -281,6 +284,7 @@ async def test_a_real_node_joins_through_a_real_file(tmp_path: Path) -> None:
                 assert [info.name for info in other.registry.alive()] == ["a", "b"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("host", ["a..b", "x" * 64, "\ufffd"])
 async def test_an_invalid_host_name_is_a_seed_that_does_not_answer(host: str, tmp_path: Path) -> None:
     path = tmp_path / "seeds"

@@ -49,6 +49,7 @@ def peer(host: str) -> socket.socket:
     return sock
 
 
+@pytest.mark.medium
 @families
 def test_a_server_is_reachable_at_each_of_its_addresses(everywhere: str) -> None:
     async def main() -> None:

@@ -242,6 +242,7 @@ async def test_a_member_is_heard_during_a_flood(port: FullPort, autojump_clock: 
     assert opened.sealing_statistics().opened == 2
 
 
+@pytest.mark.medium
 async def test_an_idle_port_processes_everything(port: FullPort, autojump_clock: MockClock) -> None:
     opened = endpoint(port)
     for _ in range(80):

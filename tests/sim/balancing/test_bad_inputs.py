@@ -172,6 +172,7 @@ def test_a_node_that_breaks_while_invalid_inputs_pause_all_others_does_not_fail_
     assert sum(isinstance(each, float) for each in outcomes[-100:]) >= 85
 
 
+@pytest.mark.medium
 def test_the_first_batch_of_a_client_starts_with_its_first_items():
     site = Site(2)
     site.play([(0.1, True)] * 20)
@@ -243,6 +244,7 @@ def test_retries_in_a_cooldown_run_on_the_node_that_replaces_all_others():
     run(scenario, limit=10_000, allow_errors=(OSError,))
 
 
+@pytest.mark.medium
 def test_a_backoff_ends_with_its_client(monkeypatch):
     async def without_jitter(places, request, _, back_off=JobPlaces.back_off):
         await back_off(places, request, 60)

@@ -81,6 +81,7 @@ def test_a_node_that_rejects_calls_costs_a_few_retries_and_then_none() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("error", [rpcnet.Internal("a bug"), rpcnet.ResourceExhausted("your quota")], ids=repr)
 def test_errors_raised_by_handlers_eject_no_node(error: Exception) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -199,6 +200,7 @@ def test_a_stream_without_a_response_before_its_deadline_counts_as_a_failure() -
     run(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("has_requests", "ejections"), [(True, 1), (False, 0)])
 def test_a_timeout_while_the_caller_still_sends_does_not_count_as_a_failure(has_requests: bool, ejections: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -122,6 +122,7 @@ def test_an_error_raised_by_a_handler_ends_the_call_but_a_lost_worker_does_not()
     run(scenario)
 
 
+@pytest.mark.medium
 def test_cancelling_a_hedged_call_cancels_all_its_handlers() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         field = await Field.make(cluster, 2)

@@ -159,6 +159,7 @@ def test_the_key_of_a_stub_has_the_threshold_that_nodes_announce():
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_hedged_call_that_learns_of_its_key_from_the_owner_stays_there():
     async def scenario(cluster):
         node, *_ = await started(cluster)
@@ -262,6 +263,7 @@ def test_a_batch_has_one_key_and_a_busy_key_does_not_starve_others():
     assert [keys for _, keys in batches_of(calls, max_size=3)] == [["a"], ["a"] * 3, [1, 1], ["1"], ["a"] * 2]
 
 
+@pytest.mark.medium
 def test_a_batch_waits_for_calls_of_its_own_key_unless_another_one_is_full():
     assert batches_of(enumerate("abab"), max_size=2, max_wait=20) == [(2, ["a", "a"]), (3, ["b", "b"])]
     assert batches_of(enumerate("abb"), max_size=2, max_wait=20) == [(2, ["a"]), (3, ["b", "b"])]

@@ -274,6 +274,7 @@ def test_a_full_node_with_a_single_slot_still_answers_followers_and_health_check
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_call_queued_too_long_on_one_node_runs_on_another() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_running_handlers=1, queue_timeout=0.5))

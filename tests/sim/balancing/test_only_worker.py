@@ -20,6 +20,7 @@ class Desk:
         return self.name
 
 
+@pytest.mark.medium
 def test_calls_follow_the_workers_of_the_service() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         caller, worker = await cluster.start(2, services=lambda name: [Desk(name)] if name == "n1" else [])

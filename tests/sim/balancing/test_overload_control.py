@@ -485,6 +485,7 @@ def test_middleware_sees_that_a_call_gets_no_thread_and_the_caller_that_it_never
     run(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("is_in_step", [True, False])
 def test_the_log_names_a_plain_function_that_stops_the_event_loop(
     caplog: pytest.LogCaptureFixture, is_in_step: bool

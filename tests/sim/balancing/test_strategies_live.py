@@ -9,6 +9,8 @@ import pytest
 import rpcnet
 from rpcnet.testing import SimulatedCluster, SimulatedNode, run
 
+pytestmark = pytest.mark.medium
+
 ZONES: Mapping[str, str] = {"n0": "eu", "n1": "eu", "n2": "us", "n3": "us", "n4": "us"}
 
 

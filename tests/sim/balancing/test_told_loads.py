@@ -11,6 +11,8 @@ from _followers import follow
 import rpcnet
 from rpcnet.testing import SimulatedCluster, run
 
+pytestmark = pytest.mark.medium
+
 
 @rpcnet.service
 class Mill:

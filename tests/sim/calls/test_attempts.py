@@ -54,6 +54,7 @@ def counts(client):
     return statistics.calls, node.active, node.done, node.failed
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("metadata", "expected"), [(None, "hello Ada"), ({"greeting": "hi"}, "hi Ada")])
 def test_a_result_goes_to_the_callback_and_is_counted(metadata, expected):
     async def scenario(cluster):
@@ -81,6 +82,7 @@ def test_a_failed_attempt_raises_its_error_when_it_is_finished():
     run(scenario)
 
 
+@pytest.mark.medium
 def test_cancelling_reaches_the_handler_and_skips_the_callback():
     async def scenario(cluster):
         client, service = await connected(cluster)
@@ -95,6 +97,7 @@ def test_cancelling_reaches_the_handler_and_skips_the_callback():
     run(scenario)
 
 
+@pytest.mark.medium
 def test_an_attempt_that_has_to_wait_is_active_until_it_is_finished_or_cancelled():
     async def scenario(cluster):
         client, _ = await connected(cluster)

@@ -42,6 +42,7 @@ def test_the_deadline_of_the_caller_applies_on_both_sides() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_handler_is_cancelled_at_its_deadline_even_if_the_caller_is_unreachable() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world, *_ = await two(cluster)
@@ -116,6 +117,7 @@ CALLS: dict[str, Callable[[World], Awaitable[object]]] = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
 def test_cancelling_the_caller_cancels_the_handler(call: Callable[[World], Awaitable[object]]) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -211,6 +213,7 @@ def test_a_call_in_a_cancelled_scope_is_not_sent() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_queued_call_can_be_cancelled_and_does_not_run() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world, *_ = await two(cluster, max_calls_per_connection=2)
@@ -231,6 +234,7 @@ def test_a_queued_call_can_be_cancelled_and_does_not_run() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_call_cancelled_while_it_waits_for_a_free_handler_does_not_run() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world, *_ = await two(cluster, max_running_handlers=2, refuse_late_calls=False)
@@ -277,6 +281,7 @@ def test_no_call_slot_is_lost_through_cancellations() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_cancelling_one_caller_does_not_affect_others() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world, *_ = await two(cluster)

@@ -68,6 +68,7 @@ async def client_of(cluster: SimulatedCluster, **options: Any) -> rpcnet.Cluster
     return rpcnet.ClusterClient(caller.node, **options)
 
 
+@pytest.mark.medium
 @clients
 @sizes
 @pytest.mark.parametrize("items", [frames, async_frames])
@@ -108,6 +109,7 @@ def test_an_item_that_cannot_be_copied_is_refused_if_it_has_changed() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 @clients
 @sizes
 def test_a_child_gets_its_arguments_as_they_were_at_start_soon(options: dict[str, Any], size: int) -> None:

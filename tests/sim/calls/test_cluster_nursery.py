@@ -62,6 +62,7 @@ def test_children_may_start_children_until_the_block_has_ended() -> None:
 # --- failure
 
 
+@pytest.mark.medium
 def test_a_failing_child_cancels_the_others_and_raises_an_exception_group() -> None:
     async def scenario(shop: Shop) -> None:
         begun = trio.current_time()
@@ -81,6 +82,7 @@ def test_a_failing_child_cancels_the_others_and_raises_an_exception_group() -> N
     simulate(scenario)
 
 
+@pytest.mark.medium
 def test_an_error_in_the_block_cancels_the_children_and_raises_an_exception_group() -> None:
     async def scenario(shop: Shop) -> None:
         with pytest.RaisesGroup(KeyError):
@@ -93,6 +95,7 @@ def test_an_error_in_the_block_cancels_the_children_and_raises_an_exception_grou
     simulate(scenario)
 
 
+@pytest.mark.medium
 def test_concurrent_failures_are_raised_in_one_group() -> None:
     async def scenario(shop: Shop) -> None:
         with pytest.RaisesGroup(rpcnet.NotFound, rpcnet.NotFound):
@@ -172,6 +175,7 @@ def test_a_deadline_around_the_block_applies_to_the_children() -> None:
     simulate(scenario)
 
 
+@pytest.mark.medium
 def test_a_deadline_around_start_soon_does_not_apply_to_the_child() -> None:
     async def scenario(shop: Shop) -> None:
         async with shop.node.open_nursery() as nursery:
@@ -351,6 +355,7 @@ def test_a_start_awaited_outside_the_block_raises_when_the_nursery_is_cancelled(
 # --- results
 
 
+@pytest.mark.medium
 def test_a_result_can_be_awaited_within_the_block() -> None:
     async def scenario(shop: Shop) -> None:
         async with shop.node.open_nursery() as nursery:
@@ -393,6 +398,7 @@ def test_children_run_on_the_nodes_selected_by_the_nursery_and_the_stub() -> Non
     simulate(scenario, workers=3)
 
 
+@pytest.mark.medium
 def test_children_can_wait_for_a_worker() -> None:
     async def scenario(shop: Shop) -> None:
         async with shop.node.open_nursery(where="role=worker", wait_for_worker=30) as nursery:
@@ -417,6 +423,7 @@ def test_the_nursery_limits_the_number_of_concurrent_children() -> None:
     simulate(scenario)
 
 
+@pytest.mark.medium
 def test_a_child_may_receive_a_stream() -> None:
     async def scenario(shop: Shop) -> None:
         send, receive = trio.open_memory_channel[int](0)
@@ -460,6 +467,7 @@ async def nobody() -> None:
     """Do nothing: a function that is not a method of a service."""
 
 
+@pytest.mark.medium
 def test_invalid_calls_are_rejected_by_start_soon() -> None:
     @rpcnet.service
     class Store:

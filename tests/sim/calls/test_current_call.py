@@ -174,6 +174,7 @@ def test_a_handler_can_read_its_caller_metadata_and_deadline() -> None:
     simulate(scenario)
 
 
+@pytest.mark.medium
 def test_metadata_and_deadline_are_empty_if_not_given() -> None:
     async def scenario(three: Three) -> None:
         found = await three.stub(2, 1).look()
@@ -193,6 +194,7 @@ def test_a_node_that_calls_itself_is_its_own_peer() -> None:
     simulate(scenario)
 
 
+@pytest.mark.medium
 def test_a_task_started_by_a_handler_sees_the_same_call() -> None:
     async def scenario(three: Three) -> None:
         with trio.fail_after(2):
@@ -230,6 +232,7 @@ def test_the_arguments_are_those_of_the_caller() -> None:
     simulate(scenario)
 
 
+@pytest.mark.medium
 def test_a_running_handler_is_notified_when_its_node_drains() -> None:
     async def scenario(three: Three) -> None:
         heard: list[float] = []
@@ -276,6 +279,7 @@ def test_a_nested_call_inherits_the_remaining_time_unless_it_is_detached() -> No
     simulate(scenario)
 
 
+@pytest.mark.medium
 def test_a_task_that_outlives_its_handler_keeps_the_deadline_unless_it_is_detached() -> None:
     async def scenario(three: Three) -> None:
         with trio.fail_after(0.5):
@@ -293,6 +297,7 @@ def test_a_task_that_outlives_its_handler_keeps_the_deadline_unless_it_is_detach
 # --- metadata that is refused
 
 
+@pytest.mark.medium
 def test_metadata_above_the_limit_is_rejected_before_it_is_sent() -> None:
     async def scenario(three: Three) -> None:
         with pytest.raises(rpcnet.ResourceExhausted, match=r"metadata of \d+ bytes is above the limit of 100"):
@@ -365,6 +370,7 @@ def test_a_caller_with_matching_tags_is_permitted() -> None:
     simulate(scenario)
 
 
+@pytest.mark.medium
 def test_a_caller_without_matching_tags_is_rejected_with_the_rule_before_its_arguments_are_read() -> None:
     async def scenario(three: Three) -> None:
         for arguments in ((1,), ("nonsense",)):

@@ -12,6 +12,8 @@ import rpcnet
 from rpcnet._core.schemas.contracts import described_service
 from rpcnet.testing import SimulatedCluster, run
 
+pytestmark = pytest.mark.medium
+
 
 @attrs.frozen
 class Page:

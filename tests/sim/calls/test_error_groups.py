@@ -7,6 +7,8 @@ import pytest
 import rpcnet
 from rpcnet.testing import SimulatedCluster, run
 
+pytestmark = pytest.mark.medium
+
 
 class NoSuchPage(rpcnet.ApplicationError):
     page: int

@@ -281,6 +281,7 @@ def test_invalid_arguments_are_rejected_by_name_on_the_server(args: tuple[object
     simulate(scenario)
 
 
+@pytest.mark.medium
 def test_an_unknown_method_is_unimplemented() -> None:
     async def scenario(pair: Pair) -> None:
         with pytest.raises(rpcnet.Unimplemented, match=r"Faulty\.cube") as caught:
@@ -304,6 +305,7 @@ def test_an_unavailable_nested_call_does_not_claim_that_the_outer_handler_never_
     simulate(scenario)
 
 
+@pytest.mark.medium
 def test_a_nested_call_without_a_worker_is_unavailable() -> None:
     async def scenario(pair: Pair) -> None:
         with pytest.raises(rpcnet.Unavailable, match="nobody"):
@@ -324,6 +326,7 @@ def test_a_request_above_the_limit_names_both_sizes_and_is_not_sent() -> None:
     simulate(scenario, max_message_bytes=100_000)
 
 
+@pytest.mark.medium
 def test_a_result_above_the_limit_names_both_sizes() -> None:
     async def scenario(pair: Pair) -> None:
         with pytest.raises(rpcnet.ResourceExhausted, match=r"200\d\d\d .*100000") as caught:
@@ -334,6 +337,7 @@ def test_a_result_above_the_limit_names_both_sizes() -> None:
     simulate(scenario, max_message_bytes=100_000)
 
 
+@pytest.mark.medium
 def test_nodes_with_different_limits_can_call_each_other() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -355,6 +359,7 @@ def test_nodes_with_different_limits_can_call_each_other() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_long_error_message_arrives_despite_small_limits() -> None:
     @rpcnet.service
     class Verbose:
@@ -387,6 +392,7 @@ def test_a_call_without_workers_fails_immediately() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_call_can_wait_for_a_worker() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

@@ -113,6 +113,7 @@ EARLY += [contextlib.nullcontext, passes]
 LATE = [yields_twice, returns_false_late, fails_late]
 
 
+@pytest.mark.medium
 @sides
 @places
 def test_a_wrong_hook_fails_only_its_call(side, outer):
@@ -130,6 +131,7 @@ def test_a_wrong_hook_fails_only_its_call(side, outer):
     simulate_with(scenario, side, *outer, rpcnet.hook(lambda call: due.pop()(call) if due else None))
 
 
+@pytest.mark.medium
 @sides
 @places
 def test_a_hook_changes_or_replaces_an_error_but_not_a_cancellation(side, outer):
@@ -155,6 +157,7 @@ def test_a_hook_changes_or_replaces_an_error_but_not_a_cancellation(side, outer)
     simulate_with(scenario, side, *outer, redact)
 
 
+@pytest.mark.medium
 @sides
 def test_a_subclass_of_a_built_in_hook_keeps_its_own_check(side):
     class Guarded(rpcnet.LogSlowCalls):

@@ -11,6 +11,8 @@ from _world import Work, World, stub
 import rpcnet
 from rpcnet.testing import SimulatedCluster, run
 
+pytestmark = pytest.mark.medium
+
 MEBIBYTE = 1 << 20
 
 

@@ -120,6 +120,7 @@ def test_both_sides_of_a_connection_can_send_long_messages_at_once() -> None:
     play(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("method", ["get", "put", "swap"])
 def test_a_cancelled_call_stops_its_long_message(method: str) -> None:
     async def scenario(pair: Pair) -> None:
@@ -140,6 +141,7 @@ def test_a_cancelled_call_stops_its_long_message(method: str) -> None:
     play(scenario)
 
 
+@pytest.mark.medium
 def test_the_arguments_of_a_long_call_can_be_read_again() -> None:
     async def scenario(pair: Pair) -> None:
         for metadata in ({}, {"user": "ann"}):

@@ -69,6 +69,7 @@ def simulate_with(scenario: Scenario, side: str, *middleware: Any, shapes: Itera
 # --- when it runs
 
 
+@pytest.mark.medium
 @sides
 def test_a_middleware_runs_around_a_call_and_sees_its_result(side: str) -> None:
     recorder = Recorder()
@@ -82,6 +83,7 @@ def test_a_middleware_runs_around_a_call_and_sees_its_result(side: str) -> None:
     simulate_with(scenario, side, recorder)
 
 
+@pytest.mark.medium
 @sides
 def test_the_first_middleware_is_outermost(side: str) -> None:
     log: list[str] = []
@@ -199,6 +201,7 @@ def test_metadata_above_the_limit_fails_the_call_before_it_is_sent() -> None:
     simulate(scenario)
 
 
+@pytest.mark.medium
 @sides
 def test_a_middleware_can_read_the_deadline(side: str) -> None:
     left: list[float] = []
@@ -257,6 +260,7 @@ def test_a_middleware_may_not_return_a_value_for_a_streaming_call(caplog: pytest
     simulate_with(at_the_server, "server", answer, shapes=STREAMED)
 
 
+@pytest.mark.medium
 @sides
 def test_a_middleware_rejects_a_call_by_raising(side: str) -> None:
     async def refuse(call: rpcnet.Call, proceed: rpcnet.Proceed) -> object:
@@ -271,6 +275,7 @@ def test_a_middleware_rejects_a_call_by_raising(side: str) -> None:
     simulate_with(scenario, side, refuse)
 
 
+@pytest.mark.medium
 @sides
 def test_a_middleware_sees_the_error_of_a_call_and_can_replace_it(side: str) -> None:
     recorder = Recorder()
@@ -290,6 +295,7 @@ def test_a_middleware_sees_the_error_of_a_call_and_can_replace_it(side: str) -> 
     simulate_with(scenario, side, replace, recorder)
 
 
+@pytest.mark.medium
 def test_exceptions_in_a_handler_reach_the_server_middleware_unchanged() -> None:
     recorder = Recorder()
 
@@ -301,6 +307,7 @@ def test_exceptions_in_a_handler_reach_the_server_middleware_unchanged() -> None
     simulate_with(scenario, "server", recorder)
 
 
+@pytest.mark.medium
 @sides
 def test_errors_pass_unchanged_through_a_middleware_with_a_nursery(side: str) -> None:
     async def watch(call: rpcnet.Call, proceed: rpcnet.Proceed) -> object:
@@ -342,6 +349,7 @@ def test_a_cancel_scope_in_a_middleware_limits_the_call(side: str) -> None:
     simulate_with(scenario, side, hurry)
 
 
+@pytest.mark.medium
 @sides
 def test_cancelling_the_caller_cancels_through_middleware(side: str) -> None:
     recorder = Recorder()
@@ -357,6 +365,7 @@ def test_cancelling_the_caller_cancels_through_middleware(side: str) -> None:
     simulate_with(scenario, side, recorder)
 
 
+@pytest.mark.medium
 @sides
 def test_a_middleware_may_proceed_only_once(side: str) -> None:
     async def repeat(call: rpcnet.Call, proceed: rpcnet.Proceed) -> object:
@@ -375,6 +384,7 @@ def test_a_middleware_may_proceed_only_once(side: str) -> None:
 # --- around a block
 
 
+@pytest.mark.medium
 def test_the_block_of_a_stream_runs_inside_the_middleware() -> None:
     """What ends the block, and whatever the middleware makes of it, is as if it were written around the block."""
     recorder = Recorder()
@@ -409,6 +419,7 @@ def test_a_middleware_may_suppress_an_error_of_the_block() -> None:
     simulate(scenario)
 
 
+@pytest.mark.medium
 def test_a_failing_task_of_a_middleware_ends_the_block_with_its_error() -> None:
     async def fail() -> None:
         await trio.sleep(2)

@@ -163,6 +163,7 @@ def test_nothing_is_taken_or_called_after_an_item_that_cannot_be_sent() -> None:
     simulate(scenario)
 
 
+@pytest.mark.medium
 def test_errors_can_be_returned_in_place_of_results() -> None:
     async def scenario(shop: Shop) -> None:
         items: list[Any] = [1, -2, "three", 4]
@@ -191,6 +192,7 @@ def test_an_error_of_the_item_iterator_is_raised_even_if_errors_are_returned() -
     simulate(scenario)
 
 
+@pytest.mark.medium
 def test_an_error_in_the_block_is_raised_unchanged() -> None:
     async def scenario(shop: Shop) -> None:
         async def fail() -> None:
@@ -239,6 +241,7 @@ class LightScales(Protocol):
         """Return a weight."""
 
 
+@pytest.mark.medium
 def test_an_undecodable_result_is_treated_like_any_other_error() -> None:
     async def scenario(shop: Shop) -> None:
         async with (
@@ -312,6 +315,7 @@ def test_a_deadline_around_the_block_applies_to_every_call_and_one_around_a_read
     simulate(scenario)
 
 
+@pytest.mark.medium
 def test_a_deadline_that_is_moved_applies_to_the_calls_that_follow() -> None:
     @rpcnet.service
     class Clock:
@@ -384,6 +388,7 @@ def test_a_non_idempotent_call_fails_with_its_node() -> None:
     simulate(scenario)
 
 
+@pytest.mark.medium
 def test_a_call_started_while_its_connection_closes_ends_once_and_is_retried() -> None:
     async def scenario(shop: Shop) -> None:
         client, ended = shop.node.client, list[object]()
@@ -512,6 +517,7 @@ def test_unsupported_methods_and_arguments_are_rejected_immediately() -> None:
     simulate(scenario, workers=1)
 
 
+@pytest.mark.medium
 def test_results_can_be_read_by_one_task_at_a_time_and_entered_once() -> None:
     async def scenario(shop: Shop) -> None:
         block = rpcnet.scatter(workshop(shop).nap, [1.0])

@@ -85,6 +85,7 @@ def batch(request):
     return Batch(request.param)
 
 
+@pytest.mark.medium
 async def test_workers_that_join_are_filled_and_the_rest_counts_once(simulated_cluster, batch):
     await batch.start(simulated_cluster, [(600, 0)] * 1000)
     assert (batch.field.running, batch.backlog) == (70, 930)
@@ -93,6 +94,7 @@ async def test_workers_that_join_are_filled_and_the_rest_counts_once(simulated_c
     assert (batch.field.running, batch.backlog) == (210, 790)
 
 
+@pytest.mark.medium
 async def test_a_slow_item_does_not_stop_the_others(simulated_cluster, batch):
     await batch.start(simulated_cluster, [(0.5 if n else 6, n) for n in range(200)])
     assert (batch.field.begun, batch.sizes) == (200, [])

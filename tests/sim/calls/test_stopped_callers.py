@@ -8,6 +8,8 @@ import trio
 import rpcnet
 from rpcnet.testing import run
 
+pytestmark = pytest.mark.medium
+
 
 @rpcnet.service
 class Endless:

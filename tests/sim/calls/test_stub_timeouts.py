@@ -135,6 +135,7 @@ def test_a_timeout_ends_calls_of_every_shape_and_reaches_the_server():
     run(scenario)
 
 
+@pytest.mark.medium
 def test_each_call_of_scatter_and_of_a_nursery_has_its_own_timeout():
     async def scenario(cluster):
         [started] = await cluster.start(1, services=lambda _: [Oven()])
@@ -151,6 +152,7 @@ def test_each_call_of_scatter_and_of_a_nursery_has_its_own_timeout():
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_timeout_works_from_asyncio(monkeypatch):
     async def main():
         async with rpcnet.ext.asyncio.Node("a", bind="127.0.0.1:0", services=[Oven()]) as node:

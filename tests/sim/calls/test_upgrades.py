@@ -13,7 +13,7 @@ from _followers import follow
 import rpcnet
 from rpcnet.testing import SimulatedCluster, run
 
-pytestmark = pytest.mark.traced
+pytestmark = [pytest.mark.medium, pytest.mark.traced]
 
 
 def name() -> str:

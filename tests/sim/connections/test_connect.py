@@ -148,6 +148,7 @@ def test_a_draining_server_accepts_connections_and_health_checks() -> None:
     play(scenario)
 
 
+@pytest.mark.medium
 def test_if_one_address_of_a_name_does_not_answer_the_next_one_is_tried() -> None:
     async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
         one = await serve(nursery, cluster, bind=ADDRESS, name="one")
@@ -302,6 +303,7 @@ def test_thousands_of_calls_cause_few_dials_of_a_refusing_address() -> None:
     play(scenario)
 
 
+@pytest.mark.medium
 def test_without_calls_nothing_is_dialled() -> None:
     async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
         served = await serve(nursery, cluster, bind=ADDRESS)
@@ -342,6 +344,7 @@ def test_a_slow_server_is_not_considered_dead() -> None:
     play(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("cut", [1.0, 5.0, 6.0])
 def test_an_outage_shorter_than_the_silence_timeout_loses_no_call(cut: float) -> None:
     async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
@@ -363,6 +366,7 @@ def test_an_outage_shorter_than_the_silence_timeout_loses_no_call(cut: float) ->
     play(scenario)
 
 
+@pytest.mark.medium
 def test_a_silent_server_is_abandoned_after_the_silence_timeout() -> None:
     async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
         served = await serve(nursery, cluster, bind=ADDRESS)
@@ -385,6 +389,7 @@ def test_a_silent_server_is_abandoned_after_the_silence_timeout() -> None:
     play(scenario)
 
 
+@pytest.mark.medium
 def test_calls_end_soon_after_the_process_of_their_server_was_killed() -> None:
     async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
         [node] = await cluster.start(1, services=lambda name: [Work(name)])

@@ -115,6 +115,7 @@ def test_a_client_that_joins_in_the_background_opens_before_its_cluster(how, cap
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_draining_seed_is_not_followed() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -130,6 +131,7 @@ def test_a_draining_seed_is_not_followed() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_seed_that_sends_no_members_is_abandoned(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -211,6 +213,7 @@ def test_a_subscription_starts_with_the_current_members_and_continues_with_chang
     run(scenario)
 
 
+@pytest.mark.medium
 def test_waiting_for_nodes_and_workers_works_as_on_a_node() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -365,6 +368,7 @@ def test_a_follower_that_fell_behind_gets_the_complete_state_again() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_followers_get_the_complete_state_again_after_lost_events() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -386,6 +390,7 @@ def test_followers_get_the_complete_state_again_after_lost_events() -> None:
 # --- leaving
 
 
+@pytest.mark.medium
 def test_leaving_the_block_ends_subscriptions_and_leaves_nothing_on_the_nodes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

@@ -126,6 +126,7 @@ def test_calls_continue_while_no_node_can_be_followed() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_call_continues_on_a_node_that_the_next_followed_node_does_not_know() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -175,6 +176,7 @@ def test_after_a_complete_outage_the_cluster_is_found_again_through_the_seeds() 
     run(scenario)
 
 
+@pytest.mark.medium
 def test_after_a_complete_outage_the_node_at_the_seed_may_have_another_name() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

@@ -51,6 +51,7 @@ def test_an_idempotent_call_takes_one_round_trip_on_a_resumed_connection() -> No
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_non_idempotent_call_waits_for_the_handshake() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world, one, other = await two(cluster)
@@ -105,6 +106,7 @@ def test_early_calls_to_a_restarted_node_are_sent_again() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_without_a_ticket_idempotent_calls_of_a_client_leave_with_the_end_of_the_handshake() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.set_latency(None, None, LATENCY, LATENCY)
@@ -147,6 +149,7 @@ def test_a_large_answer_may_overtake_the_hello_of_the_server() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_large_answer_that_pauses_for_half_of_the_idle_timeout_arrives() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async def interrupt() -> None:

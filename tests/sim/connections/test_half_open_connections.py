@@ -13,6 +13,8 @@ from _world import World, stub
 import rpcnet
 from rpcnet.testing import SimulatedCluster, run
 
+pytestmark = pytest.mark.medium
+
 LOCAL = rpcnet.NodeConfig.local()
 
 

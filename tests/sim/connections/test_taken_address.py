@@ -11,6 +11,8 @@ import trio
 import rpcnet
 from rpcnet.testing import SimulatedCluster, run
 
+pytestmark = pytest.mark.medium
+
 CONFIG = rpcnet.RpcConfig(idle_timeout=2.0)
 OTHER_CLUSTER = rpcnet.Security.shared_secret("the secret of another cluster 0123456789 abcdef")
 

@@ -488,6 +488,7 @@ BROKEN_RULES = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("said", "reason"), BROKEN_RULES.values(), ids=BROKEN_RULES)
 def test_a_client_that_violates_the_protocol_of_reverse_calls_is_disconnected(said: bytes, reason: str) -> None:
     async def scenario(scene: Scene) -> None:

@@ -120,6 +120,7 @@ async def outcomes(stub, numbers, *, timeouts=None, cancel_after=None):
     return list(found.values())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("make", [doubler, InThread, InAsyncio])
 def test_a_batch_is_whatever_waits_when_the_handler_becomes_free(make):
     async def scenario(cluster):
@@ -152,6 +153,7 @@ def test_max_wait_collects_calls_until_it_is_over_or_the_batch_is_full():
     run(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("how", ["timeouts", "cancel_after"])
 def test_a_call_that_ends_while_it_waits_enters_no_batch(how):
     async def scenario(cluster):
@@ -163,6 +165,7 @@ def test_a_call_that_ends_while_it_waits_enters_no_batch(how):
     run(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("how", ["timeouts", "cancel_after"])
 def test_a_batch_runs_as_long_as_one_of_its_calls_waits_for_it(how):
     async def scenario(cluster):
@@ -196,6 +199,7 @@ def test_a_batch_has_the_latest_deadline_of_its_calls_and_the_context_of_none():
     run(scenario)
 
 
+@pytest.mark.medium
 def test_an_exception_in_the_results_fails_only_its_call(caplog):
     async def scenario(cluster):
         errors = {2: Refused(2), 3: KeyError("secret")}
@@ -215,6 +219,7 @@ def exit_(_):
     raise SystemExit
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("answer", "message"),
     [
@@ -261,6 +266,7 @@ def test_a_limit_that_would_cap_the_size_of_batches_is_rejected(settings):
         rpcnet.Server([doubler()], config=rpcnet.RpcConfig(**settings))
 
 
+@pytest.mark.medium
 def test_a_server_that_drains_answers_the_calls_that_wait_for_a_batch():
     async def scenario(cluster):
         async def drain_soon():
@@ -274,6 +280,7 @@ def test_a_server_that_drains_answers_the_calls_that_wait_for_a_batch():
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_node_that_stops_hands_back_the_calls_of_later_batches():
     async def scenario(cluster):
         async def stop_soon():
@@ -372,6 +379,7 @@ def test_at_three_times_its_capacity_a_batched_method_answers_in_time_and_refuse
     run(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("make", [doubler, InThread])
 def test_a_call_that_enters_no_batch_within_the_queue_timeout_never_runs(make):
     async def scenario(cluster):

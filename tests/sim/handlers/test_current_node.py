@@ -62,6 +62,7 @@ def test_stubs_clients_tags_and_subscriptions_from_the_start_work_once_the_node_
     run(scenario)
 
 
+@pytest.mark.medium
 @in_loops("asyncio", "simulation")
 async def test_an_asyncio_service_gets_a_node_for_asyncio():
     @rpcnet.service(asyncio=True)
@@ -81,6 +82,7 @@ async def test_an_asyncio_service_gets_a_node_for_asyncio():
         assert await node.stub(Till, where="model=large").ask() == "a"
 
 
+@pytest.mark.medium
 async def test_a_plain_service_gets_a_blocking_client_when_it_starts_and_when_it_loads():
     @rpcnet.service
     class Till:

@@ -25,6 +25,7 @@ def got_before(shape: str) -> list[str]:
 # --- errors in every shape, before the first value and in mid-stream
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("shape", SHAPES)
 def test_a_declared_error_arrives_after_the_values_before_it(shape: str) -> None:
     async def scenario(pair: Pair) -> None:
@@ -42,6 +43,7 @@ def test_a_declared_error_arrives_after_the_values_before_it(shape: str) -> None
     simulate(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("shape", SHAPES)
 def test_an_undeclared_error_is_internal_and_logged_with_its_call_id(
     shape: str, caplog: pytest.LogCaptureFixture
@@ -67,6 +69,7 @@ def test_an_undeclared_error_is_internal_and_logged_with_its_call_id(
         simulate(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("shape", SHAPES)
 def test_a_status_error_arrives_as_its_class(shape: str) -> None:
     async def scenario(pair: Pair) -> None:
@@ -192,6 +195,7 @@ async def read(stream: AbstractAsyncContextManager[AsyncIterator[int]], got: lis
             got += [value]
 
 
+@pytest.mark.medium
 def test_a_streaming_handler_that_returns_no_stream_is_an_internal_error(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(_: Careless, stub: Careless) -> None:
         with pytest.raises(rpcnet.Internal) as caught:
@@ -202,6 +206,7 @@ def test_a_streaming_handler_that_returns_no_stream_is_an_internal_error(caplog:
     careless(scenario)
 
 
+@pytest.mark.medium
 def test_a_value_of_the_wrong_type_ends_the_stream_after_the_valid_ones() -> None:
     async def scenario(service: Careless, stub: Careless) -> None:
         got: list[int] = []
@@ -214,6 +219,7 @@ def test_a_value_of_the_wrong_type_ends_the_stream_after_the_valid_ones() -> Non
     careless(scenario)
 
 
+@pytest.mark.medium
 def test_a_result_of_the_wrong_type_after_streamed_requests_is_internal(caplog: pytest.LogCaptureFixture) -> None:
     async def numbers() -> AsyncIterator[int]:
         yield 1
@@ -226,6 +232,7 @@ def test_a_result_of_the_wrong_type_after_streamed_requests_is_internal(caplog: 
     careless(scenario)
 
 
+@pytest.mark.medium
 def test_a_declared_error_with_an_invalid_field_is_internal_and_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -238,6 +245,7 @@ def test_a_declared_error_with_an_invalid_field_is_internal_and_logged(
     careless(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("first", [True, False])
 def test_a_blocked_stream_is_cancelled_at_the_deadline(first: bool) -> None:
     async def scenario(service: Careless, stub: Careless) -> None:
@@ -252,6 +260,7 @@ def test_a_blocked_stream_is_cancelled_at_the_deadline(first: bool) -> None:
     careless(scenario)
 
 
+@pytest.mark.medium
 def test_a_handler_that_ignores_its_cancellation_delays_only_itself() -> None:
     async def scenario(_: Careless, stub: Careless) -> None:
         begun = trio.current_time()
@@ -265,6 +274,7 @@ def test_a_handler_that_ignores_its_cancellation_delays_only_itself() -> None:
     careless(scenario)
 
 
+@pytest.mark.medium
 def test_the_first_declared_error_from_the_nursery_of_a_handler_is_unwrapped() -> None:
     async def scenario(_: Careless, stub: Careless) -> None:
         with pytest.raises(OutOfPaper) as caught:
@@ -312,6 +322,7 @@ def test_tracebacks_are_sent_if_both_sides_enable_them() -> None:
     simulate(scenario, rpc=TRACEBACKS)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("wanting", ["called", "caller"])
 def test_tracebacks_are_not_sent_unless_both_sides_enable_them(wanting: str) -> None:
     async def main(cluster: SimulatedCluster) -> None:
@@ -377,6 +388,7 @@ def relayed(scenario: Callable[[Relay], Any]) -> None:
     run(main)
 
 
+@pytest.mark.medium
 def test_an_error_names_the_nodes_it_passed_and_the_one_that_logged_it() -> None:
     async def scenario(stub: Relay) -> None:
         with pytest.raises(rpcnet.Internal) as caught:
@@ -389,6 +401,7 @@ def test_an_error_names_the_nodes_it_passed_and_the_one_that_logged_it() -> None
     relayed(scenario)
 
 
+@pytest.mark.medium
 def test_a_declared_error_passed_on_by_a_handler_keeps_its_type_and_its_path() -> None:
     async def scenario(stub: Relay) -> None:
         with pytest.raises(OutOfPaper) as caught:
@@ -399,6 +412,7 @@ def test_a_declared_error_passed_on_by_a_handler_keeps_its_type_and_its_path() -
     relayed(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("how", ["cause", "context", "group"])
 def test_an_error_caused_by_a_nested_call_keeps_its_path(how: str) -> None:
     async def scenario(stub: Relay) -> None:
@@ -413,6 +427,7 @@ def test_an_error_caused_by_a_nested_call_keeps_its_path(how: str) -> None:
     relayed(scenario)
 
 
+@pytest.mark.medium
 def test_a_status_error_caused_by_a_nested_call_keeps_its_path() -> None:
     async def scenario(stub: Relay) -> None:
         with pytest.raises(rpcnet.DataLoss) as caught:
@@ -422,6 +437,7 @@ def test_a_status_error_caused_by_a_nested_call_keeps_its_path() -> None:
     relayed(scenario)
 
 
+@pytest.mark.medium
 def test_a_single_failed_call_in_the_nursery_of_a_handler_determines_its_error() -> None:
     async def scenario(stub: Relay) -> None:
         with pytest.raises(rpcnet.NotFound) as caught:
@@ -431,6 +447,7 @@ def test_a_single_failed_call_in_the_nursery_of_a_handler_determines_its_error()
     relayed(scenario)
 
 
+@pytest.mark.medium
 def test_the_results_of_one_call_can_be_streamed_as_requests_of_another(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(pair: Pair) -> None:
         stub = pair.stub()

@@ -111,6 +111,7 @@ def test_a_pause_ends_when_the_waiting_key_gives_up():
     run(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("is_same_call", "within"), [(True, 0.6), (False, 4.2)])
 def test_a_block_that_needs_its_paused_value_again_does_not_deadlock(is_same_call, within):
     async def scenario(_):

@@ -112,6 +112,7 @@ def simulated(test):
     return plain
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", KINDS)
 @simulated
 async def test_calls_of_every_kind_share_one_load(kind):
@@ -128,6 +129,7 @@ async def test_calls_of_every_kind_share_one_load(kind):
     assert service.log == ["open a", "close a"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", KINDS)
 @simulated
 async def test_the_least_recently_used_value_is_closed_before_the_next_is_opened(kind):
@@ -168,6 +170,7 @@ async def test_queue_timeout_limits_the_wait_for_room_but_not_for_a_load():
             await stub.ask("b")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", KINDS[1:])
 @simulated
 async def test_a_caller_that_gives_up_does_not_cancel_the_load(kind):
@@ -181,6 +184,7 @@ async def test_a_caller_that_gives_up_does_not_cancel_the_load(kind):
         assert counts().loads == 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", KINDS)
 @simulated
 async def test_a_failed_load_fails_its_callers_and_is_not_kept(kind):
@@ -210,6 +214,7 @@ class MissingFileError(Exception):
         return f"{self.args[0]}: {self.path}"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "make_error",
     [
@@ -312,6 +317,7 @@ def test_random_calls_never_exceed_the_limit_or_see_a_closed_value(kind):
     assert (most, held) == (3, set())
 
 
+@pytest.mark.medium
 @simulated
 async def test_a_returned_value_is_dropped_before_the_next_is_loaded():
     made = []
@@ -340,6 +346,7 @@ async def test_a_returned_value_is_dropped_before_the_next_is_loaded():
         gc.enable()
 
 
+@pytest.mark.medium
 @simulated
 async def test_a_generator_may_be_decorated_as_a_context_manager():
     class Plain(models()):

@@ -47,6 +47,7 @@ def simulate(use):
     run(scenario, seed=1)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("method", ["in_task", "in_thread", "in_batch"])
 def test_waiting_does_not_count(method):
     async def use(node):
@@ -62,6 +63,7 @@ def test_waiting_does_not_count(method):
     simulate(use)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("method", ["in_task", "in_thread", "in_batch", "outer"])
 def test_the_caller_learns_of_the_limit_in_time_and_does_not_retry(method):
     async def use(node):

@@ -139,6 +139,7 @@ def test_runs_do_not_overlap_and_missed_times_are_skipped():
     assert {round(b - a) for (_, a), (_, b) in itertools.pairwise(service.runs)} == {30}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("drains_first", [False, True])
 @pytest.mark.parametrize("seconds", [8, 1000])
 def test_a_stop_gives_a_run_the_drain_timeout_and_warns_if_it_is_cut(seconds, drains_first, caplog):
@@ -198,6 +199,7 @@ def test_the_next_node_waits_for_the_run_of_a_draining_one():
     run(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("drift", [-0.05, 0.05])
 def test_a_drifting_clock_neither_repeats_nor_drops_runs(drift):
     service = Tidying()

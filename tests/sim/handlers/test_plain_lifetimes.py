@@ -50,6 +50,7 @@ async def serve(*services):
         await connection.stub(type(services[0])).ask()
 
 
+@pytest.mark.medium
 async def test_objects_are_entered_in_order_and_left_in_reverse():
     log = []
     await serve(Model(log), Other(log, "b"))
@@ -96,6 +97,7 @@ async def test_an_error_of_enter_is_the_error_of_the_start():
     assert log == ["enter a", "enter b", "exit a: no weights"]
 
 
+@pytest.mark.medium
 async def test_an_error_of_exit_crashes_the_node():
     with pytest.raises(rpcnet.NodeCrashed, match="stuck"):
         await serve(Model([], fails="leaving"))
@@ -114,6 +116,7 @@ async def test_a_cancelled_start_leaves_the_object():
     assert [line[:6] for line in log] == ["enter ", "exit a"]
 
 
+@pytest.mark.medium
 async def test_an_object_that_the_program_has_entered_is_left_alone():
     log = []
     with Model(log) as model:
@@ -134,6 +137,7 @@ async def test_an_object_whose_methods_enter_it_is_left_alone():
     assert log == ["enter a", "call", "exit a"]
 
 
+@pytest.mark.medium
 async def test_an_object_that_a_decorator_enters_is_left_alone():
     def in_transaction(method):
         @functools.wraps(method)
@@ -173,6 +177,7 @@ def through_a_helper(service):
         service.log.append("call")
 
 
+@pytest.mark.medium
 async def test_enter_false_leaves_an_object_alone_that_a_helper_enters():
     @rpcnet.service(enter=False)
     class Locked(Model):
@@ -194,6 +199,7 @@ async def test_enter_false_leaves_an_object_alone_that_a_helper_enters():
         assert log == ["enter a", "call", "exit a"]
 
 
+@pytest.mark.medium
 async def test_enter_true_enters_an_object_although_a_method_does():
     @rpcnet.service(enter=True)
     class Reopening(Model):
@@ -206,6 +212,7 @@ async def test_enter_true_enters_an_object_although_a_method_does():
     assert log == ["enter a", "call", "exit a"]
 
 
+@pytest.mark.medium
 async def test_only_a_guess_is_logged_with_the_argument_that_overrides_it(caplog):
     @rpcnet.service(enter=True)
     class Explicit(Model):
@@ -219,6 +226,7 @@ async def test_only_a_guess_is_logged_with_the_argument_that_overrides_it(caplog
     ]
 
 
+@pytest.mark.medium
 async def test_a_wrong_enter_is_rejected():
     class Bare:
         @rpcnet.rpc

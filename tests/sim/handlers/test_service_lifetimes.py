@@ -82,6 +82,7 @@ def node(cluster: SimulatedCluster, *services: object, drain_timeout: float = 10
     return rpcnet.Node("shop", services=services, security=cluster.security, config=config)
 
 
+@pytest.mark.medium
 def test_services_are_entered_before_serving_and_exited_in_reverse_after_the_last_call() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         log: list[str] = []
@@ -213,6 +214,7 @@ def test_the_services_of_a_killed_node_are_not_awaited() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("call_seconds", "stop_seconds"), [(20.0, 30.0), (28.0, 33.0), (3600.0, 35.0)])
 def test_calls_and_service_objects_share_one_drain_timeout(call_seconds: float, stop_seconds: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -173,6 +173,7 @@ def test_invalid_arguments_are_rejected_before_anything_is_sent() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_cancelled_query_leaves_nothing_behind() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with trio.open_nursery() as nursery:
@@ -189,6 +190,7 @@ def test_a_cancelled_query_leaves_nothing_behind() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_query_can_outlive_the_task_that_started_it(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with trio.open_nursery() as nursery:
@@ -202,6 +204,7 @@ def test_a_query_can_outlive_the_task_that_started_it(monkeypatch: pytest.Monkey
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_query_gets_its_answers_although_membership_restarts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -219,6 +222,7 @@ def test_a_query_gets_its_answers_although_membership_restarts(
     run(scenario)
 
 
+@pytest.mark.medium
 def test_tasks_that_wait_for_answers_get_an_error_when_the_node_ends() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with trio.open_nursery() as nursery:

@@ -212,6 +212,7 @@ def test_a_node_that_has_left_explicitly_stays_gone_and_stops_immediately() -> N
     run(scenario, seed=1)
 
 
+@pytest.mark.medium
 def test_a_cancelled_leave_is_completed_at_shutdown() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

@@ -13,6 +13,8 @@ from _observations import moments, one_cluster, subjects
 import rpcnet
 from rpcnet.testing import SimulatedCluster, SimulatedNode, run
 
+pytestmark = pytest.mark.medium
+
 MOST_OF_AN_HOUR = 3000.0
 
 

@@ -13,6 +13,8 @@ from _world import World, seen, stub
 import rpcnet
 from rpcnet.testing import SimulatedCluster, SimulatedNode, run
 
+pytestmark = pytest.mark.medium
+
 
 async def stand_still(cluster: SimulatedCluster, node: SimulatedNode, seconds: float) -> None:
     cluster.pause(node)

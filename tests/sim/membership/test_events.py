@@ -103,6 +103,7 @@ def test_a_subscription_starts_with_one_event_per_known_member() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_subscription_gets_the_requested_event_types_and_their_subclasses() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await cluster.start(3)

@@ -141,6 +141,7 @@ def test_an_oversized_event_is_rejected_with_both_sizes_and_not_sent() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_events_are_neither_lost_nor_duplicated_when_the_delivering_task_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -180,6 +181,7 @@ def test_a_cancelled_publish_does_not_delay_others() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_node_that_has_left_cannot_publish() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await cluster.start(2)

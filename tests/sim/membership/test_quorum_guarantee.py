@@ -11,6 +11,8 @@ from rpcnet._core.partition.partition import PartitionSnapshot
 from rpcnet._core.partition.prover import Prover
 from rpcnet.testing import run
 
+pytestmark = pytest.mark.medium
+
 BOUND = 20.0
 """The manual's limit for two writable sides, in seconds since the network last changed."""
 each_strategy = pytest.mark.parametrize("kind", ["static", "lease"])

@@ -103,6 +103,7 @@ def test_a_node_joins_through_a_file_that_is_written_while_it_waits(tmp_path: Pa
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_node_joins_through_a_name_whose_addresses_change_while_it_waits() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         (first,) = await cluster.start(1)
@@ -144,6 +145,7 @@ def test_a_node_joins_through_dns_service_records_that_contain_the_port() -> Non
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_node_joins_through_a_source_that_fails_at_first(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         (first,) = await cluster.start(1)
@@ -261,6 +263,7 @@ def test_a_node_with_a_failed_source_does_not_start_a_cluster() -> None:
 # --- what an error says
 
 
+@pytest.mark.medium
 def test_the_join_error_names_every_source_and_address_with_its_result(tmp_path: Path) -> None:
     path = tmp_path / "seeds"
     path.write_text("10.9.9.3\n10.9.9.4:7946\n")
@@ -377,6 +380,7 @@ def test_two_separate_nodes_merge_when_the_seed_file_names_both(tmp_path: Path) 
 # --- clients
 
 
+@pytest.mark.medium
 def test_a_client_can_find_a_cluster_through_sources() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await World(cluster).start(2)

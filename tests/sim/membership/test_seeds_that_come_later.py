@@ -8,7 +8,7 @@ import trio
 import rpcnet
 from rpcnet.testing import run
 
-pytestmark = pytest.mark.traced
+pytestmark = [pytest.mark.medium, pytest.mark.traced]
 ADDRESS = "127.0.0.1:7001"
 
 

@@ -207,6 +207,7 @@ class Sleeper:
         await trio.sleep(1)
 
 
+@pytest.mark.medium
 def test_the_figures_of_a_worker_are_found_by_its_name() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         caller, worker = await cluster.start(2, services=lambda _: [Sleeper()])

@@ -80,6 +80,7 @@ def test_any_node_can_list_members_and_their_health() -> None:
     simulate(scenario)
 
 
+@pytest.mark.medium
 def test_a_full_member_is_reported_as_full_and_not_with_a_huge_load() -> None:
     @rpcnet.service
     class Farm:
@@ -181,6 +182,7 @@ def test_a_local_operator_can_change_the_node_and_the_cluster() -> None:
     simulate(scenario)
 
 
+@pytest.mark.medium
 def test_a_node_joins_and_leaves_on_command() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         first, second = [handle.node for handle in await cluster.start(2, seeds=())]

@@ -81,6 +81,7 @@ def test_a_health_watcher_gets_every_change_and_does_not_delay_draining() -> Non
     run(scenario, limit=300)
 
 
+@pytest.mark.medium
 def test_a_draining_node_answers_health_checks_and_rejects_other_calls() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         server, caller = await two(cluster)
@@ -98,6 +99,7 @@ def test_a_draining_node_answers_health_checks_and_rejects_other_calls() -> None
     run(scenario, limit=300)
 
 
+@pytest.mark.medium
 def test_a_node_lists_its_services() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         server, caller = await two(cluster)
@@ -195,6 +197,7 @@ def test_a_contract_is_compared_once_per_connection() -> None:
     run(scenario, limit=300)
 
 
+@pytest.mark.medium
 def test_equal_contracts_are_not_compared() -> None:
     @rpcnet.service(name="shop")
     class SameShop:

@@ -17,6 +17,8 @@ from rpcnet._core.membership.message_reader import Reader
 from rpcnet._net.membership_port import ReceivedRecords
 from rpcnet.testing import SimulatedCluster, SimulatedNode, run
 
+pytestmark = pytest.mark.medium
+
 MOST_STEPS = 9.0
 """Per node and second: two datagrams, one probe, three events between tasks, and the regular work of all tasks."""
 MOST_BYTES = 2000

@@ -20,6 +20,7 @@ WHOSE: ContextVar[str] = ContextVar("whose", default="nobody's")
 # --- leaving
 
 
+@pytest.mark.medium
 def test_shutdown_waits_for_running_handlers() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -40,6 +41,7 @@ def test_shutdown_waits_for_running_handlers() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_shutdown_waits_at_most_for_the_drain_timeout() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -167,6 +169,7 @@ def test_shutdown_does_not_wait_long_for_an_unreachable_caller() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_cancelled_node_leaves_the_cluster_in_limited_time() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -262,6 +265,7 @@ def test_a_failed_start_leaves_nothing_behind() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_node_rejected_for_its_name_leaves_nothing_behind() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         (first,) = await cluster.start(1)

@@ -117,6 +117,7 @@ def test_a_failed_task_is_restarted_without_effects_on_others(fault: tuple[str, 
     run(scenario, seed=3)
 
 
+@pytest.mark.medium
 def test_handlers_end_only_with_the_rpc_server_task_that_runs_them(fault: tuple[str, Fault]) -> None:
     """Found by the campaign, which took it for a mistake: ``--workload supervision --seed 60552``."""
     task, injected = fault
@@ -234,6 +235,7 @@ def test_tags_are_announced_although_membership_fails_while_processing_the_comma
     run(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", [Leave, UpdateRecord])
 def test_a_node_leaves_properly_although_membership_fails_while_processing_the_command(
     kind: type[Command[None]], monkeypatch: pytest.MonkeyPatch
@@ -299,6 +301,7 @@ def test_a_command_from_a_shielded_block_fails_when_membership_is_abandoned(monk
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_join_survives_a_membership_failure_during_the_state_exchange(monkeypatch: pytest.MonkeyPatch) -> None:
     original = SwimMachine.joined
     left = 0
@@ -410,6 +413,7 @@ def test_failures_further_apart_do_not(fault: tuple[str, Fault]) -> None:
     run(scenario, seed=2)
 
 
+@pytest.mark.medium
 def test_calls_in_progress_end_with_the_server_task_and_queued_ones_run(monkeypatch: pytest.MonkeyPatch) -> None:
     injected = faults()["RPC server"]
     injected.install(monkeypatch)
@@ -438,6 +442,7 @@ def test_calls_in_progress_end_with_the_server_task_and_queued_ones_run(monkeypa
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_crashed_node_is_an_error_of_the_simulated_run(monkeypatch: pytest.MonkeyPatch) -> None:
     injected = faults()["registry"]
     injected.install(monkeypatch)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+import pytest
 import trio
 from trio.testing import assert_checkpoints
 
@@ -25,6 +26,7 @@ def test_reading_a_waiting_event_is_a_checkpoint_that_loses_nothing() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_phi_and_rtt_take_a_name_or_an_id() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         a, b = await cluster.start(2)

@@ -8,6 +8,8 @@ from _farms import Farm, Jobs, batch
 
 import rpcnet
 
+pytestmark = pytest.mark.medium
+
 slow = partial(pytest.param, marks=pytest.mark.slow)
 
 

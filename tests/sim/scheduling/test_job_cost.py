@@ -10,6 +10,8 @@ from _farms import Farm, Jobs
 import rpcnet
 from rpcnet.testing import run
 
+pytestmark = pytest.mark.medium
+
 
 async def test_the_waiting_jobs_of_a_scatter_have_no_tasks(simulated_cluster):
     farm = await Farm.make(simulated_cluster, 2)

@@ -96,6 +96,7 @@ async def slow_down(cluster):
     cluster.set_latency(None, None, 0.05)
 
 
+@pytest.mark.medium
 @simulated
 async def test_a_cancelled_upload_frees_the_slot_that_was_offered_for_it(cluster):
     farm = await Farm.make(cluster, 1, callers=2)
@@ -146,6 +147,7 @@ async def test_only_a_client_with_a_load_limit_waits_for_method_limits(cluster):
         await batch(farm.client.stub(Jobs).once, [2.0] * 5)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("limit", LIMITS)
 @simulated
 async def test_a_drain_hands_back_what_has_not_started_in_time(cluster, limit):
@@ -282,6 +284,7 @@ async def test_calls_without_a_choice_starve_no_waiting_caller(cluster, limit):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.medium
 @simulated
 async def test_nodes_count_each_waiting_call_once_until_it_is_cancelled(cluster):
     farm = await Farm.make(cluster, 1, 2)
@@ -439,6 +442,7 @@ async def test_waiting_jobs_end_if_no_worker_returns_or_their_node_stops(cluster
     assert 120 < ended[farm.callers[0]] < 130
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("fault", ["unknown method", slow("ignored offers")])
 @simulated
 async def test_a_wrong_demand_holds_no_slot_of_a_busy_node(cluster, fault):
@@ -473,6 +477,7 @@ async def test_a_forbidden_job_gets_its_error_and_a_recursive_one_a_warning(clus
     assert caplog.text.count("Special.descend calls itself") == 1
 
 
+@pytest.mark.medium
 @simulated
 async def test_a_full_node_keeps_no_slot_for_a_forbidden_tentative_call(cluster, monkeypatch):
     @rpcnet.service

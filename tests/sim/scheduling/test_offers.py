@@ -37,6 +37,7 @@ async def one_worker(cluster):
     return steps, rpcnet.connect_cluster([node.address], security=cluster.security)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("shape", ["unary", "stream"])
 async def test_large_jobs_that_fail_bind_no_others_to_a_busy_node(simulated_cluster, shape):
     async def call(number):
@@ -72,6 +73,7 @@ async def test_a_job_that_is_cancelled_during_its_upload_gives_its_offer_back(si
     assert steps.starts[2] - cancelled_at < 0.5
 
 
+@pytest.mark.medium
 async def test_a_first_batch_starts_in_order_and_as_soon_as_a_single_call(simulated_cluster):
     delays, steps = [], Steps()
     simulated_cluster.set_latency(None, None, LATENCY)

@@ -40,6 +40,7 @@ async def test_a_watcher_may_cancel_its_call_when_that_gets_a_slot(simulated_clu
         await farm.client.stub(Jobs).once(3, 0)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("ending", ["break", "error"])
 async def test_no_job_starts_while_the_items_of_an_ended_scatter_are_closed(simulated_cluster, ending):
     async def items():
@@ -65,6 +66,7 @@ async def test_no_job_starts_while_the_items_of_an_ended_scatter_are_closed(simu
     assert 2 <= len(farm.starts) <= 4
 
 
+@pytest.mark.medium
 async def test_queued_jobs_fail_when_their_client_closes(simulated_cluster):
     async def single():
         with pytest.raises(rpcnet.Unavailable) as caught:
@@ -88,6 +90,7 @@ async def test_queued_jobs_fail_when_their_client_closes(simulated_cluster):
     assert list(farm.starts) == [0]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("ending", ["result", "cancel", "timeout", "queue_timeout"])
 async def test_a_job_that_has_waited_is_freed_without_the_garbage_collector(simulated_cluster, ending, monkeypatch):
     def add(queue, job, preferred):

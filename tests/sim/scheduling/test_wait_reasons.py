@@ -43,6 +43,7 @@ def reasons(client):
     return client.statistics().waiting_reasons
 
 
+@pytest.mark.medium
 async def test_jobs_that_have_all_slots_are_busy_and_not_logged(simulated_cluster, stalls):
     farm = await Farm.make(simulated_cluster, 1, 2)
     async with meanwhile(batch, farm.client.stub(Jobs).work, [100] * 10):
@@ -262,6 +263,7 @@ async def test_a_stage_that_waits_for_a_busy_one_is_not_logged(simulated_cluster
     assert stalls() == []
 
 
+@pytest.mark.medium
 async def test_a_timeout_keeps_items_in_their_scatter(simulated_cluster):
     farm = await Farm.make(simulated_cluster, 2)
     job = farm.client.stub(Jobs, timeout=15).work

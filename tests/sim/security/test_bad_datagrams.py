@@ -20,6 +20,8 @@ from rpcnet._net.security.sealing import Sealer
 from rpcnet._simulator.net.memory import MemoryNetwork, MemoryPort
 from rpcnet.testing import SimulatedCluster, run
 
+pytestmark = pytest.mark.medium
+
 Sent = list[tuple[bytes, Address, Address]]
 
 

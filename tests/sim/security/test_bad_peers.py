@@ -22,6 +22,8 @@ from rpcnet._net.rpc.session import CLOSE_PROTOCOL_ERROR, CLOSE_VERSION_MISMATCH
 from rpcnet.service import definition_of
 from rpcnet.testing import SimulatedCluster, run
 
+pytestmark = pytest.mark.medium
+
 CODECS = compile_service(definition_of(Work), max_depth=64, max_bytes=1 << 20)
 NUMBERS = {name: number for number, name in enumerate(CODECS)}
 CONTROL, LANE, CALL, RESULT, STATE = (bytes([kind]) for kind in StreamKind)

@@ -331,6 +331,7 @@ def test_resetting_or_ending_the_stream_of_a_call_ends_only_that_call() -> None:
     play(scenario)
 
 
+@pytest.mark.medium
 def test_a_draining_server_finishes_its_calls_and_gets_no_new_ones() -> None:
     goaway = encode_frame(FrameKind.GOAWAY, 0)
 
@@ -402,6 +403,7 @@ def test_an_oversized_error_is_truncated() -> None:
     play(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("number", [1 << 32, (1 << 64) - 1])
 def test_a_server_that_announces_huge_limits_can_be_called(number: int) -> None:
     async def scenario(bar: Bar) -> None:

@@ -24,6 +24,8 @@ from rpcnet._net.quic.endpoint import QuicLink
 from rpcnet._net.quic.engines import engine_name
 from rpcnet._net.rpc.stream_values import CHUNK
 
+pytestmark = pytest.mark.medium
+
 MIB = 1 << 20
 SMALL = rpcnet.RpcConfig(
     stream_window_bytes=64 << 10, send_watermark_bytes=128 << 10, max_request_bytes=128 << 10, max_message_bytes=100_000

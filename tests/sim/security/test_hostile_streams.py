@@ -46,6 +46,8 @@ from rpcnet._core.calls.framing import FrameKind, encode_frame
 from rpcnet._net.quic.endpoint import CloseKind
 from rpcnet._net.rpc.session import CLOSE_PROTOCOL_ERROR
 
+pytestmark = pytest.mark.medium
+
 END = encode_frame(FrameKind.END, 1)
 ERROR = encode_frame(FrameKind.ERROR, 1, 5, 0, cbor2.dumps(["gone", None]))
 

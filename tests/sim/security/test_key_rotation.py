@@ -147,6 +147,7 @@ def test_keys_can_be_rotated_under_load_and_packet_loss() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_removed_key_opens_nothing() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         handles = await cluster.start(3)
@@ -318,6 +319,7 @@ def test_if_two_operators_select_different_keys_one_of_them_wins() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_change_that_would_disconnect_nodes_is_rejected() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         first = cluster.security.gossip_keys[0].key_id
@@ -341,6 +343,7 @@ def test_a_change_that_would_disconnect_nodes_is_rejected() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_secrets_are_never_shown(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         handles = await cluster.start(3)

@@ -93,6 +93,7 @@ async def order(results):
         results += await asyncio.gather(kitchen.cook(3), in_stream(), return_exceptions=True)
 
 
+@pytest.mark.medium
 @pytest.mark.quick
 @pytest.mark.parametrize("program", [serve, serve_in_trio])
 def test_a_crash_runs_no_cleanup_and_a_stop_drains(program):
@@ -243,6 +244,7 @@ def test_trio_cancels_asyncio_tasks_in_the_order_of_their_start():
     assert cancelled == started
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("is_blocking", [False, True])
 def test_the_timeout_of_a_call_to_a_paused_node_follows_the_clock_of_its_caller(is_blocking):
     async def main():
@@ -414,6 +416,7 @@ def test_a_service_can_use_the_functions_of_trio_asyncio():
     run(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("method", ["in_trio", "in_asyncio", "in_thread"])
 def test_the_error_that_fails_a_run_keeps_its_variables(method):
     def check(balance):

@@ -50,6 +50,7 @@ async def test_destinations_share_a_line_and_directions_do_not(simulated_cluster
     assert await upload([(a, b)]) < 0.5
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("queue", "drops"), [(0.02, True), (5, False)])
 async def test_a_full_queue_drops_datagrams(simulated_cluster, queue, drops):
     a, b = await stores(simulated_cluster, 2)

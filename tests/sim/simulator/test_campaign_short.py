@@ -200,6 +200,7 @@ def test_a_voter_whose_last_process_is_known_only_as_failed_is_not_taken_for_a_r
     assert pool.writable() == pool.members()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
 def test_every_deliberate_bug_can_be_inserted(mutation: Mutation, tmp_path: Path) -> None:
     before, copy = ROOT / mutation.file, tmp_path / mutation.file

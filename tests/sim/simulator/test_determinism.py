@@ -187,6 +187,7 @@ def test_trio_orders_tasks_by_its_random_generator_when_told_to() -> None:
     assert len(set(batches)) > 2, "a batch is shuffled, not only reversed"
 
 
+@pytest.mark.medium
 def test_a_run_restores_the_scheduler_of_trio() -> None:
     scheduler: Any = trio_scheduler
     for allowed in (False, True):
@@ -228,6 +229,7 @@ def test_a_timeout_set_by_the_scenario_is_raised_unchanged() -> None:
         run(scenario)
 
 
+@pytest.mark.medium
 def test_an_unconverged_cluster_is_reported_with_the_view_of_each_node() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await cluster.start(3)

@@ -185,12 +185,14 @@ def test_a_link_is_restored_when_the_last_overlapping_cut_ends() -> None:
     ]
 
 
+@pytest.mark.medium
 def test_the_strongest_of_overlapping_faults_applies_across_schedules() -> None:
     trace = played(FaultSchedule(2, [Loss(1.0, 0, 1, 0.2, 5.0)]), FaultSchedule(2, [Loss(2.0, 0, 1, 0.6, 2.0)]))
     lost = [(at, float(what.rpartition(" ")[2])) for at, what in told(trace, "network")]
     assert lost == [(0.0, 0.2), (1.0, 0.6), (3.0, 0.2), (5.0, 0.0)]
 
 
+@pytest.mark.medium
 def test_a_node_resumes_when_the_last_overlapping_pause_ends() -> None:
     trace = played(FaultSchedule(2, [Pause(1.0, 0, 2.0), Pause(2.0, 0, 2.0), BusyLoop(2.0, 0, 3.0, 0.5, 1.0)]))
     assert told(trace, "n0") == [(0.0, "is paused"), (3.0, "resumes")]
@@ -209,6 +211,7 @@ def test_a_node_paused_by_the_scenario_stays_paused_after_a_scheduled_pause() ->
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_process_started_during_the_pause_of_its_predecessor_runs() -> None:
     trace = played(FaultSchedule(2, [Pause(1.0, 0, 6.0), Bounce(2.0, 0, 1.0)]))
     assert told(trace, "n0") == [(0.0, "is paused"), (1.0, "crashes"), (2.0, "starts again")]
@@ -258,6 +261,7 @@ def test_a_paused_node_changes_its_tags_when_it_resumes() -> None:
     assert min(updates) >= resumed
 
 
+@pytest.mark.medium
 def test_earlier_settings_of_the_scenario_are_restored_and_later_ones_kept() -> None:
     slow = LatencyMixture((0.001, 0.5))
 
@@ -277,6 +281,7 @@ def test_earlier_settings_of_the_scenario_are_restored_and_later_ones_kept() -> 
     run(scenario)
 
 
+@pytest.mark.medium
 def test_cancelling_a_schedule_ends_its_active_faults() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.start(3)
@@ -293,6 +298,7 @@ def test_cancelling_a_schedule_ends_its_active_faults() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("probabilities", [(0.6, 0.2), (0.2, 0.6)])
 def test_cancelling_overlapping_faults_of_a_link_restores_it(probabilities: tuple[float, float]) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -304,6 +310,7 @@ def test_cancelling_overlapping_faults_of_a_link_restores_it(probabilities: tupl
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_leaving_node_no_longer_changes_its_tags() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

@@ -246,6 +246,7 @@ def test_a_program_that_reaches_no_seed_during_a_schedule_starts_again() -> None
     assert ("b", "reaches no seed and tries again") in [(entry.node, entry.what) for entry in run(scenario)]
 
 
+@pytest.mark.medium
 def test_equal_calls_to_different_nodes_keep_their_numbers() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         a, b = await cluster.start(2, services=lambda _: [Work()])
@@ -310,6 +311,7 @@ def test_nothing_stays_patched(error: type[BaseException]) -> None:
     assert state() == before
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("is_program", "number", "options", "expected"),
     [

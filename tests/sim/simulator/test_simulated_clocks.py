@@ -34,6 +34,7 @@ async def taken(cluster: SimulatedCluster, node: SimulatedNode, seconds: float) 
 # --- drift
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("drift", "seconds"), [(0.1, 10 / 1.1), (-0.1, 10 / 0.9), (0.0, 10.0), (1.0, 5.0)])
 def test_timers_on_a_drifting_clock_expire_proportionally_early_or_late(drift: float, seconds: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -156,6 +157,7 @@ def test_converting_a_local_time_never_gives_an_earlier_true_time() -> None:
     assert clock.true(float("-inf")) == float("-inf")
 
 
+@pytest.mark.medium
 def test_network_delays_do_not_depend_on_node_clocks() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -300,6 +302,7 @@ def test_a_clock_offset_does_not_affect_timers() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "skew", [{"drift": -1.0}, {"drift": 10.0}, {"drift": float("nan")}, {"offset": float("inf")}, {"offset": -2e9}]
 )

@@ -76,6 +76,7 @@ def test_a_heavily_lagging_node_reports_that_it_is_degraded(seconds: float, is_t
     assert bool(seen(run(scenario), "LocalDegraded")) == is_told
 
 
+@pytest.mark.medium
 def test_lag_persists_across_a_crash_and_does_not_prevent_shutdown() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         slow, _ = await cluster.start(2)
@@ -89,6 +90,7 @@ def test_lag_persists_across_a_crash_and_does_not_prevent_shutdown() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_lagging_node_still_lags_after_a_pause() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         (slow,) = await cluster.start(1)
@@ -154,6 +156,7 @@ async def test_the_run_queue_of_trio_can_be_replaced() -> None:
 # --- what a crash takes with it
 
 
+@pytest.mark.medium
 def test_a_crash_loses_unsent_datagrams() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -194,6 +197,7 @@ async def with_an_unread_call(cluster: SimulatedCluster) -> tuple[World, Simulat
     return world, receiver
 
 
+@pytest.mark.medium
 def test_a_crash_loses_unread_datagrams() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world, receiver = await with_an_unread_call(cluster)
@@ -280,6 +284,7 @@ def test_a_graceful_shutdown_respects_shielded_scopes() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_handler_runs_on_the_host_of_its_node() -> None:
     @rpcnet.service(name="local")
     class Local:
@@ -305,6 +310,7 @@ def test_a_handler_runs_on_the_host_of_its_node() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_paused_node_reads_received_datagrams_when_it_resumes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world, receiver = await with_an_unread_call(cluster)

@@ -64,6 +64,7 @@ def test_a_held_call_is_answered_after_the_release() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_holding_one_direction_delivers_the_call_and_delays_the_result() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world, one, other = await pair(cluster)
@@ -214,6 +215,7 @@ def test_an_isolated_node_is_also_isolated_from_new_nodes_until_the_repair() -> 
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_partition_can_be_repaired_in_part() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         a, b, c = await cluster.start(3)

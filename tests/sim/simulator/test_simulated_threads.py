@@ -76,6 +76,7 @@ def test_a_synchronous_handler_runs_in_virtual_time() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_synchronous_service_methods_run_in_virtual_time_too() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         plain, stub = await started(cluster)
@@ -104,6 +105,7 @@ def test_runs_with_synchronous_handlers_are_reproducible_and_depend_on_the_seed(
     assert len(set(times[0])) == 20
 
 
+@pytest.mark.medium
 def test_a_synchronous_handler_can_check_for_its_cancellation() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         plain, stub = await started(cluster)
@@ -187,6 +189,7 @@ def test_trio_to_thread_runs_in_virtual_time_without_a_thread() -> None:
     run(scenario, check_determinism=True)
 
 
+@pytest.mark.medium
 def test_asyncio_to_thread_runs_in_virtual_time_without_a_thread() -> None:
     @rpcnet.service(name="looped")
     class Looped:

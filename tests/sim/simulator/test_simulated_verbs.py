@@ -74,6 +74,7 @@ def test_a_starting_node_can_be_isolated_and_crashed() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_node_that_failed_to_start_counts_as_stopped() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         (other,) = await cluster.start()
@@ -108,6 +109,7 @@ def test_a_run_ends_although_a_starting_node_is_paused() -> None:
     run(scenario, limit=60)
 
 
+@pytest.mark.medium
 def test_the_later_of_two_concurrent_restarts_wins() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, node = await cluster.start(2)
@@ -133,6 +135,7 @@ def test_the_later_of_two_concurrent_restarts_wins() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_pausing_a_stopped_node_does_not_affect_its_next_start() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, node = await cluster.start(2)
@@ -175,6 +178,7 @@ def test_every_fault_can_be_applied_twice() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_task_run_on_a_leaving_node_ends_as_on_a_stopped_one() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -408,6 +412,7 @@ WRONG: list[tuple[Verb, str]] = [
 ]
 
 
+@pytest.mark.medium
 def test_an_invalid_argument_is_named_with_its_rule_and_changes_nothing() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         one, other = await cluster.start(2)

@@ -52,6 +52,7 @@ async def plays_ball(cluster: SimulatedCluster) -> None:
         await to_one.send(0)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("scenario", [spins, spins_with_naps, spins_behind_a_shield])
 def test_a_scenario_that_keeps_time_from_advancing_is_ended_with_its_position(
     scenario: Callable[[SimulatedCluster], Awaitable[object]],
@@ -170,6 +171,7 @@ def waits(until: float) -> None:
     threading.Event().wait(max(0.0, until - time.monotonic()))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("block", [loops, sleeps, waits])
 def test_code_that_never_yields_to_trio_is_ended_with_its_position(
     block: Callable[[float], None], capfd: pytest.CaptureFixture[str]

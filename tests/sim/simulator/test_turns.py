@@ -58,6 +58,7 @@ async def stub_of(cluster: SimulatedCluster, counter: Counter) -> Any:
     return node.node.stub(Counter)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", [nullcontext, threading.Lock, threading.RLock, threading.Semaphore])
 def test_updates_are_lost_unless_a_lock_protects_them(kind: Any) -> None:
     lock = kind()  # older than the run
@@ -72,6 +73,7 @@ def test_updates_are_lost_unless_a_lock_protects_them(kind: Any) -> None:
     run(scenario, strict=True, check_determinism=True)
 
 
+@pytest.mark.medium
 def test_waiting_for_a_new_thread_wakes_no_sleeping_one(monkeypatch: pytest.MonkeyPatch) -> None:
     def start_slowly(function: Callable[[], object], deliver: Callable[..., object]) -> None:
         threading.Event().wait(0.01)  # as Thread.start does on a busy machine

@@ -13,6 +13,8 @@ import rpcnet
 from rpcnet._core.calls.framing import StreamKind
 from rpcnet.testing import SimulatedCluster, SimulatedNode, run
 
+pytestmark = pytest.mark.medium
+
 Call = Callable[[Taps], Awaitable[object]]
 
 

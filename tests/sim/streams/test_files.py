@@ -115,6 +115,7 @@ def test_files_are_saved_in_both_directions(tmp_path: Path) -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_an_interrupted_transfer_can_be_resumed(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(CONTENT)
 
@@ -192,6 +193,7 @@ def _truncate(path: Path, size: int) -> None:
         file.truncate(size)
 
 
+@pytest.mark.medium
 def test_a_full_disk_is_reported_to_the_sender(tmp_path: Path) -> None:
     resource = pytest.importorskip("resource")
     most = 1 << 30  # the limit applies to all files of this process; the part is sparse
@@ -236,6 +238,7 @@ def test_invalid_positions_and_hashes_are_rejected(tmp_path: Path) -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("has_locks", [True, False])
 def test_a_file_is_saved_by_one_transfer_at_a_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_locks: bool
@@ -258,6 +261,7 @@ def test_a_file_is_saved_by_one_transfer_at_a_time(
     run(scenario)
 
 
+@pytest.mark.medium
 def test_an_upload_can_be_resumed_soon_after_its_sender_was_killed(tmp_path: Path) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         store, stub = await started(cluster, tmp_path)
@@ -328,6 +332,7 @@ def test_a_file_that_is_overwritten_meanwhile_is_not_saved(
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_file_that_only_grows_is_sent(tmp_path: Path) -> None:
     source = tmp_path / "a"
     source.write_bytes(CONTENT)
@@ -345,6 +350,7 @@ def test_a_file_that_only_grows_is_sent(tmp_path: Path) -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_stream_that_was_closed_does_not_pass_for_a_complete_file(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(CONTENT)
 

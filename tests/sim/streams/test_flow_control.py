@@ -12,6 +12,8 @@ import rpcnet
 from rpcnet._core.calls.flow import MAX_GROWTH_FACTOR, cost
 from rpcnet.testing import SimulatedCluster, SimulatedNode, run
 
+pytestmark = pytest.mark.medium
+
 RTT = 0.15
 WINDOW = 8 << 10
 WATERMARK = 64 << 10

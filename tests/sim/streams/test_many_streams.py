@@ -11,6 +11,8 @@ import trio
 import rpcnet
 from rpcnet.testing import SimulatedCluster, run
 
+pytestmark = pytest.mark.medium
+
 
 @rpcnet.service(name="crowd")
 class Crowd:

@@ -107,6 +107,7 @@ def test_a_plain_generator_streams_its_values_one_after_another() -> None:
     run(scenario, check_determinism=True)
 
 
+@pytest.mark.medium
 def test_leaving_a_plain_generator_early_closes_it() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         plain, node, server = await started(cluster)
@@ -231,6 +232,7 @@ def test_a_plain_generator_knows_its_call() -> None:
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_plain_generator_ends_with_its_node() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         plain, node, server = await started(cluster)

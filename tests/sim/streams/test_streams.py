@@ -263,6 +263,7 @@ def test_an_undeclared_error_of_the_requests_is_internal_for_the_handler() -> No
     scenario(body)
 
 
+@pytest.mark.medium
 def test_leaving_the_block_early_closes_the_generator_on_the_server() -> None:
     async def body(pair: Pair) -> None:
         async with pair.stub.count(1_000_000) as values:
@@ -275,6 +276,7 @@ def test_leaving_the_block_early_closes_the_generator_on_the_server() -> None:
     scenario(body)
 
 
+@pytest.mark.medium
 def test_a_generator_that_yields_inside_a_cancel_scope_is_closed_properly() -> None:
     async def body(pair: Pair) -> None:
         async with pair.stub.guarded(1_000_000) as values:
@@ -289,6 +291,7 @@ def test_a_generator_that_yields_inside_a_cancel_scope_is_closed_properly() -> N
     scenario(body)
 
 
+@pytest.mark.medium
 def test_a_generator_that_yields_inside_a_nursery_can_be_closed_at_any_yield() -> None:
     async def body(pair: Pair) -> None:
         for flow in (pair.stub, pair.flow):
@@ -445,6 +448,7 @@ def test_a_slow_handler_buffers_at_most_its_window_and_blocks_the_caller() -> No
     scenario(body, config=SMALL)
 
 
+@pytest.mark.medium
 def test_a_stream_of_empty_values_is_limited_too() -> None:
     async def body(pair: Pair) -> None:
         async with pair.stub.blobs(0) as values:
