@@ -59,7 +59,7 @@ class Task(NamedTuple):
     position: int
     arguments: Pickle
     """A tuple; or a list of its own function or None, that tuple, and the keywords."""
-    supplement: int | None = None
+    supplement: tuple[int, ...] | None = None
     """The position of a further pickle of the function that it needs."""
     refused_by: frozenset[str] = frozenset()
     """The hosts that cannot load it, or have failed it."""

@@ -66,7 +66,7 @@ class Limits(NamedTuple):
     settings: Sequence[Setting] = ()
     may_repeat: bool = False
     """Whether a task that fails may get a second run on another host."""
-    supplements: Sequence[int | None] = ()
+    supplements: Sequence[tuple[int, ...] | None] = ()
     """For each task, the position of a further pickle of the function that it needs."""
 
 
@@ -209,7 +209,9 @@ class _RunningChunk:
                 return
             self._results.append(result.captured())  # the next task may change an array that this one has returned
 
-    def _load(self, source: Copies | KeptFunction, task: Pickle, supplement: int | None) -> tuple[Any, tuple[Any, ...]]:
+    def _load(
+        self, source: Copies | KeptFunction, task: Pickle, supplement: tuple[int, ...] | None
+    ) -> tuple[Any, tuple[Any, ...]]:
         """Return the function of a task, and its arguments."""
         is_last = task is self._tasks[-1]
         if supplement is None:
@@ -218,14 +220,14 @@ class _RunningChunk:
             self.stage = Stage.LOADING_ARGUMENTS
         else:
             self.stage = Stage.LOADING_ARGUMENTS  # a host that cannot load this supplement may run other items
-            function = source.load((supplement,), is_last=is_last)
+            function = source.load(supplement, is_last=is_last)
         args = task.load()
         if type(args) is tuple:
             return function, args
         own_function, args, keywords = args
         return partial(function if own_function is None else own_function, **keywords), args
 
-    def _run_task(self, source: Copies | KeptFunction, task: Pickle, supplement: int | None) -> Pickle:
+    def _run_task(self, source: Copies | KeptFunction, task: Pickle, supplement: tuple[int, ...] | None) -> Pickle:
         if self.decimals is not None:
             decimal.setcontext(self.decimals.copy())
         begun, modules = time.perf_counter(), len(sys.modules)

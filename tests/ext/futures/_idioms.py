@@ -950,3 +950,37 @@ def is_missing(value):
     return value is MISSING
 print(run(is_missing, [MISSING, 0, MISSING]))
 """)
+
+add("function_in_an_item_and_in_its_class")("""
+from dataclasses import dataclass
+def relu(x): ...
+def linear(x): ...
+SLOPES = {relu: 1, linear: 2}
+@dataclass
+class Layer:
+    activation: object
+    def run(self, other):
+        return SLOPES[self.activation], SLOPES[other]
+@dataclass
+class Plain:
+    activation: object = relu
+    def run(self, other):
+        return self.activation is relu, other is relu
+def apply(pair):
+    return pair[1].run(pair[0])
+print(run(apply, [(linear, Layer(relu)), (relu, Layer(linear))]), run(apply, [(relu, Plain()), (linear, Plain())]))
+""")
+
+add("function_in_two_classes_of_an_item")("""
+def fast(): ...
+COSTS = {fast: 1}
+class Options:
+    def solver(self):
+        return fast
+class Model:
+    def cost(self, options):
+        return COSTS[options.solver()]
+def apply(parts):
+    return parts[1].cost(parts[0]) if parts[1:] else parts[0].solver().__name__
+print(run(apply, [[Options()], [Options(), Model()], [Options()]]))
+""")

@@ -25,6 +25,7 @@ from rpcnet.ext.futures import ClusterExecutor, WorkerLost, _pickles
 from rpcnet.ext.futures._dispatcher import Dispatcher
 from rpcnet.ext.futures._script import functions
 from rpcnet.ext.futures._script.kept import MAX_FUNCTIONS, MAX_KEPT_BYTES, Kept
+from rpcnet.ext.futures._script.picklers import Contents
 from rpcnet.ext.futures._warnings import advisor
 
 pytestmark = [pytest.mark.medium, pytest.mark.skipif(sys.platform != "linux", reason="only Linux has sealed files")]
@@ -850,3 +851,21 @@ def work(marker, jobs, cell):
     with ClusterExecutor(2, hosts=["localhost"], idempotent=True) as pool, ThreadPoolExecutor(3) as threads:
         results = list(threads.map(batch, "abc"))
     assert results == [[([1], True), ([True, 1], True), ([False], True)] * 4] * 3
+
+
+def test_classes_that_read_one_large_global_send_it_once_and_others_do_not_load_it(pool, script):
+    script.run("""
+table, other = list(range(200_000)), list(range(1, 200_001))
+strategies = [type("Strategy", (), {"run": lambda self, n=n: table[n]})() for n in range(6)]
+class Unrelated:
+    def run(self):
+        return other[0], "table" in globals()
+def apply(job):
+    return job.run()
+""")
+    items = [*script.strategies[:3], script.Unrelated(), *script.strategies[3:]]
+    assert list(pool.map(script.apply, items)) == [0, 1, 2, (1, False), 3, 4, 5]
+    function = functions.FunctionPickler(script.apply, Contents(), in_files=False)
+    for item in items:
+        functions.ItemPickler(function).item((item,))
+    assert sum(pickled.size > 100_000 for pickled in function.result.pickles) == 2

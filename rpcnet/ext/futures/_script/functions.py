@@ -5,7 +5,10 @@ The rules of this file:
 * An item may need classes that the function lacks. Pickling them for each item would take longer than a short task. So
   a class without mutable globals gets an *independent* pickle, which a task loads when its item refers to it.
 * The other classes of an item form its *supplement*: a pickle that continues that of the function, and so shares its
-  objects. Items with the same classes have the same supplement, and a task loads no other.
+  objects. Items with the same classes have the same supplement, and a task loads no unrelated one.
+* Several classes may read one large global. A supplement then continues the one that has it, instead of repeating it.
+* A task must get each function once, or ``is`` and dictionaries would tell the copies apart. So a definition that an
+  item would bring a second time moves into the supplements.
 * A few classes have many combinations. So after the first ones, an item takes a supplement with further classes. When
   there is no room for that either, its task is pickled as a whole, as by ``submit``.
 * A function in an item is pickled with that item. If its globals share a mutable object with the mapped function,
@@ -23,6 +26,7 @@ import io
 import itertools
 import pickle
 import threading
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
 from functools import partial
@@ -47,7 +51,8 @@ _MAX_PICKLES = 64
 _EXACT_SUPPLEMENTS = 16
 _EXACT_SUPPLEMENT_BYTES = 64 << 20
 _MAX_SUPPLEMENT_BYTES = 512 << 20
-"""Several supplements may have the same large global, and each chunk carries all of them."""
+"""Each chunk carries all supplements."""
+_LARGE_SUPPLEMENT_BYTES = 256 << 10
 _MISSING = object()
 _WITHOUT_STATE = (
     int,
@@ -81,8 +86,18 @@ class Item(NamedTuple):
     """The arguments of one task."""
 
     pickled: Pickle
-    supplement: int | None = None
-    """The position of the pickle that the task has to load between its function and its arguments."""
+    supplement: tuple[int, ...] | None = None
+    """The positions of the pickles that the task has to load between its function and its arguments."""
+
+
+class _Supplement(NamedTuple):
+    positions: tuple[int, ...]
+    """That of the supplement that it continues, if any, and its own."""
+    size: int
+    definitions: set[int]
+    """The addresses of those that a task has after loading it."""
+    resume: Callable[[], None] | None
+    """Of a large one: makes the next pickle continue it."""
 
 
 class FunctionPickler(TaskPickler):
@@ -103,10 +118,13 @@ class FunctionPickler(TaskPickler):
         """The addresses of the definitions that each task gets with the function."""
         self._numbers: dict[int, tuple[int, object]] = {}
         """By the address of each definition, which it keeps alive."""
-        self._is_independent: dict[int, bool] = {}
-        self._supplements: dict[frozenset[type], int] = {}
-        """Their positions, by their classes."""
-        self._class_picklers: dict[type, FunctionPickler] = {}
+        self.independent: dict[int, set[int]] = {}
+        """By the address of each class with a pickle of its own: the addresses of the definitions in that pickle."""
+        self.supplemented: set[int] = set()
+        """The addresses of the definitions that an item gets from its supplement."""
+        self._supplements: dict[frozenset[object], _Supplement] = {}
+        """By the definitions for which they were made."""
+        self._definition_picklers: dict[object, FunctionPickler] = {}
         self.original = function
         self.globals: dict[int, Namespace] = {}
         """The values that were pickled, by the address of their namespace."""
@@ -136,61 +154,89 @@ class FunctionPickler(TaskPickler):
             self.globals = variables
             raise
 
-    def try_to_add(self, cls: type) -> bool:
-        """Give a class an independent pickle, or admit it to supplements. Return False if there is no room."""
-        if id(cls) not in self._is_independent and self._room:
-            self._is_independent[id(cls)] = self._add_independent(cls)
-        return id(cls) in self._is_independent
-
-    def is_independent(self, cls: type) -> bool:
-        """Return whether a class that was added has a pickle of its own."""
-        return self._is_independent[id(cls)]
-
-    def _add_independent(self, cls: type) -> bool:
-        number = self.number_of(cls)
+    def add(self, cls: type) -> None:
+        """Give a class an independent pickle, or admit it to supplements, if there is room."""
+        if not self._room:
+            return
+        pickler = _IndependentPickler(self)
         try:
-            pickled = _IndependentPickler(self).pickled(cls)
+            pickled = pickler.pickled(cls)
         except _NotIndependent:
-            return False
+            self.move_to_supplements(cls)
+            return
         self._room -= 1
-        position = self._append(pickled)
-        self.result = self.result._replace(independent=(*self.result.independent, (number, position)))
-        return True
+        entry = self.number_of(cls), self._append(pickled)
+        self.result = self.result._replace(independent=(*self.result.independent, entry))
+        self.independent[id(cls)] = pickler.definitions
 
-    def supplement_with(self, classes: Iterable[type]) -> int | None:
-        """Return the position of a supplement with some classes; None if there is no room for it."""
-        wanted = frozenset(classes)
+    def move_to_supplements(self, definition: object) -> None:
+        """Make later items get a definition from their supplements."""
+        self.number_of(definition)  # this keeps its address from being reused
+        self.supplemented.add(id(definition))
+
+    def supplement_with(self, definitions: Iterable[object]) -> _Supplement | None:
+        """Return a supplement with some definitions; None if there is no room for it."""
+        wanted = frozenset(definitions)
         if wanted in self._supplements:
             return self._supplements[wanted]
-        size = sum(self.result.pickles[position].size for position in self._supplements.values())
-        if len(self._supplements) >= _EXACT_SUPPLEMENTS or size > _EXACT_SUPPLEMENT_BYTES:
-            for present, position in self._supplements.items():
-                if wanted <= present:
-                    return position
-            wanted = wanted.union(*self._supplements)
+        size = sum(supplement.size for supplement in self._supplements.values())
+        is_exact = len(self._supplements) < _EXACT_SUPPLEMENTS and size <= _EXACT_SUPPLEMENT_BYTES
+        for present, supplement in self._supplements.items():
+            has_all = supplement.definitions.issuperset(map(id, wanted))
+            if has_all and (present <= wanted or not is_exact):
+                return supplement
         if not self._room:
             return None
         self._room -= 1
-        restore = self._checkpoint()
-        try:
-            pickled = self.pickled(sorted(wanted, key=self.number_of))
-        finally:
-            restore()
+        if not is_exact:
+            wanted = wanted.union(*self._supplements)
+        pickled, supplement = self._shortest_supplement(wanted)
         if self._supplements and self.result.size + pickled.size > _MAX_SUPPLEMENT_BYTES:
             self._room = 0
             return None
-        self._supplements[wanted] = self._append(pickled)
-        return self._supplements[wanted]
+        self._append(pickled)
+        self._supplements[wanted] = supplement
+        return supplement
+
+    def _shortest_supplement(self, wanted: frozenset[object]) -> tuple[Pickle, _Supplement]:
+        """Pickle definitions after the function, or after an earlier supplement that has most of their data."""
+        pickled, alone = self._pickle_supplement(wanted)
+        # A much larger one would make the task load data that it does not need.
+        similar = [each for each in self._supplements.values() if each.resume and 0.5 < each.size / alone.size < 1.5]
+        if similar:
+            closest = min(similar, key=lambda each: abs(each.size - alone.size))
+            rest, continued = self._pickle_supplement(wanted, after=closest)
+            if continued.size < alone.size / 2:
+                return rest, continued
+        return pickled, alone
+
+    def _pickle_supplement(
+        self, wanted: frozenset[object], after: _Supplement | None = None
+    ) -> tuple[Pickle, _Supplement]:
+        """Return a pickle, and the supplement that it is if it is appended next."""
+        positions: tuple[int, ...] = (len(self.result.pickles),)
+        restore = self._checkpoint()
+        try:
+            if after is not None and after.resume is not None:
+                after.resume()
+                positions = after.positions + positions
+            pickled = self.pickled(sorted(wanted, key=self.number_of))
+            can_be_continued = after is None and pickled.size > _LARGE_SUPPLEMENT_BYTES
+            resume = self._checkpoint() if can_be_continued else None
+            return pickled, _Supplement(positions, pickled.size, self.included, resume)
+        finally:
+            restore()
 
     def _checkpoint(self) -> Callable[[], None]:
         """Return a function that forgets what has been pickled since, so that no later pickle refers to it."""
         included = set(self.included)
         backup: Any = pickle.Pickler(io.BytesIO())
         backup.memo = self.memo  # this copies the table, without an object for each entry
+        pickler = weakref.proxy(self)  # a cycle would keep large pickles alive after their map
 
         def restore() -> None:
-            self.included = included
-            self.memo = backup.memo
+            pickler.included = set(included)
+            pickler.memo = backup.memo
 
         return restore
 
@@ -199,11 +245,11 @@ class FunctionPickler(TaskPickler):
         self._addresses = self._addresses or set(self.memo.copy())
         return self._addresses
 
-    def addresses_in(self, cls: type) -> set[int]:
-        """Return those of all objects that a class of a supplement has."""
-        if cls not in self._class_picklers:
-            self._class_picklers[cls] = FunctionPickler(cls, self.contents, in_files=self.in_files)
-        return self._class_picklers[cls].addresses()
+    def addresses_in(self, definition: object) -> set[int]:
+        """Return those of all objects that a definition of a supplement has."""
+        if definition not in self._definition_picklers:
+            self._definition_picklers[definition] = FunctionPickler(definition, self.contents, in_files=self.in_files)
+        return self._definition_picklers[definition].addresses()
 
     def is_outdated(self) -> bool:
         """Return whether the script has assigned to a variable that was pickled, or has added one."""
@@ -259,25 +305,48 @@ class ItemPickler(TaskPickler):
         super().__init__(function.contents, in_files=function.in_files)
         self.function = function
         self._is_kept = function.result.digest is not None
-        self._classes: list[type] = []
-        """Those of an item that need a supplement."""
+        self._supplemented: list[object] = []
+        """The definitions of an item that need a supplement."""
+        self._independent: list[type] = []
+        """Those that have pickles of their own."""
+        self._own: dict[int, object] = {}
+        """Those in the item's pickle, by their addresses."""
         self._globals: list[int] = []
         """The addresses of the mutable globals that the item has itself."""
         self._shares_objects = False
 
     def item(self, args: object) -> Item:
         """Pickle arguments so that they stay the same if the values change."""
-        self._classes.clear()
+        self._supplemented.clear()
+        self._independent.clear()
+        self._own.clear()
         self._globals.clear()
         pickled = self.pickled(args)
-        if self._shares_objects:
-            return self._whole(args)
         supplement = None
-        if self._classes:
-            supplement = self.function.supplement_with(self._classes)
+        if self._supplemented:
+            supplement = self.function.supplement_with(self._supplemented)
             if supplement is None:
                 return self._whole(args)
-        return Item(pickled.captured(in_files=self.in_files), supplement)
+        if (self._own or supplement) and (repeated := self._repeated_definitions(supplement)):
+            for definition in repeated:
+                self.function.move_to_supplements(definition)
+            return self.item(args)
+        if self._shares_objects:
+            return self._whole(args)
+        return Item(pickled.captured(in_files=self.in_files), supplement.positions if supplement else None)
+
+    def _repeated_definitions(self, supplement: _Supplement | None) -> list[object]:
+        """Return the item's definitions that its task would get twice, and the classes that bring such a copy."""
+        present = supplement.definitions if supplement else set()
+        repeated = [definition for address, definition in self._own.items() if address in present]
+        for cls in self._independent:
+            inside = self.function.independent[id(cls)]
+            if not inside.isdisjoint(present) or not inside.isdisjoint(self._own):
+                repeated.append(cls)
+        return repeated
+
+    def _number(self, definition: Any, closure: Iterable[CellType]) -> None:
+        self._own[id(definition)] = definition
 
     def _whole(self, args: object) -> Item:
         pickler = TaskPickler(self.contents, in_files=self.in_files)
@@ -294,16 +363,21 @@ class ItemPickler(TaskPickler):
     def _leave_to_function(self, value: Any) -> bool:
         """Have a definition pickled once for all items, and return whether that was possible."""
         function = self.function
-        if not self._is_for_all_items(value):
-            return False
+        address = id(value)
         if self._is_kept:
-            function.include(value)
-            return id(value) in function.included
-        if not function.try_to_add(value):
-            return False
-        if not function.is_independent(value):
-            self._classes.append(value)
-        return True
+            if self._is_for_all_items(value):
+                function.include(value)
+            return address in function.included
+        is_new = address not in function.supplemented and address not in function.independent
+        if is_new and self._is_for_all_items(value):
+            function.add(value)
+        if address in function.supplemented:
+            self._supplemented.append(value)
+            return True
+        if address in function.independent:
+            self._independent.append(value)
+            return True
+        return False
 
     def _is_for_all_items(self, value: Any) -> bool:
         is_top_level = type(value) is FunctionType and value.__globals__.get(value.__qualname__, _MISSING) is value
@@ -326,7 +400,7 @@ class ItemPickler(TaskPickler):
     def _may_share_objects(self) -> bool:
         """Return whether the task could get two copies of one object, because its item has mutable globals."""
         objects = self.memo.copy()
-        for addresses in self.function.addresses(), *map(self.function.addresses_in, self._classes):
+        for addresses in self.function.addresses(), *map(self.function.addresses_in, self._supplemented):
             if not addresses.isdisjoint(self._globals):
                 return True
             if any(has_identity(objects[address][1]) for address in objects.keys() & addresses):
@@ -344,6 +418,11 @@ class _IndependentPickler(TaskPickler):
     def __init__(self, function: FunctionPickler) -> None:
         super().__init__(function.contents, in_files=function.in_files)
         self._function = function
+        self.definitions: set[int] = set()
+        """The addresses of those that it has pickled."""
+
+    def _number(self, definition: Any, closure: Iterable[CellType]) -> None:
+        self.definitions.add(id(definition))
 
     def _reduce_definition(self, value: Any) -> Reduced:
         if id(value) in self._function.included:
