@@ -263,18 +263,21 @@ class _Meter:
         self._written = written
         self._buffers = buffers
         self._starts: list[int] = []
+        self.measured: set[int] = set()
+        """The addresses of the values in this pickle. Many functions may read one, and only the first writes it."""
 
     def around(self, variables: Namespace) -> list[object]:
         """Return the values of some globals, with callbacks around those that may be large."""
         steps: list[object] = []
         for name, value in variables.items():
-            if issubclass(type(value), _WITHOUT_DATA):
+            if id(value) in self.measured or _is_small(value):
                 steps.append(value)
             else:
-                steps += _Callback(self._begin), value, _Callback(self._end, name)
+                steps += _Callback(self._begin, id(value)), value, _Callback(self._end, name)
         return steps
 
-    def _begin(self) -> None:
+    def _begin(self, address: int) -> None:
+        self.measured.add(address)
         self._starts.append(self._position())
 
     def _end(self, name: str) -> None:
@@ -285,6 +288,12 @@ class _Meter:
     def _position(self) -> int:
         stream_bytes = sum(memoryview(piece).nbytes for piece in self._written)
         return stream_bytes + sum(len(buffer) for buffer in self._buffers if not isinstance(buffer, FileRange))
+
+
+def _is_small(value: Any) -> bool:
+    if type(value) is str:
+        return len(value) < SHARED_BYTES
+    return issubclass(type(value), _WITHOUT_DATA)
 
 
 class TaskPickler(Pickler):
@@ -306,6 +315,10 @@ class TaskPickler(Pickler):
     def captured(self, value: object) -> Pickle:
         """Return a pickle that stays the same if the value changes."""
         return self.pickled(value).captured(in_files=self.in_files)
+
+    def _forget_values(self) -> None:
+        super()._forget_values()
+        self._meter.measured.clear()
 
     def _counted_bytes(self, buffer: memoryview | FileRange) -> int:
         return SHARED_BYTES if self.in_files and isinstance(buffer, FileRange) else len(buffer)
