@@ -984,3 +984,19 @@ def apply(parts):
     return parts[1].cost(parts[0]) if parts[1:] else parts[0].solver().__name__
 print(run(apply, [[Options()], [Options(), Model()], [Options()]]))
 """)
+
+add("subclasses_in_a_set_that_their_method_reads")("""
+import attrs, dataclasses
+for decorate in attrs.frozen, dataclasses.dataclass:
+    @decorate
+    class Point:
+        x: int
+    @decorate
+    class Cell(Point):
+        def __hash__(self):
+            return self.x
+        def is_wall(self):
+            return self in WALLS
+    WALLS = {Cell(0)}
+    print(run(Cell.is_wall, [Cell(0), Cell(1)]))
+""")

@@ -869,3 +869,16 @@ def apply(job):
     for item in items:
         functions.ItemPickler(function).item((item,))
     assert sum(pickled.size > 100_000 for pickled in function.result.pickles) == 2
+
+
+@pytest.mark.parametrize("parameters", ["x, y", "*parts"])
+def test_a_kept_constant_needs_no_constructor_that_pickle_can_call(keeping, script, parameters):
+    script.run(f"""
+class Vector(tuple):
+    def __new__(cls, {parameters}):
+        return super().__new__(cls, [{parameters}])
+Vector.UP = Vector(0, 1)
+def up():
+    return tuple(Vector.UP)
+""")
+    assert keeping.submit(script.up).result() == (0, 1)

@@ -18,7 +18,17 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial, reduce
-from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleType, SimpleNamespace
+from types import (
+    BuiltinFunctionType,
+    CellType,
+    CodeType,
+    FunctionType,
+    MethodDescriptorType,
+    ModuleType,
+    NoneType,
+    SimpleNamespace,
+    WrapperDescriptorType,
+)
 from typing import Any, NamedTuple
 
 import attrs
@@ -345,13 +355,15 @@ class TaskPickler(Pickler):
 
     def _reduce_class(self, cls: type, reduced: ReducedClass) -> Reduced:
         self.contents.classes[reduced.key] = scopes.own_classes[reduced.key] = cls
-        self._open_classes[cls] = False
+        if _instances_need_attributes(cls):
+            self._open_classes[cls] = False
         self._ordinary_class = None  # its next instance may be one of this class
         has_instances = _Callback(self._open_classes.pop, cls, None)
         # A tuple is pickled in order: the hooks before the other attributes, and the callback after all of them.
         hooks = []
         if reduced.hooks:
-            hooks.append(_CallOnLoad(scopes.set_stand_ins, (cls, list(reduced.hooks))))
+            if cls in self._open_classes:
+                hooks.append(_CallOnLoad(scopes.set_stand_ins, (cls, list(reduced.hooks))))
             hooks.append(_CallOnLoad(scopes.renew_hooks, (cls, reduced.hooks)))
         state = hooks, reduced.set_state, reduced.state, reduced.key, self._number(cls, ()), has_instances
         return *reduced.empty, state, None, None, scopes.set_class_state
@@ -400,6 +412,12 @@ class TaskPickler(Pickler):
         if type(owner) is mmap.mmap:
             return memmaps.reduce_read_only(array, owner, partial(_stand_in, self._ranges))
         return NotImplemented
+
+
+def _instances_need_attributes(cls: type) -> bool:
+    """Return whether an instance would be wrong if it were loaded while its class is empty."""
+    hooks = [getattr(cls, name, None) for name in ("__hash__", "__setstate__", "__getnewargs__", "__getnewargs_ex__")]
+    return any(not isinstance(hook, (NoneType, WrapperDescriptorType, MethodDescriptorType)) for hook in hooks)
 
 
 def _stand_in(ranges: dict[int, FileRange], part: FileRange) -> pickle.PickleBuffer:

@@ -6,7 +6,7 @@ The pickles of ``picklers.py`` call the functions of this file while they are lo
 * A class exists once in a process, so that objects which outlive a task stay its instances. Loading it again sets its
   attributes, and so binds its methods to the current scope.
 * A class is empty until its attributes have been loaded, and those may lead to its instances, as through a global set
-  that a method reads. Such instances would lack ``__hash__`` and ``__setstate__``, so the load starts again.
+  that a method reads. If they would lack its ``__hash__`` or ``__setstate__``, the load starts again.
 * What the initializer has set takes the place of the script's globals, and of the attributes of its definitions.
 * Nothing that a worker returns changes a class of the script.
 """
@@ -123,6 +123,8 @@ def set_stand_ins(cls: Any, hook_names: list[str]) -> None:
         cls.__new__ = staticmethod(lambda kind, *fields: tuple.__new__(kind, fields))
     if "__setstate__" in hook_names and "__slots__" in vars(cls):
         cls.__setstate__ = lambda *_: None
+    if "__hash__" in hook_names:  # that of a base class may be None, or read the state that was just dropped
+        cls.__hash__ = object.__hash__
 
 
 def renew_hooks(cls: type, hooks: Namespace) -> None:
