@@ -232,7 +232,7 @@ class FunctionPickler(TaskPickler):
         included = set(self.included)
         backup: Any = pickle.Pickler(io.BytesIO())
         backup.memo = self.memo  # this copies the table, without an object for each entry
-        pickler = weakref.proxy(self)  # a cycle would keep large pickles alive after their map
+        pickler: Any = weakref.proxy(self)  # a cycle would keep large pickles alive after their map
 
         def restore() -> None:
             pickler.included = set(included)
