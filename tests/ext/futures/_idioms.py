@@ -1000,3 +1000,15 @@ for decorate in attrs.frozen, dataclasses.dataclass:
     WALLS = {Cell(0)}
     print(run(Cell.is_wall, [Cell(0), Cell(1)]))
 """)
+
+add("constant_that_its_constructor_restores")("""
+class Queue(list):
+    def __init__(self, name):
+        self.name = name
+    def __reduce__(self):
+        return Queue, (self.name,)
+Queue.DEFAULT = Queue("main")
+def waiting(_):
+    return list(Queue.DEFAULT)
+print(run(waiting, range(2)))
+""")

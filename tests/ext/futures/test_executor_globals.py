@@ -882,3 +882,19 @@ def up():
     return tuple(Vector.UP)
 """)
     assert keeping.submit(script.up).result() == (0, 1)
+
+
+def test_functions_from_the_table_of_an_items_class_are_not_pickled_for_each_item(pool, script):
+    script.run("""
+table = [Counted()]
+RULES = [lambda n=n: len(table) + n for n in range(20)]
+class Job:
+    def __init__(self, rule):
+        self.rule = rule
+    def run(self):
+        return self.rule() - RULES.index(self.rule)
+def apply(job):
+    return job.run()
+""")
+    assert list(pool.map(script.apply, map(script.Job, script.RULES))) == [1] * 20
+    assert len(script.pickled) <= 3

@@ -8,7 +8,8 @@ The rules of this file:
   objects. Items with the same classes have the same supplement, and a task loads no unrelated one.
 * Several classes may read one large global. A supplement then continues the one that has it, instead of repeating it.
 * A task must get each function once, or ``is`` and dictionaries would tell the copies apart. So a definition that an
-  item would bring a second time moves into the supplements.
+  item would bring a second time moves into the supplements. Only independent classes may repeat each other's:
+  all subclasses of one base do, and their combinations would use up the room.
 * A few classes have many combinations. So after the first ones, an item takes a supplement with further classes. When
   there is no room for that either, its task is pickled as a whole, as by ``submit``.
 * A function in an item is pickled with that item. If its globals share a mutable object with the mapped function,
@@ -173,6 +174,11 @@ class FunctionPickler(TaskPickler):
         """Make later items get a definition from their supplements."""
         self.number_of(definition)  # this keeps its address from being reused
         self.supplemented.add(id(definition))
+
+    def comes_with(self, definition: object, others: list[object]) -> bool:
+        """Return whether an existing supplement for some of the others has a definition."""
+        supplements = self._supplements.items()
+        return any(id(definition) in each.definitions and made_for.issubset(others) for made_for, each in supplements)
 
     def supplement_with(self, definitions: Iterable[object]) -> _Supplement | None:
         """Return a supplement with some definitions; None if there is no room for it."""
@@ -371,7 +377,7 @@ class ItemPickler(TaskPickler):
         is_new = address not in function.supplemented and address not in function.independent
         if is_new and self._is_for_all_items(value):
             function.add(value)
-        if address in function.supplemented:
+        if address in function.supplemented or function.comes_with(value, self._supplemented):
             self._supplemented.append(value)
             return True
         if address in function.independent:
@@ -400,7 +406,12 @@ class ItemPickler(TaskPickler):
     def _may_share_objects(self) -> bool:
         """Return whether the task could get two copies of one object, because its item has mutable globals."""
         objects = self.memo.copy()
-        for addresses in self.function.addresses(), *map(self.function.addresses_in, self._supplemented):
+        groups: list[set[int]] = []
+        for definition in self._supplemented:
+            # Finding the addresses takes another pickle, which is needless for a part of an earlier definition.
+            if not any(id(definition) in addresses for addresses in groups):
+                groups.append(self.function.addresses_in(definition))
+        for addresses in self.function.addresses(), *groups:
             if not addresses.isdisjoint(self._globals):
                 return True
             if any(has_identity(objects[address][1]) for address in objects.keys() & addresses):

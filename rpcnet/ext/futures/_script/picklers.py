@@ -416,7 +416,8 @@ class TaskPickler(Pickler):
 
 def _instances_need_attributes(cls: type) -> bool:
     """Return whether an instance would be wrong if it were loaded while its class is empty."""
-    hooks = [getattr(cls, name, None) for name in ("__hash__", "__setstate__", "__getnewargs__", "__getnewargs_ex__")]
+    names = "__hash__", "__setstate__", "__getnewargs__", "__getnewargs_ex__", "__reduce__", "__reduce_ex__"
+    hooks = [getattr(cls, name, None) for name in names]
     return any(not isinstance(hook, (NoneType, WrapperDescriptorType, MethodDescriptorType)) for hook in hooks)
 
 
