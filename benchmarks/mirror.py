@@ -35,8 +35,6 @@ def task(step):
     if step == "back":
         os.rename(os.path.expanduser("~/copy"), "data/back")
     node = os.getppid()
-    if b"run_fork_server" in Path(f"/proc/{node}/cmdline").read_bytes():
-        node = status(node, "PPid")
     return status(status(node, "PPid"), "VmHWM")
 
 with ClusterExecutor(1, hosts=["m1"], mirror=[] if sys.argv[1] == "bare" else ["data"]) as pool:

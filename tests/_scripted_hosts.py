@@ -13,8 +13,6 @@ import time
 from pathlib import Path
 
 PATIENCE = 180
-NODE_PID = "(int(sys.orig_argv[-1]) if 'rpcnet._assembly.run_fork_server' in sys.orig_argv else os.getppid())"
-"""An expression for a worker process, whose parent is either its node or a fork server."""
 
 SCRIPT = """
 import json, logging, os, sys, time, traceback

@@ -35,7 +35,9 @@ class LocalPool(ProcessPool):
         has_journals: bool = False,
         **options: Any,
     ) -> None:
-        self._passes_warning_filters, self._is_executor, self._has_journals = warning_filters, is_executor, has_journals
+        self._passes_warning_filters = warning_filters
+        self._is_executor = is_executor
+        self._has_journals = has_journals
         super().__init__(app, **options)
 
     def __getstate__(self) -> dict[str, object]:
@@ -49,7 +51,8 @@ class LocalPool(ProcessPool):
 
     def use_copy(self, layout: Layout, workers: int, authkey: bytes | None) -> None:
         """Prepare a pool that was sent to a host, which has a copy of the program's files."""
-        self.workers, self._roots = workers, []  # the host's sys.path leads to all modules
+        self.workers = workers
+        self._roots = []  # the host's sys.path leads to all modules
         self._inheritance = attrs.evolve(self._inheritance, layout=json.dumps(layout), authkey=authkey)
         if (script := self._inheritance.script) is not None:
             path = os.fsencode(layout.copy) + os.path.normpath(script.path)

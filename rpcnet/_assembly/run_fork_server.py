@@ -56,7 +56,7 @@ def main(app: str, pickler: str, requests: int, node: int) -> int:
     if fork_server.has_threads_or_files(requests):
         os._exit(0)
 
-    forked = fork_server.ForkServer(requests, node).serve()
+    forked = fork_server.serve(requests, node)
     if forked is None:
         os._exit(0)
     _renew_state(generators)

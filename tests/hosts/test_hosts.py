@@ -14,15 +14,16 @@ from pathlib import Path
 
 import pytest
 
-from _scripted_hosts import NODE_PID, PATIENCE, ScriptError, eventually, running_script
+from _scripted_hosts import PATIENCE, ScriptError, eventually, running_script
 
 pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="needs /proc"), pytest.mark.untraced]
 
 TWO = "[Host('a', command=['env']), Host('b', command=['env'])]"
 ONE = "[Host('a', command=['env'])]"
-KEEPER_PID = f"int(Path('/proc', str({NODE_PID}), 'stat').read_text().rpartition(')')[2].split()[1])"
-FAMILY = f"list(dict.fromkeys([os.getpid(), {NODE_PID}, {KEEPER_PID}, os.getppid()]))"
-"""The worker process, the node, the keeper, and the fork server if there is one."""
+FAMILY = (
+    "[os.getpid(), os.getppid(), int(Path(f'/proc/{os.getppid()}/stat').read_text().rpartition(')')[2].split()[1])]"
+)
+"""The worker process, the node and the keeper."""
 
 
 @pytest.fixture
@@ -114,7 +115,7 @@ def test_hosts_run_the_code_of_the_start_and_leave_nothing(script, project, temp
 @pytest.mark.slow
 def test_a_killed_host_fails_only_what_may_not_repeat_and_returns(script, project, temporary):
     script(f"start(hosts={TWO})")
-    _, node, keeper, *_ = script.on("a", FAMILY)
+    _, node, keeper = script.on("a", FAMILY)
     begin_waiting(script, "repeatable", project / "go", 2)
     for pid, number in ((node, signal.SIGSTOP), (keeper, signal.SIGKILL), (node, signal.SIGKILL)):
         os.kill(pid, number)  # neither can clean up

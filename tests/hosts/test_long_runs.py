@@ -23,7 +23,7 @@ import joblib
 import pytest
 
 import rpcnet
-from _scripted_hosts import NODE_PID, PATIENCE, eventually
+from _scripted_hosts import PATIENCE, eventually
 from rpcnet._clients import waiting
 from rpcnet._hosts import client, launcher
 from rpcnet._hosts.code import Code
@@ -245,7 +245,7 @@ def test_tasks_wait_for_their_only_host_until_its_start_timeout(monkeypatch):
 def test_a_task_that_ends_its_only_host_runs_three_times_and_waiting_ones_can_be_cancelled():
     def end_host():
         work(0)
-        os.kill(eval(NODE_PID, {"os": os, "sys": sys}), signal.SIGKILL)
+        os.kill(os.getppid(), signal.SIGKILL)
         time.sleep(PATIENCE)
 
     with ClusterExecutor(1, hosts=[host("a", start_timeout=3600)], idempotent=True) as pool:

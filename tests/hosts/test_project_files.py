@@ -15,7 +15,7 @@ from _mirror_lab import files_of, write
 from test_host_installation import make_wheel
 
 import rpcnet
-from _scripted_hosts import NODE_PID, PATIENCE
+from _scripted_hosts import PATIENCE
 from rpcnet.ext.futures import ClusterExecutor
 
 pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"), pytest.mark.untraced]
@@ -630,7 +630,7 @@ def test_a_worker_runs_ahead_of_its_files_up_to_a_limit_and_no_result_survives_w
 
         parcels._MAX_LEAD = 0
         with ClusterExecutor(1, hosts=[apart("a")], mirror=["data"]) as pool:
-            node = pool.submit(lambda: eval(os.environ["NODE_PID"], {"os": os, "sys": sys})).result()
+            node = pool.submit(os.getppid).result()
             futures = [pool.submit(work, number) for number in range(10)]
             wait_until((OUTSIDE / "begun").exists)
             dispatcher = pool._dispatcher
@@ -644,7 +644,6 @@ def test_a_worker_runs_ahead_of_its_files_up_to_a_limit_and_no_result_survives_w
             assert lost[0] and lost[1] and not lost[-1], lost
             assert [not Path(f"data/{number}").exists() for number in range(10)] == lost
     """,
-        NODE_PID=NODE_PID,
     )
 
 

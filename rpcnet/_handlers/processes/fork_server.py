@@ -1,22 +1,24 @@
 """The fork server of a pool: a process that has imported rpcnet once, and forks each worker process.
 
-``forking.py`` is the node's side. For each worker process, the node creates a *status socket*::
+``forking.py`` is the node's side. A worker process must become a child of the node, which can only adopt an orphan
+(``adoption.py``). So the server forks a *middle process*, which forks the worker process and exits. They all talk over
+a *status socket*, which the node creates for that one start::
 
     node    -> server   on the socket for requests: the status socket, and the descriptors of the worker process
-    node    -> worker   the variables that the server does not have
-    worker  -> node     STARTED, with its process id
-    server  -> node     EXITED, with the exit code
-    node    -> server   the end of the stream; the server kills the process group, reaps it, and closes the socket
+    middle  -> node     FORKED, with the id of the worker process
+    node    -> middle   RELEASE, when it is ready to adopt; the middle process exits
+    server  -> node     ORPHANED, when it has reaped the middle process
+    node    -> worker   the variables that the server does not have, if the node is its parent now
 
 The rules of this file:
 
 * The server reads nothing but descriptors, so it has no secret that it could pass on to another process.
-* It reaps a process only when the node says so. So the id stays reserved until the node knows of the exit.
+* The node gives up by ending the stream. Until a fork has its variables, it leaves its other descriptors alone, so the
+  node can pass them to a spawned process instead.
 * If a fork would differ from a new interpreter, the server exits. The node then spawns the processes.
-* A fork undoes all that the server has set up, and returns from :meth:`ForkServer.serve`. So it ends like any program,
+* A fork undoes all that the server has set up, and returns from :func:`serve`. So it ends like any program,
   with its threads and exit handlers.
-* A signal that a fork sends to its parent is meant for the node, and goes there.
-* Only the node ends the server, or the death of the node. The server takes its forks with it.
+* Only the node ends the server, or the death of the node. A worker process that has started does not need it.
 """
 
 from __future__ import annotations
@@ -32,13 +34,14 @@ import struct
 import sys
 from importlib.machinery import PathFinder
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 REPORT = struct.Struct("ci")
-"""A message to the node: its kind, and a number."""
-STARTED = b"S"
-EXITED = b"E"
-_MAX_VARIABLES_BYTES = 1 << 16
+"""A message to the node: its kind, and a process id."""
+FORKED = b"F"
+ORPHANED = b"O"
+RELEASE = b"R"
+MAX_VARIABLES_BYTES = 1 << 16
 _MAX_DESCRIPTORS = 16
 _NODE_CHECK_INTERVAL = 1.0
 _STANDARD_LIBRARY = Path(contextlib.__file__).parent
@@ -97,125 +100,98 @@ def has_threads_or_files(requests: int) -> bool:
 
 
 if sys.platform == "linux":  # pragma: no branch: for mypy
-    import fcntl
-
     _FOR_NODE = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
-    _AWAITED = {signal.SIGCHLD, signal.SIGIO, *_FOR_NODE}
+    """The server blocks these, because systemd and Slurm signal every process of a job."""
 
-    def _signal_when_readable(sock: socket.socket) -> None:
-        """Ask for SIGIO. The server waits with ``sigtimedwait``, because only that tells who has sent a signal."""
-        fcntl.fcntl(sock, fcntl.F_SETOWN, os.getpid())
-        fcntl.fcntl(sock, fcntl.F_SETFL, os.O_ASYNC)
-
-    class ForkServer:
-        """The loop of the server.
+    def serve(requests_descriptor: int, node: int) -> Forked | None:
+        """Fork on request. This returns in each worker process, and with None in the server when its work is over.
 
         Args:
-            requests: the descriptor of the socket for requests.
+            requests_descriptor: the socket for requests.
             node: the process id of the node.
         """
+        inherited_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _FOR_NODE)
+        with socket.socket(fileno=requests_descriptor) as requests:
+            while _wait_for_request(requests, node):
+                _, received, flags, _ = socket.recv_fds(requests, 1, _MAX_DESCRIPTORS)
+                if not received:
+                    break
+                descriptors = received[1:]
+                with socket.socket(fileno=received[0]) as status:
+                    if flags & socket.MSG_CTRUNC:  # the limit of open files has cut off the request
+                        _refuse(status)
+                    elif _fork_twice(status):
+                        signal.pthread_sigmask(signal.SIG_SETMASK, inherited_mask)
+                        return Forked(descriptors, _receive_variables(status))
+                for descriptor in descriptors:
+                    os.close(descriptor)
+        return None
 
-        def __init__(self, requests: int, node: int) -> None:
-            self._requests = socket.socket(fileno=requests)
-            self._node = node
-            self._statuses: dict[int, socket.socket] = {}
-            """The status socket of each fork that has not been reaped, by its process id."""
-            self._running: set[int] = set()
-            """The forks whose exit has not been reported."""
-            self._inherited_handler = signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # SIG_IGN would drop exit codes
-            self._inherited_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED)
-            _signal_when_readable(self._requests)
+    def _wait_for_request(requests: socket.socket, node: int) -> bool:
+        """Return True when the socket is readable, or False when the node has died."""
+        poller = select.poll()
+        poller.register(requests, select.POLLIN)
+        while os.getppid() == node:  # a fork of a killed node would keep the socket open
+            if poller.poll(_NODE_CHECK_INTERVAL * 1000):
+                return True
+        return False
 
-        def serve(self) -> Forked | None:
-            """Fork on request. This returns in each fork, and with None in the server when its work is over."""
-            while os.getppid() == self._node:  # a fork of a killed node would keep the sockets open
-                readable = self._readable()
-                self._take_signal(timeout=0 if readable else _NODE_CHECK_INTERVAL)
-                for pid, status in list(self._statuses.items()):
-                    if status.fileno() in readable:
-                        self._reap(pid)
-                if self._requests.fileno() in readable:
-                    request, descriptors, flags, _ = socket.recv_fds(self._requests, 1, _MAX_DESCRIPTORS)
-                    if not request:
-                        break
-                    is_complete = not flags & socket.MSG_CTRUNC  # the limit of open files can cut it off
-                    if is_complete and (forked := self._fork(descriptors[0], descriptors[1:])):
-                        return forked
-                    for descriptor in descriptors:
-                        os.close(descriptor)
-            for pid in list(self._statuses):
-                self._reap(pid)
-            self._requests.close()
-            return None
+    def _fork_twice(status: socket.socket) -> bool:
+        """Return True in the worker process, and False in the server."""
+        try:
+            middle = os.fork()
+        except OSError:
+            _refuse(status)
+            return False
+        if middle == 0:
+            _fork_worker(status)
+            return True
+        with contextlib.suppress(ChildProcessError):  # if SIGCHLD is ignored, the call waits and then fails
+            os.waitpid(middle, 0)
+        with contextlib.suppress(OSError):  # the node has given up
+            status.send(REPORT.pack(ORPHANED, middle))
+        return False
 
-        def _take_signal(self, timeout: float) -> None:
-            received = signal.sigtimedwait(_AWAITED, timeout)
-            if received is None:
-                return
-            if received.si_signo == signal.SIGCHLD:
-                self._report_exits()
-            # Other senders do not count: systemd and Slurm signal every process of a job, including the node.
-            elif received.si_signo in _FOR_NODE and received.si_pid in self._statuses:
-                with contextlib.suppress(OSError):
-                    os.kill(self._node, received.si_signo)
-
-        def _readable(self) -> set[int]:
-            poller = select.poll()
-            poller.register(self._requests, select.POLLIN)
-            for status in self._statuses.values():
-                poller.register(status, select.POLLRDHUP)  # its data is for the fork
-            return {descriptor for descriptor, _ in poller.poll(0)}
-
-        def _fork(self, status_descriptor: int, descriptors: list[int]) -> Forked | None:
-            with contextlib.ExitStack() as stack:
-                try:
-                    status = stack.enter_context(socket.socket(fileno=os.dup(status_descriptor)))
-                    pid = os.fork()
-                except OSError:
-                    return None  # The node tries to spawn the process, and reports why that fails.
-                if pid == 0:
-                    os.close(status_descriptor)
-                    self._leave()
-                    return Forked(descriptors, _greet_node(status))
-                stack.pop_all()
-            _signal_when_readable(status)
-            self._statuses[pid] = status
-            self._running.add(pid)
-            return None
-
-        def _leave(self) -> None:
-            """Turn a fork into what the node would have spawned."""
+    def _fork_worker(status: socket.socket) -> None:
+        """Be the middle process. This returns only in the worker process, when the middle process exits."""
+        try:
+            to_worker, to_middle = socket.socketpair()
+            worker = os.fork()
+        except OSError:
+            _refuse(status)
+            os._exit(1)
+        if worker != 0:
+            to_middle.close()
+            to_worker.recv(1)  # The node kills a process by its group, so that must exist first.
+            _hand_over(worker, status)
+        to_worker.close()
+        with to_middle:
             os.setsid()
-            signal.signal(signal.SIGCHLD, self._inherited_handler)
-            signal.pthread_sigmask(signal.SIG_SETMASK, self._inherited_mask)
-            for sock in (self._requests, *self._statuses.values()):
-                sock.close()
+            to_middle.shutdown(socket.SHUT_WR)
+            to_middle.recv(1)  # Until the middle process exits, the node's messages are for that one.
 
-        def _report_exits(self) -> None:
-            for pid in list(self._running):
-                ended = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-                if ended is None:
-                    continue
-                self._running.remove(pid)
-                code = ended.si_status if ended.si_code == os.CLD_EXITED else -ended.si_status
-                with contextlib.suppress(OSError):  # the node no longer waits for it
-                    self._statuses[pid].send(REPORT.pack(EXITED, code))
-
-        def _reap(self, pid: int) -> None:
-            for kill in (os.kill, os.killpg):  # a new fork has no group yet
-                with contextlib.suppress(OSError):
-                    kill(pid, signal.SIGKILL)
-            os.waitpid(pid, 0)
-            self._running.discard(pid)
-            with self._statuses.pop(pid) as status, contextlib.suppress(OSError):
-                status.shutdown(socket.SHUT_RDWR)  # a fork of the program may have a copy of this end
+    def _hand_over(worker: int, status: socket.socket) -> NoReturn:
+        """End the middle process when the node is ready to adopt the worker process."""
+        with contextlib.suppress(OSError):
+            status.send(REPORT.pack(FORKED, worker))
+            if status.recv(1) == RELEASE:
+                os._exit(0)
+        # The node has given up. An orphan would go to process 1, which in a container may never reap it.
+        with contextlib.suppress(OSError):
+            os.kill(worker, signal.SIGKILL)
+            os.waitpid(worker, 0)
+        os._exit(1)
 
 
-def _greet_node(status: socket.socket) -> dict[str, str]:
-    """Return the variables of this fork. It reports its start itself, because the server could die before it does."""
+def _refuse(status: socket.socket) -> None:
+    """Make the node spawn the process. Closing is not enough: a fork of the program may have a copy of this end."""
+    with contextlib.suppress(OSError):
+        status.shutdown(socket.SHUT_RDWR)
+
+
+def _receive_variables(status: socket.socket) -> dict[str, str]:
     try:
-        variables: dict[str, str] = json.loads(status.recv(_MAX_VARIABLES_BYTES))
-        status.send(REPORT.pack(STARTED, os.getpid()))
-    except (OSError, ValueError):  # the node has given up, or the variables are too long and it will spawn the process
+        variables: dict[str, str] = json.loads(status.recv(MAX_VARIABLES_BYTES))
+    except (OSError, ValueError):  # the node has not adopted this process
         os._exit(1)
     return variables

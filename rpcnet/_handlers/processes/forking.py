@@ -5,7 +5,7 @@ The rules of this file:
 * Forking only saves time. Whenever it does not work, the caller spawns the process instead.
 * A spawned process inherits the current state of the program, and a fork the state at the server's start. So nothing
   is forked while the two differ, as after the program has redirected its output or dropped its privileges.
-* Worker processes outlive a killed server, and only their exit codes are lost. The next start replaces the server,
+* A fork becomes a child of this program, so a killed server does not affect it. The next start replaces the server,
   unless it has never forked anything.
 """
 
@@ -24,60 +24,24 @@ from pathlib import Path
 
 import trio
 
-from .fork_server import EXITED, REPORT, STARTED, is_customized
+from .adoption import AdoptedProcess, subreaper
+from .fork_server import FORKED, MAX_VARIABLES_BYTES, ORPHANED, RELEASE, REPORT, is_customized
 
 log = logging.getLogger("rpcnet.node")
-UNKNOWN_CODE = 256
-"""Stands for the exit code of a process whose server was lost. No real code is that high."""
 _SWITCH_FOR_TESTS = "_RPCNET_NO_FORK_SERVER"
 _OWN_VARIABLES = re.compile(r"_?RPCNET_(?!ENGINE$)")
 """Only a fork gets these, such as its number and a cluster's secret. The engine decides what the server imports."""
 _INHERITED_STATUS = re.compile(
     rb"^(?:Umask|[UG]id|Groups|SigBlk|SigIgn|Cap\w+|NoNewPrivs|Seccomp\w*|\w+_allowed):.*", re.MULTILINE
 )
-_ORPHAN_INTERVAL = 0.05
+_ADOPTION_TIMEOUT = 5.0
+"""An adoption takes milliseconds, unless someone has suspended the server."""
 _EXIT_TIMEOUT = 1.0
 
 
 def is_available() -> bool:
     """Return whether worker processes can be forked. On macOS, system libraries crash in a fork."""
     return sys.platform == "linux" and not os.environ.get(_SWITCH_FOR_TESTS) and not is_customized()
-
-
-class ForkedProcess:
-    """A child of the fork server, with the part of the interface of ``trio.Process`` that a node needs."""
-
-    def __init__(self, pid: int, status: socket.socket) -> None:
-        self.pid = pid
-        self.returncode: int | None = None
-        self._status = status
-        self._started_at: bytes | None = None
-        """Tells it from a later process with its id."""
-        self._is_running()  # which notes that time
-
-    async def wait(self) -> int:
-        """Wait until the process is gone, and return its exit code. A checkpoint, and safe to cancel."""
-        if self.returncode is None:
-            self.returncode = await _receive(self._status, EXITED)
-        if self.returncode is None:  # The server was lost, and only a parent can wait for a process.
-            while self._is_running():  # noqa: ASYNC110 - older kernels and some builds of Python have no pidfd
-                await trio.sleep(_ORPHAN_INTERVAL)
-            self.returncode = UNKNOWN_CODE
-        self._status.shutdown(socket.SHUT_WR)
-        await trio.lowlevel.wait_readable(self._status)  # the server closes it when it has reaped the process
-        return self.returncode
-
-    def _is_running(self) -> bool:
-        try:
-            fields = Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b")")[2].split()  # see proc_pid_stat(5)
-        except (FileNotFoundError, ProcessLookupError):
-            return False
-        except OSError:
-            return True  # The program may be out of descriptors for a moment.
-        state, threads, started_at = fields[0], int(fields[17]), fields[19]
-        self._started_at = self._started_at or started_at
-        has_exited = state == b"Z" and threads <= 1
-        return started_at == self._started_at and not has_exited
 
 
 class Forker:
@@ -122,20 +86,17 @@ class Forker:
             stack.pop_all()
 
     async def fork(
-        self,
-        descriptors: Sequence[int],
-        environment: Mapping[str, str],
-        directory: Path | None,
-        stack: contextlib.ExitStack,
-    ) -> ForkedProcess | None:
-        """Return a new worker process, which ends at the latest with a stack; None if it must be spawned."""
+        self, descriptors: Sequence[int], environment: Mapping[str, str], directory: Path | None
+    ) -> AdoptedProcess | None:
+        """Return a new worker process; None if it must be spawned. Cancelling leaves no process behind."""
         await self._replace_lost_server(directory)
-        if self._server is None:
-            return None
         variables = {name: value for name, value in environment.items() if _OWN_VARIABLES.match(name)}
+        encoded = json.dumps(variables).encode()
+        if self._server is None or len(encoded) > MAX_VARIABLES_BYTES:
+            return None
         try:
             if _inherited_state(directory) == self._state_at_start:
-                return await self._request(self._server, descriptors, variables, stack)
+                return await self._request(self._server, descriptors, encoded)
             log.debug("a worker process is spawned, because the program has changed what its children inherit")
         except OSError as error:
             log.debug("a worker process is spawned, because it cannot be forked: %s", error)
@@ -154,37 +115,43 @@ class Forker:
             log.info("worker processes are spawned, because the fork server has ended with code %d", code)
 
     async def _request(
-        self,
-        server: trio.Process,
-        descriptors: Sequence[int],
-        variables: Mapping[str, str],
-        stack: contextlib.ExitStack,
-    ) -> ForkedProcess | None:
+        self, server: trio.Process, descriptors: Sequence[int], variables: bytes
+    ) -> AdoptedProcess | None:
         if sys.platform != "linux":
             raise NotImplementedError
-        with contextlib.ExitStack() as attempt:
-            status, theirs = _socket_pair()
-            attempt.callback(_hang_up, status)
+        status, theirs = _socket_pair()
+        try:
             with theirs:
-                status.send(json.dumps(variables).encode())
                 socket.send_fds(self._requests, [b"."], [theirs.fileno(), *descriptors])
-            pid = await _wait_for_start(status, server)
+            pid = await _receive(status, FORKED, server)
             if pid is None:
                 return None
-            self._has_forked = True
-            stack.push(attempt.pop_all())
-        return ForkedProcess(pid, status)
+            process = await _adopt(pid, status, server)
+            if process is not None:
+                self._has_forked = True
+                with contextlib.suppress(OSError):  # it was killed, which its exit code will tell
+                    status.send(variables)
+                return process
+        finally:
+            _hang_up(status)
+        if not self._has_forked:  # as in a sandbox that forbids prctl, or before Linux 4.11
+            log.info("worker processes are spawned, because this program cannot become the parent of a fork")
+            await self._stop(_EXIT_TIMEOUT)
+        return None
 
     async def stop(self) -> None:
         """End the server, and wait for it, even if cancelled."""
+        # A server that has not forked may still be importing, and has nothing to reap.
+        await self._stop(_EXIT_TIMEOUT if self._has_forked else 0)
+
+    async def _stop(self, kill_after: float) -> None:
         if (server := self._server) is None:
             return
         self._server = None
         _hang_up(self._requests)
         with trio.CancelScope(shield=True):
-            if self._has_forked:  # otherwise it may still be importing, and has nothing to reap
-                with trio.move_on_after(_EXIT_TIMEOUT):
-                    await server.wait()
+            with trio.move_on_after(kill_after):
+                await server.wait()
             server.kill()
             await server.wait()
 
@@ -202,19 +169,21 @@ def _hang_up(sock: socket.socket) -> None:
         sock.shutdown(socket.SHUT_RDWR)
 
 
-async def _receive(status: socket.socket, expected: bytes) -> int | None:
-    """Return the number in the next report; None if that is of another kind, or at the end of the stream."""
-    await trio.lowlevel.wait_readable(status)
-    with contextlib.suppress(ConnectionError):
-        if report := status.recv(REPORT.size):
-            kind, number = REPORT.unpack(report)
-            if kind == expected:
-                return int(number)
-    return None
+async def _adopt(pid: int, status: socket.socket, server: trio.Process) -> AdoptedProcess | None:
+    """Take over a fork from its middle process; None if that fails. It is shielded, or a zombie could stay."""
+    try:
+        with subreaper.enabled(), trio.move_on_after(_ADOPTION_TIMEOUT) as scope:
+            scope.shield = True
+            status.send(RELEASE)
+            await _receive(status, ORPHANED, server)
+        return AdoptedProcess(pid)
+    except OSError as error:
+        log.debug("a worker process is spawned, because its fork cannot be adopted: %s", error)
+        return None
 
 
-async def _wait_for_start(status: socket.socket, server: trio.Process) -> int | None:
-    """Return the id of a requested process; None if it has not started and never will."""
+async def _receive(status: socket.socket, expected: bytes, server: trio.Process) -> int | None:
+    """Return the process id in the next report; None if that is of another kind, or if none will come."""
 
     async def end_with_server() -> None:
         # A fork of the program may have the server's socket, which keeps an unread request and its status socket open.
@@ -223,9 +192,14 @@ async def _wait_for_start(status: socket.socket, server: trio.Process) -> int | 
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(end_with_server)
-        pid = await _receive(status, STARTED)
+        await trio.lowlevel.wait_readable(status)
         nursery.cancel_scope.cancel()
-    return pid
+    with contextlib.suppress(ConnectionError):
+        if report := status.recv(REPORT.size):
+            kind, pid = REPORT.unpack(report)
+            if kind == expected:
+                return int(pid)
+    return None
 
 
 def _inherited_state(directory: Path | None) -> object:

@@ -29,6 +29,7 @@ from rpcnet._util.processors import usable_processors
 from rpcnet.errors import ConfigError
 
 from . import forking, journals, open_files
+from .adoption import AdoptedProcess
 from .claims import ClaimIssuer
 from .fork_server import find_pickler
 
@@ -70,7 +71,8 @@ class Child:
         """None for a fork."""
         with contextlib.ExitStack() as stack:
             pairs = [[stack.enter_context(end) for end in socket.socketpair()] for _ in range(4)]
-            (self.calls, self.log, self.inspection, self.parts), self._theirs = zip(*pairs, strict=True)
+            self.calls, self.log, self.inspection, self.parts = (ours for ours, _ in pairs)
+            self._theirs = [theirs for _, theirs in pairs]
             self.claims = stack.enter_context(contextlib.closing(ClaimIssuer()))
             self.journal = stack.enter_context(journals.create()) if has_journal else None
             self._stack = stack.pop_all()
@@ -79,7 +81,7 @@ class Child:
         """Close the descriptors."""
         self._stack.close()
 
-    async def start(self, launch: Launch) -> trio.Process | forking.ForkedProcess:
+    async def start(self, launch: Launch) -> trio.Process | AdoptedProcess:
         """Fork or spawn the process, unless it was spawned before its node."""
         if self.spawned is not None:
             return self.spawned
@@ -90,9 +92,9 @@ class Child:
         if self.journal is not None:
             descriptors.append(self.journal.fileno())
             environment = environment | {journals.VARIABLE: str(descriptors[-1])}
-        process: trio.Process | forking.ForkedProcess | None = None
+        process: trio.Process | AdoptedProcess | None = None
         if launch.forker is not None:
-            process = await launch.forker.fork(descriptors, environment, launch.directory, self._stack)
+            process = await launch.forker.fork(descriptors, environment, launch.directory)
         if process is None:
             process = self.spawned = await spawn(
                 command, stdin=subprocess.DEVNULL, env=environment, cwd=launch.directory, pass_fds=descriptors
@@ -121,12 +123,14 @@ class Launcher:
                 "whole program again: run it with a Python interpreter, or serve the classes in a node without a pool"
             )
         open_files.raise_limit(n_processes)
-        self._app, self._roots = app, roots
+        self._app = app
+        self._roots = roots
         self._threads = max(1, usable_processors() // n_processes)
         self._link: tuple[Path, Path] | None = None
         """The working directory through a symbolic link, and where that pointed at first."""
         with contextlib.suppress(KeyError, OSError):
-            named, real = Path(os.environ["PWD"]), Path.cwd()
+            named = Path(os.environ["PWD"])
+            real = Path.cwd()
             if named != real and named.is_absolute() and named.samefile(real):
                 self._link = named, real
 
@@ -144,14 +148,16 @@ class Launcher:
                 environment.setdefault(name, str(self._threads))
         # glibc gives each thread an arena, and each arena keeps up to 16 MB of the messages that were decoded in it.
         environment.setdefault("MALLOC_ARENA_MAX", str(max(2, self._threads)))
-        options, root = _interpreter_options(), Path(__file__).parents[3]
+        options = _interpreter_options()
+        root = Path(__file__).parents[3]
         if root.name not in ("site-packages", "dist-packages"):  # the program may have found rpcnet by its own means
             environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(root), environment.get("PYTHONPATH"))))
             options = [option for option in options if option not in ("-E", "-I")]  # they would ignore that
         if (instrumenting := auto_instrumentation_path()) is not None:  # older versions remove it from the variable
             environment["PYTHONPATH"] = os.pathsep.join(filter(None, (instrumenting, environment.get("PYTHONPATH"))))
         added = filter(None, variables.get("PYTHONPATH", "").split(os.pathsep))
-        directory, path = None, [*self._roots, *added, *map(str, sys.path)]
+        directory = None
+        path = [*self._roots, *added, *map(str, sys.path)]
         if self._link is not None:
             directory = Path(os.path.realpath(self._link[0]))
             path = [_moved(entry, self._link, directory) for entry in path]

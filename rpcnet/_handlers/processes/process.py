@@ -46,11 +46,11 @@ from rpcnet.errors import ProtocolError, RpcNetError, StatusError, Unavailable
 from rpcnet.service import MethodDefinition
 
 from . import journals, open_files
+from .adoption import AdoptedProcess, reap_group
 from .app_metrics import Family
 from .claims import ClaimIssuer
 from .counters import Batches, ClientCounts, Loaded, read_batches
 from .described import Described
-from .forking import UNKNOWN_CODE, ForkedProcess
 from .inspection import Inspector
 from .launching import Child, Launch
 from .logs import log_received
@@ -144,7 +144,7 @@ class WorkerProcess:
     ) -> None:
         self.app, self.index, self._window = app, index, window
         self._on_message, self._on_job_end, self._on_change = on_message, on_job_end, on_change
-        self._process: trio.Process | ForkedProcess | None = None
+        self._process: trio.Process | AdoptedProcess | None = None
         self._socket: ProcessSocket
         self._claims: ClaimIssuer
         self._journal: IO[bytes] | None = None
@@ -202,8 +202,8 @@ class WorkerProcess:
 
     @property
     def has_stopped_on_request(self) -> bool:
-        """Whether it was told to stop, and has exited with code 0 as far as anyone knows."""
-        return self._was_told_to_stop and self._process is not None and self._process.returncode in (0, UNKNOWN_CODE)
+        """Whether it was told to stop, and has exited with code 0."""
+        return self._was_told_to_stop and self._process is not None and self._process.returncode == 0
 
     def has_current_files(self) -> bool:
         """Return whether the files on disk are those that it has imported, so that a successor should start too."""
@@ -309,6 +309,7 @@ class WorkerProcess:
                 self._kill_group()
                 with trio.CancelScope(shield=True):
                     code = await process.wait()
+                    await reap_group(process.pid)
                 reap(-process.pid)
                 with contextlib.suppress(ProtocolError):
                     log_socket.receive_rest(self._take)
@@ -317,7 +318,7 @@ class WorkerProcess:
 
     async def _spawn(
         self, launch: Launch, stack: contextlib.ExitStack
-    ) -> tuple[trio.Process | ForkedProcess, ProcessSocket]:
+    ) -> tuple[trio.Process | AdoptedProcess, ProcessSocket]:
         child = stack.enter_context(contextlib.closing(launch.child or Child(has_journal=launch.has_journal)))
         self._journal = child.journal
         self._socket, self._claims = ProcessSocket(child.calls, waits=False), child.claims
@@ -358,7 +359,7 @@ class WorkerProcess:
 
     def _end(self, code: int, node: object) -> None:
         self.state = State.ENDED
-        if self.failure == _OVERDUE and code not in (_KILLED, UNKNOWN_CODE):
+        if self.failure == _OVERDUE and code != _KILLED:
             self.failure = ""  # It had ended by itself, while the node was too busy to notice.
         has_timed_out = self.failure == _OVERDUE
         self.failure = self.failure or _cause_of_exit(code)
@@ -598,8 +599,6 @@ class WorkerProcess:
 
 
 def _cause_of_exit(code: int) -> str:
-    if code == UNKNOWN_CODE:
-        return "has ended, and its exit code was lost with the fork server"
     if code >= 0:
         return f"exited with code {code}"
     try:

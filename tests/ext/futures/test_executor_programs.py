@@ -177,7 +177,7 @@ def test_a_notebook_sends_its_cells_and_goes_on_after_an_interrupt(tmp_path, mon
 
 
 TWO_HOSTS = """
-import importlib, os, signal, sys, time
+import importlib, os, signal, time
 from concurrent.futures import wait
 from pathlib import Path
 import rpcnet
@@ -196,8 +196,7 @@ def where(*_):
     return rpcnet.current_node().name
 
 def held(number):
-    node = sys.orig_argv[-1] if "rpcnet._assembly.run_fork_server" in sys.orig_argv else os.getppid()
-    Path(f"{where()}.{node}.{number}.runs").touch()
+    Path(f"{where()}.{os.getppid()}.{number}.runs").touch()
     while not os.path.exists("go"):
         time.sleep(0.01)
     return number

@@ -344,9 +344,8 @@ class Jobs:
     @rpcnet.rpc
     def work(self, number: int) -> int:
         if number == 1:
-            script = int(os.environ["SCRIPT_PID"])
-            os.kill(script, signal.Signals[sys.argv[1]])
-            threading.Timer(6, os.kill, (script, signal.SIGCONT)).start()
+            os.kill(os.getppid(), signal.Signals[sys.argv[1]])
+            threading.Timer(6, os.kill, (os.getppid(), signal.SIGCONT)).start()
         return number
 
     @rpcnet.rpc
@@ -354,7 +353,6 @@ class Jobs:
         time.sleep(200)
 
 if __name__ == "__main__":
-    os.environ["SCRIPT_PID"] = str(os.getpid())
     signal.signal(signal.SIGUSR1, lambda *_: ctypes.PyDLL(None).sleep(6))  # holds the GIL
     config = rpcnet.RpcConfig(idle_timeout=3, silence_timeout=3, queue_timeout=5)
     with start_workers(Jobs, workers=1, config=config) as cluster:

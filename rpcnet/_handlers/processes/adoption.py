@@ -1,0 +1,134 @@
+"""Makes a process that another one has forked a child of this program, and waits for it.
+
+Programs rely on being the parent of their workers: a watchdog compares ``os.getppid()``, a task signals its parent, and
+a monitor lists the children. Linux gives an orphan to its nearest ancestor that is a *child subreaper*; see prctl(2).
+
+The rules of this file:
+
+* A subreaper gets all orphans among its descendants, so the program is one only while a fork's parent exits.
+* Only known processes and process groups are reaped. Any other child may be one whose exit code the program awaits.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import sys
+import threading
+from collections.abc import Iterator
+
+import trio
+
+_PR_SET_CHILD_SUBREAPER = 36
+_PR_GET_CHILD_SUBREAPER = 37
+_GROUP_INTERVAL = 0.005
+_GROUP_TIMEOUT = 1.0
+
+
+class _Subreaper:
+    """The setting of this process, which the threads of all its pools share."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Start afresh. A fork inherits neither the setting nor the threads that hold it."""
+        self._lock = threading.Lock()
+        self._holders = 0
+        self._previous = ctypes.c_int()
+
+    @contextlib.contextmanager
+    def enabled(self) -> Iterator[None]:
+        """Adopt orphans during a block, or raise ``OSError``."""
+        with self._lock:
+            if self._holders == 0:
+                _prctl(_PR_GET_CHILD_SUBREAPER, ctypes.addressof(self._previous))
+                _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+            self._holders += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._holders -= 1
+                if self._holders == 0:
+                    _prctl(_PR_SET_CHILD_SUBREAPER, self._previous.value)
+
+
+subreaper = _Subreaper()
+if sys.platform == "linux":  # pragma: no branch: for mypy
+    os.register_at_fork(after_in_child=subreaper.reset)
+
+
+def _prctl(option: int, argument: int) -> None:
+    prctl = ctypes.PyDLL(None, use_errno=True).prctl  # it keeps the GIL, which a busy thread would be slow to return
+    if prctl(option, *map(ctypes.c_ulong, (argument, 0, 0, 0))) != 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+class AdoptedProcess:
+    """A child, with the part of the interface of ``trio.Process`` that a node needs.
+
+    Raises:
+        ChildProcessError: the process has another parent.
+    """
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+        self._code = _poll(pid)
+
+    @property
+    def returncode(self) -> int | None:
+        """The exit code, or None while the process runs."""
+        if self._code is None:
+            try:
+                self._code = _poll(self.pid)
+            except ChildProcessError:
+                self._code = 0  # The program ignores SIGCHLD, or has reaped it. `subprocess` says 0 then, too.
+        return self._code
+
+    async def wait(self) -> int:
+        """Wait until the process is gone, and return its exit code. A checkpoint, and safe to cancel."""
+        await trio.lowlevel.checkpoint()
+        while (code := self.returncode) is None:
+            await wait_for_exit(self.pid)
+        return code
+
+
+def _poll(pid: int) -> int | None:
+    if sys.platform == "win32":
+        raise NotImplementedError
+    reaped, status = os.waitpid(pid, os.WNOHANG)
+    return os.waitstatus_to_exitcode(status) if reaped else None
+
+
+async def wait_for_exit(pid: int) -> None:
+    """Wait until a child can be reaped. A checkpoint, and safe to cancel."""
+    if sys.platform != "linux":
+        raise NotImplementedError
+    try:
+        descriptor = os.pidfd_open(pid)
+    except (AttributeError, OSError):  # Linux before 5.3 and some builds of Python have no pidfd
+        own_thread = trio.CapacityLimiter(1)  # a large pool would use up Trio's default limit
+        with contextlib.suppress(ChildProcessError):
+            await trio.to_thread.run_sync(
+                os.waitid, os.P_PID, pid, os.WEXITED | os.WNOWAIT, abandon_on_cancel=True, limiter=own_thread
+            )
+        return
+    try:
+        await trio.lowlevel.wait_readable(descriptor)
+    finally:
+        trio.lowlevel.notify_closing(descriptor)
+        os.close(descriptor)
+
+
+async def reap_group(group: int) -> None:
+    """Reap those members of a killed process group that this program has adopted. Usually there are none.
+
+    A worker process often ends just while another is adopted, and its subprocesses would then pile up as zombies.
+    """
+    # The timeout is for a member that could not be killed, as under sudo.
+    with trio.move_on_after(_GROUP_TIMEOUT), contextlib.suppress(ChildProcessError):
+        while True:
+            if _poll(-group) is None:
+                await trio.sleep(_GROUP_INTERVAL)
