@@ -1,23 +1,37 @@
-"""The pool of ``start_workers``, with a node of its own: in a thread of the script, or in a process on a host."""
+"""The pool of ``start_workers``, with a node of its own: in a thread of the script, or in a process on a host.
+
+A start is mostly imports. So :meth:`LocalPool.launching` starts the fork server first, and its caller imports the
+client or the node meanwhile. That only works while this module imports neither of them, nor cryptography.
+"""
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import AsyncGenerator, Callable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any
 
 import attrs
 
-from rpcnet._net.security.identity import Security
+from rpcnet._services.application import check_not_importing
 from rpcnet._services.layout import Layout
 from rpcnet._util.processors import usable_processors
+from rpcnet._util.threads import current_turn
 from rpcnet.config import NodeConfig
+from rpcnet.errors import ConfigError
 from rpcnet.processes import ProcessPool
 
 if TYPE_CHECKING:
+    from rpcnet._net.security.identity import Security
     from rpcnet.node import Node
+
+
+def check_may_start() -> None:
+    """Raise an error if no pool can start now: while a worker process imports its script, or in a simulation."""
+    check_not_importing()
+    if current_turn() is not None:
+        raise ConfigError("a simulation cannot start processes: give the services to one of its nodes")
 
 
 class LocalPool(ProcessPool):
@@ -58,20 +72,15 @@ class LocalPool(ProcessPool):
             path = os.fsencode(layout.copy) + os.path.normpath(script.path)
             self._inheritance = attrs.evolve(self._inheritance, script=script._replace(path=path))
 
-    @asynccontextmanager
-    async def served(
-        self,
-        security: Security,
-        config: NodeConfig,
-        name: str = "local",
-        tags: Mapping[str, str] | None = None,
-        *,
-        variables: Callable[[int], Mapping[str, str]],
-        processors: int | None = None,
-    ) -> AsyncGenerator[Node, None]:
-        """Start the processes and then their node, and yield that."""
+    @contextmanager
+    def launching(self, variables: Callable[[int], Mapping[str, str]], processors: int | None = None) -> Iterator[None]:
+        """Start the fork server for a block that enters :meth:`served`, in any thread. End it if the block fails.
+
+        Args:
+            variables: returns further environment variables for the process with a number.
+            processors: how many the processes share; by default all that may be used.
+        """
         from rpcnet._handlers.processes.launching import EagerLauncher  # noqa: PLC0415 - other clients do not need it
-        from rpcnet.node import Node  # noqa: PLC0415 - as above
 
         self._launcher = EagerLauncher(
             self.app,
@@ -81,6 +90,20 @@ class LocalPool(ProcessPool):
             processors=processors or usable_processors(),
             has_journals=self._has_journals,
         )
+        try:
+            self._launcher.start_fork_server()
+            yield
+        except BaseException:
+            self._launcher.stop_fork_server()
+            raise
+
+    @asynccontextmanager
+    async def served(
+        self, security: Security, config: NodeConfig, name: str = "local", tags: Mapping[str, str] | None = None
+    ) -> AsyncGenerator[Node, None]:
+        """Start the processes and then their node, and yield that. The fork server ends with the block."""
+        from rpcnet.node import Node  # noqa: PLC0415 - other clients do not need it
+
         async with (
             self._launcher.started(),
             Node(name, services=[self], tags=tags, security=security, config=config) as node,

@@ -53,7 +53,8 @@ def main(directory: Path, report: socket.socket) -> None:
             logging.getLogger(name).setLevel(level)
         set_default_log(standard_error_handler())
         start_default_log()
-        trio.run(_serve, settings, report)
+        with settings.pool.launching(settings.variables.of_worker, _processors(settings)):
+            trio.run(_serve, settings, report)
     except RpcNetError as error:
         is_missing = "ModuleNotFoundError" in str(error) or "there is no module" in str(error)
         problem = f"cannot start its workers: {error}" + f"\n{_MISSING_MODULE}" * is_missing
@@ -111,14 +112,7 @@ async def _serve(settings: NodeSettings, report: socket.socket) -> None:
 
     trio.lowlevel.spawn_system_task(stop_with_input)  # a nursery would put errors into a group
     with trio.CancelScope() as scope:
-        async with settings.pool.served(
-            security,
-            config,
-            settings.name,
-            settings.tags,
-            variables=settings.variables.of_worker,
-            processors=_processors(settings),
-        ) as node:
+        async with settings.pool.served(security, config, settings.name, settings.tags) as node:
             gc.freeze()
             gc.enable()
             endpoint = node._running.endpoint  # noqa: SLF001 - private only for users

@@ -91,7 +91,7 @@ class AdoptedProcess:
         """Wait until the process is gone, and return its exit code. A checkpoint, and safe to cancel."""
         await trio.lowlevel.checkpoint()
         while (code := self.returncode) is None:
-            await wait_for_exit(self.pid)
+            await _wait_for_exit(self.pid)
         return code
 
 
@@ -102,7 +102,7 @@ def _poll(pid: int) -> int | None:
     return os.waitstatus_to_exitcode(status) if reaped else None
 
 
-async def wait_for_exit(pid: int) -> None:
+async def _wait_for_exit(pid: int) -> None:
     """Wait until a child can be reaped. A checkpoint, and safe to cancel."""
     if sys.platform != "linux":
         raise NotImplementedError

@@ -16,10 +16,11 @@ import json
 import logging
 import os
 import re
+import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import trio
@@ -31,11 +32,11 @@ log = logging.getLogger("rpcnet.node")
 _SWITCH_FOR_TESTS = "_RPCNET_NO_FORK_SERVER"
 _OWN_VARIABLES = re.compile(r"_?RPCNET_(?!ENGINE$)")
 """Only a fork gets these, such as its number and a cluster's secret. The engine decides what the server imports."""
-_INHERITED_STATUS = re.compile(
-    rb"^(?:Umask|[UG]id|Groups|SigBlk|SigIgn|Cap\w+|NoNewPrivs|Seccomp\w*|\w+_allowed):.*", re.MULTILINE
-)
+_INHERITED_STATUS = re.compile(rb"^(?:Umask|[UG]id|Groups|Cap\w+|NoNewPrivs|Seccomp\w*|\w+_allowed):.*", re.MULTILINE)
+_INHERITED_SIGNALS = re.compile(rb"^Sig(?:Blk|Ign):(.*)", re.MULTILINE)
 _ADOPTION_TIMEOUT = 5.0
 """An adoption takes milliseconds, unless someone has suspended the server."""
+_SERVER_CHECK_INTERVAL = 0.1
 _EXIT_TIMEOUT = 1.0
 
 
@@ -50,16 +51,12 @@ class Forker:
     Args:
         command: that of the server, without its last two arguments.
         environment: that of any worker process.
-        spawn: starts a process in a new session.
     """
 
-    def __init__(
-        self, command: Sequence[str], environment: Mapping[str, str], spawn: Callable[..., Awaitable[trio.Process]]
-    ) -> None:
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         self._command = command
         self._environment = {name: value for name, value in environment.items() if not _OWN_VARIABLES.match(name)}
-        self._spawn = spawn
-        self._server: trio.Process | None = None
+        self._server: subprocess.Popen[bytes] | None = None
         """None if processes are spawned."""
         self._requests: socket.socket
         self._state_at_start: object = None
@@ -68,20 +65,21 @@ class Forker:
         self.turn = trio.Lock()
         """Held during each start, because a process needs twice as many descriptors until it runs."""
 
-    async def start(self, directory: Path | None) -> None:
-        """Start the server if that is possible, and do not wait for its imports."""
+    def start(self, directory: Path | None) -> None:
+        """Start the server if that is possible, and do not wait for its imports. It needs no event loop."""
         self._has_forked = False
         with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
             self._state_at_start = _inherited_state(directory)
             self._requests, theirs = _socket_pair()
             stack.enter_context(self._requests)
             with theirs:
-                self._server = await self._spawn(
+                self._server = subprocess.Popen(  # noqa: S603 - this interpreter
                     [*self._command, str(theirs.fileno()), str(os.getpid())],
                     stdin=subprocess.DEVNULL,
                     env=self._environment,
                     cwd=directory,
                     pass_fds=[theirs.fileno()],
+                    start_new_session=True,
                 )
             stack.pop_all()
 
@@ -89,7 +87,7 @@ class Forker:
         self, descriptors: Sequence[int], environment: Mapping[str, str], directory: Path | None
     ) -> AdoptedProcess | None:
         """Return a new worker process; None if it must be spawned. Cancelling leaves no process behind."""
-        await self._replace_lost_server(directory)
+        self._replace_lost_server(directory)
         variables = {name: value for name, value in environment.items() if _OWN_VARIABLES.match(name)}
         encoded = json.dumps(variables).encode()
         if self._server is None or len(encoded) > MAX_VARIABLES_BYTES:
@@ -102,20 +100,20 @@ class Forker:
             log.debug("a worker process is spawned, because it cannot be forked: %s", error)
         return None
 
-    async def _replace_lost_server(self, directory: Path | None) -> None:
-        if self._server is None or (code := self._server.returncode) is None:
+    def _replace_lost_server(self, directory: Path | None) -> None:
+        if self._server is None or (code := self._server.poll()) is None:
             return
-        await self.stop()
+        self.stop()
         if self._has_forked:
             log.info("the fork server has ended with code %d, and is replaced", code)
-            await self.start(directory)
+            self.start(directory)
         elif code == 0:
             log.info("worker processes are spawned, because a hook runs at the start of Python, as from a .pth file")
         else:
             log.info("worker processes are spawned, because the fork server has ended with code %d", code)
 
     async def _request(
-        self, server: trio.Process, descriptors: Sequence[int], variables: bytes
+        self, server: subprocess.Popen[bytes], descriptors: Sequence[int], variables: bytes
     ) -> AdoptedProcess | None:
         if sys.platform != "linux":
             raise NotImplementedError
@@ -136,24 +134,23 @@ class Forker:
             _hang_up(status)
         if not self._has_forked:  # as in a sandbox that forbids prctl, or before Linux 4.11
             log.info("worker processes are spawned, because this program cannot become the parent of a fork")
-            await self._stop(_EXIT_TIMEOUT)
+            self._stop(_EXIT_TIMEOUT)
         return None
 
-    async def stop(self) -> None:
-        """End the server, and wait for it, even if cancelled."""
+    def stop(self) -> None:
+        """End the server, and wait for it. That blocks for some milliseconds."""
         # A server that has not forked may still be importing, and has nothing to reap.
-        await self._stop(_EXIT_TIMEOUT if self._has_forked else 0)
+        self._stop(_EXIT_TIMEOUT if self._has_forked else 0)
 
-    async def _stop(self, kill_after: float) -> None:
+    def _stop(self, kill_after: float) -> None:
         if (server := self._server) is None:
             return
         self._server = None
         _hang_up(self._requests)
-        with trio.CancelScope(shield=True):
-            with trio.move_on_after(kill_after):
-                await server.wait()
-            server.kill()
-            await server.wait()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            server.wait(kill_after)
+        server.kill()
+        server.wait()
 
 
 def _socket_pair() -> tuple[socket.socket, socket.socket]:
@@ -169,7 +166,7 @@ def _hang_up(sock: socket.socket) -> None:
         sock.shutdown(socket.SHUT_RDWR)
 
 
-async def _adopt(pid: int, status: socket.socket, server: trio.Process) -> AdoptedProcess | None:
+async def _adopt(pid: int, status: socket.socket, server: subprocess.Popen[bytes]) -> AdoptedProcess | None:
     """Take over a fork from its middle process; None if that fails. It is shielded, or a zombie could stay."""
     try:
         with subreaper.enabled(), trio.move_on_after(_ADOPTION_TIMEOUT) as scope:
@@ -182,19 +179,14 @@ async def _adopt(pid: int, status: socket.socket, server: trio.Process) -> Adopt
         return None
 
 
-async def _receive(status: socket.socket, expected: bytes, server: trio.Process) -> int | None:
+async def _receive(status: socket.socket, expected: bytes, server: subprocess.Popen[bytes]) -> int | None:
     """Return the process id in the next report; None if that is of another kind, or if none will come."""
-
-    async def end_with_server() -> None:
-        # A fork of the program may have the server's socket, which keeps an unread request and its status socket open.
-        await server.wait()
-        status.shutdown(socket.SHUT_RD)  # An earlier report can still be read. A later one fails, and ends its process.
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(end_with_server)
-        await trio.lowlevel.wait_readable(status)
-        nursery.cancel_scope.cancel()
-    with contextlib.suppress(ConnectionError):
+    # A fork of the program may have a lost server's socket. That keeps an unread request and its status socket open.
+    while server.poll() is None:
+        with trio.move_on_after(_SERVER_CHECK_INTERVAL):
+            await trio.lowlevel.wait_readable(status)
+            break
+    with contextlib.suppress(ConnectionError, BlockingIOError):
         if report := status.recv(REPORT.size):
             kind, pid = REPORT.unpack(report)
             if kind == expected:
@@ -208,9 +200,13 @@ def _inherited_state(directory: Path | None) -> object:
         raise NotImplementedError
     thread = Path("/proc/thread-self")
     files = (os.fstat(1), os.fstat(2), (directory or Path()).stat())
+    status = (thread / "status").read_bytes()
+    # The C library has further signals of its own, which it sets up when the program starts its first thread.
+    valid_signals = sum(1 << (number - 1) for number in signal.valid_signals())
     return (
         [(file.st_dev, file.st_ino) for file in files],
-        _INHERITED_STATUS.findall((thread / "status").read_bytes()),
+        _INHERITED_STATUS.findall(status),
+        [int(mask, 16) & valid_signals for mask in _INHERITED_SIGNALS.findall(status)],
         [(thread / name).read_bytes() for name in ("limits", "cgroup", "oom_score_adj")],
         os.getpriority(os.PRIO_PROCESS, 0),
         sorted(link.readlink() for link in (thread / "ns").iterdir()),

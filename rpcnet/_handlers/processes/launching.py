@@ -197,7 +197,7 @@ class EagerLauncher(Launcher):
         if forking.is_available() and not any(map(variables, range(n_processes))):
             first = self._launches[0]
             command = [_FORK_SERVER if word == _MAIN else word for word in first.command]
-            self._forker = forking.Forker([*command, find_pickler(first.path)], first.environment, spawn)
+            self._forker = forking.Forker([*command, find_pickler(first.path)], first.environment)
         self._children: dict[int, Child] = {}
         self._directory: Path | None = None
         with contextlib.suppress(OSError):  # it was deleted
@@ -209,18 +209,25 @@ class EagerLauncher(Launcher):
         child = self._children.pop(index, None)
         return attrs.evolve(self._launches[index], directory=directory, child=child, forker=self._forker)
 
+    def start_fork_server(self) -> None:
+        """Start the fork server, if the pool has one. This precedes :meth:`started`, and needs no event loop."""
+        if self._forker is not None:
+            self._forker.start(self._directory)
+
+    def stop_fork_server(self) -> None:
+        """End the fork server, if it runs."""
+        if self._forker is not None:
+            self._forker.stop()
+
     @contextlib.asynccontextmanager
     async def started(self) -> AsyncGenerator[None, None]:
-        """Start the fork server or the processes. After a block, end all that the node has not taken over."""
+        """Spawn the processes, unless they will be forked. After a block, end all that the node has not taken over."""
         try:
             if self._forker is None:
                 await self._spawn_all()
-            else:
-                await self._forker.start(self._directory)
             yield
         finally:
-            if self._forker is not None:
-                await self._forker.stop()
+            self.stop_fork_server()
             for child in self._children.values():
                 child.close()
                 if child.spawned is not None:

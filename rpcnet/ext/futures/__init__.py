@@ -4,7 +4,7 @@
 and only between a program and the workers that it has started.
 """
 
-from rpcnet.ext.sync import Host as Host
+from rpcnet._hosts.host import Host as Host
 
 from ._errors import WorkerLost as WorkerLost
 from ._executor import ClusterExecutor as ClusterExecutor
@@ -13,3 +13,4 @@ from ._statistics import ExecutorStatistics as ExecutorStatistics
 __all__ = ["ClusterExecutor", "ExecutorStatistics", "Host", "WorkerLost"]
 
 ClusterExecutor.__module__ = ExecutorStatistics.__module__ = WorkerLost.__module__ = __name__
+Host.__module__ = "rpcnet.ext.sync"  # which only the first executor imports

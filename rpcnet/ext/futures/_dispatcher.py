@@ -59,7 +59,7 @@ from rpcnet.ext.sync._clients import Method
 from rpcnet.ext.sync._jobs import NEVER, BridgedTask, Job, Mailbox
 
 from ._errors import Failure, WorkerLost, summary_of, timeout_error
-from ._groups import FirstRun, Group, Outcome, Task
+from ._groups import POLL_INTERVAL, FirstRun, Group, Outcome, Task
 from ._journal import Remains
 from ._pickles import Pickle, pack, unpack
 from ._project.accesses import FileReport
@@ -79,8 +79,6 @@ _SHORT_CALL = 0.5
 """Seconds. After longer calls, a worker loses less than 1 % if its next task is not ready to be sent."""
 _LARGE_CALL = 1 << 20
 """Bytes. Such a task should travel while another one runs."""
-POLL_INTERVAL = 0.1
-"""A signal that another thread receives does not end a wait of the main thread."""
 _EXTRA_SECOND_RUNS = 64
 _MAX_CALLS = 3
 """Of a task whose hosts are lost. It may be the cause, or be longer than their time limit."""

@@ -1,4 +1,8 @@
-"""The public class: its arguments, its futures, and the end of the program."""
+"""The public class: its arguments, its futures, and the end of the program.
+
+The client is half of the imports. So ``rpcnet.ext.sync`` and the dispatcher are only imported by the first executor,
+while its fork server imports the code of the workers on another core.
+"""
 
 from __future__ import annotations
 
@@ -9,25 +13,24 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, Future
 from types import TracebackType
-from typing import Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
+from rpcnet._assembly.local_pool import LocalPool, check_may_start
+from rpcnet._hosts.host import Host
 from rpcnet._hosts.project import Project
 from rpcnet._hosts.roster import Roster
 from rpcnet._hosts.selection import find_project
-from rpcnet._hosts.variables import Env
+from rpcnet._hosts.variables import Env, Variables
 from rpcnet._util.checks import is_number, is_whole_number
 from rpcnet._util.garbage import is_collecting
 from rpcnet._util.hidden import Hidden, hides_variables
 from rpcnet.errors import ConfigError
-from rpcnet.ext.sync import Host
-from rpcnet.ext.sync._workers import start_pool
 from rpcnet.processes import MAX_WORKERS
 
 from ._blocks import Repeats
-from ._dispatcher import Dispatcher, Options
 from ._errors import summary_of
 from ._groups import Submission, Task
 from ._interrupts import InterruptibleFuture
@@ -42,6 +45,11 @@ from ._service import Grant, Tasks
 from ._statistics import ExecutorStatistics
 from ._warnings.remedies import explain_pickling
 from ._warnings.unread import Failures
+
+if TYPE_CHECKING:
+    from rpcnet.ext.sync import ClusterClient
+
+    from ._dispatcher import Dispatcher
 
 log = logging.getLogger("rpcnet.client")
 _LONGEST_TIMEOUT = 1e9
@@ -114,30 +122,25 @@ class ClusterExecutor(Executor):
         task_timeout = _checked_timeout(task_timeout)
         grant = Grant(_pickled_initializer(initializer, initargs, contents := Contents()), task_timeout)
         self._latest_long_task: Callable[[], Submission | None] = lambda: None
-        options = Options(
-            workers=max_workers or 1,
-            idempotent=idempotent,
-            task_timeout=task_timeout,
-            keeps_globals=keep_globals,
-            uses_files=hosts is None,
-            counts_calls=self._max_tasks_per_child is not None,
-            initializer=contents,
-        )
         project = Project("/") if hosts is None else find_project(mirror, exclude, translate_text=translate_text)
         files = ProjectFiles(project, idempotent=idempotent)
-        pool = {"warning_filters": True, "max_calls": self._max_tasks_per_child, "arguments": {"grant": grant}}
-        sent: dict[str, object] = {
-            "install": install,
-            "include": include,
-            "exclude": project.exclude,
-            "mirror": files.mirror,
-        }
-        pool |= {"is_executor": True, "has_journals": True}
-        sent |= {"needs_same_python": True, "roster": (roster := Roster())}
+        roster = Roster()
+        sent = {"install": install, "include": include, "exclude": project.exclude, "mirror": files.mirror}
         with files.abandoned_on_error():
-            cluster = start_pool((Tasks,), max_workers, pool, hosts, sent, env=env)
+            cluster = self._start_workers(max_workers, grant, Variables(env), hosts, {**sent, "roster": roster})
         try:
             with files.abandoned_on_error():
+                from ._dispatcher import Dispatcher, Options  # noqa: PLC0415 - see the top of this file
+
+                options = Options(
+                    workers=max_workers or 1,
+                    idempotent=idempotent,
+                    task_timeout=task_timeout,
+                    keeps_globals=keep_globals,
+                    uses_files=hosts is None,
+                    counts_calls=self._max_tasks_per_child is not None,
+                    initializer=contents,
+                )
                 files.open()
                 self._dispatcher = Dispatcher(cluster, options, files, roster)
                 self._dispatcher.start()
@@ -146,6 +149,35 @@ class ClusterExecutor(Executor):
             raise
         _dispatchers.add(self._dispatcher)
         weakref.finalize(self, self._dispatcher.close)
+
+    def _start_workers(
+        self,
+        workers: int | None,
+        grant: Grant,
+        variables: Variables,
+        hosts: Iterable[str | Host] | None,
+        plan_options: Mapping[str, object],
+    ) -> ClusterClient:
+        check_may_start()
+        pool = LocalPool(
+            (Tasks,),
+            workers=workers or variables.workers or "auto",
+            arguments={"grant": grant},
+            max_calls=self._max_tasks_per_child,
+            warning_filters=True,
+            is_executor=True,
+            has_journals=True,
+        )
+        if hosts is not None:
+            from rpcnet.ext.sync._workers import start_on_hosts  # noqa: PLC0415 - see the top of this file
+
+            plan = {**plan_options, "workers": workers, "variables": variables, "needs_same_python": True}
+            return start_on_hosts(pool, hosts, plan)
+        variables.check_workers(pool.workers)
+        with pool.launching(variables.of_worker):
+            from rpcnet.ext.sync._workers import start_here  # noqa: PLC0415 - see the top of this file
+
+            return start_here(pool)
 
     def __repr__(self) -> str:
         """Return the number of workers."""

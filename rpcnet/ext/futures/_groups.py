@@ -15,9 +15,8 @@ import heapq
 import math
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
-from typing import Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from rpcnet._clients.verdicts import Verdict
 from rpcnet._core.codec.shared_parts import SHARED_BYTES
 
 from ._blocks import Repeats
@@ -28,6 +27,11 @@ from ._service import Limits, Reply, call
 from ._warnings.unread import Failures
 from ._warnings.watches import Setting
 
+if TYPE_CHECKING:
+    from rpcnet._clients.verdicts import Verdict
+
+POLL_INTERVAL = 0.1
+"""A signal that another thread receives does not end a wait of the main thread."""
 CHUNK_SECONDS = 0.15
 _SECONDS_PER_WORKER = 0.01
 _OVERRUN = 1.5

@@ -17,10 +17,13 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from ._dispatcher import POLL_INTERVAL, Dispatcher
+from ._groups import POLL_INTERVAL
 from ._warnings.unread import Failures
+
+if TYPE_CHECKING:
+    from ._dispatcher import Dispatcher
 
 _R = TypeVar("_R")
 

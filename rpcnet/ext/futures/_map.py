@@ -15,18 +15,20 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import islice
 from queue import Empty, SimpleQueue
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ._blocks import Repeats
-from ._dispatcher import POLL_INTERVAL, Dispatcher
 from ._errors import is_ctrl_c, summary_of
-from ._groups import Group, Outcome, Task, value_of
+from ._groups import POLL_INTERVAL, Group, Outcome, Task, value_of
 from ._pickles import check_size
 from ._script.functions import FunctionPickler, ItemPickler
 from ._script.generators import GeneratorCopies, has_global_generator
 from ._script.picklers import Contents
 from ._script.type_hints import despite_annotations
 from ._warnings.remedies import explain_pickling
+
+if TYPE_CHECKING:
+    from ._dispatcher import Dispatcher
 
 
 class Map(Group):

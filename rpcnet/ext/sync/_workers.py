@@ -24,14 +24,12 @@ import attrs
 import rpcnet
 from rpcnet import ClientCall, ConfigError, Middleware, NodeConfig, RetryPolicy, RpcConfig, Security
 from rpcnet._assembly.common import checked_config
-from rpcnet._assembly.local_pool import LocalPool
+from rpcnet._assembly.local_pool import LocalPool, check_may_start
 from rpcnet._hosts.host import Host
 from rpcnet._hosts.variables import Env, Variables
 from rpcnet._net.security.identity import import_security
-from rpcnet._services.application import check_not_importing
 from rpcnet._util.hidden import hides_variables
 from rpcnet._util.middleware import check_middleware
-from rpcnet._util.threads import current_turn
 from rpcnet.config import HIGHEST_MESSAGE_BYTES
 
 from ._clients import ClusterClient, OwnConnection
@@ -138,62 +136,69 @@ def start_workers(
         ConfigError: an argument is wrong, a class cannot be imported, or this is Windows.
         NodeCrashed: no process or no host could start; the message says why.
     """
-    limits = {"max_calls": max_calls, "max_memory_bytes": max_memory_bytes}
-    pool = {"arguments": arguments, "warning_filters": warning_filters, **limits}
-    sent = {"install": install, "include": include, "exclude": exclude}
-    client: dict[str, Any] = {"timeout": timeout, "config": config, "retry": retry, "middleware": middleware}
-    return start_pool(services, workers, pool, hosts, sent, env=env, **client)
+    check_may_start()
+    if not services or not all(isinstance(each, type) for each in services):
+        raise ConfigError("start_workers takes service classes, as in start_workers(Jobs, workers=4, arguments={...})")
+    variables = Variables(env)
+    pool = LocalPool(
+        services,
+        workers=(variables.workers or "auto") if workers is None else workers,
+        arguments=arguments,
+        warning_filters=warning_filters,
+        max_calls=max_calls,
+        max_memory_bytes=max_memory_bytes,
+    )
+    client: dict[str, Any] = {"timeout": timeout, "config": config, "retry": retry}
+    client["middleware"] = check_middleware(middleware)
+    if hosts is not None:
+        plan = {"workers": workers, "variables": variables, "install": install, "include": include, "exclude": exclude}
+        return start_on_hosts(pool, hosts, plan, **client)
+    variables.check_workers(pool.workers)
+    with pool.launching(variables.of_worker):
+        return start_here(pool, **client)
 
 
-@hides_variables
-def start_pool(
-    services: tuple[type, ...],
-    workers: int | None,
-    pool_options: Mapping[str, Any],
-    hosts: Iterable[str | Host] | None,
+def start_here(
+    pool: LocalPool, *, timeout: float | None = None, config: RpcConfig | None = None, **settings: Any
+) -> ClusterClient:
+    """Start the node of a pool inside ``pool.launching()``, and return a client with some settings."""
+    config = _pool_config(config)
+    security = _new_security()
+    connect: Callable[..., Any] = partial(rpcnet.connect_cluster, security=security, config=config, **settings)
+    connect(["127.0.0.1:1"])  # checks the arguments, and connects to nothing
+    thread = ClientThread(partial(pool.served, security, NodeConfig(rpc=config)), _PEER, skips_pauses=True)
+    source = _OwnWorkers(lambda: connect([thread.opened(NEVER)[1].address]), thread)
+    client = ClusterClient(source, timeout, config)
+    return _opened(client, thread.start, partial(thread.opened, NEVER), partial(source.opened, NEVER))
+
+
+def start_on_hosts(
+    pool: LocalPool,
+    hosts: Iterable[str | Host],
     plan_options: Mapping[str, Any],
     *,
-    env: Env | None = None,
     timeout: float | None = None,
     config: RpcConfig | None = None,
     retry: RetryPolicy | None = None,
-    middleware: Iterable[Middleware[ClientCall]] = (),
+    middleware: tuple[Middleware[ClientCall], ...] = (),
 ) -> ClusterClient:
-    """Do the work of :func:`start_workers`, with any options of ``LocalPool`` and ``make_plan``, such as a mirror."""
-    _check_start(services)
-    variables = Variables(env)
-    pool = LocalPool(services, workers=(variables.workers or "auto") if workers is None else workers, **pool_options)
-    config = attrs.evolve(checked_config(config or _DEFAULTS), tracebacks=True)
-    security = import_security({"material": secrets.token_bytes(32), "cluster": "local", "loopback_only": True})
-    settings: dict[str, Any] = {"retry": retry, "middleware": check_middleware(middleware)}
-    if hosts is None:
-        variables.check_workers(pool.workers)
-        return _start_here(partial(pool.served, variables=variables.of_worker), security, config, timeout, settings)
+    """Start a copy of a pool on each host, with any options of ``make_plan``, and return their client."""
     from rpcnet._hosts.client import HostsAssembly, make_plan  # noqa: PLC0415 - other clients do not need it
 
-    plan = make_plan(hosts, pool, security, config, workers=workers, variables=variables, **plan_options)
-    assembly = HostsAssembly(name=None, security=security, config=plan.config, **settings)
+    config = _pool_config(config)
+    security = _new_security()
+    plan = make_plan(hosts, pool, security, config, **plan_options)
+    assembly = HostsAssembly(name=None, security=security, config=plan.config, retry=retry, middleware=middleware)
     source = _OwnHosts(partial(assembly.start_hosts, plan))
     return _opened(ClusterClient(source, timeout, config), partial(source.opened, NEVER))
 
 
-def _check_start(services: tuple[type, ...]) -> None:
-    check_not_importing()
-    if current_turn() is not None:
-        raise ConfigError("a simulation cannot start processes: give the services to one of its nodes")
-    if not services or not all(isinstance(each, type) for each in services):
-        raise ConfigError("start_workers takes service classes, as in start_workers(Jobs, workers=4, arguments={...})")
+def _pool_config(config: RpcConfig | None) -> RpcConfig:
+    return attrs.evolve(checked_config(config or _DEFAULTS), tracebacks=True)
 
 
-def _start_here(
-    serve: Callable[..., Any], security: Security, config: RpcConfig, timeout: float | None, settings: Mapping[str, Any]
-) -> ClusterClient:
-    connect: Callable[..., Any] = partial(rpcnet.connect_cluster, security=security, config=config, **settings)
-    connect(["127.0.0.1:1"])  # checks the arguments, and connects to nothing
-    thread = ClientThread(partial(serve, security, NodeConfig(rpc=config)), _PEER, skips_pauses=True)
-    source = _OwnWorkers(lambda: connect([thread.opened(NEVER)[1].address]), thread)
-    client = ClusterClient(source, timeout, config)
-    return _opened(client, thread.start, partial(thread.opened, NEVER), partial(source.opened, NEVER))
+def _new_security() -> Security:
+    return import_security({"material": secrets.token_bytes(32), "cluster": "local", "loopback_only": True})
 
 
 def _opened(client: ClusterClient, *steps: Callable[[], object]) -> ClusterClient:

@@ -42,6 +42,15 @@ def wait_for(name):
 
 def children(pid="self"):
     return [int(child) for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split()]
+
+def fork_server():
+    def is_server(pid):  # its forks have the same command line, and more descriptors
+        return b"fork_server" in Path(f"/proc/{pid}/cmdline").read_bytes()
+    return min(filter(is_server, children()), key=lambda pid: len(os.listdir(f"/proc/{pid}/fd")))
+
+def is_subreaper():
+    ctypes.CDLL(None).prctl(37, ctypes.byref(value := ctypes.c_int()))
+    return bool(value)
 """
 
 
@@ -75,19 +84,25 @@ def has_ended(pid):
 # --- what a program sees
 
 
-@pytest.mark.medium
-def test_workers_are_forks_of_one_process_and_a_crash_has_its_cause():
-    program = """
+@pytest.mark.parametrize(
+    "before",
+    [pytest.param("", marks=pytest.mark.medium), pytest.param("vars(os).pop('pidfd_open', None)", marks=slow)],
+    ids=["usual", "no pidfd"],
+)
+def test_forks_are_children_of_the_script_and_a_crash_has_its_cause(before):
+    program = f"""
+{before}
 with ClusterExecutor(1) as pool:
-    server = run(os.getppid)
     show(str(pool.submit(signal.raise_signal, signal.SIGUSR1).exception()), str(pool.submit(os._exit, 3).exception()))
-    show(run(is_forked), run(os.getppid) == server, len(os.listdir(f"/proc/{server}/task")), len(children(server)))
+    show(run(is_forked), run(os.getppid) == os.getpid(), run(os.getpid) in children(), not is_subreaper())
+    show(len(os.listdir(f"/proc/{{fork_server()}}/task")), children(fork_server()))
 show(*children())
 """
-    (signalled, exited), server, left = shown_by(program)
+    (signalled, exited), worker, server, left = shown_by(program)
     assert "was killed by SIGUSR1" in signalled
     assert "exited with code 3" in exited
-    assert server == [True, True, 1, 1]
+    assert worker == [True] * 4
+    assert server == [1, []]
     assert left == []
 
 
@@ -155,7 +170,7 @@ def drawn(_):
     return [hash(generator.getstate()[1][:-1]) for generator in generators] + [key.hex() for key in keys]
 
 def secret():
-    return os.environ["RPCNET_SECRET"], b"RPCNET_SECRET" in Path(f"/proc/{os.getppid()}/environ").read_bytes()
+    return os.environ["RPCNET_SECRET"], b"RPCNET_SECRET" in Path("/proc/self/environ").read_bytes()  # the server's
 
 with ClusterExecutor(1, hosts=[Host("a", command=["env"])], max_tasks_per_child=1) as pool:
     show(run(is_forked), *pool.map(drawn, range(2)))
@@ -252,6 +267,167 @@ with ClusterExecutor(1, max_tasks_per_child=1) as pool:
     assert shown_by(program) == [[True, 2]]
 
 
+@slow
+@pytest.mark.parametrize("ending", ["pass", "raise KeyboardInterrupt"])
+def test_the_fork_server_runs_while_the_script_imports_the_client(ending):
+    program = f"""
+def watch(event, arguments):
+    if event == "import" and arguments[0] == "cryptography":
+        show(len(children()))
+        {ending}
+
+show(*children())
+sys.addaudithook(watch)
+try:
+    ClusterExecutor(1).shutdown()
+except KeyboardInterrupt:
+    pass
+show(*children())
+"""
+    assert shown_by(program) == [[], [1], []]
+
+
+@slow
+def test_workers_are_forks_in_a_script_from_posix_spawn():
+    """GNU make starts programs in that way. They ignore a signal of glibc, but only until their first thread."""
+    program = """
+if sys.argv[1:]:
+    with ClusterExecutor(1) as pool:
+        show(run(is_forked))
+else:
+    os.waitpid(os.posix_spawn(sys.executable, [sys.executable, "script.py", "again"], os.environ), 0)
+"""
+    assert shown_by(program) == [[True]]
+
+
+# --- adoption
+
+
+@slow
+@pytest.mark.parametrize("was_subreaper", [False, True])
+def test_pools_in_several_threads_adopt_their_forks_and_restore_the_setting(was_subreaper):
+    program = f"""
+from concurrent.futures import ThreadPoolExecutor
+
+def parents(_):
+    with ClusterExecutor(2, max_tasks_per_child=1) as pool:
+        return set(pool.map(lambda _: (is_forked(), os.getppid()), range(6)))
+
+ctypes.CDLL(None).prctl(36, ctypes.c_ulong({was_subreaper}))
+with ThreadPoolExecutor() as threads:
+    show(set().union(*threads.map(parents, range(2))) == {{(True, os.getpid())}}, is_subreaper(), children())
+"""
+    assert shown_by(program) == [[True, was_subreaper, []]]
+
+
+@slow
+def test_a_fork_that_dies_with_its_parent_outlives_the_server_and_the_thread_that_started_it():
+    program = """
+def start():
+    global pool
+    pool = ClusterExecutor(1, initializer=lambda: ctypes.CDLL(None).prctl(1, ctypes.c_ulong(signal.SIGKILL)))
+    show(run(is_forked), run(os.getpid))
+
+(thread := threading.Thread(target=start)).start()
+thread.join()
+os.kill(server := fork_server(), signal.SIGKILL)
+os.waitid(os.P_PID, server, os.WEXITED | os.WNOWAIT)
+show(True, run(os.getpid))
+"""
+    before, after = shown_by(program)
+    assert before == after
+
+
+@slow
+def test_a_script_that_ignores_sigchld_replaces_its_forks():
+    program = """
+signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+with ClusterExecutor(1) as pool:
+    show(type(pool.submit(os._exit, 3).exception()).__name__, run(is_forked), run(os.getppid) == os.getpid())
+show(*children())
+"""
+    assert shown_by(program) == [["WorkerLost", True, True], []]
+
+
+@slow
+def test_adopted_subprocesses_of_a_worker_are_reaped_and_other_children_are_not():
+    program = """
+from rpcnet._handlers.processes.adoption import subreaper
+
+own = os.posix_spawnp("false", ["false"], os.environ)
+with subreaper.enabled(), ClusterExecutor(1) as pool:  # as if the worker ended during another one's adoption
+    run(lambda: os.posix_spawnp("sleep", ["sleep", "600"], os.environ))
+    pool.submit(os._exit, 1).exception()
+    show(run(is_forked), is_subreaper())
+show(children() == [own], is_subreaper())
+"""
+    assert shown_by(program) == [[True, True], [True, False]]
+
+
+@slow
+@pytest.mark.parametrize("call", ["prctl(-1, 0)", "None"], ids=["refused", "without effect"])
+def test_workers_are_spawned_if_the_script_cannot_adopt(call):
+    program = f"""
+from rpcnet._handlers.processes import adoption
+
+adoption._prctl = lambda *_, prctl=adoption._prctl: {call}
+with ClusterExecutor(2) as pool:
+    show(run(is_forked), run(os.getppid) == os.getpid(), len(children()))
+"""
+    assert shown_by(program) == [[False, True, 3]]  # with the reaper
+
+
+@slow
+@pytest.mark.parametrize("report", ["FORKED", "ORPHANED"])
+def test_a_start_that_is_cancelled_during_an_adoption_leaves_nothing(report):
+    program = f"""
+import trio
+from rpcnet._handlers.processes import forking, launching
+
+async def cancel_and_receive(status, expected, server, receive=forking._receive):
+    if expected == forking.{report}:
+        await trio.lowlevel.wait_readable(status)
+        scope.cancel()
+    return await receive(status, expected, server)
+
+async def start():
+    async with launcher.started():
+        first, second = launching.Child(), launching.Child()
+        processes = [await first.start(launcher.launch(0))]
+        forking._receive = cancel_and_receive
+        with scope:
+            processes.append(await second.start(launcher.launch(0)))
+        first.close()
+        second.close()
+        show(*[await process.wait() for process in processes])
+
+ctypes.CDLL(None).prctl(36, ctypes.c_ulong(1))  # so every process that is left becomes a child, as for process 1
+forking._EXIT_TIMEOUT = 100
+scope = trio.CancelScope()
+launcher = launching.EagerLauncher("app:App", 1, [], variables=lambda _: {{}}, processors=1, has_journals=False)
+launcher.start_fork_server()
+trio.run(start)
+show(*children())
+"""
+    assert shown_by(program) == [[1] if report == "FORKED" else [1, 1], []]
+
+
+@slow
+def test_a_worker_is_spawned_if_the_server_refuses_a_request_whose_socket_stays_open():
+    program = """
+def send_and_keep(sock, data, descriptors, send=socket.send_fds):
+    os.dup(descriptors[0])  # as in a fork that another thread makes just then
+    send(sock, data, descriptors)
+
+with ClusterExecutor(1) as pool:
+    resource.prlimit(fork_server(), resource.RLIMIT_NOFILE, (6, 6))
+    socket.send_fds = send_and_keep
+    pool.submit(os._exit, 1).exception()
+    show(run(is_forked))
+"""
+    assert shown_by(program) == [[False]]
+
+
 # --- where a fork would differ
 
 
@@ -330,30 +506,29 @@ with ClusterExecutor(1) as pool:
 @slow
 def test_a_pool_survives_its_fork_server():
     program = """
-def outlive_server():
-    server = os.getppid()
-    os.kill(server, signal.SIGKILL)
-    while os.getppid() == server:
-        time.sleep(0.01)
-    return os.getpid()
+def kill_server():
+    os.kill(server := fork_server(), signal.SIGKILL)
+    os.waitid(os.P_PID, server, os.WEXITED | os.WNOWAIT)
 
 with ClusterExecutor(1) as pool:
-    server = run(os.getppid)
+    server = fork_server()
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         os.kill(server, number)
     pool.submit(os._exit, 1).exception()
-    show(run(os.getppid) == server, run(outlive_server) == run(os.getpid))
-    show(str(pool.submit(os._exit, 1).exception()), run(is_forked))
+    worker = run(os.getpid)
+    is_same_server = fork_server() == server
+    kill_server()
+    show(is_same_server, run(os.getpid) == worker)
+    show(str(pool.submit(os._exit, 7).exception()), run(is_forked))
     run(lambda: atexit.register(lambda: (time.sleep(0.2), show("exit handler"))) and None)
-    orphan = run(outlive_server)
-show(orphan, children())
+    kill_server()
+show(*children())
 """
-    survivors, (cause, has_new_server), ending, (orphan, left) = shown_by(program)
+    survivors, (cause, has_new_server), ending, left = shown_by(program)
     assert survivors == [True, True]
-    assert "its exit code was lost with the fork server" in cause
+    assert "exited with code 7" in cause
     assert has_new_server
     assert ending == ["exit handler"]
-    assert has_ended(orphan)
     assert left == []
 
 
@@ -362,7 +537,7 @@ def test_a_pool_starts_if_its_fork_server_is_killed_with_a_request_unread():
     program = """
 def send_and_kill(*args, send=socket.send_fds):
     socket.send_fds = send
-    [server] = [pid for pid in children() if b"fork_server" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+    server = fork_server()
     os.kill(server, signal.SIGSTOP)
     send(*args)
     os.kill(server, signal.SIGKILL)
@@ -425,7 +600,7 @@ def descendants(pid):
     return [found for child in children(pid) for found in (child, *descendants(child))]
 
 pool = ClusterExecutor(2)
-server = run(os.getppid)
+server = fork_server()
 pool.submit(hang)
 wait_for("hangs")
 show(*descendants("self"))

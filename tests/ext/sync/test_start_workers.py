@@ -21,7 +21,6 @@ import pytest
 from _shop import Shop
 
 import rpcnet
-from rpcnet._handlers.processes import launching
 from rpcnet.ext.sync import connect_cluster, scatter, start_workers
 
 pytestmark = [pytest.mark.untraced, pytest.mark.skipif(sys.platform != "linux", reason="follows processes by pidfd")]
@@ -259,8 +258,8 @@ def test_a_change_of_directory_gives_no_process_other_code_or_other_files(here):
 @pytest.mark.slow
 @pytest.mark.parametrize(("switch", "count"), [("", 1), ("1", 2)], ids=["fork server", "spawned"])
 def test_processes_start_before_their_node_and_end_if_it_cannot(monkeypatch, switch, count):
-    async def spawn(*args, real=launching.spawn, **kwargs):
-        started.append(await real(*args, **kwargs))
+    def spawn(*args, real=subprocess.Popen, **kwargs):
+        started.append(real(*args, **kwargs))
         return started[-1]
 
     def fail(*args, **kwargs):
@@ -268,7 +267,7 @@ def test_processes_start_before_their_node_and_end_if_it_cannot(monkeypatch, swi
 
     started = []
     monkeypatch.setenv("_RPCNET_NO_FORK_SERVER", switch)
-    monkeypatch.setattr(launching, "spawn", spawn)
+    monkeypatch.setattr(subprocess, "Popen", spawn)
     monkeypatch.setattr(rpcnet.Node, "__init__", fail)
     with pytest.raises(MemoryError):
         start_workers(Pids, workers=2)
