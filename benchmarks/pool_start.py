@@ -14,7 +14,9 @@ from typing import NamedTuple
 from harness.launcher import Launcher
 
 SCRIPT = """
-import os, time
+import os, sys, time
+
+sys.path[:] = [entry for entry in sys.path if entry != {unused!r}]
 
 def task(number):
     time.sleep({seconds})
@@ -64,6 +66,8 @@ def memory_of(pid: int | str) -> float:
 def measure(candidate: Candidate, workers: int, replacements: int) -> tuple[float, ...]:
     """Return the seconds to one result per worker, and the memory; with replacements, the tasks per second."""
     text = SCRIPT.format(
+        # Another rpcnet would take this checkout for the script's code, and spend a second on copying it to the host.
+        unused=str(Path(__file__).resolve().parents[1]) if candidate.checkout else None,
         imports=candidate.imports,
         arguments=f"{workers}, {'max_tasks_per_child=1, ' if replacements else ''}{candidate.options}",
         tasks=replacements or workers,
