@@ -76,6 +76,8 @@ class LocalPool(ProcessPool):
     def launching(self, variables: Callable[[int], Mapping[str, str]], processors: int | None = None) -> Iterator[None]:
         """Start the fork server for a block that enters :meth:`served`, in any thread. End it if the block fails.
 
+        Otherwise the server outlives the block, because :meth:`served` has taken it over.
+
         Args:
             variables: returns further environment variables for the process with a number.
             processors: how many the processes share; by default all that may be used.
@@ -101,7 +103,7 @@ class LocalPool(ProcessPool):
     async def served(
         self, security: Security, config: NodeConfig, name: str = "local", tags: Mapping[str, str] | None = None
     ) -> AsyncGenerator[Node, None]:
-        """Start the processes and then their node, and yield that. The fork server ends with the block."""
+        """After :meth:`launching`, start the processes and their node, and yield that. All end with the block."""
         from rpcnet.node import Node  # noqa: PLC0415 - other clients do not need it
 
         async with (

@@ -50,7 +50,10 @@ def main(app: str, pickler: str, requests: int, node: int) -> int:
     # The program may have put another version on its path, whose pickles this one could not load.
     has_same_pickler = bool(pickler) and pickler == fork_server.find_pickler(sys.path)
     is_executor = app.startswith(f"{_EXECUTOR}.")
-    importlib.import_module(_EXECUTOR if is_executor and has_same_pickler else _START_WORKERS)
+    if not is_executor:
+        importlib.import_module(_START_WORKERS)
+    elif has_same_pickler:
+        importlib.import_module(_EXECUTOR)
     gc.collect()  # into the oldest generation
     gc.enable()
     if fork_server.has_threads_or_files(requests):

@@ -160,17 +160,18 @@ if sys.platform == "linux":  # pragma: no branch: for mypy
         except OSError:
             _refuse(status)
             os._exit(1)
+        # This pair carries no data. Each side waits for the end of the other's stream.
         if worker != 0:
             to_middle.close()
             to_worker.recv(1)  # The node kills a process by its group, so that must exist first.
-            _hand_over(worker, status)
+            _hand_over_and_exit(worker, status)  # only the exit may close `to_worker`
         to_worker.close()
         with to_middle:
             os.setsid()
             to_middle.shutdown(socket.SHUT_WR)
             to_middle.recv(1)  # Until the middle process exits, the node's messages are for that one.
 
-    def _hand_over(worker: int, status: socket.socket) -> NoReturn:
+    def _hand_over_and_exit(worker: int, status: socket.socket) -> NoReturn:
         """End the middle process when the node is ready to adopt the worker process."""
         with contextlib.suppress(OSError):
             status.send(REPORT.pack(FORKED, worker))

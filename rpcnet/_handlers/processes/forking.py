@@ -25,7 +25,7 @@ from pathlib import Path
 
 import trio
 
-from .adoption import AdoptedProcess, subreaper
+from .adoption import AdoptedProcess, reap_group, subreaper
 from .fork_server import FORKED, MAX_VARIABLES_BYTES, ORPHANED, RELEASE, REPORT, is_customized
 
 log = logging.getLogger("rpcnet.node")
@@ -124,22 +124,24 @@ class Forker:
             pid = await _receive(status, FORKED, server)
             if pid is None:
                 return None
-            process = await _adopt(pid, status, server)
-            if process is not None:
-                self._has_forked = True
-                with contextlib.suppress(OSError):  # it was killed, which its exit code will tell
-                    status.send(variables)
-                return process
+            try:
+                process = await _adopt(pid, status, server)
+            except OSError as error:
+                if not self._has_forked:  # as in a sandbox that forbids prctl, or before Linux 4.11
+                    log.info("worker processes are spawned, because the first fork could not be adopted: %s", error)
+                    _hang_up(status)
+                    self._stop(_EXIT_TIMEOUT)
+                raise
+            self._has_forked = True
+            with contextlib.suppress(OSError):  # it was killed, which its exit code will tell
+                status.send(variables)
+            return process
         finally:
             _hang_up(status)
-        if not self._has_forked:  # as in a sandbox that forbids prctl, or before Linux 4.11
-            log.info("worker processes are spawned, because this program cannot become the parent of a fork")
-            self._stop(_EXIT_TIMEOUT)
-        return None
 
     def stop(self) -> None:
         """End the server, and wait for it. That blocks for some milliseconds."""
-        # A server that has not forked may still be importing, and has nothing to reap.
+        # A server that has not forked may still be importing. If it has just begun to, its forks exit by themselves.
         self._stop(_EXIT_TIMEOUT if self._has_forked else 0)
 
     def _stop(self, kill_after: float) -> None:
@@ -166,17 +168,15 @@ def _hang_up(sock: socket.socket) -> None:
         sock.shutdown(socket.SHUT_RDWR)
 
 
-async def _adopt(pid: int, status: socket.socket, server: subprocess.Popen[bytes]) -> AdoptedProcess | None:
-    """Take over a fork from its middle process; None if that fails. It is shielded, or a zombie could stay."""
-    try:
-        with subreaper.enabled(), trio.move_on_after(_ADOPTION_TIMEOUT) as scope:
-            scope.shield = True
+async def _adopt(pid: int, status: socket.socket, server: subprocess.Popen[bytes]) -> AdoptedProcess:
+    """Take over a fork from its middle process, or raise ``OSError``. It is shielded, or a zombie could stay."""
+    with trio.CancelScope(shield=True):
+        with subreaper.enabled(), trio.move_on_after(_ADOPTION_TIMEOUT):
             status.send(RELEASE)
             await _receive(status, ORPHANED, server)
-        return AdoptedProcess(pid)
-    except OSError as error:
-        log.debug("a worker process is spawned, because its fork cannot be adopted: %s", error)
-        return None
+        if server.poll() is not None:  # It was just killed, so this program may have adopted the middle process too.
+            await reap_group(server.pid)
+    return AdoptedProcess(pid)
 
 
 async def _receive(status: socket.socket, expected: bytes, server: subprocess.Popen[bytes]) -> int | None:

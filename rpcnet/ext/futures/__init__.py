@@ -5,6 +5,7 @@ and only between a program and the workers that it has started.
 """
 
 from rpcnet._hosts.host import Host as Host
+from rpcnet._util import exit_handlers as _exit_handlers  # noqa: F401 - before those of the program
 
 from ._errors import WorkerLost as WorkerLost
 from ._executor import ClusterExecutor as ClusterExecutor
@@ -13,4 +14,3 @@ from ._statistics import ExecutorStatistics as ExecutorStatistics
 __all__ = ["ClusterExecutor", "ExecutorStatistics", "Host", "WorkerLost"]
 
 ClusterExecutor.__module__ = ExecutorStatistics.__module__ = WorkerLost.__module__ = __name__
-Host.__module__ = "rpcnet.ext.sync"  # which only the first executor imports

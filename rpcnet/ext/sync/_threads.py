@@ -11,7 +11,6 @@ The rules of this file:
 
 from __future__ import annotations
 
-import atexit
 import ctypes
 import logging
 import os
@@ -29,6 +28,7 @@ from rpcnet._clients.timeouts import CallTimeout
 from rpcnet._net.environment import set_environment
 from rpcnet._net.ports import DatagramPort
 from rpcnet._net.udp.udp import HasDescriptor, RealEnvironment, UdpPort
+from rpcnet._util.exit_handlers import closing_clients
 from rpcnet._util.garbage import is_collecting
 from rpcnet._util.trio_internals import forget_idle_threads
 from rpcnet.errors import ConfigError, JoinError, StatusError, Unavailable
@@ -253,7 +253,7 @@ def _after_fork() -> None:
         forked.set()
 
 
-@atexit.register
+@closing_clients.callback
 def _close_all() -> None:
     threads = process().threads.copy()
     for thread in threads:

@@ -23,7 +23,7 @@ pytestmark = [
 slow = pytest.mark.slow
 SPAWNED = {"_RPCNET_NO_FORK_SERVER": "1"}
 PRELUDE = """
-import atexit, ctypes, gc, json, multiprocessing, os, random, resource, signal, socket, sys, threading, time
+import atexit, contextlib, ctypes, gc, json, multiprocessing, os, random, resource, signal, socket, sys, threading, time
 from pathlib import Path
 from rpcnet.ext.futures import ClusterExecutor
 
@@ -41,7 +41,11 @@ def wait_for(name):
         time.sleep(0.01)
 
 def children(pid="self"):
-    return [int(child) for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split()]
+    found = []
+    for thread in os.listdir(f"/proc/{pid}/task"):
+        with contextlib.suppress(OSError):  # it has ended
+            found += map(int, Path(f"/proc/{pid}/task/{thread}/children").read_text().split())
+    return found
 
 def fork_server():
     def is_server(pid):  # its forks have the same command line, and more descriptors
@@ -300,7 +304,70 @@ else:
     assert shown_by(program) == [[True]]
 
 
+@slow
+def test_a_script_does_not_notice_that_the_client_is_imported_late():
+    program = """
+from rpcnet.ext.futures import Host
+import rpcnet
+
+@rpcnet.service
+class Jobs:
+    @rpcnet.rpc
+    def last(self) -> str:
+        return "at exit"
+
+def new_host():
+    from rpcnet.ext.futures import Host
+    return Host("a")
+
+if __name__ == "__main__":
+    atexit.register(lambda: show(cluster.call(Jobs.last)))
+    with ClusterExecutor(1) as pool:
+        show(run(new_host) == Host("a"))
+    cluster = rpcnet.ext.sync.start_workers(Jobs, workers=1)
+"""
+    assert shown_by(program) == [[True], ["at exit"]]
+
+
 # --- adoption
+
+
+@slow
+def test_a_fork_of_the_script_during_an_adoption_can_adopt_too():
+    program = """
+from rpcnet._handlers.processes.adoption import subreaper
+
+with subreaper.enabled():
+    if os.fork() == 0:
+        with subreaper.enabled():
+            during = is_subreaper()
+        show(during, is_subreaper())
+        os._exit(0)
+os.wait()
+"""
+    assert shown_by(program) == [[True, False]]
+
+
+@slow
+def test_a_server_that_is_killed_during_an_adoption_leaves_no_zombie():
+    program = """
+from rpcnet._handlers.processes import adoption, forking
+
+async def kill_and_adopt(pid, status, server, adopt=forking._adopt):
+    forking._adopt = adopt
+    with adoption.subreaper.enabled():
+        server.kill()
+        server.wait()
+        return await adopt(pid, status, server)
+
+adoption._GROUP_TIMEOUT = 100
+with ClusterExecutor(1) as pool:
+    forking._adopt = kill_and_adopt
+    pool.submit(os._exit, 1).exception()
+    show(run(os.getppid) == os.getpid())
+show(*children())
+"""
+    assert shown_by(program) == [[True], []]
 
 
 @slow
