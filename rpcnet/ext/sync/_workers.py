@@ -136,18 +136,11 @@ def start_workers(
         ConfigError: an argument is wrong, a class cannot be imported, or this is Windows.
         NodeCrashed: no process or no host could start; the message says why.
     """
-    check_may_start()
-    if not services or not all(isinstance(each, type) for each in services):
-        raise ConfigError("start_workers takes service classes, as in start_workers(Jobs, workers=4, arguments={...})")
+    _check_start(services)
     variables = Variables(env)
-    pool = LocalPool(
-        services,
-        workers=(variables.workers or "auto") if workers is None else workers,
-        arguments=arguments,
-        warning_filters=warning_filters,
-        max_calls=max_calls,
-        max_memory_bytes=max_memory_bytes,
-    )
+    count = (variables.workers or "auto") if workers is None else workers
+    limits: dict[str, Any] = {"max_calls": max_calls, "max_memory_bytes": max_memory_bytes}
+    pool = LocalPool(services, workers=count, arguments=arguments, warning_filters=warning_filters, **limits)
     client: dict[str, Any] = {"timeout": timeout, "config": config, "retry": retry}
     client["middleware"] = check_middleware(middleware)
     if hosts is not None:
@@ -191,6 +184,12 @@ def start_on_hosts(
     assembly = HostsAssembly(name=None, security=security, config=plan.config, retry=retry, middleware=middleware)
     source = _OwnHosts(partial(assembly.start_hosts, plan))
     return _opened(ClusterClient(source, timeout, config), partial(source.opened, NEVER))
+
+
+def _check_start(services: tuple[type, ...]) -> None:
+    check_may_start()
+    if not services or not all(isinstance(each, type) for each in services):
+        raise ConfigError("start_workers takes service classes, as in start_workers(Jobs, workers=4, arguments={...})")
 
 
 def _pool_config(config: RpcConfig | None) -> RpcConfig:
