@@ -29,6 +29,8 @@ from typing_extensions import TypedDict
 
 import rpcnet
 
+pytestmark = pytest.mark.medium
+
 Role = enum.Enum("Role", {"GUEST": "guest", "ADMIN": "admin"})
 
 
@@ -173,7 +175,6 @@ class Classes:
         return aliased, spelled
 
 
-@pytest.mark.medium
 @in_both_styles
 @pytest.mark.parametrize("seed", range(40))
 @in_asyncio
@@ -203,7 +204,6 @@ async def test_generated_validators_see_and_refuse_what_they_do_in_fastapi(seed,
     assert statuses == {200, 400}
 
 
-@pytest.mark.medium
 @in_both_styles
 @pytest.mark.parametrize("seed", range(40))
 @in_asyncio
@@ -312,7 +312,6 @@ async def test_a_value_that_is_removed_or_overwritten_in_one_spelling_does_not_a
             assert received.pop().user_role is Role.GUEST
 
 
-@pytest.mark.medium
 @in_both_styles
 @in_asyncio
 async def test_an_error_only_counts_as_a_missed_key_if_the_other_spelling_cures_it(style):
@@ -332,7 +331,6 @@ async def test_an_error_only_counts_as_a_missed_key_if_the_other_spelling_cures_
             await refusal(http, f"/Users/m{number}", value={"user_role": "admin"})
 
 
-@pytest.mark.medium
 @in_both_styles
 @in_asyncio
 async def test_naming_a_member_does_not_keep_what_a_validator_removes(style):
@@ -370,7 +368,6 @@ async def test_a_validator_outside_a_model_sees_json_data(style):
             assert "no administrators" in await refusal(http, f"/Users/m{number}", value=value("admin"))
 
 
-@pytest.mark.medium
 @in_asyncio
 async def test_a_validator_of_a_parameter_may_rely_on_objects_in_the_default_style():
     def demoted(account):
@@ -508,7 +505,6 @@ async def test_a_derived_field_may_have_an_alias_or_be_sent_back(style, spell, k
     assert [(one.slug, one.shown_as, one.user_role) for one in received] == 3 * [("ada", "ada", "")]
 
 
-@pytest.mark.medium
 @in_both_styles
 @in_asyncio
 async def test_a_removed_alias_does_not_arrive_from_below_a_normalized_key(style):
@@ -523,7 +519,6 @@ async def test_a_removed_alias_does_not_arrive_from_below_a_normalized_key(style
     assert received[0].all["ada"].user_role is Role.GUEST
 
 
-@pytest.mark.medium
 @in_both_styles
 @in_asyncio
 async def test_a_request_is_refused_if_each_spelling_would_skip_a_check(style):
@@ -561,7 +556,6 @@ async def test_a_validator_that_needs_a_name_does_not_disable_a_check_of_an_alia
     assert "ADMIN" not in repr(received)
 
 
-@pytest.mark.medium
 @in_both_styles
 @in_asyncio
 async def test_a_change_of_the_needed_field_does_not_disable_that_check_either(style):
@@ -595,7 +589,6 @@ async def test_a_validator_that_only_knows_names_gets_them(style, full_name, ext
     assert (received[0].full_name, received[0].user_role, received[0].model_extra or {}) == ("Ada", Role.ADMIN, more)
 
 
-@pytest.mark.medium
 @in_both_styles
 @in_asyncio
 async def test_a_default_for_a_missing_alias_does_not_replace_what_was_sent(style):
@@ -606,7 +599,6 @@ async def test_a_default_for_a_missing_alias_does_not_replace_what_was_sent(styl
             assert received.pop().user_role is Role.GUEST
 
 
-@pytest.mark.medium
 @in_both_styles
 @in_asyncio
 async def test_the_alias_of_another_field_does_not_restore_a_removed_value(style):
@@ -635,7 +627,6 @@ async def test_the_validators_of_a_plain_dataclass_run(style):
             assert "no administrators" in await refusal(http, f"/Users/m{number}", value={"seat": {"role": "admin"}})
 
 
-@pytest.mark.medium
 @in_asyncio
 async def test_validators_that_pydantic_cannot_run_are_reported(caplog):
     check = field_validator("role")(lambda cls, role, too, many: no_admin(role))
@@ -658,7 +649,6 @@ class Or(BaseModel):
     inner: "And | Or | None" = None
 
 
-@pytest.mark.medium
 @in_both_styles
 @in_asyncio
 async def test_deep_nesting_does_not_hide_a_value_from_a_validator(style):
@@ -754,7 +744,6 @@ async def test_a_validator_does_not_change_how_the_default_style_converts_values
             assert repr(received.pop().the_value) == repr(expected)
 
 
-@pytest.mark.medium
 @in_asyncio
 async def test_a_validator_of_a_parameter_does_not_change_that_either():
     cases = [case for case in CONVERTED if not hasattr(case[0], "__metadata__") and case[0] is not complex]
@@ -765,7 +754,6 @@ async def test_a_validator_of_a_parameter_does_not_change_that_either():
             assert repr(received.pop()[1]) == repr(expected)
 
 
-@pytest.mark.medium
 @in_asyncio
 async def test_a_name_means_its_own_field_in_the_default_style():
     class Checked(Swapped):
@@ -890,7 +878,6 @@ async def test_a_validator_may_add_a_required_field_by_its_name(style, takes_nam
     assert (await arrived(cls, {"full_name": "Ada", **more}, style)).shown_as == "Ada"
 
 
-@pytest.mark.medium
 @in_both_styles
 @in_asyncio
 async def test_a_check_by_name_holds_in_an_iterable(style):
@@ -938,7 +925,6 @@ async def test_a_validator_may_expect_text_or_an_object_in_the_default_style(kin
     assert isinstance(await arrived(cls, {"events": [value | {"user_role": "admin"}]}), str)
 
 
-@pytest.mark.medium
 @in_asyncio
 async def test_a_change_of_one_object_does_not_disable_a_change_of_other_text():
     start, end = (
@@ -948,7 +934,6 @@ async def test_a_change_of_one_object_does_not_disable_a_change_of_other_text():
     assert 'mode "after"' in await arrived(cls, dict.fromkeys(("start", "end"), NOON.isoformat()))
 
 
-@pytest.mark.medium
 @in_asyncio
 async def test_a_validator_gets_inner_objects_if_it_needs_them_and_no_other_one_could_miss_their_dicts():
     cls = checked_by(lambda data: unless(data["own"].is_admin, data), pydantic.create_model("Seat", own=Profile))

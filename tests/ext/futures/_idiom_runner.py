@@ -18,6 +18,7 @@ from contextvars import Context
 from pathlib import Path
 from types import ModuleType
 
+import _class_idioms  # noqa: F401 - adds its scripts
 import joblib
 from _idioms import IDIOMS, MODULES
 

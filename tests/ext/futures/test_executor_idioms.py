@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import _class_idioms  # noqa: F401 - adds its scripts
 import pytest
 from _idioms import IDIOMS
 
