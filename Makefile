@@ -13,7 +13,8 @@ INSTALL := RPCNET_BUILD_ENGINE=off $(PIP) $(if $(CONSTRAINTS),--constraint $(CON
 JOBS ?= $(shell $(PYTHON) -c 'import os; print(max(4, len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()))')
 PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist worksteal
 # Collecting is a large part of a short run, so each process collects only its own files.
-SHORT = $(BIN)/python -m pytest -n $(JOBS) --dist each --shards --short
+# The header would count the tests of only one process.
+SHORT = $(BIN)/python -m pytest -n $(JOBS) --dist each --shards --short --no-header
 # Hundreds of tests start processes, which would otherwise compile every module again.
 unexport PYTHONDONTWRITEBYTECODE
 ENGINE := rpcnet/_net/quic/_native.abi3.so
