@@ -9,6 +9,8 @@ from typing import NamedTuple
 import pytest
 
 from rpcnet._hosts.mirror.decisions import Action, Base, Change, Origin, Ours, incoming, must_wait, remover
+from rpcnet._hosts.mirror.feed import Sight
+from rpcnet._hosts.mirror.sending import _differences
 from rpcnet._hosts.mirror.stamps import DIRECTORY, NEVER, OTHER, Stamp
 
 HOSTS = ("a", "b", "c")
@@ -89,7 +91,8 @@ class World:
 
     def send(self, host):
         ours, base = self.files["script"], self.bases[host]
-        if (ours and ours.stamp) != (base and base.stamp) and self.files[host] in (None, self.agreed[host]):
+        differences = _differences(Sight({"f": ours.stamp} if ours else {}), {"f": base} if base else {})
+        if differences and self.files[host] in (None, self.agreed[host]):
             self.files[host] = self.agreed[host] = ours and File(ours.content, next(self.stamps))
             self.bases[host] = ours and Base(*ours[:2])
 
@@ -155,6 +158,7 @@ REMOVALS = {
     "creating wins against deleting": (OLD, [change(None), change(DIRECTORY, base=None)], None),
     "an open file stays": (OLD._replace(is_open=True), [change(None)], None),
     "a cleaned cache deletes nothing": (OLD, [change(None, INHERITED)], None),
+    "a second run needs its input": (OLD, [change(None, REPEATED)], None),
     "a host never had it": (OLD, [change(None, base=None)], None),
     "the script has edited it and kept its time": (Ours("edited", stamp(1)), [change(None)], None),
     "the script has written it again": (OLD_AGAIN, [change(None)], None),

@@ -313,3 +313,78 @@ def test_a_scratch_name_that_the_next_task_takes_during_a_look_waits(here, start
     monkeypatch.setattr(host_feed, "_follow", follow_late)
     assert (run.result_from(a), (here / "data/tmp").exists()) == ("", False)
     assert (run.result_from(a), (here / "data/tmp").exists()) == ("", has_events)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("end", ["of a neighbour", "crash"])
+def test_a_birth_in_a_new_directory_waits_until_any_chunk_ends(here, start, end):
+    [a] = (run := start()).begin()
+    (a.data / "new").mkdir()
+    a.begin_task().end()
+    task = a.begin_task()
+    task.note_birth(str(a.data / "new/scratch"))
+    write(a.data, {"new/scratch/file": "1"})
+    run.mirror.fetch_early(run.mirror.remotes["a"])
+    assert list((here / "data/new").iterdir()) == []
+    if end == "crash":
+        a.crash(task)
+    else:
+        a.begin_task().end()
+    run.mirror.fetch_early(run.mirror.remotes["a"])
+    assert files_of(here / "data/new") == {"scratch/file": "1"}
+
+
+@slow
+def test_an_input_stays_if_its_host_is_lost_before_the_output_is_back(here, start):
+    [a] = (run := start()).begin()
+    write(a.data, {"out": "x" * (1 << 20)})
+    (a.data / "in").unlink()
+    a.on_frame = lambda frame: (len(frame) > 100_000 and a.cut()) or frame
+    run.result_from(a)
+    assert files_of(here / "data") == files_of(run.join("a").data) == {"in": "input"}
+
+
+@slow
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_renamed_output_that_stays_open_keeps_a_copy_until_it_is_back(here, start, is_lost):
+    [a] = (run := start()).begin()
+    write(a.data, {"out": "delivered"})
+    run.result_from(a)
+    with (a.data / "out").rename(a.data / "open").open("a"):
+        for _ in range(2):
+            run.result_from(a)
+            run.mirror.ledger.flush()
+        if is_lost:
+            a.end()
+        assert (run.end(), kept_aside(here)) == ("", ["delivered"] if is_lost else [])
+
+
+@slow
+def test_beside_a_long_task_the_version_that_a_failed_task_has_found_is_kept(here, start):
+    def rewrite(*texts):
+        for text in texts:
+            write(a.data, {"in": text})
+            run.result_from(a)
+            run.mirror.ledger.flush()
+
+    [a] = (run := start()).begin()
+    long_task = a.begin_task()
+    rewrite("first", "second", "last whole one")
+    failing = a.begin_task()
+    rewrite("h", "ha", "hal", "half")
+    failing.end(has_raised=True)
+    long_task.end()
+    assert (run.end(), "last whole one" in kept_aside(here)) == ("", True)
+
+
+@slow
+def test_a_result_without_a_file_that_keeps_changing_is_logged(start, caplog):
+    def change(frame):
+        if b"Look" in frame or b"Fetch" in frame:
+            write(a.data, {"in": os.urandom(8).hex()})
+        return frame
+
+    [a] = (run := start()).begin()
+    a.on_frame = change
+    caplog.set_level("INFO")
+    assert (run.result_from(a), "will come back later:\n    'data/in'" in caplog.text) == ("", True)

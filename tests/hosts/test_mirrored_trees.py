@@ -6,6 +6,7 @@ import contextlib
 import errno
 import functools
 import io
+import itertools
 import mmap
 import os
 import shutil
@@ -14,6 +15,7 @@ import sys
 import tempfile
 import threading
 import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from random import Random
 
@@ -177,7 +179,7 @@ def test_the_project_reaches_above_a_notebook_and_may_be_named_through_a_link(he
 @slow
 @pytest.mark.parametrize("is_output", [False, True])
 @pytest.mark.parametrize("is_log", [False, True])
-def test_a_file_that_keeps_changing_only_arrives_if_it_just_grows(here, start, caplog, is_output, is_log):
+def test_a_file_that_keeps_changing_only_arrives_if_it_just_grows(here, start, is_output, is_log):
     [a] = (run := start()).begin()
     source, target = (a.data, here / "data") if is_output else (here / "data", a.data)
     (source / "in").write_text(text := "0" * (1 << 20))
@@ -191,11 +193,44 @@ def test_a_file_that_keeps_changing_only_arrives_if_it_just_grows(here, start, c
         return frame
 
     move, a.on_frame = run.mirror.end_round if is_output else run.mirror.begin_round, change
-    said = str(move()) + caplog.text
-    assert ("'data/in': it has changed while it was copied" in said) != is_log
+    if is_log:
+        assert move() == []
+    else:
+        assert "'data/in': it has changed while it was copied" in move()[0]
     assert files_of(target) == {"in": text if is_log else "input"}
     a.on_frame = bytes
     assert (move(), files_of(target)) == ([], files_of(source))
+
+
+@slow
+@pytest.mark.parametrize("moment", [b"Fetch", b"Hash"])
+def test_a_new_file_that_becomes_longer_before_it_is_read_does_not_arrive_in_part(here, start, moment):
+    def rewrite(frame):
+        if moment in frame:
+            a.on_frame = bytes
+            write(a.data, {"out": "another text"})
+        return frame
+
+    [a] = (run := start()).begin()
+    write(a.data, {"out": "short"})
+    if moment == b"Hash":
+        write(here, {"data/out": "another text"})
+    a.on_frame = rewrite
+    assert (run.end(), (here / "data/out").read_text(), kept_aside(here)) == ("", "another text", [])
+
+
+@slow
+def test_a_new_log_that_keeps_growing_comes_back(here, start):
+    def append(frame):
+        if b"Fetch" in frame:
+            with (a.data / "log").open("a") as file:
+                file.write(".")
+        return frame
+
+    [a] = (run := start()).begin()
+    write(a.data, {"log": "begun"})
+    a.on_frame = append
+    assert (run.end(), (here / "data/log").read_text().rstrip(".")) == ("", "begun")
 
 
 def test_too_many_files_are_refused_on_either_side(here, start, monkeypatch):
@@ -242,12 +277,14 @@ def test_a_host_that_returns_without_its_tree_gets_the_delivered_outputs_too(sta
 @pytest.mark.parametrize("returns_in_time", [False, True])
 def test_half_a_file_of_a_lost_host_loses_to_the_retry(here, start, whole, returns_in_time):
     a, b = (run := start("ab")).begin()
+    write(a.data, {"finished": "1"})
+    run.result_from(a)
     write(a.data, {"in": "half, but longer"})
     a.end()
     write(b.data, {"in": whole})
     assert returns_in_time or run.end() == ""
     run.join("a")
-    assert (run.end(), files_of(here / "data")) == ("", {"in": whole})
+    assert (run.end(), files_of(here / "data")) == ("", {"in": whole, "finished": "1"})
     assert kept_aside(here) == ["half, but longer"]
 
 
@@ -274,12 +311,15 @@ def test_half_a_file_that_comes_back_first_does_not_win_silently(here, start, is
     write(a.data, {"out": "wh"})
     (a.running / "crashed").touch()
     write(b.data, {"out": "whole"})
+    if is_same_run:
+        run.result_from(a)
+        run.result_from(b)
     b.end()
     b.as_if_delivered()
     run.end()
     if is_same_run:
         run.join("b")
-        assert "from-b/data/out" in run.end()
+        assert (run.end(), (here / "data" / "out").read_text()) == ("", "whole")
     else:
         run.kill()
         assert "from-b/data/out" in start("ab").problems[0]
@@ -335,10 +375,8 @@ def test_a_host_only_stores_that_files_have_arrived_after_they_are_flushed(start
 def test_the_shutdown_stops_the_transfer_to_a_host_that_joins(here, start, tmp_path):
     (run := start()).begin()
     os.truncate(here / "data" / "in", 64 << 20)
-    b, ending = (
-        run.hosts.setdefault("b", Host(run.mirror, "b", tmp_path / "b")),
-        threading.Thread(target=run.mirror.close),
-    )
+    b = run.hosts["b"] = Host(run.mirror, "b", tmp_path / "b")
+    ending = threading.Thread(target=run.mirror.close)
 
     def end_round(frame):
         if len(frame) > 100_000 and ending.ident is None:
@@ -350,6 +388,22 @@ def test_the_shutdown_stops_the_transfer_to_a_host_that_joins(here, start, tmp_p
     assert run.mirror.join("b", b.link) == []
     ending.join()
     assert (b.traffic < 1 << 20, files_of(b.data)) == (True, {})
+
+
+@slow
+def test_the_end_of_a_round_does_not_wait_for_the_transfer_to_a_host_that_joins(here, start, tmp_path):
+    (run := start()).begin()
+    os.truncate(here / "data" / "in", 1 << 20)
+    b = run.hosts["b"] = Host(run.mirror, "b", tmp_path / "b")
+
+    def end_round(frame):
+        if len(frame) > 100_000 and run.mirror.is_in_round:
+            assert threads.submit(run.end).result(timeout=60) == ""
+        return frame
+
+    b.on_frame = end_round
+    with ThreadPoolExecutor(1) as threads:
+        assert (run.mirror.join("b", b.link), run.mirror.is_in_round) == ([], False)
 
 
 @pytest.mark.medium
@@ -618,6 +672,35 @@ def test_an_absolute_link_is_translated_and_a_forged_one_is_refused(here, start)
     (a.data / "forged").symlink_to("xx_xx_x")
     a.on_frame = lambda frame: frame.replace(b"xx_xx_x".hex().encode(), b"../../x".hex().encode())
     assert ("'data/forged': it is not below" in run.end(), (here / "data" / "forged").is_symlink()) == (True, False)
+
+
+@slow
+@pytest.mark.parametrize("order", list(itertools.permutations("xyz")), ids="".join)
+@pytest.mark.parametrize("between", ["nothing", "a result", "a new run"])
+def test_links_reach_no_excluded_name_in_any_order(here, start, order, between):
+    write(here, {"data/config/secret": "1"})
+    first, second, third = order
+    links = {first: f"{second}/secret", second: third, third: "config"}
+    [a] = (run := start(exclude=["/data/config/secret"])).begin()
+    for name in sorted(links):
+        if between == "a result":
+            assert run.result_from(a) == ""
+        elif between == "a new run":
+            assert run.mirror.close() == []
+            run.kill()
+            [a] = (run := start(exclude=["/data/config/secret"])).begin()
+        (a.data / name).symlink_to(links[name])
+    assert "files have not come back" in run.end()
+    assert [(here / "data" / name).is_symlink() for name in "xyz"] == [True, True, False]
+
+
+@slow
+def test_a_link_does_not_reach_a_directory_that_is_only_excluded_as_such(here, start):
+    write(here, {"data/secrets/key": "1"})
+    [a] = (run := start(exclude=["secrets/"])).begin()
+    (a.data / "link").symlink_to("secrets")
+    assert "'data/link' would lead to a name that is not mirrored" in run.end()
+    assert not (here / "data/link").is_symlink()
 
 
 def test_a_message_of_another_form_is_an_error(start):

@@ -199,8 +199,16 @@ def test_what_a_mirror_cannot_cover_is_explained(run):
             atexit.register((file := open("data/buffered", "w")).close)
             file.write("late")
 
-        with ClusterExecutor(1, hosts=[far("m1")], mirror=["data"]) as pool:
+        os.mkdir("more")
+        with ClusterExecutor(1, hosts=[far("m1")], mirror=["data", "more"]) as pool:
             assert "pathlib.Path" in error_of(pool.submit(open, os.path.abspath("data/in")).result)
+            pool.submit(meet, "busy")
+            wait_until((OUTSIDE / "busy-m1").exists)
+            for name in ("data/in", "more/new"):
+                Path(name).write_text("late")
+            late = pool.submit(lambda: (Path("data/in").read_text(), os.listdir("more")))
+            (OUTSIDE / "busy-script").touch()
+            assert late.result() == ("late", ["new"])
             pool.submit(os.system, "echo 1 > unlisted")
             pool.submit(write_at_exit)
             assert "'data/buffered' was still written" in error_of(pool.shutdown)
@@ -272,7 +280,9 @@ def test_undelivered_files_come_back_after_ctrl_c_and_are_put_aside_after_a_kill
     run(program, code=-number)
     if number == signal.SIGKILL:
         assert (project / run(NEXT_RUN).partition("put aside:")[2].strip("\n '")).read_text() == "1"
-    assert (project / "data" / "out").exists() == (number == signal.SIGINT)
+        assert not (project / "data" / "out").exists()
+    else:
+        assert (project / "data" / "out").read_text() == "1"
 
 
 @slow
@@ -680,5 +690,115 @@ def test_hosts_may_use_one_scratch_name_and_the_outputs_of_a_batch_are_not_sent_
             finally:
                 (OUTSIDE / "go").touch()
         assert len(os.listdir("data")) == 151
+    """
+    assert run(program) == ""
+
+
+@slow
+@pytest.mark.parametrize("scans", [pytest.param(False, marks=release), True])
+def test_no_scratch_file_of_localhost_or_of_a_host_that_scans_reaches_another_host(run, tmp_path, scans):
+    program = """
+        import joblib, shutil
+
+        def work(name):
+            os.makedirs("data/new", exist_ok=True)
+            os.mkdir("data/new/scratch")
+            with open("data/new/scratch/file", "x") as file:
+                file.write(name)
+            os.rename("data/new/scratch/file", "data/scratch")
+            time.sleep(0.03)
+            assert Path("data/scratch").read_text() == name
+            os.remove("data/scratch")
+            shutil.rmtree("data/new/scratch")
+            Path("data/new", name).touch()
+            return name + "+"
+
+        with ClusterExecutor(1, hosts=[apart("a"), apart("b"), "localhost"], mirror=["data"]) as pool:
+            names = joblib.Parallel(-1, pool.joblib_backend())(joblib.delayed(work)(str(each)) for each in range(40))
+            list(pool.map(work, names, buffersize=4))
+        assert len(os.listdir("data/new")) == 80
+    """
+    write(tmp_path / "shadow", {"inotify_simple.py": "raise ImportError"})
+    assert run(program, **({"PYTHONPATH": str(tmp_path / "shadow")} if scans else {})) == ""
+
+
+@slow
+def test_a_new_batch_gets_what_a_running_task_of_localhost_has_created_and_a_later_item_only_its_input(run):
+    program = """
+        def work(item):
+            if item == "later":
+                return (OUTSIDE / "seen").write_text(" ".join(os.listdir("data/new")))
+            meet("busy")
+            if here() == "localhost":
+                os.mkdir("data/new")
+                Path("data/new/checkpoint").touch()
+                wait_until((OUTSIDE / "go").exists)
+
+        def items():
+            yield from "ab"
+            wait_until(Path("data/new/checkpoint").exists)
+            Path("data/new/input").touch()
+            yield "later"
+
+        with ClusterExecutor(1, hosts=[apart("a"), "localhost"], mirror=["data"]) as pool:
+            pool.map(work, items(), chunksize=1)
+            wait_until(lambda: pool.statistics().finished == 2)
+            seen = pool.submit(os.listdir, "data/new").result()
+            (OUTSIDE / "go").touch()
+        assert ((OUTSIDE / "seen").read_text(), sorted(seen)) == ("input", ["checkpoint", "input"])
+    """
+    assert run(program) == ""
+
+
+@slow
+def test_a_second_run_has_the_inputs_that_the_first_has_destroyed(run, project):
+    program = """
+        import shutil
+
+        def work():
+            if not (OUTSIDE / "go").exists():
+                meet("busy")
+                if here() == "localhost":
+                    return wait_until((OUTSIDE / "go").exists)
+            names = ["in", "deleted", "replaced", "moved/file", "tree/deep/file"]
+            texts = [Path("data", name).read_text() for name in names]
+            Path("data/in").write_text("damaged")
+            Path("data/deleted").unlink()
+            os.rename("data/moved", "data/done")
+            Path("data/draft").write_text("damaged")
+            os.replace("data/draft", "data/replaced")
+            shutil.rmtree("data/tree")
+            if here() == "a":
+                raise OSError("no room")
+            return texts
+
+        with ClusterExecutor(1, hosts=[apart("a"), "localhost"], mirror=["data"], idempotent=True) as pool:
+            futures = [pool.submit(work) for _ in "ab"]
+            wait_until(lambda: len(list(OUTSIDE.glob("busy-*"))) == 2)
+            pool.submit(int).result()  # It brings the changes of the first run.
+            (OUTSIDE / "go").touch()
+            assert [future.result() for future in futures if future.result()] == [["input"] * 5]
+        assert sorted(os.listdir("data")) == ["done", "in", "replaced"]
+    """
+    write(project / "data", dict.fromkeys(["deleted", "replaced", "moved/file", "tree/deep/file"], "input"))
+    run(program)
+
+
+@slow
+def test_a_changed_database_goes_out_although_a_task_of_localhost_has_it_open(run):
+    program = """
+        def occupy_localhost(_):
+            with open("data/in", "r+"):
+                meet("busy")
+                wait_until(lambda: here() != "localhost" or (OUTSIDE / "go").exists())
+
+        with ClusterExecutor(1, hosts=[apart("a"), "localhost"], mirror=["data"]) as pool:
+            pool.map(occupy_localhost, "ab")
+            wait_until(lambda: pool.statistics().finished == 1)
+            Path("data/in").write_text("new")
+            try:
+                assert pool.submit(Path("data/in").read_text).result() == "new"
+            finally:
+                (OUTSIDE / "go").touch()
     """
     assert run(program) == ""

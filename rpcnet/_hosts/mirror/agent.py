@@ -21,9 +21,13 @@ from .marks import Marks, last_ring, ring
 from .messages import (
     Activity,
     Answer,
+    Births,
     Commit,
     Fetch,
     Greeting,
+    Hash,
+    Hashes,
+    ListBirths,
     Look,
     Remove,
     Report,
@@ -72,7 +76,8 @@ class Agent:
         for place in places:
             if not make_private(place):
                 raise OSError(f"{place} belongs to another user")
-        cache, key = places[-1].resolve(), hashlib.sha256(ascii((owner, project.directory)).encode()).hexdigest()[:12]
+        cache = places[-1].resolve()
+        key = hashlib.sha256(ascii((owner, project.directory)).encode()).hexdigest()[:12]
         with self._working:
             slot = self._slot = take_slot(cache, key, preferred)
             notices = slot.take_notices() + empty_unused(cache)
@@ -83,7 +88,7 @@ class Agent:
             self._lay_out(code)
             self._identity = slot.identity()
             leftovers = Origin.ABANDONED if slot.was_delivering else Origin.INHERITED
-            self._mirrored = _Mirrored(slot, replica, Changes(replica, leftovers))
+            self._mirrored = _Mirrored(slot, replica, Changes(replica, self._marks, leftovers))
             return notices + replica.take_notices()
 
     def _lay_out(self, code: bytes) -> None:
@@ -120,9 +125,11 @@ class Agent:
         bases = {name: Base(record.digest, record.script_stamp) for name, record in replica.index.records.items()}
         return Greeting(self._identity, self.prefix, bases)
 
-    def _answer(self, request: Request) -> Report | Answer:
+    def _answer(self, request: Request) -> Report | Births | Hashes | Answer:
         if isinstance(request, Look):
             return self._look(request)
+        if isinstance(request, ListBirths):
+            return Births(list(self._marks.births()))
         if self._mirrored is None:
             return Answer()
         slot, replica, changes = self._mirrored
@@ -136,6 +143,8 @@ class Agent:
                     if not changes.feed.has_events:  # A new tree only finds that out with its first directory.
                         self._marks.announce_scans()
                     return Answer(failed)
+                case Hash():
+                    return Hashes(changes.hash(tree, request.names))
                 case Fetch():
                     changes.send(tree, self.link, request.names)
                 case Settle():
@@ -162,7 +171,7 @@ class Agent:
             ring(self.prefix)
         rung_at = last_ring(self.prefix)
         changes.look(is_early=request.is_early)
-        running.update(marks.running())
+        running.update(marks.running(), changes.unfinished_moves())
         if last_ring(self.prefix) != rung_at:
             running.add(f"ended after {rung_at}")  # A whole chunk may have run during the look.
         if not changes.feed.has_events:

@@ -4,6 +4,8 @@ The rules of this file:
 
 * While tasks run, a file waits if it is open for writing, or was created after the last chunk ended. So do special
   files, which may be a running task's pipes. At the end of a round, everything is reported.
+* A new file is not read before the script asks for it. Without an earlier digest, only its exact stamp shows that it is
+  still the reported version. If it has changed, like a log, the next look reads it.
 * A failure casts doubt on every change that is not settled yet, because nobody knows which task has made it.
 * A change in the project's ``.git`` is reported as a deletion, so that the host gets the script's version again.
 """
@@ -13,18 +15,22 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
+
+from rpcnet._hosts.project import parents_of
 
 from . import tree as trees
+from .births import find_scratch
 from .decisions import Origin
 from .failures import Cause, Failure, failure_of
 from .feed import Feed
 from .index import Record
 from .link import Link
+from .marks import Marks
 from .messages import Activity, Entry, Report, Version
 from .replica import Replica
-from .stamps import OTHER, Stamp, let_a_tick_pass
-from .transfer import send_file
+from .stamps import OTHER, UNREAD, Stamp, let_a_tick_pass
+from .transfer import is_digest, send_file
 from .tree import Tree
 
 _LAST_COMPARISON = 1.0
@@ -36,10 +42,12 @@ class Changes:
 
     Args:
         replica: has both.
+        marks: has the births of the running chunks.
         leftovers: the origin of those that are there at the start.
     """
 
-    def __init__(self, replica: Replica, leftovers: Origin) -> None:
+    def __init__(self, replica: Replica, marks: Marks, leftovers: Origin) -> None:
+        self._marks = marks
         self._replica = replica
         self._records = replica.index.records
         self.feed = Feed(bell=replica.prefix)
@@ -54,6 +62,8 @@ class Changes:
         self._deleted: set[str] = set()
         self._failed: dict[str, Failure] = {}
         self._open: list[str] = []
+        self._moving: set[int] = set()
+        """The inodes of files that have lost their recorded names, and wait under others."""
         self._problem: dict[str, Failure] = {}
         """Why the last look has failed as a whole."""
 
@@ -69,7 +79,7 @@ class Changes:
                 self.feed.watch(tree, entry.name)  # or it could not tell which files the first tasks have created
 
     def look(self, *, is_early: bool) -> None:
-        """Find the changes, and read the files among them."""
+        """Find and describe the changes."""
         if not is_early:
             self._replica.outputs.clear()
         with self._replica.tree() as tree:
@@ -81,7 +91,31 @@ class Changes:
             self._pending = {name: self._origin_of(name, stamp) for name, stamp in stamps.items()}
             self._expected.clear()
             self._problem = {}
-            self._describe(tree, stamps, is_early=is_early)
+            waiting = self._newborn(stamps) if is_early else set()
+            due = {name: stamp for name, stamp in stamps.items() if name not in waiting}
+            self._describe(tree, due, is_early=is_early)
+            self._note_moves(stamps, [*waiting, *self._open])
+
+    def _newborn(self, stamps: Mapping[str, Stamp | None]) -> set[str]:
+        """Return the changed names that were created after the last chunk ended."""
+
+        def born(names: Collection[str]) -> set[str]:
+            births = (path.removeprefix(self._replica.prefix) for path in self._marks.births())
+            return _within(names, {name for name in births if name not in self._records})
+
+        newborn = set(filter(self.feed.is_newborn, stamps))
+        others = [name for name in stamps if name not in self._records and name not in newborn]
+        return newborn | _within(others, find_scratch(others, self._replica.prefix, born))
+
+    def _note_moves(self, stamps: Mapping[str, Stamp | None], waiting: Iterable[str]) -> None:
+        for name in (*self._deleted, *self._versions):
+            if (record := self._records.get(name)) is not None:
+                self._moving.add(record.stamp.inode)
+        self._moving &= {stamp.inode for name in waiting if (stamp := stamps[name]) is not None and stamp.is_file}
+
+    def unfinished_moves(self) -> list[str]:
+        """Return a label for each renamed file that waits. As for a running chunk, the script holds the old version."""
+        return [f"move of {inode}" for inode in self._moving]
 
     def _find(self, tree: Tree, *, scans: bool) -> dict[str, Stamp | None]:
         """Return the stamps that differ from their records; None for what is deleted."""
@@ -125,18 +159,19 @@ class Changes:
         self._open = []
         due: dict[str, Stamp] = {}
         for name, stamp in stamps.items():
-            if self.feed.is_newborn(name):
-                continue
             if stamp is None:
                 self._deleted.add(name)
-            elif name in before and before[name].stamp == stamp:
+            elif name in before and before[name].stamp == stamp and before[name].digest != UNREAD:
                 self._versions[name] = before[name]
             elif (ready := self._ready(tree, name, stamp, is_early=is_early)) is not None:
                 due[name] = ready
         let_a_tick_pass(due.values())
         for name, stamp in due.items():
+            is_new_file = stamp.is_file and name not in self._records and name not in before
             try:
-                self._versions[name] = self._version(tree, name, stamp)
+                # On a tmpfs, a stamp does not show every change.
+                digest = UNREAD if is_new_file and not tree.is_in_memory(name) else tree.digest(name, stamp)
+                self._versions[name] = self._version(tree, name, stamp, digest)
             except OSError as error:
                 self._failed[name] = failure_of(error)
 
@@ -160,7 +195,7 @@ class Changes:
             return None
         return closed
 
-    def _version(self, tree: Tree, name: str, stamp: Stamp) -> Version:
+    def _version(self, tree: Tree, name: str, stamp: Stamp, digest: str) -> Version:
         record = self._records.get(name)
         mode = tree.mode(name)
         if record is None or record.stamp.is_link or record.stamp.is_directory != stamp.is_directory:
@@ -169,7 +204,7 @@ class Changes:
         else:
             is_written = record.stamp.modified != stamp.modified
             usual_mode = record.mode
-        return Version(tree.digest(name, stamp), stamp, Origin.FINISHED, is_written, mode, mode != usual_mode)
+        return Version(digest, stamp, Origin.FINISHED, is_written, mode, mode != usual_mode)
 
     def _refuse(self, name: str) -> None:
         text = "it is a link that leaves the mirror, or a special file"
@@ -183,7 +218,7 @@ class Changes:
         if self._problem:
             return Report(activity, failed=self._problem)
         origins = self._pending = {name: max(origin, self._doubt) for name, origin in self._pending.items()}
-        for name in origins.keys() & activity.repeated:
+        for name in _within(origins, origins.keys() & activity.repeated):
             origins[name] = Origin.REPEATED
         self._doubt = Origin.FINISHED
         versions = self._versions.copy()
@@ -192,9 +227,21 @@ class Changes:
                 versions[name] = version._replace(origin=origins[name])
         return Report(activity, versions, {name: origins[name] for name in self._deleted}, self._failed, self._open)
 
+    def hash(self, tree: Tree, names: Iterable[str]) -> dict[str, str]:
+        digests = {}
+        for name in names:
+            version = self._versions[name]
+            with contextlib.suppress(OSError):  # The script looks again, and so learns the reason.
+                digests[name] = tree.digest(name, version.stamp, may_grow=False)
+                self._versions[name] = version._replace(digest=digests[name])
+        return digests
+
     def send(self, tree: Tree, link: Link, names: Iterable[str]) -> None:
         for name in names:
-            send_file(link, tree, name, self._versions[name].stamp)
+            version = self._versions[name]
+            end = send_file(link, tree, name, version.stamp, may_grow=version.digest != UNREAD)
+            if version.digest == UNREAD and is_digest(end):
+                self._versions[name] = version._replace(digest=end)
 
     def settle(self, script_stamps: Mapping[str, Stamp | None]) -> None:
         """Note that the script has taken some of the reported changes. None stands for a missing file."""
@@ -214,3 +261,10 @@ class Changes:
             stamps = tree.scan(tree.project.mirrored)
             tree.renew(stamps, lambda name, stamp: self._digests(name, stamp) if time.monotonic() < until else set())
         return [name for name in self._differing(stamps) if not tree.project.is_repository(name)]
+
+
+def _within(names: Collection[str], tops: set[str]) -> set[str]:
+    """Return the names that are among some others, or below one."""
+    if not tops:
+        return set()
+    return {name for name in names if name in tops or not tops.isdisjoint(parents_of(name))}

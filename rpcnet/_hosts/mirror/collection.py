@@ -4,7 +4,8 @@ The rules of this file:
 
 * A host learns that a change was taken only after the script has that version, under its name or aside. Until then it
   reports the change again, so any step may fail.
-* Removals come first, children before parents, because a file may take the name of a directory.
+* Deletions come last. If a host is lost before the output of a task is back, the retry needs the input. Only what is in
+  the way is removed first, as when a file takes the name of a directory.
 * Each version that is replaced or removed goes to the ledger.
 * A host is not trusted with names: each must be one that may come back, and each link must stay in the mirror.
 """
@@ -16,9 +17,10 @@ import errno
 import functools
 import logging
 import os
+import re
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from rpcnet._hosts.project import Project, parents_of
@@ -27,17 +29,18 @@ from rpcnet._hosts.record_locks import open_keeping_locks
 from .decisions import Action, Base, Change, Origin, Ours, incoming, must_wait, remover
 from .failures import CHANGED, Cause, Failure, Refused, failure_of, listed
 from .ledger import Fetched, Held, Ledger
-from .link import RECORD_BYTES
+from .link import RECORD_BYTES, LinkClosed
 from .messages import Fetch, Look, Report, Version, write_request
 from .progress import Progress
 from .remote import Remote, for_each
-from .stamps import DIRECTORY, NEVER, OTHER, Stamp, let_a_tick_pass
+from .stamps import DIRECTORY, NEVER, OTHER, UNREAD, Stamp, let_a_tick_pass
 from .transfer import Arrival
 from .tree import Attributes, Old, Tree
 
 log = logging.getLogger("rpcnet.client")
 _NOT_ARRIVED = Failure(Cause.CHANGED, "the equal file of another host has not arrived")
 _NOT_MIRRORED = Failure(Cause.OTHER, "it is not below a path of mirror=")
+_FILE_DIGEST = re.compile("[0-9a-f]{32}")
 _HERE = "the script's machine"
 _ARRIVING = (Action.FETCH, Action.DISPLACE, Action.KEEP)
 _NO_SHARING = (
@@ -58,13 +61,23 @@ class _Kept(NamedTuple):
 class _Visit:
     """The part of a collection that concerns one host."""
 
-    def __init__(self, remote: Remote, report: Report) -> None:
+    def __init__(self, project: Project, remote: Remote, report: Report) -> None:
+        self._project = project
         self.remote = remote
         self.report = report
+        self.versions = dict(report.versions)
+        """Those of the report, with the digests that have become known since."""
         self.running = frozenset(report.activity.running)
         self.failed = dict(report.failed)
         self.actions: dict[str, Action] = {}
         self.disputed: set[str] = set()
+        self.is_in_environment = functools.cache(self._is_in_environment)
+
+    def _is_in_environment(self, directory: str) -> bool:
+        tree = Tree(self._project)
+        # One that the host has a base for was made by a task, and had begun to travel before it got its mark.
+        unknown = (name for name in (directory, *parents_of(directory)) if name not in self.remote.bases)
+        return any(self._project.mirrors(name, is_directory=True) and tree.is_environment(name) for name in unknown)
 
 
 class Collection:
@@ -94,15 +107,16 @@ class Collection:
         """Log warnings, and return the text of an error if there are conflicts."""
         for_each(remotes, self._ask)
         self._ledger.note_losses()
+        for host in sorted(self._visits):
+            self._take_report(self._visits[host])
+        deletions = self._postpone_deletions()
         with Tree(self._project) as tree:
-            is_environment = functools.cache(tree.is_environment)
-            for host in sorted(self._visits):
-                self._take_report(self._visits[host], is_environment)
-            self._remove(tree)
+            self._remove(tree, self._changes)
             self._decide(tree)
         answering = [visit.remote for visit in self._visits.values()]
         with Progress("fetching files", is_wanted=not self._look.is_early) as progress:
             for_each(answering, functools.partial(self._fetch, progress))
+        self._delete(deletions)
         let_a_tick_pass(ours.stamp for ours in self._ours.values())
         for_each(answering, self._settle)
         return self._report()
@@ -112,19 +126,12 @@ class Collection:
     def _ask(self, remote: Remote) -> None:
         report = remote.look(self._look)
         self._ledger.note_activity(remote, report.activity)
-        self._visits[remote.host] = _Visit(remote, report)
+        self._visits[remote.host] = _Visit(self._project, remote, report)
 
-    def _take_report(self, visit: _Visit, is_environment: Callable[[str], bool]) -> None:
+    def _take_report(self, visit: _Visit) -> None:
         remote = visit.remote
-
-        @functools.cache
-        def is_in_environment(directory: str) -> bool:
-            # One that the host has a base for was made by a task, and had begun to travel before it got its mark.
-            unknown = (each for each in (directory, *parents_of(directory)) if each not in remote.bases)
-            return any(self._project.mirrors(each, is_directory=True) and is_environment(each) for each in unknown)
-
-        for name, version in visit.report.versions.items():
-            if self._may_come_back(name, version, is_in_environment):
+        for name, version in visit.versions.items():
+            if self._may_come_back(name, version, visit.is_in_environment):
                 details = version.stamp.size, version.origin, version.is_written, version.has_new_mode
                 self._changes[name][remote.host] = Change(remote.bases.get(name), version.digest, *details)
             else:
@@ -155,9 +162,30 @@ class Collection:
 
     # --- deciding
 
-    def _remove(self, tree: Tree) -> None:
+    def _postpone_deletions(self) -> dict[str, dict[str, Change]]:
+        """Take the deletions that are in nobody's way out of the changes."""
+        reports = [visit.report for visit in self._visits.values()]
+        deleted = self._changes.keys() & {name for report in reports for name in report.deleted}
+        if not deleted:
+            return {}
+        written = {name.lower() for report in reports for name in report.versions}  # The file system may ignore case.
+        names = [name for name in deleted if written.isdisjoint((name.lower(), *parents_of(name.lower())))]
+        return {name: self._changes.pop(name) for name in names}
+
+    def _delete(self, deletions: dict[str, dict[str, Change]]) -> None:
+        """Carry out the postponed deletions of the hosts that have not been lost."""
+        for name, changes in deletions.items():
+            for host, change in changes.items():
+                if not self._visits[host].remote.link.is_closed:
+                    self._changes[name][host] = change
+                    self._visits[host].actions[name] = Action.FORGET
+        with Tree(self._project) as tree:
+            self._remove(tree, deletions.keys() & self._changes.keys())
+
+    def _remove(self, tree: Tree, changed: Iterable[str]) -> None:
+        """Remove what hosts have removed among some names, children before parents."""
         project = self._project
-        names = [name for name, changes in self._changes.items() if any(each.removes_base for each in changes.values())]
+        names = [name for name in changed if any(change.removes_base for change in self._changes[name].values())]
         for name in sorted(names, reverse=True):
             if project.is_repository(name) or name in (project.directory, *project.roots, *project.followed):
                 continue
@@ -188,7 +216,10 @@ class Collection:
 
     def _decide(self, tree: Tree) -> None:
         refused_directories = set()
-        for name, stamp in self._stamps(tree).items():
+        stamps = self._stamps(tree)
+        compared = [name for name, stamp in stamps.items() if stamp is not None or len(self._changes[name]) > 1]
+        for_each([visit.remote for visit in self._visits.values()], functools.partial(self._ask_digests, compared))
+        for name, stamp in stamps.items():
             changes = self._changes[name]
             is_blocked = name.rpartition("/")[0] in refused_directories  # as if another host has made that a file
             try:
@@ -204,6 +235,28 @@ class Collection:
                     self._visits[host].actions[name] = action
                 elif action is Action.KEEP:
                     self._visits[host].disputed.add(name)
+
+    def _ask_digests(self, names: Iterable[str], remote: Remote) -> None:
+        """Complete the unread changes of a host among some names, and drop those that it cannot read any more."""
+        host = remote.host
+        unread = [name for name in names if (change := self._changes[name].get(host)) and change.digest == UNREAD]
+        if not unread:
+            return
+        digests: Mapping[str, str] = {}
+        with contextlib.suppress(LinkClosed):
+            digests = remote.digests(unread)
+        for name in unread:
+            if _FILE_DIGEST.fullmatch(digests.get(name, "")):
+                self._note_digest(self._visits[host], name, digests[name])
+            else:
+                del self._changes[name][host]
+                self._visits[host].failed[name] = CHANGED
+
+    def _note_digest(self, visit: _Visit, name: str, digest: str) -> Version:
+        changes = self._changes[name]
+        changes[visit.remote.host] = changes[visit.remote.host]._replace(digest=digest)
+        visit.versions[name] = visit.versions[name]._replace(digest=digest)
+        return visit.versions[name]
 
     def _stamps(self, tree: Tree) -> dict[str, Stamp | None]:
         """Return the script's stamps of the changed names, parents first."""
@@ -242,7 +295,7 @@ class Collection:
 
     def _fetch(self, progress: Progress, remote: Remote) -> None:
         visit = self._visits[remote.host]
-        versions = visit.report.versions
+        versions = visit.versions
         taken = {name: action for name, action in visit.actions.items() if action in (*_ARRIVING, Action.TOUCH)}
         files = dict.fromkeys(name for name in taken if taken[name] in _ARRIVING and versions[name].stamp.is_file)
         if files:
@@ -254,6 +307,9 @@ class Collection:
                 try:
                     if action is Action.KEEP:
                         self._keep(visit, tree, name, arrival)
+                    elif (stamp := versions[name].stamp).is_link:
+                        with self._ledger.symlinks.adding(tree, name, stamp.target, visit.is_in_environment):
+                            self._take(visit, tree, name, arrival)
                     else:
                         self._take(visit, tree, name, arrival)
                 except OSError as error:
@@ -264,16 +320,18 @@ class Collection:
             remote.read_answer()
 
     def _keep(self, visit: _Visit, tree: Tree, name: str, arrival: Arrival | None) -> None:
-        version = visit.report.versions[name]
+        version = visit.versions[name]
         if version.stamp.is_directory and version.origin is Origin.ABANDONED:
             return  # Its files make it if it has any.
         path = self._ledger.aside.path_for(name, visit.remote.host)
         _write(tree, path, version, arrival, None)
+        if arrival is not None:
+            version = self._note_digest(visit, name, arrival.digest)
         self._ledger.note_arrival(path, version.digest)
         self.kept.append(_Kept(name, visit.remote.host, version.origin, path))
 
     def _take(self, visit: _Visit, tree: Tree, name: str, arrival: Arrival | None) -> None:
-        version = visit.report.versions[name]
+        version = visit.versions[name]
         action = visit.actions[name]
         ours = self._ours[name]
         held = None
@@ -284,6 +342,8 @@ class Collection:
         else:
             held = self._hold(name, ours)
             stamp = _write(tree, name, version, arrival, Old(ours.stamp, held.path))
+        if arrival is not None:
+            version = self._note_digest(visit, name, arrival.digest)
         if held is not None and action is Action.DISPLACE:
             path = self._ledger.aside.keep(held.path, name, "replaced")
             self.kept.append(_Kept(name, self._source_of(name), ours.origin, path))
@@ -304,10 +364,11 @@ class Collection:
             if name in visit.failed:
                 continue
             change = self._changes[name][remote.host]
-            ours = self._ours[name]
             if change.digest is None:
                 bases[name] = None
-            elif action is Action.KEEP:
+                continue
+            ours = self._ours[name]
+            if action is Action.KEEP:
                 bases[name] = Base(change.digest, NEVER)
             elif action is Action.IGNORE:
                 bases[name] = change.base
@@ -388,7 +449,7 @@ def _attributes(version: Version) -> Attributes:
 
 def _write(tree: Tree, name: str, version: Version, arrival: Arrival | None, old: Old | None) -> Stamp:
     def check(digest: str) -> None:
-        if digest != version.digest:  # The decision was about another content.
+        if version.digest not in (digest, UNREAD):  # The decision was about another content.
             raise Refused(CHANGED)
 
     if arrival is not None:

@@ -38,7 +38,7 @@ class Origin(enum.IntEnum):
     INTERRUPTED = 2
     """A task that was running on its host was lost or has timed out."""
     REPEATED = 3
-    """A task has begun this very file and has failed, and gets a second run."""
+    """A task has begun or removed this very file and has failed, and gets a second run."""
     INHERITED = 4
     """It was there when the host started, and may be the output of a task whose result was delivered."""
     ABANDONED = 5
@@ -108,6 +108,8 @@ def _may_remove(ours: Ours, change: Change) -> bool:
         return False
     if change.origin >= Origin.INHERITED:
         return False  # Between two runs, anybody may clean a host's cache.
+    if change.origin is Origin.REPEATED:
+        return False  # The second run needs its input.
     if change.base.digest != ours.digest:
         return False  # The task has not seen what the script has now.
     # The script may have written the same content again, for a later task. A whole stamp would be too strict, because

@@ -30,6 +30,7 @@ from .failures import listed
 from .messages import Activity
 from .remote import Remote
 from .stamps import Stamp
+from .symlinks import Symlinks
 from .tree import NO_LINK
 
 log = logging.getLogger("rpcnet.client")
@@ -69,6 +70,7 @@ class Ledger:
     def __init__(self, project: Project) -> None:
         self._project = project
         self.aside = Aside(project)
+        self.symlinks = Symlinks(project)
         self.now = itertools.count(1).__next__
         """Returns a new *moment*. Moments order the submissions, the results and the transfers of an executor."""
         self.in_place = Origin.FINISHED
@@ -111,12 +113,19 @@ class Ledger:
             if held is not None:
                 self._unflushed.add(held.path)  # It may be a copy from another disk.
                 if held.is_deleted_original:
-                    self.deleted_originals.add(held.digest)
+                    self._note_deleted_original(held.digest)
             self._interrupted.discard(name)
             if held is not None and fetched.origin is not Origin.FINISHED:
                 self._save(held)
                 held = None
             self._extend(trial, name, [] if held is None else [held])
+
+    def _note_deleted_original(self, digest: str) -> None:
+        """Let a file with the same content stand for the original, whether it arrives later or has arrived."""
+        self.deleted_originals.add(digest)
+        twin = self._arrived.get(digest, "")
+        if (fetched := self._fetched.get(twin)) is not None and fetched.stamp is not None:
+            self._fetched[twin] = fetched._replace(is_output=False)
 
     def note_arrival(self, path: str, digest: str) -> None:
         """Note a file that must be flushed before its host relies on it."""
@@ -209,7 +218,8 @@ class Ledger:
         """
         with self._flushing:
             with self._lock:
-                paths, self._unflushed = self._unflushed, set()
+                paths = self._unflushed
+                self._unflushed = set()
                 released = self._released.copy()
             try:
                 _flush(paths)
@@ -239,7 +249,9 @@ class Ledger:
         """Warn of the old versions that stay, and forget what only a round needs."""
         with self._lock:
             self.note_losses()
-            saved, self._saved = self._saved, []
+            saved = self._saved
+            self._saved = []
+            self.symlinks = Symlinks(self._project)
             self.in_place = Origin.FINISHED
             interrupted = list(map(self._project.shown, self._interrupted))
             self._interrupted.clear()

@@ -34,7 +34,8 @@ class Link:
         self._changed = threading.Condition()
         self._frames: deque[bytes] = deque()
         self._credit = _WINDOW
-        self._frame, self._at = memoryview(b""), 0
+        self._frame = memoryview(b"")
+        self._at = 0
         self._unsent: list[bytes] = []
         self._unsent_bytes = 0
         self._last_words = b""
@@ -45,7 +46,8 @@ class Link:
             if not frame:
                 self._credit += 1
             elif frame.startswith(_LAST_WORDS):
-                self._last_words, self.is_closed = frame.removeprefix(_LAST_WORDS), True
+                self._last_words = frame.removeprefix(_LAST_WORDS)
+                self.is_closed = True
             elif len(self._frames) < _WINDOW:
                 self._frames.append(frame)
             else:
@@ -69,13 +71,15 @@ class Link:
                 self._wait_for(lambda: self._credit)
                 self._credit -= 1
             self._send(b"".join(self._unsent))
-            self._unsent, self._unsent_bytes = [], 0
+            self._unsent = []
+            self._unsent_bytes = 0
 
     def read(self) -> memoryview:
         if self._at == len(self._frame):
             with self._changed:
                 self._wait_for(lambda: self._frames)
-                self._frame, self._at = memoryview(self._frames.popleft()), 0
+                self._frame = memoryview(self._frames.popleft())
+                self._at = 0
             self._send(b"")
         start = self._at + _LENGTH.size
         self._at = start + _LENGTH.unpack_from(self._frame, self._at)[0]
@@ -97,7 +101,8 @@ class Link:
         self._send(_LAST_WORDS + text.encode(errors="replace"))
 
     def take_last_words(self) -> str:
-        words, self._last_words = self._last_words, b""
+        words = self._last_words
+        self._last_words = b""
         return words.decode(errors="replace")
 
     def _wait_for(self, condition: Callable[[], object]) -> None:

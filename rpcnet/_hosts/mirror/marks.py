@@ -2,6 +2,7 @@
 
 * While a process runs a chunk, the directory of marks has the empty file ``PID-SERIAL``. If the process is gone and its
   mark is not, a task was lost.
+* All processes share one list of births. The end of any chunk deletes it, because its result may need those files.
 * After an error of writing, the mark is renamed instead of removed, which works on a full disk too.
 * At the end of a chunk, the process touches the prefix of the tree, the *bell*. What has changed later belongs to tasks
   that still run. The bell has the clock of the tree's file system, and its event is in order with those of the files.
@@ -18,11 +19,16 @@ import subprocess
 import time
 from collections.abc import Iterable
 
+from .births import add_birth, read_births
 from .decisions import Origin
 from .stamps import TICK
 
-_RAISED, _BEGUN, _SCANS = ".raised", ".begun", ".scans"
-"""The suffixes of files beside the directory."""
+# The suffixes of files beside the directory of marks.
+_RAISED = ".raised"
+_BEGUN = ".begun"
+_BIRTHS = ".births"
+_SCANS = ".scans"
+
 _NEARLY_FULL_BYTES = 64 << 20
 _MAX_CAUSES = 20
 _KILL_TIMEOUT = 10.0
@@ -38,14 +44,26 @@ class Marker:
         self._serials = itertools.count()
         self._mark = ""
         self._rung_at = -TICK
+        self._began_at = 0
+        self.is_running = False
 
     def begin(self) -> None:
         self._mark = f"{self._directory}/{os.getpid()}-{next(self._serials)}"
         with contextlib.suppress(OSError):
             os.close(os.open(self._mark, os.O_CREAT | os.O_WRONLY, 0o600))
+        self._began_at = time.time_ns()
+        self.is_running = True
         if os.access(self._directory + _SCANS, os.F_OK):
             # Without events, only their times tell this chunk's files from those of the last one.
             time.sleep(max(self._rung_at + TICK - time.monotonic(), 0))
+
+    def is_input(self, path: str) -> bool:
+        """Return whether a path is older than the chunk. Raise ``OSError`` if it is free."""
+        return os.lstat(path).st_ctime_ns < self._began_at - TICK * 1e9
+
+    def note_birth(self, path: str) -> None:
+        """Announce a call that creates a path unless it exists."""
+        add_birth(self._directory + _BIRTHS, path)
 
     def may_have_cut_files(self, error: BaseException | None) -> bool:
         """Return whether an exception may stand for a failed write. Some libraries raise their own on a full disk."""
@@ -59,16 +77,19 @@ class Marker:
             return shutil.disk_usage(self._bell).free < _NEARLY_FULL_BYTES
         return False
 
-    def note_repetition(self, paths: Iterable[str]) -> None:
-        """Name the files that a failed task has begun, so that they lose against those of its second run."""
+    def note_repetition(self, begun: Iterable[str], removed: Iterable[str] = ()) -> None:
+        """Name the files that a failed task has begun or removed, so that they do not affect its second run."""
         with contextlib.suppress(OSError):
-            notes = {path: os.stat(path).st_mtime_ns for path in paths if os.path.exists(path)}
+            notes = dict.fromkeys(removed) | {path: _modified(path) for path in begun if os.path.exists(path)}
             draft = f"{self._directory}{_BEGUN}-{os.getpid()}"
             with open(draft, "w", encoding="ascii") as file:
                 json.dump(notes, file)
             os.rename(draft, f"{self._directory}{_BEGUN}/{os.path.basename(self._mark)}")
 
     def end(self, *, has_raised: bool = False) -> None:
+        self.is_running = False
+        with contextlib.suppress(OSError):
+            os.unlink(self._directory + _BIRTHS)
         ring(self._bell)
         self._rung_at = time.monotonic()
         with contextlib.suppress(OSError):
@@ -96,6 +117,7 @@ class Marks:
         self._directory = directory
         os.mkdir(directory)
         os.mkdir(directory + _BEGUN)
+        self._dead: set[str] = set()
 
     def announce_scans(self) -> None:
         with contextlib.suppress(OSError):
@@ -105,6 +127,14 @@ class Marks:
         """Return the chunks that have not ended, and the failures that :meth:`take_doubt` has not seen."""
         chunks = os.listdir(self._directory)
         return [*chunks, _RAISED] if os.path.exists(self._directory + _RAISED) else chunks
+
+    def births(self) -> set[str]:
+        """Return the paths that running chunks have created since the last one ended."""
+        dead = set(itertools.filterfalse(_is_alive, os.listdir(self._directory)))
+        if dead - self._dead:  # A crash has ended a chunk, whose first tasks may have results.
+            _remove(self._directory + _BIRTHS)
+        self._dead = dead
+        return read_births(self._directory + _BIRTHS)
 
     def wait_for_kills(self) -> None:
         until = time.monotonic() + _KILL_TIMEOUT
@@ -117,24 +147,27 @@ class Marks:
         if _remove(self._directory + _RAISED):
             doubt = Origin.SUSPECT
         for mark in os.listdir(self._directory):
-            is_lost = not (is_early and _is_alive(mark))
-            if is_lost and _remove(f"{self._directory}/{mark}"):
+            if is_early and _is_alive(mark):
+                continue
+            if _remove(f"{self._directory}/{mark}"):
                 doubt = Origin.INTERRUPTED
+                _remove(self._directory + _BIRTHS)
         return doubt
 
     def take_repeated(self) -> list[str]:
         """Return the paths that are still as a task has left them which gets a second run."""
-        notes: dict[str, int] = {}
+        notes: dict[str, int | None] = {}
         for last in os.listdir(directory := self._directory + _BEGUN):
             with open(f"{directory}/{last}", encoding="ascii") as file:
                 notes |= json.load(file)
             os.unlink(file.name)
-        paths = []
-        for path, modified in notes.items():
-            with contextlib.suppress(OSError):
-                if os.stat(path).st_mtime_ns == modified:
-                    paths.append(path)
-        return paths
+        return [path for path, modified in notes.items() if _modified(path) == modified]
+
+
+def _modified(path: str) -> int | None:
+    with contextlib.suppress(OSError):
+        return os.stat(path).st_mtime_ns
+    return None
 
 
 def _remove(path: str) -> bool:

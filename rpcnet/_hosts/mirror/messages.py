@@ -72,6 +72,28 @@ class Report(NamedTuple):
     """Those that wait, because a process has them open for writing."""
 
 
+class ListBirths(NamedTuple):
+    """Asks a host that works in place for its :class:`Births`."""
+
+
+class Births(NamedTuple):
+    """What running tasks have created since the last chunk of their host ended."""
+
+    names: Sequence[str]
+
+
+class Hash(NamedTuple):
+    """Asks for the :class:`Hashes` of reported files whose digests are ``UNREAD``."""
+
+    names: Sequence[str]
+
+
+class Hashes(NamedTuple):
+    """The digests of those files that are still as they were reported."""
+
+    digests: Mapping[str, str]
+
+
 class Fetch(NamedTuple):
     """Asks for reported files. They come before the :class:`Answer`."""
 
@@ -115,12 +137,12 @@ class Store(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """Ends any request but :class:`Look`."""
+    """Ends any other request."""
 
     failed: Mapping[str, Failure] = {}
 
 
-Request: TypeAlias = Look | Fetch | Settle | Commit | Remove | Store
+Request: TypeAlias = Look | ListBirths | Hash | Fetch | Settle | Commit | Remove | Store
 _REQUESTS = {kind.__name__: kind for kind in typing.get_args(Request)}
 
 

@@ -9,7 +9,8 @@ import threading
 import time
 from typing import Self
 
-_SHOWN_AFTER, _INTERVAL = 1.0, 0.2
+_SHOWN_AFTER = 1.0
+_INTERVAL = 0.2
 
 
 class Progress:

@@ -14,7 +14,21 @@ from rpcnet._hosts.project import Project
 from .decisions import Base
 from .failures import Failure
 from .link import Link, LinkClosed
-from .messages import Answer, Greeting, Look, Remove, Report, Request, Settle, read_message, write_request
+from .messages import (
+    Answer,
+    Births,
+    Greeting,
+    Hash,
+    Hashes,
+    ListBirths,
+    Look,
+    Remove,
+    Report,
+    Request,
+    Settle,
+    read_message,
+    write_request,
+)
 
 _CONCURRENT_HOSTS = 16
 
@@ -57,6 +71,15 @@ class Remote:
     def look(self, request: Look) -> Report:
         write_request(self.link, request)
         return read_message(self.link, Report)
+
+    def births(self) -> Sequence[str]:
+        with self.lock:
+            write_request(self.link, ListBirths())
+            return read_message(self.link, Births).names
+
+    def digests(self, names: Sequence[str]) -> Mapping[str, str]:
+        write_request(self.link, Hash(names))
+        return read_message(self.link, Hashes).digests
 
     def ask(self, request: Request) -> dict[str, Failure]:
         write_request(self.link, request)

@@ -208,5 +208,6 @@ class Replica:
         return self._kept + name
 
     def take_notices(self, hint: str = "add their paths to mirror= to get such files back") -> list[str]:
-        moved, self._moved = self._moved, []
+        moved = self._moved
+        self._moved = []
         return [f"{len(moved)} of the tasks' files stay on this host, such as {each!r}; {hint}" for each in moved[:1]]

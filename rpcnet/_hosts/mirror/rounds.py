@@ -75,6 +75,10 @@ class Mirror:
         self._sending = Errand("rpcnet mirror", self._send_on_request)
         self._fetching: dict[Remote, Errand] = {}
         self._outputs_until = 0
+        self._batches = 0
+        """How many have begun. A ``submit`` counts as one."""
+        self._batches_at_sending = 0
+        self._batches_at_round = 0
         self._crashed_at: dict[str, int] = {}
         self._joining: set[Link] = set()
         self._taking_part: set[Remote] = set()
@@ -91,6 +95,9 @@ class Mirror:
 
     def _receivers(self) -> list[Remote]:
         return [remote for remote in self._connected() if remote.prefix and not remote.is_left_out]
+
+    def _in_place(self) -> list[Remote]:
+        return [remote for remote in self._connected() if not remote.prefix]
 
     # --- hosts come and go
 
@@ -120,12 +127,15 @@ class Mirror:
             return []
         self._collect([remote], Look(is_early=False), expects_leftovers=True)  # The end of the round tries again.
         problems = self._commit([remote])
+        # A batch that has begun during this round may need what running tasks have created in place.
+        with_scratch = self._in_place() if self._batches == self._batches_at_round else []
         try:
-            failures = _attempts(functools.partial(self._sender.catch_up, remote, stop))
+            failures = _attempts(functools.partial(self._sender.catch_up, remote, stop, with_scratch))
         except OSError as error:
             return [_unlisted(error)]
         if _hosts_with(failures, Cause.NO_ROOM):
             self._free(remote)
+        self._warn_of_use(failures)
         return [] if stop.is_set() else problems + self._not_sent(failures, (Cause.CHANGED, Cause.LOCKED))
 
     def _add(self, remote: Remote) -> None:
@@ -196,6 +206,7 @@ class Mirror:
                 if problems:
                     return problems
             moment = self.ledger.now()
+            self._batches_at_round = self._batches_at_sending = self._batches
             if problems := self._send_all():
                 self._unasked.update(remotes)  # A change of a host may be in the way.
                 return problems
@@ -213,8 +224,7 @@ class Mirror:
         except OSError as error:
             return [_unlisted(error)]
         self._leave_out_full(failures)
-        self._warn_of_use(failures, [Cause.CHANGED])
-        return self._not_sent(failures, [Cause.CHANGED])
+        return self._not_sent(failures, ())
 
     def end_round(self) -> list[str]:
         """Fetch the remaining changes of all hosts."""
@@ -245,7 +255,8 @@ class Mirror:
         if self.ledger.has_released:
             problems += self._commit(remotes)
         self.ledger.end_round()
-        conflicts, self._postponed = self._postponed, []
+        conflicts = self._postponed
+        self._postponed = []
         return list(dict.fromkeys(conflicts + problems))
 
     def _left_behind(self, remote: Remote) -> list[str]:
@@ -291,9 +302,11 @@ class Mirror:
 
     # --- while tasks run: out
 
-    def note_submission(self, outputs_until: int) -> int:
+    def note_submission(self, outputs_until: int, *, begins_batch: bool) -> int:
         """Return the moment of tasks that need the script's files, and the outputs fetched before a moment."""
         self._outputs_until = max(self._outputs_until, outputs_until)
+        if begins_batch:
+            self._batches += 1
         return self.ledger.now()
 
     def request_sending(self, moment: int) -> None:
@@ -313,13 +326,20 @@ class Mirror:
     def send_changes(self) -> None:
         """Send what the tasks need that have been submitted so far, and renew :attr:`sent`."""
         moment = self.ledger.now()
-        has_tasks_in_place = not all(remote.prefix for remote in self._connected())
+        in_place = self._in_place()
+        batches = self._batches
+        is_for_new_batch = batches > self._batches_at_sending
+        self._batches_at_sending = batches
 
         def send() -> Failures:
             if not (receivers := self._receivers()):
                 return {}
             return self._sender.send_changes(
-                receivers, self._ending, outputs_until=self._outputs_until, has_tasks_in_place=has_tasks_in_place
+                receivers,
+                self._ending,
+                outputs_until=self._outputs_until,
+                in_place=in_place,
+                is_for_new_batch=is_for_new_batch,
             )
 
         try:
@@ -331,8 +351,7 @@ class Mirror:
             self.sent = Receipt(moment, _unlisted(error))
             return
         self._leave_out_full(failures)
-        # Tasks that work in place change files all the time.
-        self._warn_of_use(failures, [Cause.LOCKED] if has_tasks_in_place else [Cause.LOCKED, Cause.CHANGED])
+        self._warn_of_use(failures)
         self.sent = Receipt(moment, "\n".join(self._not_sent(failures, _IN_USE)))
 
     # --- while tasks run: back
@@ -365,6 +384,8 @@ class Mirror:
             failed = self._collect_early(remote)
         remote.confirmed_disputes = disputed & remote.disputed
         if failed is not None:
+            if changing := self._lines(failed, set(Cause) - {Cause.CHANGED}):  # as a progress file does
+                log.info("files that running tasks keep changing will come back later:%s", listed(changing))
             receipt = Receipt(moment, "\n".join(self._not_fetched(remote, failed, [Cause.CHANGED])))
             with remote.lock:
                 remote.receipt = max(remote.receipt, receipt)
@@ -414,7 +435,10 @@ class Mirror:
 
     # --- messages
 
-    def _warn_of_use(self, failures: Failures, causes: Sequence[Cause]) -> None:
+    def _warn_of_use(self, failures: Failures) -> None:
+        causes = [Cause.LOCKED]
+        if not self._in_place():  # Tasks that work in place change files all the time.
+            causes.append(Cause.CHANGED)
         lines = {line for failed in failures.values() for line in self._lines(failed, set(Cause).difference(causes))}
         if lines and not self._has_warned_of_use:
             self._has_warned_of_use = True

@@ -7,6 +7,8 @@ The rules of this file:
 * While tasks run, outputs arrive in other threads. A look then only names candidates, and each is examined again
   under the lock of its host. A host that needs nothing is not waited for.
 * An output goes on to the other hosts only when a task may need it.
+* What the running tasks of a host that works in place have just created may be a scratch file. It stays here,
+  unless a new batch begins: the script may have seen that file, and submitted a task that reads it.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from typing import TypeAlias
 from rpcnet._hosts.project import Project, parents_of
 
 from . import system
+from .births import find_scratch
 from .decisions import Base
 from .failures import Failure, listed
 from .feed import Feed, Sight
@@ -77,7 +80,7 @@ class Sender:
             for_each(remotes, update)
         return failures
 
-    def catch_up(self, remote: Remote, stop: threading.Event) -> Failures:
+    def catch_up(self, remote: Remote, stop: threading.Event, in_place: Sequence[Remote]) -> Failures:
         """Do the same for a host that joins while the others work. This may run beside the other methods."""
         with Tree(self._project) as tree:
             stamps = tree.scan(self._project.mirrored)
@@ -85,11 +88,19 @@ class Sender:
         sight = Sight({name: stamp for name, stamp in stamps.items() if stamp is not OTHER})
         differences = _differences(sight, remote.bases)
         remote.unchecked.update(differences)
+        if in_place:
+            differences = _without_scratch(differences, remote, in_place)
         with Progress("sending files") as progress:
             return {remote: _Transfer(self._project, progress, stop, is_early=False).update(remote, differences)}
 
     def send_changes(
-        self, remotes: Sequence[Remote], stop: threading.Event, *, outputs_until: int, has_tasks_in_place: bool
+        self,
+        remotes: Sequence[Remote],
+        stop: threading.Event,
+        *,
+        outputs_until: int,
+        in_place: Sequence[Remote],
+        is_for_new_batch: bool,
     ) -> Failures:
         """While tasks run: send what the script has changed, and the outputs that were fetched before a moment."""
         outputs = self._ledger.take_unforwarded(outputs_until)
@@ -103,8 +114,10 @@ class Sender:
             with remote.lock:
                 differences = self._needed(remote, names[remote])
                 remote.unchecked.update(differences)
-                if has_tasks_in_place:
-                    differences = self._without_unfinished(differences)
+                if in_place:
+                    differences = self._without_unfinished(differences, remote)
+                if in_place and not is_for_new_batch:
+                    differences = _without_scratch(differences, remote, in_place)
                 failures[remote] = transfer.update(remote, differences)
 
         sight = self._look(remotes, scans=False)  # If this fails, the next one scans, and finds those names again.
@@ -133,10 +146,16 @@ class Sender:
             return True  # The host would refuse it.
         return self._ledger.is_unforwarded(name) and self._ledger.fetched(name, stamp) is not None
 
-    def _without_unfinished(self, differences: _Differences) -> _Differences:
+    def _without_unfinished(self, differences: _Differences, remote: Remote) -> _Differences:
         """Leave out what other processes are still writing. A large output would travel again for each task."""
-        paths = system.files_open_for_writing() - system.files_open_for_writing("self")
-        unfinished = set(map(self._project.without_alias, paths))
+        own = system.files_open_for_writing("self")
+        unfinished = set()
+        for path, is_read_too in system.files_open_for_writing().items():
+            name = self._project.without_alias(path)
+            # A worker may keep a database or a memory map open only to read it. The host would use its old version.
+            may_be_input = is_read_too and name in remote.bases
+            if path not in own and not may_be_input:
+                unfinished.add(name)
         return {name: stamp for name, stamp in differences.items() if name not in unfinished}
 
 
@@ -189,6 +208,21 @@ class _Transfer:
         if self._stop.is_set():
             raise OSError("the transfer was interrupted")
         self._progress.count(size)
+
+
+def _without_scratch(differences: _Differences, remote: Remote, in_place: Sequence[Remote]) -> _Differences:
+    """Leave out the births of some hosts that work in place."""
+
+    def born(names: Iterable[str]) -> set[str]:
+        births: set[str] = set()
+        for_each(in_place, lambda host: births.update(host.births()))
+        return births.intersection(names)
+
+    new = {name for name in differences if name not in remote.bases}
+    scratch = find_scratch(new, "", born)
+    # The script may have put an input into a directory that a task has created.
+    scratch -= {parent for name in new - scratch for parent in parents_of(name)}
+    return {name: stamp for name, stamp in differences.items() if name not in scratch}
 
 
 def _differences(sight: Sight, bases: Mapping[str, Base]) -> _Differences:

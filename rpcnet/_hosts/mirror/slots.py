@@ -85,7 +85,8 @@ def take_slot(cache: Path, key: str, preferred: str) -> Slot:
 
 
 def _try_to_take(directory: Path) -> Slot | None:
-    owner, machine = directory / "owner", socket.gethostname()
+    owner = directory / "owner"
+    machine = socket.gethostname()
     with contextlib.ExitStack() as stack:
         lock = stack.enter_context((directory / "lock").open("ab+"))
         try:

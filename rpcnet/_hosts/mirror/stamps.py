@@ -14,6 +14,8 @@ import time
 from collections.abc import Iterable
 
 DIRECTORY = "directory"
+UNREAD = "unread"
+"""Stands for the digest of a host's new file until that is compared or fetched. Most are then read only once."""
 TICK = 0.011
 """Seconds. Linux updates the clock of its file systems at least 100 times a second."""
 _LINK = "link:"

@@ -37,19 +37,20 @@ def is_local(device: int) -> bool:
     return _file_system(device) in _LOCAL
 
 
-def files_open_for_writing(process: str | None = None) -> set[str]:
-    """Return the paths that a process, such as ``"self"``, or else any process, has open for writing."""
-    found: set[str] = set()
+def files_open_for_writing(process: str | None = None) -> dict[str, bool]:
+    """Return the paths that one process, such as ``"self"``, or any has open for writing, and if for reading too."""
+    found: dict[str, bool] = {}
     if process is None:
         with contextlib.suppress(OSError):
-            found.update(*map(files_open_for_writing, filter(str.isdigit, os.listdir("/proc"))))
+            for pid in filter(str.isdigit, os.listdir("/proc")):
+                found |= files_open_for_writing(pid)
         return found
     with contextlib.suppress(OSError), os.scandir(f"/proc/{process}/fd") as descriptors:
         for descriptor in descriptors:
             with contextlib.suppress(OSError):
                 path = os.readlink(descriptor)
-                if path.startswith("/") and os.lstat(descriptor).st_mode & stat.S_IWUSR:
-                    found.add(path)
+                if path.startswith("/") and (mode := os.lstat(descriptor).st_mode) & stat.S_IWUSR:
+                    found[path] = bool(mode & stat.S_IRUSR)
     return found
 
 

@@ -20,9 +20,14 @@ Count = Callable[[int], object]
 """Gets the size of each block. It may raise ``OSError`` to give up the file."""
 
 
-def send_file(link: Link, tree: Tree, name: str, stamp: Stamp, count: Count = bool) -> str:
+def is_digest(end: str) -> bool:
+    """Return whether :func:`send_file` has returned a digest, and not a failure."""
+    return not end.startswith(_FAILED)
+
+
+def send_file(link: Link, tree: Tree, name: str, stamp: Stamp, count: Count = bool, *, may_grow: bool = True) -> str:
     """Send a file, and return its digest. If that fails, the receiver reports it."""
-    records = tree.read(name, stamp)
+    records = tree.read(name, stamp, may_grow=may_grow)
     try:
         count(0)
         link.write(next(records))

@@ -268,7 +268,7 @@ class Tree:
 
     @functools.cached_property
     def _open_for_writing(self) -> set[str]:
-        return system.files_open_for_writing()
+        return set(system.files_open_for_writing())
 
     # --- reading
 
@@ -282,11 +282,11 @@ class Tree:
         else:
             self._locks.close(descriptor)
 
-    def read(self, name: str, stamp: Stamp) -> Iterator[bytes]:
+    def read(self, name: str, stamp: Stamp, *, may_grow: bool = True) -> Iterator[bytes]:
         """Yield the mode of a file as text, its blocks, an empty one, and its digest.
 
         Raises:
-            OSError: it has changed since it had a stamp, other than by growing.
+            OSError: it has changed since it had a stamp, other than by growing if it may.
         """
         if not self._prefix:
             parent, last = self._parent(name)
@@ -295,22 +295,25 @@ class Tree:
             self.clean_pages(name)
         descriptor = self._open(name)
         try:
-            _has_grown(status := os.fstat(descriptor), stamp)
+            if _has_grown(status := os.fstat(descriptor), stamp) and not may_grow:
+                raise Refused(CHANGED)
             yield b"%d" % (status.st_mode & 0o777)
             digest = xxh3_128()
             for block in _blocks(descriptor, stamp.size):
                 digest.update(block)
                 yield block
             if _has_grown(os.fstat(descriptor), stamp):
+                if not may_grow:
+                    raise Refused(CHANGED)
                 _expect_beginning(descriptor, stamp.size, digest.digest())
         finally:
             self._close(descriptor)
         yield b""
         yield digest.hexdigest().encode()
 
-    def digest(self, name: str, stamp: Stamp) -> str:
+    def digest(self, name: str, stamp: Stamp, *, may_grow: bool = True) -> str:
         if stamp.is_file:
-            return deque(self.read(name, stamp), maxlen=1)[0].decode()
+            return deque(self.read(name, stamp, may_grow=may_grow), maxlen=1)[0].decode()
         return DIRECTORY if stamp.is_directory else stamp
 
     def clean_pages(self, name: str) -> None:

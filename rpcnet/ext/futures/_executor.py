@@ -32,7 +32,7 @@ from rpcnet.processes import MAX_WORKERS
 
 from ._blocks import Repeats
 from ._errors import summary_of
-from ._groups import Submission, Task
+from ._groups import Batch, Submission, Task
 from ._interrupts import InterruptibleFuture
 from ._map import Map
 from ._pickles import Pickle, check_size
@@ -226,7 +226,7 @@ class ClusterExecutor(Executor):
         kwargs: object,
         failures: Failures | None = None,
         *,
-        batch: object = None,
+        batch: Batch | None = None,
     ) -> Submission:
         self._check_open()
         group, begun = Submission(future), time.perf_counter()

@@ -94,6 +94,13 @@ def value_of(outcome: Outcome) -> Any:
         raise
 
 
+class Batch:
+    """One ``submit``, one ``map`` or one call of joblib. Its tasks do not need each other's files."""
+
+    has_begun = False
+    """Whether the mirror knows of its first task."""
+
+
 class Group:
     """Tasks with the same function. The lock of the dispatcher guards all that changes."""
 
@@ -109,7 +116,7 @@ class Group:
         """A heap."""
         self.refused_by: frozenset[str] = frozenset()
         """The nodes that cannot load the function."""
-        self.batch = object()
+        self.batch = Batch()
         """The same for all groups of one call of joblib."""
         self.is_queued = False
         self.is_cancelled = False

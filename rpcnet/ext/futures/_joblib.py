@@ -31,7 +31,7 @@ from typing import Any, TypeAlias
 from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase, SequentialBackend
 
 from ._dispatcher import Dispatcher
-from ._groups import Submission, chunk_seconds
+from ._groups import Batch, Submission, chunk_seconds
 from ._script.generators import GeneratorCopies
 from ._warnings.watches import Overwritten
 
@@ -52,7 +52,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self.parallel: Any = None
         self._submit, self._dispatcher = submit, dispatcher
         self._n_jobs = self._asked_n_jobs = 1
-        self._call = object()
+        self._call = Batch()
         """Stands for the current call of its ``Parallel``."""
         self._latest_seconds: float | None = None
         self._callbacks = ThreadPoolExecutor(1, "rpcnet joblib")
@@ -83,7 +83,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         return self._n_jobs
 
     def start_call(self) -> None:
-        self._call = object()
+        self._call = Batch()
         self._dispatcher.remembered.clear()  # like a `map`, each call sees changes in place
         # After an error, joblib 1.6 keeps batches that it has not dispatched, and adds their results to the next call.
         # If that queue changes, this does nothing, and a call behaves as it does with joblib's own backends.

@@ -37,7 +37,8 @@ from ._journal import Journal
 from ._nested import keep_joblib_in_threads, leave_shared_memory_to_script
 from ._pickles import Pickle, pack, unpack
 from ._project.accesses import FileReport
-from ._project.watch import begun_files, watch_files
+from ._project.announcer import begin_task
+from ._project.watch import watch_files
 from ._script import scopes
 from ._script.cache_checks import CacheUse
 from ._script.initializers import Initializer
@@ -238,7 +239,7 @@ class _RunningChunk:
         self.stage = Stage.RUNNING
         watch = Watch(self.limits.settings) if len(self._results) < WATCHED_TASKS else None
         caches = CacheUse(function, args) if scopes.current.caches else None
-        begun_files.clear()
+        begin_task()
         self._journal.start_clock()
         try:
             value = function(*args)

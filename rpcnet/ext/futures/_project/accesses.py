@@ -14,7 +14,8 @@ from rpcnet._hosts.record_locks import RecordLocks, open_keeping_locks
 
 LOCKED = "locked"
 """The fingerprint of a file that cannot be compared."""
-_COMPARED_BYTES, _COMPARED_NAMES = 64 << 10, 10_000
+_COMPARED_BYTES = 64 << 10
+_COMPARED_NAMES = 10_000
 
 
 class Use(enum.Enum):

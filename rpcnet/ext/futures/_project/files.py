@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from rpcnet._hosts.project import Project
 from rpcnet.errors import ConfigError
-from rpcnet.ext.futures._groups import Group, Outcome, Task
+from rpcnet.ext.futures._groups import Batch, Group, Outcome, Task
 from rpcnet.ext.futures._pickles import Pickle
 
 from .accesses import FileReport
@@ -40,7 +40,7 @@ class ProjectFiles:
         self._strays = Strays(project)
         self._outputs = None if self.mirror is None else Outputs(self.mirror)
         self._errors: list[OSError] = []
-        self._deliveries: dict[object, int] = {}
+        self._deliveries: dict[Batch, int] = {}
         """When the two latest batches have last had outcomes. The newer one is the last."""
 
     @property
@@ -87,7 +87,8 @@ class ProjectFiles:
             return tasks
         # The tasks of one batch do not need each other's outputs.
         of_others = [moment for batch, moment in self._deliveries.items() if batch is not group.batch]
-        moment = self.mirror.note_submission(max(of_others, default=0))
+        moment = self.mirror.note_submission(max(of_others, default=0), begins_batch=not group.batch.has_begun)
+        group.batch.has_begun = True
         self.mirror.request_sending(moment)
         return [task._replace(submitted_at=moment) for task in tasks]
 
@@ -162,7 +163,8 @@ class ProjectFiles:
                 log.error("%s", text)
 
     def raise_unseen(self) -> None:
-        errors, self._errors = self._unseen(), []
+        errors = self._unseen()
+        self._errors = []
         _raise(list(dict.fromkeys(map(str, errors))) + ([] if self.mirror is None else self.mirror.late_writes()))
 
 

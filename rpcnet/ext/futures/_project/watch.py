@@ -2,7 +2,8 @@
 
 The rules of this file:
 
-* It only leads to warnings. No call changes, and no error of the watch reaches a task.
+* It only leads to warnings. No call changes, and no error of the watch reaches a task. With a mirror, its wrappers also
+  run the hooks of ``announcer.py``, on any host.
 * It wraps the few functions through which Python reaches files. An audit hook would slow down every ``id()`` and every
   pickle, and would miss ``stat``, with which ``exists`` and ``glob`` find nothing without an error.
 * Files are examined when their chunk ends, so a temporary one is not reported.
@@ -28,26 +29,28 @@ from rpcnet._services import layout
 
 from . import paths, texts
 from .accesses import Access, Area, FileReport, Use, fingerprint, identity
+from .announcer import Announcer, begun_files, removed_inputs
 
-_CALLS_PER_CHUNK, _USES_PER_CHUNK, _MAX_REPORTED = 4096, 32, 1024
+_CALLS_PER_CHUNK = 4096
+_USES_PER_CHUNK = 32
+_MAX_REPORTED = 1024
 _MAX_OUTSIDE = 64
 """The paths outside the project that a process reports for each kind of use."""
 _SYSTEM = re.compile(r"^/(dev|etc|lib\w*|nix|opt|proc|run|snap|sys|usr|Library|System)(/|$)|/\.|/s?bin/|-packages")
 """Paths of the system, and the programs, settings and caches of libraries. These differ between any two machines."""
 _MACHINERY = frozenset({"importlib", "importlib_metadata", "pkg_resources", "pkgutil"})
 """These list the directories of ``sys.path``."""
-_MAX_BEGUN_FILES = 500_000
-"""As many as a mirror can have."""
-begun_files: set[str] = set()
-"""Those that the current task has emptied or created. One to which it appends may have the work of others."""
 
 
 class FileWatch:
     """The watch of one worker process."""
 
     def __init__(self, host: layout.Layout) -> None:
-        self._host, self._project, self._directory = host, Project(*host.project), os.getcwd()
+        self._host = host
+        self._project = Project(*host.project)
+        self._directory = os.getcwd()
         self._marker = Marker(host.running, host.tree) if host.running else None
+        self.announcer = None if self._marker is None else Announcer(self._marker, self._project, host.tree)
         self._has_raised = False
         roots = [root for root in (*self._project.roots, *self._project.aliases) if root != "/"]
         self._foreign_roots = [root for root in roots if root not in host.shared]
@@ -69,7 +72,9 @@ class FileWatch:
         if self._marker is not None:
             self._marker.begin()
         self._has_raised = False
-        self.room, self._uses = _CALLS_PER_CHUNK, 0
+        self._uses = 0
+        if self.is_needed:
+            self.room = _CALLS_PER_CHUNK
 
     def note(self, given: Any, use: Use) -> None:
         """Note a call with a path or a descriptor."""
@@ -85,13 +90,16 @@ class FileWatch:
         if access.area is not Area.OUTSIDE:
             self._accesses.append(access)
             self._uses += 1
-            self.room *= self._uses < _USES_PER_CHUNK
+            if self._uses >= _USES_PER_CHUNK:
+                self.room = 0
         elif len(known := self._outside[access.use]) < _MAX_OUTSIDE:
             known.add(access.name)
             self._accesses.append(access)
 
     def _access(self, given: str, use: Use) -> Access | None:
-        is_relative, host, project = given[:1] != "/", self._host, self._project
+        is_relative = given[:1] != "/"
+        host = self._host
+        project = self._project
         if given.endswith((".py", ".pyc", ">")):
             return None
         name = path = os.path.abspath(given)
@@ -127,14 +135,17 @@ class FileWatch:
                 self._missing = self._access(given, Use.READ if is_read else Use.WRITE)
 
     def note_repetition(self) -> None:
-        """Tell the mirror which files a failed task has begun, so that they lose against those of its second run."""
-        if self._marker is not None and begun_files:
-            self._marker.note_repetition(begun_files.copy())
+        """Tell the mirror which files a failed task has begun or removed, before it gets a second run."""
+        if self._marker is not None and (begun_files or removed_inputs):
+            self._marker.note_repetition(begun_files.copy(), removed_inputs.copy())
 
     def end(self) -> FileReport | None:
         """End a chunk, and return what the script has to check."""
         self.room = 0
-        accesses, missing, self._accesses, self._missing = self._accesses, self._missing, [], None
+        accesses = self._accesses
+        missing = self._missing
+        self._accesses = []
+        self._missing = None
         self._calls.clear()
         if self._marker is not None:
             self._marker.end(has_raised=self._has_raised)
@@ -166,9 +177,10 @@ def watch_files() -> FileWatch | None:
         return None
     paths.use_mirror()
     watch = FileWatch(layout.current)
-    if watch.is_needed:
-        _wrap_functions(watch)
-    return watch if watch.is_needed or layout.current.running else None
+    if not watch.is_needed and watch.announcer is None:
+        return None
+    _wrap_functions(watch)
+    return watch
 
 
 _Describe = Callable[..., tuple[Any, Use]]
@@ -177,13 +189,6 @@ _Describe = Callable[..., tuple[Any, Use]]
 
 def _wrap_functions(watch: FileWatch) -> None:
     def opened(file: Any, mode: str = "r", *_: object, **__: object) -> tuple[Any, Use]:
-        if (
-            paths.tree
-            and ("w" in mode or "x" in mode)
-            and type(file) is not int
-            and len(begun_files) < _MAX_BEGUN_FILES
-        ):
-            begun_files.add(os.path.abspath(os.fsdecode(file)))
         return file, Use.APPEND if "a" in mode else Use.WRITE if mode.strip("rbt") else Use.READ
 
     of_os: dict[str, _Describe] = {
@@ -193,9 +198,12 @@ def _wrap_functions(watch: FileWatch) -> None:
         **dict.fromkeys(("rename", "replace"), lambda _, target: (target, Use.WRITE)),
     }
     open.__module__ = "_io"  # as since Python 3.12; pickle still finds the original there, which modules may hold
-    vars(builtins)["open"] = vars(io)["open"] = _Watched(io, "open", opened, watch)
-    vars(os).update({name: _Watched(os, name, describe, watch) for name, describe in of_os.items()})
-    if sys.version_info >= (3, 13):  # its `glob` has taken the functions of `os` at its import
+    before_open = None if watch.announcer is None else watch.announcer.before_open
+    hooks = {} if watch.announcer is None else watch.announcer.hooks_of_os
+    vars(builtins)["open"] = vars(io)["open"] = _Watched(io, "open", opened, watch, before_open)
+    for name in {*hooks, *of_os} if watch.is_needed else hooks:
+        vars(os)[name] = _Watched(os, name, of_os.get(name), watch, hooks.get(name))
+    if sys.version_info >= (3, 13) and watch.is_needed:  # its `glob` has taken the functions of `os` at its import
         glob = _Watched(Path, "glob", _globbed, watch)
         setattr(Path, "glob", functools.wraps(Path.glob)(lambda *args, **kwargs: glob(*args, **kwargs)))  # noqa: B010, PLW0108 - a method
 
@@ -207,18 +215,32 @@ def _globbed(path: Path, pattern: object, **_: object) -> tuple[Any, Use]:
 class _Watched:
     """Stands in for a built-in function: it is no method in a class, is in ``os.supports_fd``, and pickles by name."""
 
-    def __init__(self, owner: Any, name: str, describe: _Describe, watch: FileWatch) -> None:
-        self._function, self._name, self._describe, self._watch = getattr(owner, name), name, describe, watch
+    def __init__(
+        self,
+        owner: Any,
+        name: str,
+        describe: _Describe | None,
+        watch: FileWatch,
+        hook: Callable[..., None] | None = None,
+    ) -> None:
+        self._function = getattr(owner, name)
+        self._name = name
+        self._describe = describe
+        self._watch = watch
+        self._hook = hook
         functools.update_wrapper(self, self._function)
-        self.__module__, self._begins_files = owner.__name__, owner is io and bool(paths.tree)
+        self.__module__ = owner.__name__
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        if self._watch.room > 0 or self._begins_files:
-            try:
-                if sys._getframe(1).f_globals["__name__"].partition(".")[0] not in _MACHINERY:  # noqa: SLF001 - documented
+        try:
+            if self._hook is not None:
+                self._hook(*args, **kwargs)
+            if self._watch.room > 0 and self._describe is not None:
+                caller = sys._getframe(1).f_globals["__name__"]  # noqa: SLF001 - documented
+                if caller.partition(".")[0] not in _MACHINERY:
                     self._watch.note(*self._describe(*args, **kwargs))
-            except (TypeError, ValueError, LookupError, AttributeError, OSError):
-                pass
+        except (TypeError, ValueError, LookupError, AttributeError, OSError):
+            pass
         return self._function(*args, **kwargs)
 
     def __eq__(self, other: object) -> bool:

@@ -1,0 +1,81 @@
+"""Keeps the symbolic links of hosts from leading the script to a name that is not mirrored.
+
+Checking each link alone is not enough. ``report -> s/secret`` leads nowhere, and ``s -> config`` to a mirrored
+directory, but together they reach the excluded ``config/secret``. They may come in any order, from different hosts and
+in different runs. So a new link is checked together with all links whose routes pass through its name.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+
+from rpcnet._hosts.project import Project, parents_of
+
+from .failures import Cause, Failure, Refused
+from .tree import Tree
+
+_MAX_STEPS = 64
+"""No system follows more links in one path."""
+
+
+class Symlinks:
+    """The links of the script's machine during one round. Any thread may use it."""
+
+    def __init__(self, project: Project) -> None:
+        self._project = project
+        self._lock = threading.Lock()
+        self._has_scanned = False
+        self._passing: defaultdict[str, set[str]] = defaultdict(set)
+        """The links whose routes pass through a name."""
+
+    @contextlib.contextmanager
+    def adding(self, tree: Tree, name: str, target: str, is_in_environment: Callable[[str], bool]) -> Iterator[None]:
+        """Let a block write a link, or raise ``OSError``."""
+        project = self._project
+        with self._lock:
+            self._scan_once(tree)
+            for link in (name, *self._passing.get(name, ())):
+                for path in self._trace(link, {name: target}):
+                    is_excluded = project.excludes(path, is_directory=os.path.isdir(path))
+                    if is_excluded or not project.carries_link(link, path) or is_in_environment(path):
+                        text = f"with it, {project.shown(link)} would lead to a name that is not mirrored"
+                        raise Refused(Failure(Cause.OTHER, text))
+            yield
+
+    def _scan_once(self, tree: Tree) -> None:
+        if not self._has_scanned:
+            for name, stamp in tree.scan(self._project.mirrored).items():
+                if stamp.is_link:
+                    self._trace(name, {})
+            self._has_scanned = True
+
+    def _trace(self, link: str, planned: Mapping[str, str]) -> list[str]:
+        """Note and return the route of a link: its path after each step. Deleting a link can make any one its end."""
+        route: list[str] = []
+        path = link
+        while len(route) < _MAX_STEPS and (path := self._step(path, planned)):
+            route.append(path)
+            for name in (path, *parents_of(path)):
+                self._passing[name].add(link)
+        return route
+
+    def _step(self, path: str, planned: Mapping[str, str]) -> str:
+        """Return a path with its first link resolved; empty if it has none."""
+        project = self._project
+        for name in reversed([path, *parents_of(path)]):
+            if name in project.followed:
+                continue  # It counts as a directory.
+            if target := _target_of(name, planned):
+                resolved = os.path.join(os.path.dirname(name), target) + path.removeprefix(name)
+                return project.without_alias(os.path.normpath(resolved))
+        return ""
+
+
+def _target_of(name: str, planned: Mapping[str, str]) -> str:
+    with contextlib.suppress(OSError):
+        return planned.get(name) or os.readlink(name)
+    return ""

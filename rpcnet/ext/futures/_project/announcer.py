@@ -1,0 +1,93 @@
+"""Tells the mirror which files the Python code of a task is about to change.
+
+New names may be scratch files (``mirror/births.py``). The other notes only count if the task raises an exception and
+gets a second run on another host.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Any
+
+from rpcnet._hosts.mirror.marks import Marker
+from rpcnet._hosts.project import Project, is_within
+
+_MAX_FILES = 500_000
+"""As many as a mirror can have."""
+begun_files: set[str] = set()
+"""Those that the current task has emptied or created. One to which it appends may have the work of others."""
+removed_inputs: set[str] = set()
+"""Those that it has deleted or renamed, without its own temporary files."""
+
+
+def begin_task() -> None:
+    """Forget the files of the last task."""
+    begun_files.clear()
+    removed_inputs.clear()
+
+
+class Announcer:
+    """The hooks of one worker process. Each takes the arguments of a function, and runs before it."""
+
+    def __init__(self, marker: Marker, project: Project, tree: str) -> None:
+        self._marker = marker
+        self._project = project
+        self._tree = tree
+        self.hooks_of_os: dict[str, Callable[..., None]] = {
+            "open": self._before_os_open,
+            "mkdir": self._before_mkdir,
+            "link": self._before_link,
+            "symlink": self._before_link,
+            "remove": self._before_remove,
+            "unlink": self._before_remove,
+            "rename": self._before_rename,
+            "replace": self._before_rename,
+        }
+
+    def before_open(self, file: Any, mode: str = "r", *_: object, **__: object) -> None:
+        if mode.strip("rbt") and (path := self._path_of(file)):
+            self._marker.note_birth(path)
+            if "w" in mode or "x" in mode:
+                self._note(begun_files, path)
+
+    def _before_os_open(self, path: Any, flags: int, *_: object, dir_fd: int | None = None, **__: object) -> None:
+        if flags & (os.O_WRONLY | os.O_RDWR) and (path := self._path_of(path, dir_fd)):
+            self._marker.note_birth(path)
+            if flags & os.O_TRUNC:
+                self._note(begun_files, path)
+
+    def _before_mkdir(self, path: Any, *_: object, dir_fd: int | None = None, **__: object) -> None:
+        if path := self._path_of(path, dir_fd):
+            self._marker.note_birth(path)
+
+    def _before_link(self, _: object, dst: Any, *__: object) -> None:
+        if path := self._path_of(dst):
+            self._marker.note_birth(path)
+
+    def _before_remove(self, path: Any, *, dir_fd: int | None = None) -> None:
+        if self._tree and (path := self._path_of(path, dir_fd)) and self._marker.is_input(path):
+            self._note(removed_inputs, path)
+
+    def _before_rename(self, src: Any, dst: Any) -> None:
+        self._before_remove(src)
+        if path := self._path_of(dst):
+            self._marker.note_birth(path)
+            self._note(begun_files, path)
+
+    def _note(self, paths: set[str], path: str) -> None:
+        if self._tree and len(paths) < _MAX_FILES:
+            paths.add(path)
+
+    def _path_of(self, file: Any, dir_fd: int | None = None) -> str:
+        """Return the absolute path of an argument; empty if the mirror need not know of it."""
+        if not self._marker.is_running or isinstance(file, int):
+            return ""
+        path = os.fsdecode(file)
+        if dir_fd is not None:  # as in shutil.rmtree
+            path = os.path.join(os.readlink(f"/proc/self/fd/{dir_fd}"), path)
+        path = os.path.abspath(path)
+        if not path.startswith(self._tree):
+            return ""
+        name = self._project.without_alias(path.removeprefix(self._tree))
+        return self._tree + name if is_within(name, self._project.mirrored) else ""
