@@ -1,7 +1,8 @@
 """Scripts that keep their state in globals, on two workers: ``ClusterExecutor`` and a forked ``ProcessPoolExecutor``.
 
 The workers have started and have imported the libraries. The time includes bringing them the globals, except on the
-host. It needs scikit-learn. The candidates take turns, and every result is verified.
+host. It needs scikit-learn. The candidates take turns, and every result is verified. It takes about ten
+minutes, most of them for the default settings.
 """
 
 from __future__ import annotations
