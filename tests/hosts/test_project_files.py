@@ -238,6 +238,7 @@ def test_a_conflict_is_raised_by_the_last_result_or_else_by_the_shutdown(run):
         def append(name):
             meet(name)
             Path("data", name).write_text(here())
+            meet("wrote " + name)  # An earlier result would bring its file, which localhost then just replaces.
 
         pool = ClusterExecutor(1, hosts=["localhost", apart("a")], mirror=["data"])
         assert "'data/read'" in error_of(list, pool.map(append, ["read"] * 2))
@@ -256,6 +257,7 @@ def test_half_a_file_of_a_crashed_process_loses_to_that_of_another_host(run, pro
             if not (OUTSIDE / f"work-{{here()}}").exists():
                 meet("work")
                 Path("data/out").write_text("half, but longer" if here() == {crashing!r} else "whole")
+                meet("wrote")  # An earlier result would bring its file, which localhost then just replaces.
                 here() == {crashing!r} and os._exit(1)
 
         with ClusterExecutor(1, hosts=["localhost", apart("a")], mirror=["data"], idempotent=True) as pool:
@@ -428,6 +430,7 @@ def test_outputs_that_are_merged_or_named_by_a_hosts_path_get_a_warning(run, oth
             meet(name)
             with open("data/" + name, "a") as file:
                 file.write(text)
+            meet("wrote " + name)  # An earlier result would bring its file, to which localhost then appends.
 
         with ClusterExecutor(1, hosts=[apart("a"), {other}], mirror=["data"]) as pool:
             [each.result() for each in [pool.submit(append, "lock", "") for _ in "ab"]]
