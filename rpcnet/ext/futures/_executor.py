@@ -6,6 +6,7 @@ while its fork server imports the code of the workers on another core.
 
 from __future__ import annotations
 
+import concurrent.futures.thread  # noqa: F401 - thread pools must exit after the callbacks of the last tasks
 import logging
 import math
 import os

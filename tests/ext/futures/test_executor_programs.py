@@ -244,3 +244,24 @@ with ClusterExecutor(1, hosts=hosts, idempotent={idempotent}) as pool:
 """
     lines, _ = output_on_two_hosts(tmp_path, program)
     assert lines == [f"{'NoneType False' if idempotent else 'WorkerLost True'} {[None] * 5}"]
+
+
+CALLBACK_AT_EXIT = """
+import os, threading, time
+from rpcnet.ext.futures import ClusterExecutor
+from concurrent.futures import ThreadPoolExecutor
+
+def wait_for_exit():
+    while not os.path.exists("exiting"):
+        time.sleep(0.01)
+
+pool = ClusterExecutor(1)
+threads = ThreadPoolExecutor()
+pool.submit(wait_for_exit).add_done_callback(lambda _: threads.submit(print, "saved"))
+threading._register_atexit(os.mkdir, "exiting")
+"""
+
+
+@pytest.mark.slow
+def test_the_callback_of_the_last_task_can_use_a_thread_pool_at_exit(tmp_path):
+    assert output_of(tmp_path, CALLBACK_AT_EXIT)[0] == ["saved"]
