@@ -330,7 +330,7 @@ def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: A
                 setattr(cls, method, seen)
         vars(getattr(cls, method)).setdefault(_CONTRACTS, WeakSet()).add(cls)
     count_entries(cls)
-    service_functions.update(written(each) for each in vars(cls).values() if type(each) is types.FunctionType)
+    service_functions.update(written(each) for each in vars(cls).copy().values() if type(each) is types.FunctionType)
     if asyncio:
         methods = _under_asyncio(cls, methods)
         asyncio_services.add(cls)
@@ -393,6 +393,7 @@ def definition_of(service: object) -> ServiceDefinition:
     served = vars(cls).get(_SERVED)
     if not isinstance(served, ServiceDefinition):
         served = _served_by(cls, definition)
+        # Another thread may be reading the class, so every loop over the members of a service uses a copy.
         setattr(cls, _SERVED, served)
     return served
 
@@ -480,7 +481,7 @@ def _marked_methods(cls: type) -> dict[str, Mark]:
     marks: dict[str, Mark] = {}
     defined: dict[str, Any] = {}
     for base in reversed(cls.__mro__):
-        for name, member in vars(base).items():
+        for name, member in vars(base).copy().items():
             mark = _mark_of(member)
             if mark is not None:
                 before = marks.get(name, Mark())

@@ -68,7 +68,7 @@ def around_of(service: object, definition: ServiceDefinition) -> AroundCalls:
         ConfigError: the service has methods with ``@around_calls``, and none of them would ever run.
     """
     bases = reversed(type(service).__mro__)
-    marked = (name for base in bases for name, member in vars(base).items() if _is_marked(member))
+    marked = (name for base in bases for name, member in vars(base).copy().items() if _is_marked(member))
     methods: list[types.MethodType] = [getattr(service, name) for name in dict.fromkeys(marked)]
     plain = [each for each in methods if not _is_async(each)]
     handlers = (*definition.methods.values(), *definition.periodic.values())

@@ -244,6 +244,6 @@ def _returning_blocks(loader: Loader) -> Callable[..., LoadedValue[Any]]:
 
 def loaders_of(cls: type) -> dict[Loader, str]:
     """Return the methods with ``@loaded`` of a class and their names; overridden ones come first, for ``super()``."""
-    members = [item for base in reversed(cls.__mro__[:-1]) for item in vars(base).items()]
+    members = [item for base in reversed(cls.__mro__[:-1]) for item in vars(base).copy().items()]
     marks = [(inspect.getattr_static(member, LOADER, None), name) for name, member in members]
     return {loader: name for loader, name in marks if isinstance(loader, Loader)}

@@ -71,7 +71,7 @@ def _beside(service: object) -> Iterator[tuple[str, str]]:
 
 
 def _members(cls: type) -> list[tuple[type, str, object]]:
-    return [(base, name, member) for base in cls.__mro__[:-1] for name, member in vars(base).items()]
+    return [(base, name, member) for base in cls.__mro__[:-1] for name, member in vars(base).copy().items()]
 
 
 def _has(member: object, mark: str) -> bool:

@@ -102,7 +102,7 @@ def periodic_methods(
     """
     schedules: dict[str, Schedule] = {}
     for base in reversed(cls.__mro__):
-        for name, member in vars(base).items():
+        for name, member in vars(base).copy().items():
             function = member.__func__ if isinstance(member, (staticmethod, classmethod)) else member
             if (schedule := inspect.getattr_static(function, SCHEDULE, None)) is not None:
                 schedules[name] = schedule

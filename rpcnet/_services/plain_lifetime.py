@@ -62,7 +62,7 @@ def lifetime_of(service: Any, home: HomeThread | None = None) -> AbstractAsyncCo
 
 
 def _is_entered_by_application(service: object) -> bool:
-    members = (member for cls in type(service).__mro__ for member in vars(cls).values())
+    members = (member for cls in type(service).__mro__ for member in vars(cls).copy().values())
     return id(service) in _entered or any(map(_enters_self, members))
 
 

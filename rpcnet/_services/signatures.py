@@ -76,7 +76,7 @@ class Mark:
 def names_in(cls: type) -> Mapping[str, type]:
     """Return the names that annotations in a class may use in addition to those of its module."""
     # Methods are not included: one called "list" must not hide the type from the other methods.
-    inner = {name: member for name, member in vars(cls).items() if isinstance(member, type)}
+    inner = {name: member for name, member in vars(cls).copy().items() if isinstance(member, type)}
     return {**inner, cls.__name__: cls}
 
 

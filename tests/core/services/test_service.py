@@ -9,6 +9,7 @@ import datetime as dt
 import decimal
 import enum
 import inspect
+import threading
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterator, Mapping, Sequence
 from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, Protocol, TypedDict, TypeVar
@@ -543,3 +544,29 @@ def test_unsupported_types_are_rejected_everywhere(annotation: Any, message: str
     ):
         assert said.startswith(place)
         assert rule in said
+
+
+def test_two_threads_may_be_the_first_to_serve_a_class():
+    @service
+    class Contract:
+        @rpc
+        async def ping(self) -> None: ...
+
+    others = []
+
+    class Interruption:
+        @property
+        def __class__(self):
+            """Let another thread finish while this one is looking through the members of the class."""
+            if not others:
+                others.append(threading.Thread(target=definition_of, args=[Served]))
+                others[0].start()
+                others[0].join()
+            return Interruption
+
+    class Served(Contract):
+        member = Interruption()
+
+    assert not others
+    assert definition_of(Served) == definition_of(Contract)
+    assert others
