@@ -231,7 +231,8 @@ class Session:
         self._touched = sharing.touch(dict.fromkeys(places + plan.places_of_code()))
         if plan.mirror is not None:
             owner = f"{socket.gethostname()} {self._name}"
-            mirror = tuple(MirrorSettings(tuple(plan.project), places, owner, plan.mirror.slot_of(self._name)))
+            slot = plan.mirror.slot_of(self._name)
+            mirror = tuple(MirrorSettings(tuple(plan.project), places, owner, slot, self._host.workers))
         settings = Settings(
             version=__version__,
             code=plan.code.archive,

@@ -726,29 +726,95 @@ def test_no_scratch_file_of_localhost_or_of_a_host_that_scans_reaches_another_ho
 
 
 @slow
-def test_a_new_batch_gets_what_a_running_task_of_localhost_has_created_and_a_later_item_only_its_input(run):
-    program = """
-        def work(item):
-            if item == "later":
-                return (OUTSIDE / "seen").write_text(" ".join(os.listdir("data/new")))
-            meet("busy")
+@pytest.mark.parametrize("workers", [1, 2])
+def test_the_new_file_of_a_running_task_of_localhost_only_waits_if_that_has_one_worker(run, workers):
+    program = f"""
+        def occupy_localhost(number):
+            (OUTSIDE / f"busy-{{number}}").touch()
+            wait_until(lambda: len(list(OUTSIDE.glob("busy-*"))) == {workers + 1})
             if here() == "localhost":
-                os.mkdir("data/new")
-                Path("data/new/checkpoint").touch()
+                os.makedirs("data/new", exist_ok=True)
+                Path("data/new/checkpoint").open("a").close()
+                (OUTSIDE / f"written-{{number}}").touch()
                 wait_until((OUTSIDE / "go").exists)
 
-        def items():
-            yield from "ab"
-            wait_until(Path("data/new/checkpoint").exists)
+        with ClusterExecutor(1, hosts=[apart("a"), Host("localhost", workers={workers})], mirror=["data"]) as pool:
+            pool.map(occupy_localhost, range({workers + 1}), chunksize=1)
+            wait_until(lambda: len(list(OUTSIDE.glob("written-*"))) == {workers} and pool.statistics().finished)
             Path("data/new/input").touch()
-            yield "later"
-
-        with ClusterExecutor(1, hosts=[apart("a"), "localhost"], mirror=["data"]) as pool:
-            pool.map(work, items(), chunksize=1)
-            wait_until(lambda: pool.statistics().finished == 2)
             seen = pool.submit(os.listdir, "data/new").result()
             (OUTSIDE / "go").touch()
-        assert ((OUTSIDE / "seen").read_text(), sorted(seen)) == ("input", ["checkpoint", "input"])
+        print(*sorted(seen), file=sys.stderr)
+    """
+    assert run(program) == ("input\n" if workers == 1 else "checkpoint input\n")
+
+
+@slow
+def test_subprocesses_of_localhost_and_of_another_host_may_use_one_scratch_name(run):
+    program = """
+        def shell(command):
+            return subprocess.check_output(command, shell=True, text=True)
+
+        def work(text, pause=bool):
+            shell(f"mkdir data/tmp && echo {text} > data/tmp/{text} && echo {text} > data/scratch")
+            pause()
+            assert shell("cat data/tmp/* data/scratch && rm -r data/tmp data/scratch").split() == [text, text]
+
+        def wait_on_localhost():
+            meet("made")
+            wait_until(lambda: here() != "localhost" or (OUTSIDE / "go").exists())
+
+        def first_task():
+            meet("begun")
+            work(here(), wait_on_localhost)
+
+        with ClusterExecutor(1, hosts=[apart("a"), "localhost"], mirror=["data"]) as pool:
+            first = [pool.submit(first_task) for _ in "ab"]
+            wait_until(lambda: pool.statistics().finished)
+            try:
+                for text in "xyz":
+                    pool.submit(work, text).result()
+                    shell(f"echo {text} > data/late")  # A name that the script has used before is no scratch name.
+                    assert pool.submit(shell, "cat data/late && rm data/late").result().split() == [text]
+            finally:
+                (OUTSIDE / "go").touch()
+            assert [future.result() for future in first] == [None, None]
+        assert os.listdir("data") == ["in"]
+    """
+    assert "tasks have deleted 3 of the script's files" in run(program)
+
+
+@slow
+def test_the_outputs_of_localhost_only_go_to_other_batches(run):
+    program = """
+        def work(item):
+            meet(item)
+            if here() == "a":
+                return (OUTSIDE / item).write_text(" ".join(sorted(os.listdir("data"))))
+            if item == "later":
+                return wait_until((OUTSIDE / "go").exists)
+            Path("data/output").write_text("1")
+            Path("data/edited").write_text("1")
+
+        def items():
+            yield from ["first"] * 2
+            wait_until(lambda: pool.statistics().finished == 4)
+            Path("data/edited").write_text("22")
+            yield from ["later"] * 2
+
+        def occupy_b(_):  # An idle executor would send everything.
+            (OUTSIDE / f"busy-{here()}").touch()
+            wait_until(lambda: len(list(OUTSIDE.glob("busy-*"))) == 3)
+            wait_until(lambda: here() != "b" or (OUTSIDE / "go").exists())
+
+        with ClusterExecutor(1, hosts=[apart("a"), apart("b"), "localhost"], mirror=["data"]) as pool:
+            busy = [pool.submit(occupy_b, each) for each in "abc"]
+            wait_until(lambda: sum(each.done() for each in busy) == 2)
+            pool.map(work, items(), chunksize=1)
+            wait_until(lambda: pool.statistics().finished == 5)
+            seen = pool.submit(os.listdir, "data").result()
+            (OUTSIDE / "go").touch()
+        assert ((OUTSIDE / "later").read_text(), sorted(seen)) == ("edited in", ["edited", "in", "output"])
     """
     assert run(program) == ""
 

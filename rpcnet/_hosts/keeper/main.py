@@ -97,6 +97,7 @@ class MirrorSettings(NamedTuple):
     """The script's machine and the name of the host."""
     slot: str
     """That of the predecessor, if any."""
+    workers: int | None
 
 
 class Keeper:
@@ -243,7 +244,8 @@ class Keeper:
             sys.path[:0] = _packages_of(python)
         try:
             module = importlib.import_module("rpcnet._hosts.mirror.agent")
-            self._mirror = module.Agent(mirror.project, directory / RUNNING, functools.partial(self._send, Kind.FILES))
+            send = functools.partial(self._send, Kind.FILES)
+            self._mirror = module.Agent(mirror.project, directory / RUNNING, send, mirror.workers)
             if not (set(mirror.places) <= set(shared) and Path().samefile(settings.script_directory)):
                 below = None if settings.directory is None else Path.cwd()
                 notices = self._mirror.open_tree(mirror.owner, mirror.slot, settings.code, below=below)

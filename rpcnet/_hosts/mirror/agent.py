@@ -21,14 +21,15 @@ from .marks import Marks, last_ring, ring
 from .messages import (
     Activity,
     Answer,
-    Births,
     Commit,
     Fetch,
     Greeting,
     Hash,
     Hashes,
     ListBirths,
+    ListUsed,
     Look,
+    Names,
     Remove,
     Report,
     Request,
@@ -57,9 +58,13 @@ class Agent:
         project: the fields of the script's project.
         running: a new directory for the marks of the worker processes.
         send: passes a frame to the script.
+        workers: how many the host has, if the script has chosen that.
     """
 
-    def __init__(self, project: Sequence[Any], running: Path, send: Callable[[bytes], object]) -> None:
+    def __init__(
+        self, project: Sequence[Any], running: Path, send: Callable[[bytes], object], workers: int | None = None
+    ) -> None:
+        self._workers = workers
         self._project = Project(*project)
         self._marks = Marks(str(running))
         self._slot: Slot | None = None
@@ -125,18 +130,22 @@ class Agent:
         bases = {name: Base(record.digest, record.script_stamp) for name, record in replica.index.records.items()}
         return Greeting(self._identity, self.prefix, bases)
 
-    def _answer(self, request: Request) -> Report | Births | Hashes | Answer:
+    def _answer(self, request: Request) -> Report | Names | Hashes | Answer:
         if isinstance(request, Look):
             return self._look(request)
         if isinstance(request, ListBirths):
-            return Births(list(self._marks.births()))
+            return Names(list(self._scratch_names(request.contested)))
         if self._mirrored is None:
             return Answer()
         slot, replica, changes = self._mirrored
         with replica.tree() as tree:
             match request:
+                case ListUsed():
+                    return Names(list(changes.used_by_tasks(tree, request.names)))
                 case Remove():
-                    return Answer(replica.remove(tree, request))
+                    failed = replica.remove(tree, request)
+                    changes.feed.forget_deletions(request.names)
+                    return Answer(failed)
                 case Store():
                     failed = replica.store(tree, self.link, request)
                     changes.expect(tree, request.entries)
@@ -154,6 +163,14 @@ class Agent:
                     # After the last one, all results are delivered. What is left then has to come back.
                     slot.mark_delivering(is_delivering=not (request.is_last or changes.has_inherited))
         return Answer()
+
+    def _scratch_names(self, contested: Sequence[str]) -> set[str]:
+        births = self._marks.births()
+        # Only a lone worker can simply use a fixed name, and another host may not have come to that name yet.
+        # Among several, a birth is more likely a file that the script has seen and that a task needs, like a checkpoint.
+        if self._workers != 1:
+            births.intersection_update(contested)
+        return births.union(self._marks.changed_by_running_chunks(contested))
 
     def _look(self, request: Look) -> Report:
         marks = self._marks

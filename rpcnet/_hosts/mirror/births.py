@@ -53,14 +53,15 @@ def find_scratch(names: Collection[str], prefix: str, born: Callable[[Collection
     for _ in range(_ATTEMPTS):
         if not names:
             break
-        before = {name: _change_time(prefix + name) for name in names}
+        before = {name: change_time(prefix + name) for name in names}
         scratch.update(name for name in names if before[name] is None)
         scratch.update(born(names))
-        names = [name for name in names if name not in scratch and _change_time(prefix + name) != before[name]]
+        names = [name for name in names if name not in scratch and change_time(prefix + name) != before[name]]
     return scratch
 
 
-def _change_time(path: str) -> int | None:
+def change_time(path: str) -> int | None:
+    """Return when a path has last changed; None if it is free."""
     with contextlib.suppress(OSError):
         return os.lstat(path).st_ctime_ns
     return None

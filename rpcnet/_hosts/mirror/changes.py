@@ -82,6 +82,7 @@ class Changes:
         """Find and describe the changes."""
         if not is_early:
             self._replica.outputs.clear()
+            self.feed.forget_deletions(list(self.feed.deletions()))
         with self._replica.tree() as tree:
             try:
                 stamps = self._find(tree, scans=not is_early or len(self._records) > trees.MAX_FILES)
@@ -106,6 +107,12 @@ class Changes:
         newborn = set(filter(self.feed.is_newborn, stamps))
         others = [name for name in stamps if name not in self._records and name not in newborn]
         return newborn | _within(others, find_scratch(others, self._replica.prefix, born))
+
+    def used_by_tasks(self, tree: Tree, names: Collection[str]) -> set[str]:
+        """Return those of some names that tasks have created here without delivering them, as for scratch files."""
+        present = {name for name in names if name not in self._records and os.path.lexists(tree.path_of(name))}
+        gone = {name for name in self.feed.deletions() if name not in self._records}
+        return present | _within(names, gone)
 
     def _note_moves(self, stamps: Mapping[str, Stamp | None], waiting: Iterable[str]) -> None:
         for name in (*self._deleted, *self._versions):
@@ -245,6 +252,8 @@ class Changes:
 
     def settle(self, script_stamps: Mapping[str, Stamp | None]) -> None:
         """Note that the script has taken some of the reported changes. None stands for a missing file."""
+        if deleted := self._deleted.intersection(script_stamps):
+            self.feed.forget_deletions(deleted)  # The script has had these, so they are no scratch files.
         for name, script_stamp in script_stamps.items():
             del self._pending[name]
             if script_stamp is None:

@@ -310,6 +310,9 @@ class Collection:
                     elif (stamp := versions[name].stamp).is_link:
                         with self._ledger.symlinks.adding(tree, name, stamp.target, visit.is_in_environment):
                             self._take(visit, tree, name, arrival)
+                    elif stamp.is_file and self._ours[name].digest is None:
+                        with self._ledger.arriving(name):
+                            self._take(visit, tree, name, arrival)
                     else:
                         self._take(visit, tree, name, arrival)
                 except OSError as error:

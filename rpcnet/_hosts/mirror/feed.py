@@ -12,6 +12,7 @@ The rules of this file:
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -41,6 +42,9 @@ _IGNORED = 0x8000
 _EXCL_UNLINK = 0x4000000
 _IS_DIRECTORY = 0x40000000
 _WATCHED = _MODIFY | _ATTRIB | _CLOSE_WRITE | _MOVED_FROM | _MOVED_TO | _CREATE | _DELETE | _EXCL_UNLINK
+_MAX_LATE_EVENTS = 16_384
+"""As many as Linux queues by default."""
+_MAX_DELETIONS = 10_000
 
 
 class Sight(NamedTuple):
@@ -78,8 +82,10 @@ class Feed:
         self._tops: dict[str, int | None] = {}
         """The watches of the listed paths."""
         self._newborn: set[str] = set()
+        self._deletions: dict[str, None] = {}
+        """On a host: the latest names that were deleted or renamed, the oldest first."""
         self._late_events: list[Any] = []
-        """Those that came during the last look. They belong to the next one."""
+        """Those that were read during or after the last look. They belong to the next one."""
         self._needs_scan = True
         if sys.platform == "linux" and INotify is not None:
             try:
@@ -119,7 +125,32 @@ class Feed:
         return sight
 
     def _read_events(self) -> list[Any]:
-        return [] if self._inotify is None else list(self._inotify.read(timeout=0))
+        events = [] if self._inotify is None else list(self._inotify.read(timeout=0))
+        if self._bell is not None:
+            self._note_deletions(events)
+        return events
+
+    def _note_deletions(self, events: Iterable[Any]) -> None:
+        for watch, mask, _, last in events:
+            if mask & (_DELETE | _MOVED_FROM) and watch in self._directories:
+                name = f"{self._directories[watch]}/{last}"
+                self._deletions.pop(name, None)
+                self._deletions[name] = None
+        for name in list(itertools.islice(self._deletions, max(len(self._deletions) - _MAX_DELETIONS, 0))):
+            del self._deletions[name]
+
+    def deletions(self) -> Collection[str]:
+        """On a host: return the latest names that have been deleted or renamed until now, as far as events show."""
+        self._late_events += self._read_events()
+        if len(self._late_events) > _MAX_LATE_EVENTS:
+            self._late_events = []
+            self._needs_scan = True
+        return self._deletions
+
+    def forget_deletions(self, names: Iterable[str]) -> None:
+        self.deletions()
+        for name in names:
+            self._deletions.pop(name, None)
 
     def _scan(self, tree: Tree) -> Sight:
         self._newborn.clear()

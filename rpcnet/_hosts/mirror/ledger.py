@@ -17,7 +17,7 @@ import itertools
 import logging
 import os
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple, TypeAlias
 
 from rpcnet._hosts.project import Project, parents_of
@@ -82,6 +82,7 @@ class Ledger:
         self._lock = threading.RLock()
         self._flushing = threading.Lock()
         self._fetched: dict[str, Fetched] = {}
+        self._arriving: set[str] = set()
         self._unforwarded: dict[str, int] = {}
         """The fetched names that the other hosts have not needed yet, each with its earliest moment, in order."""
         self._arrived: dict[str, str] = {}
@@ -103,6 +104,18 @@ class Ledger:
         """Return where the script's version is from; None unless it is still as it has come from a host."""
         fetched = self._fetched.get(name)
         return fetched if fetched is not None and fetched.stamp == stamp else None
+
+    @contextlib.contextmanager
+    def arriving(self, name: str) -> Iterator[None]:
+        """Cover the time until :meth:`add`, in which an output would look like a new file of the script."""
+        self._arriving.add(name)
+        try:
+            yield
+        finally:
+            self._arriving.discard(name)
+
+    def is_arriving(self, name: str) -> bool:
+        return name in self._arriving and name not in self._fetched
 
     def add(self, name: str, fetched: Fetched, running: frozenset[str], held: Held | None) -> None:
         """Note a change that the script has just taken, while some chunks were running on its host."""

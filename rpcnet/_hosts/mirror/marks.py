@@ -6,6 +6,7 @@
 * After an error of writing, the mark is renamed instead of removed, which works on a full disk too.
 * At the end of a chunk, the process touches the prefix of the tree, the *bell*. What has changed later belongs to tasks
   that still run. The bell has the clock of the tree's file system, and its event is in order with those of the files.
+  A host that works in place has its bell beside the marks.
 """
 
 from __future__ import annotations
@@ -19,13 +20,14 @@ import subprocess
 import time
 from collections.abc import Iterable
 
-from .births import add_birth, read_births
+from .births import add_birth, change_time, read_births
 from .decisions import Origin
 from .stamps import TICK
 
 # The suffixes of files beside the directory of marks.
 _RAISED = ".raised"
 _BEGUN = ".begun"
+_BELL = ".bell"
 _BIRTHS = ".births"
 _SCANS = ".scans"
 
@@ -90,7 +92,7 @@ class Marker:
         self.is_running = False
         with contextlib.suppress(OSError):
             os.unlink(self._directory + _BIRTHS)
-        ring(self._bell)
+        ring(self._bell or self._directory + _BELL)
         self._rung_at = time.monotonic()
         with contextlib.suppress(OSError):
             if has_raised:
@@ -100,7 +102,7 @@ class Marker:
 
 
 def ring(bell: str) -> None:
-    """Mark the end of a chunk, if the host has a tree."""
+    """Mark the end of a chunk."""
     with contextlib.suppress(OSError):
         os.utime(bell)
 
@@ -117,6 +119,7 @@ class Marks:
         self._directory = directory
         os.mkdir(directory)
         os.mkdir(directory + _BEGUN)
+        os.mkdir(directory + _BELL)
         self._dead: set[str] = set()
 
     def announce_scans(self) -> None:
@@ -132,9 +135,20 @@ class Marks:
         """Return the paths that running chunks have created since the last one ended."""
         dead = set(itertools.filterfalse(_is_alive, os.listdir(self._directory)))
         if dead - self._dead:  # A crash has ended a chunk, whose first tasks may have results.
-            _remove(self._directory + _BIRTHS)
+            self._end_lost_chunk()
         self._dead = dead
         return read_births(self._directory + _BIRTHS)
+
+    def _end_lost_chunk(self) -> None:
+        _remove(self._directory + _BIRTHS)
+        ring(self._directory + _BELL)
+
+    def changed_by_running_chunks(self, paths: Iterable[str]) -> list[str]:
+        """In place: return those of some paths that have changed since the last chunk ended, if another one runs."""
+        if not any(map(_is_alive, os.listdir(self._directory))):
+            return []
+        rung_at = last_ring(self._directory + _BELL)
+        return [path for path in paths if (change_time(path) or 0) > rung_at]
 
     def wait_for_kills(self) -> None:
         until = time.monotonic() + _KILL_TIMEOUT
@@ -151,7 +165,7 @@ class Marks:
                 continue
             if _remove(f"{self._directory}/{mark}"):
                 doubt = Origin.INTERRUPTED
-                _remove(self._directory + _BIRTHS)
+                self._end_lost_chunk()
         return doubt
 
     def take_repeated(self) -> list[str]:

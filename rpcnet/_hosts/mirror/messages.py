@@ -72,12 +72,21 @@ class Report(NamedTuple):
     """Those that wait, because a process has them open for writing."""
 
 
+class ListUsed(NamedTuple):
+    """Asks which of some :class:`Names` the host's tasks have used in this round, for files that have not come back."""
+
+    names: Sequence[str]
+
+
 class ListBirths(NamedTuple):
-    """Asks a host that works in place for its :class:`Births`."""
+    """Asks a host that works in place for the :class:`Names` that may be the scratch files of its running tasks."""
+
+    contested: Sequence[str]
+    """New names that the tasks of another host use too."""
 
 
-class Births(NamedTuple):
-    """What running tasks have created since the last chunk of their host ended."""
+class Names(NamedTuple):
+    """Answers one of the two questions above."""
 
     names: Sequence[str]
 
@@ -142,7 +151,7 @@ class Answer(NamedTuple):
     failed: Mapping[str, Failure] = {}
 
 
-Request: TypeAlias = Look | ListBirths | Hash | Fetch | Settle | Commit | Remove | Store
+Request: TypeAlias = Look | ListUsed | ListBirths | Hash | Fetch | Settle | Commit | Remove | Store
 _REQUESTS = {kind.__name__: kind for kind in typing.get_args(Request)}
 
 

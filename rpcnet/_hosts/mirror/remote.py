@@ -16,12 +16,13 @@ from .failures import Failure
 from .link import Link, LinkClosed
 from .messages import (
     Answer,
-    Births,
     Greeting,
     Hash,
     Hashes,
     ListBirths,
+    ListUsed,
     Look,
+    Names,
     Remove,
     Report,
     Request,
@@ -72,10 +73,14 @@ class Remote:
         write_request(self.link, request)
         return read_message(self.link, Report)
 
-    def births(self) -> Sequence[str]:
+    def names_in_use(self, names: Iterable[str]) -> Sequence[str]:
+        write_request(self.link, ListUsed(list(names)))
+        return read_message(self.link, Names).names
+
+    def births(self, contested: Sequence[str]) -> Sequence[str]:
         with self.lock:
-            write_request(self.link, ListBirths())
-            return read_message(self.link, Births).names
+            write_request(self.link, ListBirths(contested))
+            return read_message(self.link, Names).names
 
     def digests(self, names: Sequence[str]) -> Mapping[str, str]:
         write_request(self.link, Hash(names))

@@ -75,10 +75,6 @@ class Mirror:
         self._sending = Errand("rpcnet mirror", self._send_on_request)
         self._fetching: dict[Remote, Errand] = {}
         self._outputs_until = 0
-        self._batches = 0
-        """How many have begun. A ``submit`` counts as one."""
-        self._batches_at_sending = 0
-        self._batches_at_round = 0
         self._crashed_at: dict[str, int] = {}
         self._joining: set[Link] = set()
         self._taking_part: set[Remote] = set()
@@ -127,10 +123,8 @@ class Mirror:
             return []
         self._collect([remote], Look(is_early=False), expects_leftovers=True)  # The end of the round tries again.
         problems = self._commit([remote])
-        # A batch that has begun during this round may need what running tasks have created in place.
-        with_scratch = self._in_place() if self._batches == self._batches_at_round else []
         try:
-            failures = _attempts(functools.partial(self._sender.catch_up, remote, stop, with_scratch))
+            failures = _attempts(functools.partial(self._sender.catch_up, remote, stop, self._in_place()))
         except OSError as error:
             return [_unlisted(error)]
         if _hosts_with(failures, Cause.NO_ROOM):
@@ -206,7 +200,6 @@ class Mirror:
                 if problems:
                     return problems
             moment = self.ledger.now()
-            self._batches_at_round = self._batches_at_sending = self._batches
             if problems := self._send_all():
                 self._unasked.update(remotes)  # A change of a host may be in the way.
                 return problems
@@ -302,12 +295,14 @@ class Mirror:
 
     # --- while tasks run: out
 
-    def note_submission(self, outputs_until: int, *, begins_batch: bool) -> int:
+    def note_submission(self, outputs_until: int) -> int:
         """Return the moment of tasks that need the script's files, and the outputs fetched before a moment."""
         self._outputs_until = max(self._outputs_until, outputs_until)
-        if begins_batch:
-            self._batches += 1
         return self.ledger.now()
+
+    def note_outputs_in_place(self, stamps: Mapping[str, str]) -> None:
+        """Note what a chunk has written in the script's directory, which the rest of its batch does not need."""
+        self._sender.outputs_in_place.add(stamps, self.ledger.now())
 
     def request_sending(self, moment: int) -> None:
         """Have :attr:`sent` pass a moment soon."""
@@ -327,9 +322,6 @@ class Mirror:
         """Send what the tasks need that have been submitted so far, and renew :attr:`sent`."""
         moment = self.ledger.now()
         in_place = self._in_place()
-        batches = self._batches
-        is_for_new_batch = batches > self._batches_at_sending
-        self._batches_at_sending = batches
 
         def send() -> Failures:
             if not (receivers := self._receivers()):
@@ -339,7 +331,6 @@ class Mirror:
                 self._ending,
                 outputs_until=self._outputs_until,
                 in_place=in_place,
-                is_for_new_batch=is_for_new_batch,
             )
 
         try:

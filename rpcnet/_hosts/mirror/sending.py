@@ -7,14 +7,14 @@ The rules of this file:
 * While tasks run, outputs arrive in other threads. A look then only names candidates, and each is examined again
   under the lock of its host. A host that needs nothing is not waited for.
 * An output goes on to the other hosts only when a task may need it.
-* What the running tasks of a host that works in place have just created may be a scratch file. It stays here,
-  unless a new batch begins: the script may have seen that file, and submitted a task that reads it.
+* The tasks of a host that works in place change the script's files too. ``in_place.py`` holds back some of those.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import threading
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
@@ -22,10 +22,10 @@ from typing import TypeAlias
 from rpcnet._hosts.project import Project, parents_of
 
 from . import system
-from .births import find_scratch
 from .decisions import Base
 from .failures import Failure, listed
 from .feed import Feed, Sight
+from .in_place import OutputsInPlace, scratch_files, unfinished_files
 from .ledger import Ledger
 from .messages import Entry, Store, write_request
 from .progress import Progress
@@ -50,6 +50,7 @@ class Sender:
         self._project = project
         self._ledger = ledger
         self._feed: Feed | None = None
+        self.outputs_in_place = OutputsInPlace()
 
     def close(self) -> None:
         if self._feed is not None:
@@ -69,6 +70,7 @@ class Sender:
         if others := [self._project.shown(name) for name, stamp in sight.stamps.items() if stamp is OTHER]:
             raise OSError(_OTHERS + listed(others))
         self._ledger.begin_round(sight.stamps)
+        self.outputs_in_place.release(math.inf)
         failures: Failures = {}
 
         def update(remote: Remote) -> None:
@@ -88,8 +90,7 @@ class Sender:
         sight = Sight({name: stamp for name, stamp in stamps.items() if stamp is not OTHER})
         differences = _differences(sight, remote.bases)
         remote.unchecked.update(differences)
-        if in_place:
-            differences = _without_scratch(differences, remote, in_place)
+        differences = _without(differences, scratch_files(differences, remote, in_place))
         with Progress("sending files") as progress:
             return {remote: _Transfer(self._project, progress, stop, is_early=False).update(remote, differences)}
 
@@ -100,10 +101,10 @@ class Sender:
         *,
         outputs_until: int,
         in_place: Sequence[Remote],
-        is_for_new_batch: bool,
     ) -> Failures:
         """While tasks run: send what the script has changed, and the outputs that were fetched before a moment."""
         outputs = self._ledger.take_unforwarded(outputs_until)
+        outputs += self.outputs_in_place.release(outputs_until)
         names: dict[Remote, set[str]] = {}
         for remote in remotes:
             # Another thread may add names meanwhile. Only those from before the look are in watched directories.
@@ -115,9 +116,8 @@ class Sender:
                 differences = self._needed(remote, names[remote])
                 remote.unchecked.update(differences)
                 if in_place:
-                    differences = self._without_unfinished(differences, remote)
-                if in_place and not is_for_new_batch:
-                    differences = _without_scratch(differences, remote, in_place)
+                    differences = _without(differences, unfinished_files(self._project, remote))
+                    differences = _without(differences, scratch_files(differences, remote, in_place))
                 failures[remote] = transfer.update(remote, differences)
 
         sight = self._look(remotes, scans=False)  # If this fails, the next one scans, and finds those names again.
@@ -144,19 +144,12 @@ class Sender:
         if name in remote.disputed:
             remote.unchecked.add(name)
             return True  # The host would refuse it.
+        if self._ledger.is_arriving(name):
+            remote.unchecked.add(name)
+            return True  # It has its name, but no result has it yet.
+        if self.outputs_in_place.hold(name, stamp):
+            return True
         return self._ledger.is_unforwarded(name) and self._ledger.fetched(name, stamp) is not None
-
-    def _without_unfinished(self, differences: _Differences, remote: Remote) -> _Differences:
-        """Leave out what other processes are still writing. A large output would travel again for each task."""
-        own = system.files_open_for_writing("self")
-        unfinished = set()
-        for path, is_read_too in system.files_open_for_writing().items():
-            name = self._project.without_alias(path)
-            # A worker may keep a database or a memory map open only to read it. The host would use its old version.
-            may_be_input = is_read_too and name in remote.bases
-            if path not in own and not may_be_input:
-                unfinished.add(name)
-        return {name: stamp for name, stamp in differences.items() if name not in unfinished}
 
 
 class _Transfer:
@@ -210,19 +203,8 @@ class _Transfer:
         self._progress.count(size)
 
 
-def _without_scratch(differences: _Differences, remote: Remote, in_place: Sequence[Remote]) -> _Differences:
-    """Leave out the births of some hosts that work in place."""
-
-    def born(names: Iterable[str]) -> set[str]:
-        births: set[str] = set()
-        for_each(in_place, lambda host: births.update(host.births()))
-        return births.intersection(names)
-
-    new = {name for name in differences if name not in remote.bases}
-    scratch = find_scratch(new, "", born)
-    # The script may have put an input into a directory that a task has created.
-    scratch -= {parent for name in new - scratch for parent in parents_of(name)}
-    return {name: stamp for name, stamp in differences.items() if name not in scratch}
+def _without(differences: _Differences, names: set[str]) -> _Differences:
+    return {name: stamp for name, stamp in differences.items() if name not in names}
 
 
 def _differences(sight: Sight, bases: Mapping[str, Base]) -> _Differences:

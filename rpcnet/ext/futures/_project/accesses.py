@@ -6,6 +6,7 @@ import enum
 import os
 import stat
 import zlib
+from collections.abc import Mapping
 from contextlib import suppress
 from itertools import islice
 from typing import NamedTuple
@@ -57,6 +58,8 @@ class FileReport(NamedTuple):
     accesses: list[Access]
     missing: Access | None
     """The cause of a ``FileNotFoundError``."""
+    outputs: Mapping[str, str] = {}
+    """On a host that works in place: the stamps of the mirrored files that the chunk has written."""
     untranslated: str = ""
     """An absolute path in a string of a task, which the host lacks."""
 

@@ -1,20 +1,23 @@
 """Tells the mirror which files the Python code of a task is about to change.
 
-New names may be scratch files (``mirror/births.py``). The other notes only count if the task raises an exception and
-gets a second run on another host.
+New names may be scratch files (``mirror/births.py``). In a tree, the other notes only count if the task raises an
+exception and gets a second run on another host. In place, they tell its outputs from the changes of the script.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Callable
 from typing import Any
 
 from rpcnet._hosts.mirror.marks import Marker
+from rpcnet._hosts.mirror.stamps import Stamp
 from rpcnet._hosts.project import Project, is_within
 
 _MAX_FILES = 500_000
 """As many as a mirror can have."""
+_MAX_OUTPUTS = 10_000
 begun_files: set[str] = set()
 """Those that the current task has emptied or created. One to which it appends may have the work of others."""
 removed_inputs: set[str] = set()
@@ -34,6 +37,8 @@ class Announcer:
         self._marker = marker
         self._project = project
         self._tree = tree
+        self._outputs: set[str] = set()
+        self._begun = begun_files if tree else self._outputs
         self.hooks_of_os: dict[str, Callable[..., None]] = {
             "open": self._before_os_open,
             "mkdir": self._before_mkdir,
@@ -45,17 +50,27 @@ class Announcer:
             "replace": self._before_rename,
         }
 
+    def take_outputs(self) -> dict[str, str]:
+        """Return the stamps of the files that a chunk has emptied or created in place."""
+        stamps = {}
+        while self._outputs:
+            path = self._outputs.pop()
+            with contextlib.suppress(OSError, ValueError):
+                if len(stamps) < _MAX_OUTPUTS and (stamp := Stamp.of(os.lstat(path))).is_file:
+                    stamps[path] = str(stamp)
+        return stamps
+
     def before_open(self, file: Any, mode: str = "r", *_: object, **__: object) -> None:
         if mode.strip("rbt") and (path := self._path_of(file)):
             self._marker.note_birth(path)
             if "w" in mode or "x" in mode:
-                self._note(begun_files, path)
+                self._note(self._begun, path)
 
     def _before_os_open(self, path: Any, flags: int, *_: object, dir_fd: int | None = None, **__: object) -> None:
         if flags & (os.O_WRONLY | os.O_RDWR) and (path := self._path_of(path, dir_fd)):
             self._marker.note_birth(path)
             if flags & os.O_TRUNC:
-                self._note(begun_files, path)
+                self._note(self._begun, path)
 
     def _before_mkdir(self, path: Any, *_: object, dir_fd: int | None = None, **__: object) -> None:
         if path := self._path_of(path, dir_fd):
@@ -73,10 +88,10 @@ class Announcer:
         self._before_remove(src)
         if path := self._path_of(dst):
             self._marker.note_birth(path)
-            self._note(begun_files, path)
+            self._note(self._begun, path)
 
     def _note(self, paths: set[str], path: str) -> None:
-        if self._tree and len(paths) < _MAX_FILES:
+        if len(paths) < _MAX_FILES:
             paths.add(path)
 
     def _path_of(self, file: Any, dir_fd: int | None = None) -> str:

@@ -87,8 +87,7 @@ class ProjectFiles:
             return tasks
         # The tasks of one batch do not need each other's outputs.
         of_others = [moment for batch, moment in self._deliveries.items() if batch is not group.batch]
-        moment = self.mirror.note_submission(max(of_others, default=0), begins_batch=not group.batch.has_begun)
-        group.batch.has_begun = True
+        moment = self.mirror.note_submission(max(of_others, default=0))
         self.mirror.request_sending(moment)
         return [task._replace(submitted_at=moment) for task in tasks]
 
@@ -114,11 +113,11 @@ class ProjectFiles:
 
     def hand_over(self, parcel: Parcel) -> dict[int, Outcome]:
         """Return the outcomes of a parcel whose transfer has ended. Later tasks may need its files."""
-        if self.mirror is None or parcel.remote is None:
+        if self.mirror is None:
             return parcel.outcomes
         others = [item for item in self._deliveries.items() if item[0] is not parcel.group.batch]
         self._deliveries = dict([*others[-1:], (parcel.group.batch, self.mirror.ledger.now())])
-        if not (problem := parcel.remote.receipt.problem):
+        if parcel.remote is None or not (problem := parcel.remote.receipt.problem):
             return parcel.outcomes
         error = self._error([problem])
         return {at: error if isinstance(each, Pickle) else each for at, each in parcel.outcomes.items()}
@@ -138,6 +137,8 @@ class ProjectFiles:
 
     def take_report(self, report: FileReport, outcomes: dict[int, Outcome]) -> None:
         """Warn of the files that a chunk has used, and explain its ``FileNotFoundError``."""
+        if self.mirror is not None and report.outputs:
+            self.mirror.note_outputs_in_place(report.outputs)
         if self._outputs is not None and outcomes:
             self._outputs.note(report, outcomes.values())
         if note := self._strays.check(report):

@@ -147,11 +147,12 @@ class FileWatch:
         self._accesses = []
         self._missing = None
         self._calls.clear()
+        outputs = {} if self.announcer is None else self.announcer.take_outputs()
         if self._marker is not None:
             self._marker.end(has_raised=self._has_raised)
         elif not (accesses or missing):
             return None
-        return FileReport(self._host.host, self._examined(accesses), missing, *texts.untranslated)
+        return FileReport(self._host.host, self._examined(accesses), missing, outputs, *texts.untranslated)
 
     def _examined(self, accesses: list[Access]) -> list[Access]:
         mirrored = [each for each in accesses if each.area is Area.MIRROR]
