@@ -388,3 +388,77 @@ def test_a_result_without_a_file_that_keeps_changing_is_logged(start, caplog):
     a.on_frame = change
     caplog.set_level("INFO")
     assert (run.result_from(a), "will come back later:\n    'data/in'" in caplog.text) == ("", True)
+
+
+TABLE = "row\n" * 300_000
+
+
+def append(path, text):
+    with path.open("a") as file:
+        file.write(text)
+
+
+@pytest.mark.medium
+def test_only_the_end_of_a_large_file_that_grows_goes_out_and_the_next_run_knows_it(here, start):
+    write(here, {"data/table": TABLE})
+    [a] = (run := start()).begin()
+    for text in ("short", "long" * 100_000):
+        append(here / "data/table", text)
+        a.traffic = 0
+        assert (run.submit(), run.result_from(a), files_of(a.data) == files_of(here / "data")) == ("", "", True)
+        assert a.traffic < len(text) + 5000
+    assert (a.data / "table").stat().st_mtime_ns == (here / "data/table").stat().st_mtime_ns
+    run.kill()
+    [a] = start().begin()
+    assert (a.traffic < 5000, kept_aside(here)) == (True, [])
+
+
+@slow
+@pytest.mark.parametrize("obstacle", ["edited", "mode", "hard link", "damaged", "short write"])
+def test_a_file_that_cannot_just_get_its_end_goes_out_whole(here, start, monkeypatch, obstacle):
+    write(here, {"data/table": TABLE})
+    table = here / "data/table"
+    [a] = (run := start()).begin()
+    match obstacle:
+        case "edited":
+            table.write_text(TABLE.replace("row", "top", 1))
+        case "mode":
+            table.chmod(0o700)
+        case "hard link":
+            os.link(a.data / "table", a.data / "twin")
+            run.result_from(a)
+        case "damaged":
+            a.on_frame = lambda frame: frame.replace(b"the end", b"damaged") if len(frame) < 100 else frame
+        case "short write":
+            real_write = os.write
+            monkeypatch.setattr(os, "write", lambda to, data: real_write(to, b"the" if data == b"the end" else data))
+    append(table, "the end")
+    expected = files_of(here / "data")
+    a.traffic = 0
+    assert (run.submit(), files_of(a.data) == expected, a.traffic > len(TABLE)) == ("", True, True)
+    assert (a.data / "table").stat().st_mode == table.stat().st_mode
+    assert (run.end(), files_of(here / "data") == expected, kept_aside(here)) == ("", True, [])
+
+
+@slow
+def test_a_file_to_which_both_sides_append_stays_a_conflict(here, start):
+    write(here, {"data/table": TABLE})
+    [a] = (run := start()).begin()
+    append(a.data / "table", "task")
+    append(here / "data/table", "script")
+    assert (run.submit(), "conflicting versions" in run.end()) == ("", True)
+    assert [text.removeprefix(TABLE) for text in kept_aside(here)] == ["task"]
+
+
+@pytest.mark.medium
+def test_an_output_does_not_go_on_between_getting_its_name_and_its_entry(start, monkeypatch):
+    def add_late(*args):
+        run.submit(needs_outputs=False)
+        add(*args)
+
+    a, b = (run := start("ab")).begin()
+    add = run.mirror.ledger.add
+    monkeypatch.setattr(run.mirror.ledger, "add", add_late)
+    write(a.data, {"out": "1"})
+    assert (run.result_from(a), (b.data / "out").exists()) == ("", False)
+    assert (run.submit(), (b.data / "out").exists()) == ("", True)

@@ -17,7 +17,7 @@ The contract:
 ``rounds.py`` says when files travel, and ``decisions.py`` which. ``collection.py`` brings changes back, and
 ``sending.py`` sends them out. ``ledger.py`` remembers what has come back, and holds what that has replaced. On both
 sides, ``feed.py`` finds changes and ``tree.py`` reads and writes. ``messages.py`` and ``transfer.py`` are the protocol.
-``births.py`` and ``in_place.py`` hold back scratch files.
+``births.py`` and ``in_place.py`` hold back scratch files, and ``appends.py`` sends only the end of a log.
 ``symlinks.py`` keeps the links of hosts within the mirror.
 The modules that a keeper imports (``agent.py``) load no other part of rpcnet, which would delay the start of a host.
 """

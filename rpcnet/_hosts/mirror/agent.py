@@ -21,6 +21,7 @@ from .marks import Marks, last_ring, ring
 from .messages import (
     Activity,
     Answer,
+    Append,
     Commit,
     Fetch,
     Greeting,
@@ -152,6 +153,8 @@ class Agent:
                     if not changes.feed.has_events:  # A new tree only finds that out with its first directory.
                         self._marks.announce_scans()
                     return Answer(failed)
+                case Append():
+                    return Answer(replica.append(tree, self.link, request))
                 case Hash():
                     return Hashes(changes.hash(tree, request.names))
                 case Fetch():
@@ -167,7 +170,7 @@ class Agent:
     def _scratch_names(self, contested: Sequence[str]) -> set[str]:
         births = self._marks.births()
         # Only a lone worker can simply use a fixed name, and another host may not have come to that name yet.
-        # Among several, a birth is more likely a file that the script has seen and that a task needs, like a checkpoint.
+        # Among several, a birth is more likely a file that the script has seen and a task needs, like a checkpoint.
         if self._workers != 1:
             births.intersection_update(contested)
         return births.union(self._marks.changed_by_running_chunks(contested))

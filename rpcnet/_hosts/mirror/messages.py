@@ -145,13 +145,23 @@ class Store(NamedTuple):
     is_early: bool
 
 
+class Append(NamedTuple):
+    """Says that a file has grown beyond its base. The blocks of its end follow, and then an empty one."""
+
+    name: str
+    stamp: Stamp
+    mode: int
+    digest: str
+    end_digest: str
+
+
 class Answer(NamedTuple):
     """Ends any other request."""
 
     failed: Mapping[str, Failure] = {}
 
 
-Request: TypeAlias = Look | ListUsed | ListBirths | Hash | Fetch | Settle | Commit | Remove | Store
+Request: TypeAlias = Look | ListUsed | ListBirths | Hash | Fetch | Settle | Commit | Remove | Store | Append
 _REQUESTS = {kind.__name__: kind for kind in typing.get_args(Request)}
 
 

@@ -2,7 +2,7 @@
 
 The rules of this file:
 
-* A file is only replaced or removed while it equals its record. Anything else that must go is moved to ``kept``.
+* A file is only changed or removed while it equals its record. Anything else that must go is moved to ``kept``.
 * Nor is it while a task that still runs has written it. Other hosts may use the same name for their scratch files.
 * The project's ``.git`` is the exception: the script's version always wins.
 """
@@ -17,6 +17,8 @@ import tempfile
 import time
 from pathlib import Path
 
+from xxhash import xxh3_128
+
 from rpcnet._hosts.keeper.copies import is_copied
 from rpcnet._hosts.project import Project, is_within
 
@@ -25,7 +27,7 @@ from .failures import HELD, Cause, Failure, Refused, failure_of
 from .index import Index, Record
 from .link import Link
 from .marks import last_ring
-from .messages import Entry, Remove, Store
+from .messages import Append, Entry, Remove, Store
 from .stamps import DIRECTORY, OTHER, Stamp, let_a_tick_pass
 from .transfer import Arrival
 from .tree import Attributes, Old, Tree
@@ -137,6 +139,29 @@ class Replica:
         arrival.check()  # before its directories are made
         stamp = tree.write(name, arrival.blocks(announce), Attributes(script_stamp.modified, arrival.mode), old)
         return Record(arrival.digest, script_stamp, stamp, arrival.mode | stat.S_IRUSR)
+
+    def append(self, tree: Tree, link: Link, request: Append) -> dict[str, Failure]:
+        """Add an end to a file, and return the reason if that fails."""
+        name = request.name
+        end = b"".join(iter(link.read, b""))
+        if xxh3_128(end).hexdigest() != request.end_digest:
+            return {name: Failure(Cause.OTHER, "it was damaged on its way")}
+        record = self.index.records.get(name)
+        if record is None or record.mode != request.mode:
+            return {name: HELD}
+        try:
+            self._replaceable(tree, name, is_early=True)
+            if tree.stamp_if_closed(name) is None:
+                return {name: _OPEN}
+            self.index.announce(name, request.stamp, request.digest)
+            stamp = tree.append(name, record.stamp, end, request.stamp.modified)
+        except OSError as error:
+            return {name: failure_of(error)}
+        self.index.add_input(name, Record(request.digest, request.stamp, stamp, record.mode))
+        self._disown(name)
+        self.index.save_if_long()
+        let_a_tick_pass([stamp])
+        return {}
 
     def _replaceable(self, tree: Tree, name: str, *, is_early: bool = False) -> Stamp | None:
         """Return the stamp of a name, or raise ``OSError`` if it must stay."""

@@ -22,6 +22,7 @@ from typing import TypeAlias
 from rpcnet._hosts.project import Project, parents_of
 
 from . import system
+from .appends import send_end
 from .decisions import Base
 from .failures import Failure, listed
 from .feed import Feed, Sight
@@ -167,8 +168,19 @@ class _Transfer:
         if stamps := {name: stamp for name, stamp in sorted(differences.items()) if stamp is not None}:
             let_a_tick_pass(stamps.values())
             with Tree(self._project) as tree:
-                failed |= self._store(remote, tree, stamps)
+                if self._is_early:
+                    stamps = self._send_ends(remote, tree, stamps)
+                if stamps:
+                    failed |= self._store(remote, tree, stamps)
         return failed
+
+    def _send_ends(self, remote: Remote, tree: Tree, stamps: Mapping[str, Stamp]) -> dict[str, Stamp]:
+        """Send the ends of the files that have only grown, and return the others."""
+        others = dict(stamps)
+        for name, stamp in stamps.items():
+            if not self._stop.is_set() and send_end(remote, tree, name, stamp):
+                del others[name]
+        return others
 
     def _store(self, remote: Remote, tree: Tree, stamps: Mapping[str, Stamp]) -> dict[str, Failure]:
         entries = [self._entry(tree, name, stamp, remote.bases.get(name)) for name, stamp in stamps.items()]

@@ -43,14 +43,15 @@ def files_open_for_writing(process: str | None = None) -> dict[str, bool]:
     if process is None:
         with contextlib.suppress(OSError):
             for pid in filter(str.isdigit, os.listdir("/proc")):
-                found |= files_open_for_writing(pid)
+                for path, is_read_too in files_open_for_writing(pid).items():
+                    found[path] = is_read_too or found.get(path, False)
         return found
     with contextlib.suppress(OSError), os.scandir(f"/proc/{process}/fd") as descriptors:
         for descriptor in descriptors:
             with contextlib.suppress(OSError):
                 path = os.readlink(descriptor)
                 if path.startswith("/") and (mode := os.lstat(descriptor).st_mode) & stat.S_IWUSR:
-                    found[path] = bool(mode & stat.S_IRUSR)
+                    found[path] = bool(mode & stat.S_IRUSR) or found.get(path, False)
     return found
 
 

@@ -4,7 +4,7 @@ The rules of this file:
 
 * Below the root of the project, only the symbolic links that ``mirror=`` lists are followed: each directory is opened
   from its parent.
-* A file is written as a draft. A name is only replaced or removed if it still has the expected stamp.
+* A file is written as a draft, unless it only grows. A name is only changed if it still has the expected stamp.
 * A file that grows while it is read, like a log, counts with the length in its stamp.
 * A write through a memory map only changes the stamp if its page was clean. So an open file is flushed before it is
   read. A tmpfs has no clean pages, so the contents are compared there, and the files that have changed are touched.
@@ -267,8 +267,8 @@ class Tree:
         return None if has_writer else stamp
 
     @functools.cached_property
-    def _open_for_writing(self) -> set[str]:
-        return set(system.files_open_for_writing())
+    def _open_for_writing(self) -> dict[str, bool]:
+        return system.files_open_for_writing()
 
     # --- reading
 
@@ -318,8 +318,9 @@ class Tree:
 
     def clean_pages(self, name: str) -> None:
         """Make the next write through a memory map change the stamp of a file."""
-        if not self.is_being_written(name):
-            return
+        is_read_too = self._open_for_writing.get(self.path_of(name), False)
+        if not is_read_too:
+            return  # A map needs a descriptor for both. A log has none, and flushing it would delay each task.
         with contextlib.suppress(OSError):  # not every file system can
             descriptor = self._open(name)
             try:
@@ -365,6 +366,31 @@ class Tree:
             if _without_change_time(status) == _without_change_time(written):
                 return Stamp.of(status)
         return Stamp.of(written)
+
+    def append(self, name: str, stamp: Stamp, end: bytes, modified: int) -> Stamp:
+        """On a host: add to the file with a stamp, and return its new stamp."""
+        parent, last = self._parent(name)
+        descriptor = os.open(last, os.O_WRONLY | os.O_APPEND | NO_LINK, dir_fd=parent)
+        try:
+            before = os.fstat(descriptor)
+            if Stamp.of(before) != stamp or before.st_nlink > 1:  # For the script, another link is another file.
+                raise Refused(CHANGED)
+            written = 0
+            with contextlib.suppress(OSError):
+                written = os.write(descriptor, end)
+            if os.fstat(descriptor).st_size != stamp.size + written:
+                raise Refused(CHANGED)  # A task has written too, so this is a conflict.
+            if written < len(end):  # as on a full disk; the part would look like the work of a task
+                os.ftruncate(descriptor, stamp.size)
+                os.utime(descriptor, ns=(before.st_atime_ns, stamp.modified))
+                raise OSError("it cannot grow")
+            os.utime(descriptor, ns=(time.time_ns(), modified))
+            after = Stamp.of(os.fstat(descriptor))
+        finally:
+            os.close(descriptor)
+        if after.size != stamp.size + written:
+            raise Refused(CHANGED)
+        return after
 
     def write_link(self, name: str, target: str, old: Old | None) -> Stamp:
         """Store a symbolic link in the same way. An absolute one leads into this tree."""

@@ -52,7 +52,7 @@ class Announcer:
 
     def take_outputs(self) -> dict[str, str]:
         """Return the stamps of the files that a chunk has emptied or created in place."""
-        stamps = {}
+        stamps: dict[str, str] = {}
         while self._outputs:
             path = self._outputs.pop()
             with contextlib.suppress(OSError, ValueError):
