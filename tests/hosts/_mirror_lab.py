@@ -104,7 +104,7 @@ class Run:
         return remote.receipt.problem
 
     def submit(self, *, needs_outputs=True):
-        self.mirror.note_submission(self.mirror.ledger.now() if needs_outputs else 0)
+        self.mirror.note_submission(self.mirror.ledger.now() if needs_outputs else 0, begins_batch=needs_outputs)
         self.mirror.send_changes()
         return self.mirror.sent.problem
 

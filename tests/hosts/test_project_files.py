@@ -727,26 +727,37 @@ def test_no_scratch_file_of_localhost_or_of_a_host_that_scans_reaches_another_ho
 
 @slow
 @pytest.mark.parametrize("workers", [1, 2])
-def test_the_new_file_of_a_running_task_of_localhost_only_waits_if_that_has_one_worker(run, workers):
+def test_new_files_of_a_running_task_of_localhost_only_go_to_a_new_batch_and_not_from_a_lone_worker(run, workers):
     program = f"""
-        def occupy_localhost(number):
-            (OUTSIDE / f"busy-{{number}}").touch()
+        def work(item):
+            if item == "later":
+                return (OUTSIDE / "seen").write_text(" ".join(os.listdir("data/new")))
+            (OUTSIDE / f"busy-{{item}}").touch()
             wait_until(lambda: len(list(OUTSIDE.glob("busy-*"))) == {workers + 1})
             if here() == "localhost":
+                wait_until((OUTSIDE / "write").exists)
                 os.makedirs("data/new", exist_ok=True)
-                Path("data/new/checkpoint").open("a").close()
-                (OUTSIDE / f"written-{{number}}").touch()
+                for number in range(120):
+                    Path(f"data/new/checkpoint-{{number}}").touch()
+                (OUTSIDE / f"written-{{item}}").touch()
                 wait_until((OUTSIDE / "go").exists)
 
-        with ClusterExecutor(1, hosts=[apart("a"), Host("localhost", workers={workers})], mirror=["data"]) as pool:
-            pool.map(occupy_localhost, range({workers + 1}), chunksize=1)
-            wait_until(lambda: len(list(OUTSIDE.glob("written-*"))) == {workers} and pool.statistics().finished)
+        def items():
+            yield from range({workers + 1})
+            wait_until(lambda: pool.statistics().finished)
+            (OUTSIDE / "write").touch()
+            wait_until(lambda: len(list(OUTSIDE.glob("written-*"))) == {workers})
             Path("data/new/input").touch()
+            yield "later"
+
+        with ClusterExecutor(1, hosts=[apart("a"), Host("localhost", workers={workers})], mirror=["data"]) as pool:
+            pool.map(work, items(), chunksize=1)
+            wait_until(lambda: pool.statistics().finished == 2)
             seen = pool.submit(os.listdir, "data/new").result()
             (OUTSIDE / "go").touch()
-        print(*sorted(seen), file=sys.stderr)
+        print((OUTSIDE / "seen").read_text(), len(seen), file=sys.stderr)
     """
-    assert run(program) == ("input\n" if workers == 1 else "checkpoint input\n")
+    assert run(program) == ("input 1\n" if workers == 1 else "input 121\n")
 
 
 @slow

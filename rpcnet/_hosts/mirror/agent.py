@@ -22,6 +22,7 @@ from .messages import (
     Activity,
     Answer,
     Append,
+    Births,
     Commit,
     Fetch,
     Greeting,
@@ -30,12 +31,12 @@ from .messages import (
     ListBirths,
     ListUsed,
     Look,
-    Names,
     Remove,
     Report,
     Request,
     Settle,
     Store,
+    Used,
     read_request,
 )
 from .replica import Replica
@@ -131,18 +132,18 @@ class Agent:
         bases = {name: Base(record.digest, record.script_stamp) for name, record in replica.index.records.items()}
         return Greeting(self._identity, self.prefix, bases)
 
-    def _answer(self, request: Request) -> Report | Names | Hashes | Answer:
+    def _answer(self, request: Request) -> Report | Used | Births | Hashes | Answer:
         if isinstance(request, Look):
             return self._look(request)
         if isinstance(request, ListBirths):
-            return Names(list(self._scratch_names(request.contested)))
+            return Births(list(self._scratch_names(request)))
         if self._mirrored is None:
             return Answer()
         slot, replica, changes = self._mirrored
         with replica.tree() as tree:
             match request:
                 case ListUsed():
-                    return Names(list(changes.used_by_tasks(tree, request.names)))
+                    return changes.used_by_tasks(tree, request.names)
                 case Remove():
                     failed = replica.remove(tree, request)
                     changes.feed.forget_deletions(request.names)
@@ -151,7 +152,7 @@ class Agent:
                     failed = replica.store(tree, self.link, request)
                     changes.expect(tree, request.entries)
                     if not changes.feed.has_events:  # A new tree only finds that out with its first directory.
-                        self._marks.announce_scans()
+                        self._marks.separate_chunks()
                     return Answer(failed)
                 case Append():
                     return Answer(replica.append(tree, self.link, request))
@@ -167,11 +168,14 @@ class Agent:
                     slot.mark_delivering(is_delivering=not (request.is_last or changes.has_inherited))
         return Answer()
 
-    def _scratch_names(self, contested: Sequence[str]) -> set[str]:
+    def _scratch_names(self, request: ListBirths) -> set[str]:
+        if request.contested.deleted:
+            self._marks.separate_chunks()
+        contested = [*request.contested.present, *request.contested.deleted]
         births = self._marks.births()
-        # Only a lone worker can simply use a fixed name, and another host may not have come to that name yet.
-        # Among several, a birth is more likely a file that the script has seen and a task needs, like a checkpoint.
-        if self._workers != 1:
+        # The script may have seen a birth, such as a checkpoint, and begun a batch that needs it. But a lone worker
+        # often has a fixed scratch name, which the other host may not have come to yet.
+        if request.is_for_new_batch and self._workers != 1:
             births.intersection_update(contested)
         return births.union(self._marks.changed_by_running_chunks(contested))
 
@@ -195,7 +199,7 @@ class Agent:
         if last_ring(self.prefix) != rung_at:
             running.add(f"ended after {rung_at}")  # A whole chunk may have run during the look.
         if not changes.feed.has_events:
-            marks.announce_scans()
+            marks.separate_chunks()
         return changes.report(Activity(sorted(running) if request.is_early else [], doubt, repeated))
 
     def close(self) -> list[str]:

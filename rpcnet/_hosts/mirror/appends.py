@@ -7,6 +7,7 @@ file follows.
 from __future__ import annotations
 
 import stat
+import threading
 from typing import NamedTuple
 
 from xxhash import xxh3_128
@@ -29,24 +30,39 @@ class _End(NamedTuple):
     blocks: list[bytes]
 
 
-def send_end(remote: Remote, tree: Tree, name: str, stamp: Stamp) -> bool:
-    """Bring a file of a host up to date if it only lacks its end, and return whether that has happened."""
-    base = remote.bases.get(name)
-    if base is None or not _may_have_grown(base.stamp, stamp):
-        return False
-    try:
-        end = _read_end(tree, name, stamp, base)
-    except OSError:
-        return False
-    write_request(remote.link, end.request)
-    for block in end.blocks:
-        remote.link.write(block)
-    remote.link.write(b"")
-    remote.link.flush()
-    if remote.read_answer():
-        return False
-    remote.bases[name] = Base(end.request.digest, stamp)
-    return True
+class Ends:
+    """The part of one sending that concerns grown files. The threads of all hosts use it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._last: dict[tuple[str, Stamp, Base], _End] = {}
+        """The end that was last read, which the other hosts usually need too."""
+
+    def send(self, remote: Remote, tree: Tree, name: str, stamp: Stamp) -> bool:
+        """Bring a file of a host up to date if it only lacks its end, and return whether that has happened."""
+        base = remote.bases.get(name)
+        if base is None or not _may_have_grown(base.stamp, stamp):
+            return False
+        try:
+            end = self._read(tree, name, stamp, base)
+        except OSError:
+            return False
+        write_request(remote.link, end.request)
+        for block in end.blocks:
+            remote.link.write(block)
+        remote.link.write(b"")
+        remote.link.flush()
+        if remote.read_answer():
+            return False
+        remote.bases[name] = Base(end.request.digest, stamp)
+        return True
+
+    def _read(self, tree: Tree, name: str, stamp: Stamp, base: Base) -> _End:
+        key = name, stamp, base
+        with self._lock:
+            if key not in self._last:
+                self._last = {key: _read_end(tree, name, stamp, base)}
+            return self._last[key]
 
 
 def _may_have_grown(old: Stamp, new: Stamp) -> bool:

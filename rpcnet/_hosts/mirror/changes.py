@@ -27,7 +27,7 @@ from .feed import Feed
 from .index import Record
 from .link import Link
 from .marks import Marks
-from .messages import Activity, Entry, Report, Version
+from .messages import Activity, Entry, Report, Used, Version
 from .replica import Replica
 from .stamps import OTHER, UNREAD, Stamp, let_a_tick_pass
 from .transfer import is_digest, send_file
@@ -108,11 +108,11 @@ class Changes:
         others = [name for name in stamps if name not in self._records and name not in newborn]
         return newborn | _within(others, find_scratch(others, self._replica.prefix, born))
 
-    def used_by_tasks(self, tree: Tree, names: Collection[str]) -> set[str]:
+    def used_by_tasks(self, tree: Tree, names: Collection[str]) -> Used:
         """Return those of some names that tasks have created here without delivering them, as for scratch files."""
         present = {name for name in names if name not in self._records and os.path.lexists(tree.path_of(name))}
         gone = {name for name in self.feed.deletions() if name not in self._records}
-        return present | _within(names, gone)
+        return Used(list(present), list(_within(names, gone)))
 
     def _note_moves(self, stamps: Mapping[str, Stamp | None], waiting: Iterable[str]) -> None:
         for name in (*self._deleted, *self._versions):

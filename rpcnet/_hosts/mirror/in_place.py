@@ -19,6 +19,7 @@ from rpcnet._hosts.project import Project, parents_of
 
 from . import system
 from .births import find_scratch
+from .messages import ListBirths, Used
 from .remote import Remote, for_each
 from .stamps import Stamp
 from .tree import MAX_FILES
@@ -37,21 +38,30 @@ def unfinished_files(project: Project, receiver: Remote) -> set[str]:
     return unfinished
 
 
-def scratch_files(names: Collection[str], receiver: Remote, in_place: Sequence[Remote]) -> set[str]:
-    """Return those of some changed names that the running tasks of hosts in place seem to use as scratch files."""
+class HostsInPlace(NamedTuple):
+    """The hosts that one sending asks for the scratch files of their running tasks."""
 
-    def born(candidates: Collection[str]) -> set[str]:
-        contested = receiver.names_in_use(candidates)
+    hosts: Sequence[Remote]
+    is_for_new_batch: bool
+
+    def scratch_files(self, names: Collection[str], receiver: Remote) -> set[str]:
+        """Return those of some changed names that must not go to a host, whose lock the caller holds."""
+
+        def born(candidates: Collection[str]) -> set[str]:
+            return self.births(receiver.names_in_use(candidates)).intersection(candidates)
+
+        if not self.hosts:
+            return set()
+        new = {name for name in names if name not in receiver.bases}
+        scratch = find_scratch(new, "", born)
+        # The script may have put an input into a directory that a task has created.
+        return scratch - {parent for name in new - scratch for parent in parents_of(name)}
+
+    def births(self, contested: Used) -> set[str]:
+        request = ListBirths(contested, self.is_for_new_batch)
         births: set[str] = set()
-        for_each(in_place, lambda host: births.update(host.births(contested)))
-        return births.intersection(candidates)
-
-    if not in_place:
-        return set()
-    new = {name for name in names if name not in receiver.bases}
-    scratch = find_scratch(new, "", born)
-    # The script may have put an input into a directory that a task has created.
-    return scratch - {parent for name in new - scratch for parent in parents_of(name)}
+        for_each(self.hosts, lambda host: births.update(host.births(request)))
+        return births
 
 
 class _Output(NamedTuple):

@@ -29,7 +29,7 @@ _RAISED = ".raised"
 _BEGUN = ".begun"
 _BELL = ".bell"
 _BIRTHS = ".births"
-_SCANS = ".scans"
+_SEPARATED = ".separated"
 
 _NEARLY_FULL_BYTES = 64 << 20
 _MAX_CAUSES = 20
@@ -55,7 +55,7 @@ class Marker:
             os.close(os.open(self._mark, os.O_CREAT | os.O_WRONLY, 0o600))
         self._began_at = time.time_ns()
         self.is_running = True
-        if os.access(self._directory + _SCANS, os.F_OK):
+        if os.access(self._directory + _SEPARATED, os.F_OK):
             # Without events, only their times tell this chunk's files from those of the last one.
             time.sleep(max(self._rung_at + TICK - time.monotonic(), 0))
 
@@ -122,9 +122,10 @@ class Marks:
         os.mkdir(directory + _BELL)
         self._dead: set[str] = set()
 
-    def announce_scans(self) -> None:
+    def separate_chunks(self) -> None:
+        """Make each worker process let a tick pass between its chunks."""
         with contextlib.suppress(OSError):
-            os.mkdir(self._directory + _SCANS)
+            os.mkdir(self._directory + _SEPARATED)
 
     def running(self) -> list[str]:
         """Return the chunks that have not ended, and the failures that :meth:`take_doubt` has not seen."""

@@ -73,20 +73,29 @@ class Report(NamedTuple):
 
 
 class ListUsed(NamedTuple):
-    """Asks which of some :class:`Names` the host's tasks have used in this round, for files that have not come back."""
+    """Asks a host with a tree which of some names are :class:`Used`."""
 
     names: Sequence[str]
 
 
+class Used(NamedTuple):
+    """Names that the tasks of a host have created in this round, and that have not come back."""
+
+    present: Sequence[str] = ()
+    deleted: Sequence[str] = ()
+    """Including those below a directory that tasks have created and deleted."""
+
+
 class ListBirths(NamedTuple):
-    """Asks a host that works in place for the :class:`Names` that may be the scratch files of its running tasks."""
+    """Asks a host that works in place for its :class:`Births`."""
 
-    contested: Sequence[str]
+    contested: Used
     """New names that the tasks of another host use too."""
+    is_for_new_batch: bool
 
 
-class Names(NamedTuple):
-    """Answers one of the two questions above."""
+class Births(NamedTuple):
+    """What may be the scratch files of running tasks."""
 
     names: Sequence[str]
 

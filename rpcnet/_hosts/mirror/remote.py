@@ -16,17 +16,18 @@ from .failures import Failure
 from .link import Link, LinkClosed
 from .messages import (
     Answer,
+    Births,
     Greeting,
     Hash,
     Hashes,
     ListBirths,
     ListUsed,
     Look,
-    Names,
     Remove,
     Report,
     Request,
     Settle,
+    Used,
     read_message,
     write_request,
 )
@@ -73,14 +74,14 @@ class Remote:
         write_request(self.link, request)
         return read_message(self.link, Report)
 
-    def names_in_use(self, names: Iterable[str]) -> Sequence[str]:
+    def names_in_use(self, names: Iterable[str]) -> Used:
         write_request(self.link, ListUsed(list(names)))
-        return read_message(self.link, Names).names
+        return read_message(self.link, Used)
 
-    def births(self, contested: Sequence[str]) -> Sequence[str]:
+    def births(self, request: ListBirths) -> Sequence[str]:
         with self.lock:
-            write_request(self.link, ListBirths(contested))
-            return read_message(self.link, Names).names
+            write_request(self.link, request)
+            return read_message(self.link, Births).names
 
     def digests(self, names: Sequence[str]) -> Mapping[str, str]:
         write_request(self.link, Hash(names))

@@ -30,6 +30,7 @@ from .collection import Collection
 from .decisions import Origin
 from .errands import Errand
 from .failures import Cause, Failure, failure_of, listed
+from .in_place import HostsInPlace
 from .ledger import Ledger
 from .link import Link
 from .messages import Commit, Look
@@ -75,6 +76,10 @@ class Mirror:
         self._sending = Errand("rpcnet mirror", self._send_on_request)
         self._fetching: dict[Remote, Errand] = {}
         self._outputs_until = 0
+        self._batches = 0
+        """How many have begun. A ``submit`` counts as one."""
+        self._batches_at_sending = 0
+        self._batches_at_round = 0
         self._crashed_at: dict[str, int] = {}
         self._joining: set[Link] = set()
         self._taking_part: set[Remote] = set()
@@ -123,8 +128,10 @@ class Mirror:
             return []
         self._collect([remote], Look(is_early=False), expects_leftovers=True)  # The end of the round tries again.
         problems = self._commit([remote])
+        # A batch that has begun during this round may need what running tasks have created in place.
+        in_place = HostsInPlace(self._in_place(), is_for_new_batch=self._batches > self._batches_at_round)
         try:
-            failures = _attempts(functools.partial(self._sender.catch_up, remote, stop, self._in_place()))
+            failures = _attempts(functools.partial(self._sender.catch_up, remote, stop, in_place))
         except OSError as error:
             return [_unlisted(error)]
         if _hosts_with(failures, Cause.NO_ROOM):
@@ -200,6 +207,7 @@ class Mirror:
                 if problems:
                     return problems
             moment = self.ledger.now()
+            self._batches_at_round = self._batches_at_sending = self._batches
             if problems := self._send_all():
                 self._unasked.update(remotes)  # A change of a host may be in the way.
                 return problems
@@ -230,6 +238,7 @@ class Mirror:
                 if remote.link.is_closed:
                     problems += self._left_behind(remote)
             self._taking_part.clear()
+            self._sender.outputs_in_place.release(self.ledger.now())
             return problems
 
     def _fetch_all(self, remotes: list[Remote], *, expects_leftovers: bool) -> list[str]:
@@ -295,9 +304,11 @@ class Mirror:
 
     # --- while tasks run: out
 
-    def note_submission(self, outputs_until: int) -> int:
+    def note_submission(self, outputs_until: int, *, begins_batch: bool) -> int:
         """Return the moment of tasks that need the script's files, and the outputs fetched before a moment."""
         self._outputs_until = max(self._outputs_until, outputs_until)
+        if begins_batch:
+            self._batches += 1
         return self.ledger.now()
 
     def note_outputs_in_place(self, stamps: Mapping[str, str]) -> None:
@@ -321,7 +332,9 @@ class Mirror:
     def send_changes(self) -> None:
         """Send what the tasks need that have been submitted so far, and renew :attr:`sent`."""
         moment = self.ledger.now()
-        in_place = self._in_place()
+        batches = self._batches
+        in_place = HostsInPlace(self._in_place(), is_for_new_batch=batches > self._batches_at_sending)
+        self._batches_at_sending = batches
 
         def send() -> Failures:
             if not (receivers := self._receivers()):

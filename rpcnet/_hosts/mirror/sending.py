@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import math
 import threading
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
@@ -22,13 +21,13 @@ from typing import TypeAlias
 from rpcnet._hosts.project import Project, parents_of
 
 from . import system
-from .appends import send_end
+from .appends import Ends
 from .decisions import Base
 from .failures import Failure, listed
 from .feed import Feed, Sight
-from .in_place import OutputsInPlace, scratch_files, unfinished_files
+from .in_place import HostsInPlace, OutputsInPlace, unfinished_files
 from .ledger import Ledger
-from .messages import Entry, Store, write_request
+from .messages import Entry, Store, Used, write_request
 from .progress import Progress
 from .remote import Remote, for_each
 from .stamps import DIRECTORY, OTHER, Stamp, let_a_tick_pass
@@ -38,6 +37,7 @@ from .tree import Tree
 Failures: TypeAlias = dict[Remote, dict[str, Failure]]
 _Differences: TypeAlias = dict[str, Stamp | None]
 """The script's stamps of the names in which a host differs; None for those that it must remove."""
+_FEW_NAMES = 100
 _OTHERS = (
     "special files, and links that leave the mirror, do not travel; "
     "list such a link in mirror= to follow it, or leave these out with exclude="
@@ -71,7 +71,6 @@ class Sender:
         if others := [self._project.shown(name) for name, stamp in sight.stamps.items() if stamp is OTHER]:
             raise OSError(_OTHERS + listed(others))
         self._ledger.begin_round(sight.stamps)
-        self.outputs_in_place.release(math.inf)
         failures: Failures = {}
 
         def update(remote: Remote) -> None:
@@ -83,7 +82,7 @@ class Sender:
             for_each(remotes, update)
         return failures
 
-    def catch_up(self, remote: Remote, stop: threading.Event, in_place: Sequence[Remote]) -> Failures:
+    def catch_up(self, remote: Remote, stop: threading.Event, in_place: HostsInPlace) -> Failures:
         """Do the same for a host that joins while the others work. This may run beside the other methods."""
         with Tree(self._project) as tree:
             stamps = tree.scan(self._project.mirrored)
@@ -91,7 +90,7 @@ class Sender:
         sight = Sight({name: stamp for name, stamp in stamps.items() if stamp is not OTHER})
         differences = _differences(sight, remote.bases)
         remote.unchecked.update(differences)
-        differences = _without(differences, scratch_files(differences, remote, in_place))
+        differences = _without(differences, in_place.scratch_files(differences, remote))
         with Progress("sending files") as progress:
             return {remote: _Transfer(self._project, progress, stop, is_early=False).update(remote, differences)}
 
@@ -101,7 +100,7 @@ class Sender:
         stop: threading.Event,
         *,
         outputs_until: int,
-        in_place: Sequence[Remote],
+        in_place: HostsInPlace,
     ) -> Failures:
         """While tasks run: send what the script has changed, and the outputs that were fetched before a moment."""
         outputs = self._ledger.take_unforwarded(outputs_until)
@@ -116,15 +115,16 @@ class Sender:
             with remote.lock:
                 differences = self._needed(remote, names[remote])
                 remote.unchecked.update(differences)
-                if in_place:
+                if in_place.hosts:
                     differences = _without(differences, unfinished_files(self._project, remote))
-                    differences = _without(differences, scratch_files(differences, remote, in_place))
+                    differences = _without(differences, in_place.scratch_files(differences, remote))
                 failures[remote] = transfer.update(remote, differences)
 
         sight = self._look(remotes, scans=False)  # If this fails, the next one scans, and finds those names again.
         for remote in remotes:
             bases = remote.bases.copy() if sight.names is None else remote.bases
             names[remote].update(_differences(sight, bases))
+        _skip_births(names, in_place)
         with Progress("sending files") as progress:
             transfer = _Transfer(self._project, progress, stop, is_early=True)
             for_each([remote for remote in remotes if self._needed(remote, names[remote])], update)
@@ -161,6 +161,7 @@ class _Transfer:
         self._progress = progress
         self._stop = stop
         self._is_early = is_early
+        self._ends = Ends()
 
     def update(self, remote: Remote, differences: _Differences) -> dict[str, Failure]:
         """Make some names of a host equal to the script's, and return the reasons for those that are not."""
@@ -178,7 +179,7 @@ class _Transfer:
         """Send the ends of the files that have only grown, and return the others."""
         others = dict(stamps)
         for name, stamp in stamps.items():
-            if not self._stop.is_set() and send_end(remote, tree, name, stamp):
+            if not self._stop.is_set() and self._ends.send(remote, tree, name, stamp):
                 del others[name]
         return others
 
@@ -213,6 +214,17 @@ class _Transfer:
         if self._stop.is_set():
             raise OSError("the transfer was interrupted")
         self._progress.count(size)
+
+
+def _skip_births(names: Mapping[Remote, set[str]], in_place: HostsInPlace) -> None:
+    """Leave known births to the next sending unexamined. A long task may have thousands, which would delay each one."""
+    if all(len(each) < _FEW_NAMES for each in names.values()):
+        return
+    births = in_place.births(Used())
+    for remote, candidates in names.items():
+        waiting = {name for name in candidates & births if name not in remote.bases}
+        candidates.difference_update(waiting)
+        remote.unchecked.update(waiting)
 
 
 def _without(differences: _Differences, names: set[str]) -> _Differences:

@@ -97,6 +97,9 @@ def value_of(outcome: Outcome) -> Any:
 class Batch:
     """One ``submit``, one ``map`` or one call of joblib. Its tasks do not need each other's files."""
 
+    has_begun = False
+    """Whether the mirror knows of its first task."""
+
 
 class Group:
     """Tasks with the same function. The lock of the dispatcher guards all that changes."""

@@ -87,7 +87,8 @@ class ProjectFiles:
             return tasks
         # The tasks of one batch do not need each other's outputs.
         of_others = [moment for batch, moment in self._deliveries.items() if batch is not group.batch]
-        moment = self.mirror.note_submission(max(of_others, default=0))
+        moment = self.mirror.note_submission(max(of_others, default=0), begins_batch=not group.batch.has_begun)
+        group.batch.has_begun = True
         self.mirror.request_sending(moment)
         return [task._replace(submitted_at=moment) for task in tasks]
 
