@@ -74,7 +74,7 @@ SETUPS = [Setup(*map(bool, map(int, digits))) for digits in _ROWS]
 DIMENSIONS = dict.fromkeys(Setup._fields, (False, True)) | {
     "form": ["submit", "map", "joblib", "asyncio"],
     "pacing": ["default", "chunks", "buffer"],
-    "value": ["small", "long_item", "long_shared", "long_bytes"],
+    "value": ["small", "long_item", "long_shared", "long_bytes", "hashed"],
     "ending": ["results", "error", "crash", "cancel"],
 }
 
@@ -96,6 +96,28 @@ def initialize(unit):
     state_of_worker()["unit"] = unit
 
 
+class Place:
+    """Its method reads a global set of its instances, which are also in each other's sets."""
+
+    def __init__(self, name):
+        self.name = name
+        self.near = set()
+
+    def __hash__(self):
+        return hash(self.name)
+
+    def __eq__(self, other):
+        return self.name == other.name
+
+    def is_connected(self):
+        return self in PLACES and all(self in other.near for other in PLACES - {self})
+
+
+PLACES = {Place(str(number)) for number in range(COUNT)}
+for place in PLACES:
+    place.near = PLACES - {place}
+
+
 def work(directory, ending, shared, item):
     """Note the run, change both arrays, and return what they had."""
     own, text = item
@@ -109,6 +131,8 @@ def work(directory, ending, shared, item):
     if (ending, number) == ("crash", FAILING) and not (directory / "crashed").exists():
         (directory / "crashed").touch()
         os._exit(1)
+    if not isinstance(text, bytes) and not text.is_connected():
+        raise LookupError(text.name)
     own += 100
     shared += 1
     return (
@@ -170,6 +194,8 @@ FORMS = {"submit": by_submit, "asyncio": by_asyncio, "map": by_map, "joblib": by
 
 
 def text_of(case, number):
+    if case.value == "hashed":
+        return Place(str(number))
     return b"%8d" % number * (LONG if case.value == "long_bytes" else 1)
 
 

@@ -41,6 +41,7 @@ from ._project.announcer import begin_task
 from ._project.watch import watch_files
 from ._script import scopes
 from ._script.cache_checks import CacheUse
+from ._script.hooks import with_complete_classes
 from ._script.initializers import Initializer
 from ._script.loading import Copies, KeptFunction, KeptFunctions
 from ._script.picklers import ResultPickler
@@ -153,7 +154,7 @@ class Tasks:
         if self._initialized_variables is None:
             before = copy_context()
             chunk.stage = Stage.LOADING_INITIALIZER
-            initializer = scopes.with_complete_classes(Initializer, self._grant.initializer.reveal())
+            initializer = with_complete_classes(Initializer, self._grant.initializer.reveal())
             chunk.stage = Stage.INITIALIZING
             initializer.run()
             after = copy_context().items()
@@ -232,7 +233,7 @@ class _RunningChunk:
         if self.decimals is not None:
             decimal.setcontext(self.decimals.copy())
         begun, modules = time.perf_counter(), len(sys.modules)
-        function, args = scopes.with_complete_classes(self._load, source, task, supplement)
+        function, args = with_complete_classes(self._load, source, task, supplement)
         loaded = time.perf_counter()
         if len(sys.modules) == modules:
             self._copy_seconds += loaded - begun

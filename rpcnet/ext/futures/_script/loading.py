@@ -20,6 +20,7 @@ from rpcnet.ext.futures._pickles import Pickle, aligned, unpack
 
 from . import scopes
 from .garbage import collector
+from .hooks import with_complete_classes
 from .kept import Kept
 from .scopes import Scope
 
@@ -117,7 +118,7 @@ class KeptFunctions:
 
     def add(self, digest: bytes, copies: Copies) -> KeptFunction:
         """Load a function that ``activate`` has not found."""
-        self._active = scopes.with_complete_classes(KeptFunction, copies)
+        self._active = with_complete_classes(KeptFunction, copies)
         self._dropped_bytes += self._functions.put(digest, self._active, copies.size)
         if self._dropped_bytes > _COLLECTED_BYTES:
             self._dropped_bytes = 0

@@ -43,6 +43,7 @@ from rpcnet.ext.futures._warnings.watches import SHARED_ARRAY, is_generator, ser
 
 from . import generators, memmaps, reducers, scopes, type_hints
 from .caches import CachedFunction, Version, reduce_cache
+from .hooks import open_class, renew_hooks
 from .names import LAZY_IMPORT, globals_of_class_bodies, resolve_lazy_imports
 from .reducers import Reduced, ReducedClass
 from .scopes import MAIN, Namespace
@@ -362,9 +363,8 @@ class TaskPickler(Pickler):
         # A tuple is pickled in order: the hooks before the other attributes, and the callback after all of them.
         hooks = []
         if reduced.hooks:
-            if cls in self._open_classes:
-                hooks.append(_CallOnLoad(scopes.set_stand_ins, (cls, list(reduced.hooks))))
-            hooks.append(_CallOnLoad(scopes.renew_hooks, (cls, reduced.hooks)))
+            hooks.append(_CallOnLoad(open_class, (cls, list(reduced.hooks), cls in self._open_classes)))
+            hooks.append(_CallOnLoad(renew_hooks, (cls, reduced.hooks)))
         state = hooks, reduced.set_state, reduced.state, reduced.key, self._number(cls, ()), has_instances
         return *reduced.empty, state, None, None, scopes.set_class_state
 

@@ -5,8 +5,7 @@ The pickles of ``picklers.py`` call the functions of this file while they are lo
 * Each task has a new scope. With ``keep_globals``, all tasks of one function have the same.
 * A class exists once in a process, so that objects which outlive a task stay its instances. Loading it again sets its
   attributes, and so binds its methods to the current scope.
-* A class is empty until its attributes have been loaded, and those may lead to its instances, as through a global set
-  that a method reads. If they would lack its ``__hash__`` or ``__setstate__``, the load starts again.
+* A class is empty until its attributes have been loaded. If those lead to its instances, see ``hooks.py``.
 * What the initializer has set takes the place of the script's globals, and of the attributes of its definitions.
 * Nothing that a worker returns changes a class of the script.
 """
@@ -18,13 +17,13 @@ import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from types import FunctionType, MappingProxyType, ModuleType
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from rpcnet.ext.futures._project import paths
 
 from .garbage import collector
+from .hooks import close_class
 
-_T = TypeVar("_T")
 MAIN = "__main__"
 Namespace: TypeAlias = dict[str, Any]
 NamespaceKey: TypeAlias = str | int
@@ -73,7 +72,6 @@ own_classes: weakref.WeakValueDictionary[str, type] = weakref.WeakValueDictionar
 _made_classes: weakref.WeakValueDictionary[str, type] = weakref.WeakValueDictionary()
 built_from_empty_body: weakref.WeakSet[type] = weakref.WeakSet()
 """Classes to which a library has added helper classes here. These lack whatever it reads from a class body."""
-_complete_classes: weakref.WeakSet[type] = weakref.WeakSet()
 
 
 def namespace(key: NamespaceKey, start: Namespace) -> Namespace:
@@ -112,28 +110,6 @@ def make_class(key: str, make: Callable[..., type], args: tuple[Any, ...]) -> ty
     return cls
 
 
-def set_stand_ins(cls: Any, hook_names: list[str]) -> None:
-    """Let an empty class survive instances that pickle cannot build by itself. The load then starts again.
-
-    Its real hooks cannot run yet, because they may use its other attributes.
-    """
-    if cls in _complete_classes:
-        return
-    if "__new__" in hook_names and issubclass(cls, tuple):
-        cls.__new__ = staticmethod(lambda kind, *fields: tuple.__new__(kind, fields))
-    if "__setstate__" in hook_names and "__slots__" in vars(cls):
-        cls.__setstate__ = lambda *_: None
-    if "__hash__" in hook_names:  # that of a base class may be None, or read the state that was just dropped
-        cls.__hash__ = object.__hash__
-
-
-def renew_hooks(cls: type, hooks: Namespace) -> None:
-    """Replace those of a complete class early, because they would read the globals of an earlier task."""
-    if cls in _complete_classes:
-        for name, hook in hooks.items():
-            setattr(cls, name, hook)
-
-
 def set_class_state(cls: type, state: tuple[Any, ...]) -> None:
     """Complete a class of a task."""
     _, set_state, rest, key, number, has_instances = state
@@ -145,24 +121,7 @@ def set_class_state(cls: type, state: tuple[Any, ...]) -> None:
         current.named[cls.__qualname__] = cls
     if number is not None:
         current.numbered[number] = cls
-    if cls not in _complete_classes:
-        _complete_classes.add(cls)
-        if has_instances:
-            raise _LoadAgain
-
-
-class _LoadAgain(Exception):
-    """Objects were loaded while their class was empty. It is complete now."""
-
-
-def with_complete_classes(load: Callable[..., _T], *args: object) -> _T:
-    """Call a function that loads pickles of a task. Each new class can cause one repetition."""
-    classes: list[type] = []
-    while True:
-        try:
-            return load(*args)
-        except _LoadAgain:
-            classes += current.classes.values()  # the garbage collector must not take them meanwhile
+    close_class(cls, has_instances=has_instances)
 
 
 def set_returned_class_state(cls: type, state: tuple[Any, ...]) -> None:
