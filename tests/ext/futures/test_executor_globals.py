@@ -820,6 +820,21 @@ def leaves_first(edge):
     assert list(keeping.map(script.leaves_first, edges)) == [False, True]
 
 
+def test_a_hash_that_does_not_travel_with_its_class_is_left_alone(isolating, script):
+    script.run("""
+class Key:
+    def __hash__(self):
+        return 1
+    def __eq__(self, other):
+        return True
+def name_of_hash():
+    return Key.__hash__.__name__
+""")
+    isolating.submit(script.name_of_hash).result()
+    del script.Key.__hash__  # only the worker has one now, as when pydantic adds it to an empty class
+    assert isolating.submit(script.name_of_hash).result() == "__hash__"
+
+
 def test_a_graph_whose_hashes_differ_in_each_copy_fails_instead_of_missing_its_nodes(pool, script):
     script.run(GRAPH.format(body="pass", container="set").replace('"a"', "object()"))
     with pytest.raises(pickle.UnpicklingError, match="Node cannot be hashed"):

@@ -98,7 +98,8 @@ class _Attempt:
             self._hashed.append((cls, instance, value))
             return value
 
-        if isinstance(own_hash, FunctionType):
+        is_replaced_later = "__hash__" in self.open_classes.get(cls, ())  # a metaclass may have added it only here
+        if is_replaced_later and isinstance(own_hash, FunctionType):
             cls.__hash__ = noted_hash
 
     def _hash(self, own_hash: Callable[[object], int], instance: object) -> int:
