@@ -835,6 +835,22 @@ def name_of_hash():
     assert isolating.submit(script.name_of_hash).result() == "__hash__"
 
 
+def test_an_instance_in_many_sets_is_hashed_once_and_checked_once(isolating, script):
+    script.run("""
+hashed = []
+class Cell:
+    def __hash__(self):
+        hashed.append(1)
+        return 1
+cell = Cell()
+Cell.groups = [{cell} for _ in range(50)]
+hashed.clear()
+def count_hashes():
+    return len(Cell.groups), len(hashed)
+""")
+    assert isolating.submit(script.count_hashes).result() == (50, 2)
+
+
 def test_a_graph_whose_hashes_differ_in_each_copy_fails_instead_of_missing_its_nodes(pool, script):
     script.run(GRAPH.format(body="pass", container="set").replace('"a"', "object()"))
     with pytest.raises(pickle.UnpicklingError, match="Node cannot be hashed"):

@@ -92,10 +92,13 @@ class _Attempt:
 
     def _note_hashes(self, cls: Any) -> None:
         own_hash = vars(cls).get("__hash__")
+        by_address: dict[int, int] = {}  # an instance may be in many sets, and then needs only one check
 
         def noted_hash(instance: object) -> int:
-            value = self._hash(own_hash, instance)
-            self._hashed.append((cls, instance, value))
+            value = by_address.get(id(instance))
+            if value is None:
+                value = by_address[id(instance)] = self._hash(own_hash, instance)
+                self._hashed.append((cls, instance, value))
             return value
 
         is_replaced_later = "__hash__" in self.open_classes.get(cls, ())  # a metaclass may have added it only here
