@@ -21,7 +21,7 @@ from _contracts import codec
 
 import rpcnet
 from rpcnet._core.codec import private_copies
-from rpcnet._core.codec.buffer_copies import LONG_BUFFER, shared_copy, unchanging
+from rpcnet._core.codec.buffer_copies import LONG_BUFFER, memory_owner, shared_copy, unchanging
 from rpcnet._core.codec.bulky import BULKY_ELEMENTS, Bulky
 from rpcnet._core.codec.ownership import COUNTS_ARE_EXACT
 from rpcnet._core.codec.private_copies import copy_of_arguments, copy_of_result
@@ -227,3 +227,16 @@ def test_encoded_arguments_do_not_follow_their_arrays():
     body = method.encode_arguments((short, long), {})
     short[:] = long[:] = 1
     assert not any(values.any() for values in method.decode_arguments(bytes(body)))
+
+
+def test_the_search_for_an_owner_ends_although_each_view_has_another_base() -> None:
+    class View:
+        def __init__(self, depth: int) -> None:
+            self.depth = depth
+
+        @property
+        def base(self) -> object:
+            assert self.depth < 1000
+            return View(self.depth + 1)
+
+    assert memory_owner(View(0)).depth > 1
