@@ -24,6 +24,9 @@ def run_job(name):
         print(os.getpid(), file=starts)
     if name == "poison":
         os.kill(os.getpid(), signal.SIGKILL)
+    if name == "watching":
+        trio.from_thread.run(rpcnet.current_call().draining.wait)
+        (folder() / "draining").touch()
     while not (folder() / "go").exists():
         time.sleep(0.01)
     return "current"
@@ -120,13 +123,13 @@ async def test_a_stopping_node_starts_no_call_in_a_worker_process_that_it_would_
         trio.open_nursery() as nursery,
     ):
         work = getattr(client.stub(Farm, **{"key": key} if key else {"node": node.name}), method)
-        nursery.start_soon(work, "running")
-        await sign("running")
+        nursery.start_soon(work, "watching")
+        await sign("watching")
         nursery.start_soon(expect_refusal)
         await until(lambda: node.statistics().waiting_calls["Farm"] == 1)
         await trio.sleep(3)  # so that a call takes longer than the drain
         nursery.start_soon(node.leave)
-        await node._assembly.here.endpoint.draining.wait()
+        await sign("draining")  # the worker process learns of it later than the node
         (folder() / "go").touch()
     assert not (folder() / "queued").exists()
 
