@@ -22,15 +22,12 @@ from ._clients.prewarming import ConnectionPrewarmer, WarmBlock
 from ._clients.registries import NodeRegistry, WorkerRegistry
 from ._clients.remote_methods import remote_method
 from ._clients.statistics import ClientStatistics, NodeCalls
-from ._clients.stubs import caller_of, make_stub
-from ._clients.targets import Target
-from ._clients.timeouts import checked_timeout
+from ._clients.stubs import Stubs, caller_of
 from ._core.balancing.balancing import LoadBalancingStrategy
 from ._core.balancing.breaker import CircuitBreaker
 from ._core.balancing.hedging import HedgePolicy
 from ._core.balancing.resilience import RetryPolicy
 from ._core.balancing.warm_policy import WarmPolicy
-from ._core.calls.bodies import encode_metadata
 from ._core.scheduling.load_limit import LoadLimit
 from ._net.endpoint import Endpoint
 from ._tasks.channels.subscriptions import EventStream, Listeners
@@ -125,6 +122,7 @@ class ClusterClient:
         )
         self._registry = host.registry
         self._prewarmer = ConnectionPrewarmer(host.endpoint)
+        self._stubs = Stubs(self._caller, host.config)
         self._by_name = MethodsByName(host.config)
         self._has_warned_of_processes = False
         self.workers: WorkerRegistry = WorkerRegistry(host.registry, self._caller.choose_among, self._caller.view_of)
@@ -198,18 +196,16 @@ class ClusterClient:
         Raises:
             ConfigError: the class is not a service, or an option is wrong.
         """
-        key = self._caller.checked_key(key)
-        target = functools.partial(
-            Target,
-            shares_arguments=self._host.config.share_arguments,
-            timeout=checked_timeout(timeout),
-            where=Selector.parse(where),
-            node=node,
-            key=key,
-            wait_for_worker=wait_for_worker,
-            metadata=encode_metadata(metadata or {}, self._host.config.max_metadata_bytes),
-        )
-        return cast("T", make_stub(self._caller, service, self._host.config, target))
+        options: dict[str, object] = {}
+        if key is not None:
+            options["key"] = self._caller.checked_key(key)
+        if where != "":
+            options["where"] = Selector.parse(where)
+        if node is not None:
+            options["node"] = node
+        if wait_for_worker != 0:
+            options["wait_for_worker"] = wait_for_worker
+        return self._stubs.make(service, timeout, metadata, **options)
 
     async def _call_without_middleware(self, method: Any, *args: object) -> Any:
         """Call a unary method of a stub for rpcnet itself. Middleware might ask for a user's token, or add one."""

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 import attrs
 
@@ -14,11 +13,8 @@ from ._clients.argument_copies import sends_arguments
 from ._clients.by_name import MethodsByName
 from ._clients.middleware import ClientCall
 from ._clients.one_peer import OnePeer, OnePeerCaller
-from ._clients.stubs import caller_of, make_stub
-from ._clients.targets import Target
-from ._clients.timeouts import checked_timeout
+from ._clients.stubs import Stubs, caller_of
 from ._core.balancing.resilience import RetryPolicy
-from ._core.calls.bodies import encode_metadata
 from ._net.addresses import check_setting, is_relay
 from ._net.client_ports import ClientPorts
 from ._net.ports import PortStatistics
@@ -29,12 +25,10 @@ from ._util.blocks import Block
 from ._util.checks import checked
 from ._util.middleware import Middleware
 from .config import RpcConfig
-from .selectors import Selector
 
 __all__ = ["Connection", "ConnectionStatistics", "connect"]
 
 T = TypeVar("T")
-_ANYBODY = Selector()
 
 
 @attrs.frozen(kw_only=True)
@@ -64,6 +58,7 @@ class Connection:
         self._peer = peer
         self._name = name
         self._config = config
+        self._stubs = Stubs(caller, config)
         self._by_name = MethodsByName(config)
         self._server = ""
         self._see_server()
@@ -112,10 +107,7 @@ class Connection:
         Raises:
             ConfigError: the class is not a service, or the timeout is wrong.
         """
-        encoded = encode_metadata(metadata or {}, self._config.max_metadata_bytes)
-        timeout, shares = checked_timeout(timeout), self._config.share_arguments
-        target = functools.partial(Target, timeout=timeout, where=_ANYBODY, metadata=encoded, shares_arguments=shares)
-        return cast("T", make_stub(self._caller, service, self._config, target))
+        return self._stubs.make(service, timeout, metadata)
 
     @sends_arguments
     async def call(self, method: str, /, *args: object, metadata: Mapping[str, str] | None = None) -> Any:

@@ -16,6 +16,7 @@ The rules of this file:
 from __future__ import annotations
 
 import enum
+import functools
 import re
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -136,6 +137,8 @@ class Selector:
         """
         if isinstance(text, Selector):
             return text
+        if cls is Selector and type(text) is str and len(text) <= _MAX_CACHED_LENGTH:
+            return _parse_cached(text)
         return cls() if text is None else cls(_Parser(text).terms())
 
     def matches(self, tags: Mapping[str, str]) -> bool:
@@ -156,6 +159,15 @@ class Selector:
     def __str__(self) -> str:
         """Return the canonical text, which parses to an equal selector."""
         return ",".join(map(str, self.terms))
+
+
+_MAX_CACHED_LENGTH = 256
+
+
+@functools.lru_cache(64)
+def _parse_cached(text: str) -> Selector:
+    """Parse a selector once, because a handler may pass the same text to ``stub()`` in every call."""
+    return Selector(_Parser(text).terms())
 
 
 class _Parser:

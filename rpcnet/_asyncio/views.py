@@ -22,19 +22,23 @@ import inspect
 import itertools
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
+from types import MethodType, NoneType
 from typing import Any, Self
 
 import attrs
 import trio
 
 from rpcnet._net.rpc.stream_values import CHUNK, ReceivedValues
-from rpcnet._util.context import COPY_ARGUMENTS, CallableFromAsyncio, current_bridge
+from rpcnet._util.context import COPY_ARGUMENTS, AnyStub, CallableFromAsyncio, current_bridge
 from rpcnet._util.threads import in_asyncio_task
 from rpcnet.files import FileBlocks
 
 from .bridge import AsyncioBridge
 from .host import CallerIterator
 from .managers import BridgedBlock
+
+_PLAIN_TYPES = (type, str, float, int, dict, NoneType)
+"""The usual arguments of ``stub()``, which need no conversion."""
 
 
 class View:
@@ -64,7 +68,7 @@ class View:
         if name.startswith("__"):
             raise AttributeError(name)
         value = getattr(self.__target, name)
-        if not inspect.isroutine(value) and not isinstance(value, functools.partial):
+        if not isinstance(value, (MethodType, functools.partial)) and not inspect.isroutine(value):
             return shown(value, self.__bridge)
         method = functools.partial(call, self.__bridge, value)
         self.__dict__[name] = method  # methods do not change, so the next access is direct
@@ -158,9 +162,13 @@ def call_in_trio(
     """Call a function from asyncio; a coroutine or a context manager that it returns runs in Trio."""
     token = current_bridge.set(None)  # so that a stub which the function uses does not convert its result too
     try:
-        result = function(*map(passed, args), **{name: passed(value) for name, value in kwargs.items()})
+        if kwargs:
+            kwargs = {name: passed(value) for name, value in kwargs.items()}
+        result = function(*map(passed, args), **kwargs)
     finally:
         current_bridge.reset(token)
+    if issubclass(type(result), AnyStub):  # first, because a handler may make one for each call
+        return View(result, bridge)
     if inspect.iscoroutine(result):
         return _run(bridge, result)
     if isinstance(result, AbstractAsyncContextManager):
@@ -170,6 +178,8 @@ def call_in_trio(
 
 def passed(value: Any) -> Any:
     """Convert an argument from asyncio for Trio."""
+    if type(value) in _PLAIN_TYPES:
+        return value
     if isinstance(value, AsyncIterable) and not isinstance(value, (View, FileBlocks)):
         return CallerIterator(asyncio.get_running_loop(), value)
     return _original(value)

@@ -20,7 +20,6 @@ import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from random import Random
-from typing import cast
 
 import attrs
 import trio
@@ -28,8 +27,7 @@ from trio.lowlevel import enable_ki_protection
 
 from rpcnet._clients.demand import REPORT_INTERVAL, UnseenDemand
 from rpcnet._clients.one_peer import OnePeer, OnePeerCaller
-from rpcnet._clients.stubs import make_stub
-from rpcnet._clients.targets import Target
+from rpcnet._clients.stubs import Stubs
 from rpcnet._core.balancing.load_estimator import NO_REPORTS, ReportedLoads
 from rpcnet._core.balancing.redialling import DialKey, Redialling
 from rpcnet._core.balancing.resilience import RetryPolicy
@@ -43,7 +41,6 @@ from rpcnet._util.randomness import child
 from rpcnet.config import RpcConfig
 from rpcnet.errors import JoinError, RpcNetError, Unavailable
 from rpcnet.events import ClusterEvent, NodeFailed, NodeLeft, NodeReplaced, NodeState, NodeSuspected
-from rpcnet.selectors import Selector
 
 from .cluster import Cluster
 
@@ -278,8 +275,7 @@ class ClusterFollower(ClientPorts):
 
     def _stub(self, route: Route) -> Cluster:
         caller = OnePeerCaller(route.endpoint, OnePeer(route.address, route.name), _ONCE, child(self.rng))
-        target = functools.partial(Target, where=Selector())
-        return cast("Cluster", make_stub(caller, Cluster, self.config, target))
+        return Stubs(caller, self.config).make(Cluster)
 
     async def _listen(self, route: Route, has_state: trio.Event) -> None:
         self._followed.begin()

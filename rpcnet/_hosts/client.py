@@ -21,7 +21,7 @@ import textwrap
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from random import Random
-from typing import TYPE_CHECKING, NoReturn, cast
+from typing import TYPE_CHECKING, NoReturn
 
 import attrs
 import trio
@@ -34,7 +34,7 @@ from rpcnet._clients import waiting
 from rpcnet._clients.demand import UnseenDemand
 from rpcnet._clients.one_peer import OnePeer, OnePeerCaller
 from rpcnet._clients.registries import NodeRegistry
-from rpcnet._clients.stubs import make_stub
+from rpcnet._clients.stubs import Stubs
 from rpcnet._clients.targets import Target
 from rpcnet._core.balancing.resilience import RetryPolicy
 from rpcnet._core.registry.following import ClusterReport, FollowedCluster, NodeEntry, ReportKind
@@ -52,7 +52,6 @@ from rpcnet.client import ClusterClient
 from rpcnet.config import RpcConfig, SupervisionConfig
 from rpcnet.errors import ConfigError, NodeCrashed, RpcNetError
 from rpcnet.events import NodeState
-from rpcnet.selectors import Selector
 
 from . import packages
 from .code import collect_code, own_module_files
@@ -336,8 +335,7 @@ class _Hosts(ClientPorts):
         await session.is_ready.wait()
         address = format_address(session.address)
         caller = OnePeerCaller(self.endpoint, OnePeer(address, host.name), RetryPolicy(max_attempts=1), child(self.rng))
-        target = functools.partial(Target, where=Selector())
-        cluster = cast("Cluster", make_stub(caller, Cluster, self.plan.config, target))
+        cluster = Stubs(caller, self.plan.config).make(Cluster)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._ping, address, host.name)
             problem = "has stopped its node"

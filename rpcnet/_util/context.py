@@ -22,6 +22,10 @@ class ServedCall(Protocol):
     """The result of ``rpcnet.current_call()``, created on demand."""
 
 
+class AnyStub:
+    """A stub, as the layers below the clients know it."""
+
+
 class CallableFromAsyncio:
     """A method of a stub, as the layers below the clients know it."""
 

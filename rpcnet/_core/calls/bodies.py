@@ -173,7 +173,7 @@ def encode_metadata(metadata: Mapping[str, str], max_bytes: int) -> bytes:
     if not metadata:
         return b""
     for name, value in metadata.items():
-        if not all(isinstance(text, str) for text in (name, value)):
+        if not (isinstance(name, str) and isinstance(value, str)):
             raise InvalidArgument(f"metadata {name!r}: names and values must be text", never_ran=True)
     try:
         encoded = cbor2.dumps(dict(metadata))

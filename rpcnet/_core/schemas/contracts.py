@@ -136,6 +136,8 @@ class Contract:
     """Returns that of another style, if only worker processes have the classes."""
     reflected: dict[str, dict[str, Any]] = attrs.field(factory=dict, init=False)
     """The descriptions that peers have asked for, by the name of the service or method."""
+    is_replaced: bool = attrs.field(default=False, init=False)
+    """Whether :func:`use_contract` has chosen another contract for new stubs."""
     _codecs: dict[tuple[int, int, Engine | None], Mapping[str, MethodCodec]] = attrs.field(factory=dict)
     _described: Mapping[str, Mapping[str, Any]] | None = None
     asks_for_json: ClassVar[bool] = False
@@ -191,6 +193,8 @@ def use_description(definition: ServiceDefinition, descriptions: Mapping[str, Ma
 
 def use_contract(contract: Contract) -> None:
     """Use a contract for the stubs of its definition."""
+    if (former := _contracts.get(contract.definition.contract)) is not None:
+        former.is_replaced = True
     _contracts[contract.definition.contract] = contract
 
 

@@ -139,10 +139,10 @@ def current_node() -> ClusterClient:
     Raises:
         RuntimeError: this is not a handler of a node.
     """
-    node = rpcnet.current_node()
-    if not hasattr(node, "client"):
+    client = getattr(rpcnet.current_node(), "client", None)
+    if client is None:
         raise RuntimeError("a Server is not part of a cluster: use rpcnet.ext.sync.connect or connect_cluster")
-    return ClusterClient(ServingNode(node.client), None, None)
+    return ClusterClient(ServingNode(client), None, None)
 
 
 def save_file(

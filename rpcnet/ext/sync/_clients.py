@@ -17,9 +17,10 @@ from functools import partial
 from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, Self, TypeAlias, TypeVar, overload
 
 from rpcnet._clients.captured import prepare_call
+from rpcnet._clients.lazy_stubs import stub_class
 from rpcnet._clients.remote_methods import remote_method
 from rpcnet._clients.statistics import ClientStatistics
-from rpcnet._clients.stubs import RemoteMethod, Stub
+from rpcnet._clients.stubs import RemoteMethod
 from rpcnet._clients.timeouts import checked_timeout
 from rpcnet._core.calls.bodies import encode_metadata
 from rpcnet._util.context import serving_run
@@ -169,6 +170,9 @@ class _Binding:
     def __getstate__(self) -> dict[str, object]:
         return vars(self) | {"_latest": (None, None)}
 
+    def method(self, definitions: Mapping[str, MethodDefinition], name: str) -> Method:
+        return Method(self, definitions[name])
+
     def stub_of(self, client: Any) -> object:
         made_by, stub = self._latest
         if made_by is not client:
@@ -309,10 +313,11 @@ class _Client:
     def _stub(self, service: Callable[..., object], timeout: float | None, **options: Any) -> Any:
         definition = definition_of(service)
         options["metadata"] = metadata = dict(options["metadata"] or {})
-        if self._config is not None:
+        if metadata and self._config is not None:
             encode_metadata(metadata, self._config.max_metadata_bytes)
-        binding = _Binding(self._source, service, checked_timeout(timeout) or self._timeout, options)
-        return Stub(definition.name, {name: Method(binding, method) for name, method in definition.methods.items()})
+        timeout = self._timeout if timeout is None else checked_timeout(timeout)
+        binding = _Binding(self._source, service, timeout, options)
+        return stub_class(definition.name, tuple(definition.methods))(partial(binding.method, definition.methods))
 
 
 class Connection(_Client):
@@ -383,7 +388,8 @@ class ClusterClient(_Client):
         Raises:
             ConfigError: an argument is wrong.
         """
-        where = Selector.parse(where)
+        if where != "":
+            where = Selector.parse(where)
         return self._stub(
             service, timeout, where=where, node=node, key=key, wait_for_worker=wait_for_worker, metadata=metadata
         )

@@ -1,0 +1,91 @@
+"""The object that ``stub()`` returns, for async and blocking clients alike.
+
+A handler makes a stub for each call, as in ``current_node().stub(Store).product(sku)``, so the cost of a stub must not
+depend on the number of its methods. The rules of this file:
+
+* A stub makes a method when that is first used, and keeps it as an ordinary attribute.
+* Every stub is a new object, so patching one changes no other.
+* ``vars``, ``dir``, copies, protocols and mocks see all methods. Some of them look without running any code, so the
+  methods are descriptors in a class for each service, rather than the results of ``__getattr__``.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from rpcnet._util.context import AnyStub
+
+MAX_SERVICES = 256
+"""For so many services, a process keeps the classes of stubs, and a client keeps their methods."""
+
+
+class Stub(AnyStub):
+    """A typed proxy of a service; it has the service's methods and nothing else."""
+
+    def __init__(self, service: str, methods: Mapping[str, object]) -> None:
+        self.__dict__.update(methods)
+        self.__service = service
+
+    def __repr__(self) -> str:
+        """Return the service's name."""
+        return f"<rpcnet stub of {self.__service}>"
+
+
+class LazyStub(Stub):
+    """A stub that makes its methods on demand; see :func:`stub_class`.
+
+    Args:
+        make_method: returns a method, given its name.
+    """
+
+    __slots__ = ("_make_method",)
+    _service: str
+    _names: tuple[str, ...]
+
+    def __init__(self, make_method: Callable[[str], object]) -> None:
+        self._make_method = make_method
+
+    def __repr__(self) -> str:
+        return f"<rpcnet stub of {self._service}>"
+
+    @property
+    def __dict__(self) -> dict[str, Any]:  # type: ignore[override]
+        """The attributes, including the methods that have not been used yet."""
+        for name in self._names:
+            getattr(self, name)
+        return super().__dict__
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """Copy or pickle it as a plain stub, because its own class cannot be imported."""
+        return Stub, (self._service, {}), vars(self)
+
+
+class _UnusedMethod(functools.partial[Any]):
+    """Makes a method of a stub at its first use. It is a partial function so that mocks see whether that is async."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, stub: LazyStub | None, owner: type | None = None) -> Any:
+        if stub is None:
+            return self
+        method = stub._make_method(self._name)  # noqa: SLF001 - public names belong to the service
+        setattr(stub, self._name, method)
+        return method
+
+
+def _plain(*_args: object, **_kwargs: object) -> None:
+    raise TypeError("call this method on a stub, not on its class")
+
+
+async def _awaited(*_args: object, **_kwargs: object) -> None:
+    _plain()
+
+
+@functools.lru_cache(MAX_SERVICES)
+def stub_class(service: str, names: tuple[str, ...], awaited: frozenset[str] = frozenset()) -> type[LazyStub]:
+    """Return the class for the stubs of a service, given the names of all its methods and of the async ones."""
+    methods = {name: _UnusedMethod(_awaited if name in awaited else _plain) for name in names}
+    return type("Stub", (LazyStub,), {**methods, "__doc__": Stub.__doc__, "_service": service, "_names": names})
