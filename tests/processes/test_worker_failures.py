@@ -42,9 +42,9 @@ async def test_a_handler_that_holds_the_gil_delays_no_later_call(signs, method):
 
 async def test_the_traceback_of_a_worker_that_fails_is_only_for_the_log(monkeypatch, caplog):
     def start_and_fail(process, *arguments):
-        stream = start_call(process, *arguments)
+        sent = start_call(process, *arguments)
         nursery.start_soon(fail, process)
-        return stream
+        return sent
 
     async def fail(process):
         await sign("running")
@@ -170,9 +170,9 @@ async def test_the_wait_inside_a_worker_process_is_not_measured_as_run_time():
 
 
 async def test_the_node_keeps_a_deadline_and_warns_while_its_worker_is_blocked(caplog, monkeypatch):
-    def cancel(process, stream, original=WorkerProcess.cancel):
-        cancelled.append(stream)
-        original(process, stream)
+    def cancel(process, call_id, original=WorkerProcess.cancel):
+        cancelled.append(call_id)
+        original(process, call_id)
 
     cancelled = []
     monkeypatch.setattr(WorkerProcess, "cancel", cancel)

@@ -20,6 +20,7 @@ from rpcnet._core.calls.framing import RESULT
 from rpcnet._handlers.processes import reaper
 from rpcnet._handlers.processes.claims import ClaimHolder, ClaimIssuer
 from rpcnet._handlers.processes.process_socket import ProcessSocket
+from rpcnet._handlers.processes.socket_reader import SocketReader
 from rpcnet._net.security.identity import export_security, import_security
 from rpcnet.testing import run
 
@@ -126,7 +127,7 @@ async def test_a_channel_sends_what_its_socket_did_not_take_and_survives_the_end
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(sender.keep_sending)
-            await receiver.keep_receiving(take)
+            await SocketReader().keep_receiving(receiver, take)
         assert received == bodies
         theirs.close()
         sender.send(RESULT, 1, body=b"lost")

@@ -15,8 +15,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import trio
 
@@ -30,7 +29,7 @@ from rpcnet._net.rpc.stream_values import CHUNK
 from rpcnet.errors import ResourceExhausted, RpcNetError, StatusError
 from rpcnet.service import MethodDefinition, Shape
 
-from .process import NotStarted, Route, WorkerProcess
+from .process import NotStarted, Route, SentCall
 from .process_socket import CallHeader
 from .supervisor import PoolSupervisor
 
@@ -39,27 +38,25 @@ _plain = str.__str__
 """Returns the text of a subclass of ``str``, such as an enum among the node's own tags, as a plain ``str``."""
 
 
-class _Attempt(NamedTuple):
-    """A call in one worker process."""
-
-    process: WorkerProcess
-    stream: CallStream
-
-
 class _InProcess:
     """A unary call that was sent without a task; see ``Pending``."""
 
-    __slots__ = ("_stream", "wait")
+    __slots__ = ("_resume", "_sent")
     blocked_seconds = 0.0
 
-    def __init__(self, stream: CallStream, wait: Callable[[], Coroutine[Any, Any, Captured[bytes]]]) -> None:
-        self._stream, self.wait = stream, wait
+    def __init__(self, sent: SentCall, resume: Callable[[SentCall], Coroutine[Any, Any, Captured[bytes]]]) -> None:
+        self._sent = sent
+        self._resume = resume
 
     def watch(self, on_change: Callable[[], None] | None) -> None:
-        self._stream.on_end = on_change
+        self._sent.response.on_end = on_change
 
     def take_outcome(self) -> bytes | None:
-        return self._stream.result if self._stream.error is None else None
+        response = self._sent.response
+        return response.result if response.error is None else None
+
+    def wait(self) -> Coroutine[Any, Any, Captured[bytes]]:
+        return self._resume(self._sent)
 
 
 class Forwarder:
@@ -89,7 +86,15 @@ class Forwarder:
         self._owner = owner
         self._config = pool.config.rpc
         self.place, self.n_processes = place, pool.settings.workers
-        self._route = Route(method.service_name, number, method, place == "thread", timeouts.start)
+        self._now = trio.lowlevel.current_clock().current_time
+        self._route = Route(
+            method.service_name,
+            number,
+            method,
+            is_unary=method.shape is Shape.UNARY,
+            uses_threads=place == "thread",
+            start_timeout=timeouts.start,
+        )
 
     def usage(self) -> Usage:
         """Return the state of the processes."""
@@ -102,20 +107,24 @@ class Forwarder:
     def offloading(self, encoding: Encoding) -> Offload:
         """Return a function that passes a unary call on without a task, if a worker process is ready."""
 
+        def resume(sent: SentCall) -> Coroutine[Any, Any, Captured[bytes]]:
+            return encoding.awaited(self._forward, sent.call, [sent.call, sent])
+
         def offload(call: IncomingCall, _: list[object]) -> _InProcess | None:
             process = self.pool.choose_now(self._route, call)
-            if process is None or (attempt := self._send_to(process, call)) is None:
+            if process is None:
                 return None
-            return _InProcess(attempt.stream, partial(encoding.awaited, self._forward, call, [call, attempt]))
+            sent = process.start_call(self._route, self._header, call, self._config.max_request_bytes)
+            return None if sent is None else _InProcess(sent, resume)
 
         return offload
 
-    async def _forward(self, call: IncomingCall, attempt: _Attempt | None) -> EncodedResult | None:
+    async def _forward(self, call: IncomingCall, sent: SentCall | None) -> EncodedResult | None:
         while True:
             try:
-                body = await self._finish(call, attempt or await self._send(call))
+                body = await self._finish(call, sent or await self._send(call))
             except NotStarted:
-                attempt = None
+                sent = None
                 await trio.lowlevel.checkpoint_if_cancelled()
             except StatusError as error:
                 call.final_error = error
@@ -123,41 +132,43 @@ class Forwarder:
             else:
                 return None if self._method.shape.streams_results else EncodedResult(body)
 
-    async def _send(self, call: IncomingCall) -> _Attempt:
+    async def _send(self, call: IncomingCall) -> SentCall:
         call.started_at = None
         process = await self.pool.choose(self._route, call)
         call.started_at = trio.current_time()
-        attempt = self._send_to(process, call)
-        if attempt is None:
+        sent = process.start_call(self._route, self._header, call, self._config.max_request_bytes)
+        if sent is None:
             raise ResourceExhausted(f"the node is full: too many calls wait for {process}", never_ran=True)
-        return attempt
+        return sent
 
-    def _send_to(self, process: WorkerProcess, call: IncomingCall) -> _Attempt | None:
-        stream = process.start_call(self._route, partial(self._header, call), call, self._config.max_request_bytes)
-        return None if stream is None else _Attempt(process, stream)
-
-    async def _finish(self, call: IncomingCall, attempt: _Attempt) -> bytes:
-        process, stream = attempt
+    async def _finish(self, call: IncomingCall, sent: SentCall) -> bytes:
+        response = sent.response
         try:
-            if self._method.shape is not Shape.UNARY:
-                await stream.wait_accepted()
-                if not stream.has_ended or self._method.shape.streams_results:
-                    await self._relay(call, stream)
+            if isinstance(response, CallStream):
+                return await self._finish_stream(call, response)
+            return await response.wait_end()
+        finally:
+            if not response.has_ended:
+                sent.process.cancel(sent.call_id)
+                call.forwarded = response  # if middleware has given up, its answer does not wait
+                if call.is_cancelled or trio.current_time() >= call.deadline:
+                    with trio.CancelScope(shield=True), suppress(RpcNetError):
+                        await response.wait_end()
+
+    async def _finish_stream(self, call: IncomingCall, stream: CallStream) -> bytes:
+        try:
+            await stream.wait_accepted()
+            if not stream.has_ended or self._method.shape.streams_results:
+                await self._relay(call, stream)
             return await stream.wait_end()
         finally:
             stream.finish()
-            if not stream.has_ended:
-                process.cancel(stream)
-                call.forwarded = stream  # if middleware has given up, its answer does not wait
-                if call.is_cancelled or trio.current_time() >= call.deadline:
-                    with trio.CancelScope(shield=True), suppress(RpcNetError):
-                        await stream.wait_end()
 
     def _header(self, call: IncomingCall, claim: int) -> CallHeader:
         session, member = call.session, self._owner.member_of(call)
         return CallHeader(
             claim,
-            call.deadline - trio.current_time() + time.monotonic(),
+            call.deadline - self._now() + time.monotonic(),
             call.metadata,
             _plain(session.peer_name or ""),
             "" if member is None else member.id,

@@ -157,12 +157,14 @@ class PoolJobs:
 
     def on_end(self, process: WorkerProcess, job: SentCall, error: StatusError | None) -> None:
         """Record the outcome of a job."""
-        (route, call, _, sent_at), now = job, trio.current_time()
+        route = job.route
+        call = job.call
+        now = trio.current_time()
         history = self._histories[route.number]
         is_late = call.timeout is not None and now >= call.deadline - (1 - _NEARLY_ALL) * call.timeout
         if not call.is_cancelled and (error is None or error.wire_fields is not None):
             earlier = history.jobs.pop(_checksum(route, call), ()) if history.jobs else ()
-            history.judge.succeeded(process.index, sent_at, now, earlier)
+            history.judge.succeeded(process.index, job.sent_at, now, earlier)
             if history.callers:
                 history.callers.pop(call.session.peer_address, None)
         elif is_late or (error is not None and not call.is_cancelled and _is_failure(error)):

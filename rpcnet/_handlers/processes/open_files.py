@@ -15,7 +15,7 @@ from rpcnet.errors import ConfigError
 ADVICE = "raise the limit of open files (`ulimit -n`), or start fewer workers"
 _WHILE_RUNNING, _WHILE_SPAWNED = 7, 14
 """The descriptors of one worker process."""
-_FOR_NODE = 19
+_FOR_NODE = 20
 """Including the three of its event loop."""
 _SPARE = 256
 

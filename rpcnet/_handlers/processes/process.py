@@ -32,6 +32,7 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import IO, Any, NamedTuple
 
+import attrs
 import trio
 
 from rpcnet._core.calls.calls import status_error_of
@@ -42,6 +43,7 @@ from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.code import Code, Stamps, has_changed
 from rpcnet._services.loaded import LoadedStatistics
+from rpcnet._util.tracebacks import without_traceback
 from rpcnet.errors import ProtocolError, RpcNetError, StatusError, Unavailable
 from rpcnet.service import MethodDefinition
 
@@ -56,9 +58,12 @@ from .launching import Child, Launch
 from .logs import log_received
 from .passed_parts import pass_parts
 from .process_socket import OTHER_VERSION, RUN_TIME_UNIT, SOCKET_VERSION, CallHeader, Message, ProcessSocket, message_of
+from .socket_reader import SocketReader
 
 log = logging.getLogger("rpcnet.node")
 _CALL_IDS = 1 << 32
+_STATE = FrameKind.STATE  # in Python 3.11, looking up a member of an enum is slow
+_OF_STREAMS = (ITEM, FrameKind.CREDIT)
 _WARNING_INTERVAL = 60.0
 _EXIT_TIMEOUT = 5.0
 """Seconds for which a worker process may live on after it has closed its socket without being asked to."""
@@ -78,16 +83,56 @@ class Route(NamedTuple):
     number: int
     """In their table."""
     method: MethodDefinition
+    is_unary: bool
     uses_threads: bool
     start_timeout: Callable[[IncomingCall, float], None]
 
 
-class SentCall(NamedTuple):
+class UnaryResponse:
+    """The response that a worker process owes for a unary call. It ends like a ``CallStream``, but costs far less."""
+
+    has_ended = False
+    result = b""
+    error: RpcNetError | None = None
+    on_end: Callable[[], None] | None = None
+    _ended: trio.Event | None = None
+    """None until a task waits, which most calls never need."""
+
+    def succeed(self, result: bytes) -> None:
+        self.result = result
+        self._end()
+
+    def fail(self, error: RpcNetError) -> None:
+        self.error = error
+        self._end()
+
+    def _end(self) -> None:
+        self.has_ended = True
+        if self._ended is not None:
+            self._ended.set()
+        if self.on_end is not None:
+            self.on_end()
+
+    async def wait_end(self) -> bytes:
+        """Return the result, or raise the error. A checkpoint if it waits."""
+        if not self.has_ended:
+            self._ended = self._ended or trio.Event()
+            await self._ended.wait()
+        if self.error is not None:
+            raise without_traceback(self.error)
+        return self.result
+
+
+@attrs.define(eq=False)
+class SentCall:
     """A call in a worker process. It is a *job* if its method has ``concurrency``."""
 
+    process: WorkerProcess
+    call_id: int
+    """On the socket of that process."""
     route: Route
     call: IncomingCall
-    stream: CallStream
+    response: UnaryResponse | CallStream
     sent_at: float
 
 
@@ -107,6 +152,7 @@ class WorkerProcess:
         app: the name of the application.
         index: the number of the worker process in its pool.
         window: bytes of results that a stream may buffer here.
+        reader: reads its sockets.
         on_message: takes the messages about the process.
         on_job_end: takes a job that it has answered or died with, and the error.
         on_change: is called when its load has changed, after a stall has begun, and before one ends.
@@ -138,11 +184,14 @@ class WorkerProcess:
         index: int,
         window: int,
         *,
+        reader: SocketReader,
         on_message: Callable[[WorkerProcess, Message, Any], None],
         on_job_end: Callable[[WorkerProcess, SentCall, StatusError | None], None],
         on_change: Callable[[WorkerProcess], None],
     ) -> None:
         self.app, self.index, self._window = app, index, window
+        self._reader = reader
+        self._now = trio.lowlevel.current_clock().current_time
         self._on_message, self._on_job_end, self._on_change = on_message, on_job_end, on_change
         self._process: trio.Process | AdoptedProcess | None = None
         self._socket: ProcessSocket
@@ -330,7 +379,7 @@ class WorkerProcess:
 
     async def _receive(self, sock: ProcessSocket) -> None:
         try:
-            await sock.keep_receiving(self._take)
+            await self._reader.keep_receiving(sock, self._take)
         except ProtocolError as error:
             self.kill(f"wrote something else to its socket: {error}")
         await trio.sleep(_EXIT_TIMEOUT)
@@ -394,13 +443,13 @@ class WorkerProcess:
     # --- calls
 
     def start_call(
-        self, route: Route, header: Callable[[int], CallHeader], call: IncomingCall, room: int
-    ) -> CallStream | None:
-        """Send a call and return this side's end of it; None if too much waits for the worker process already.
+        self, route: Route, header: Callable[[IncomingCall, int], CallHeader], call: IncomingCall, room: int
+    ) -> SentCall | None:
+        """Send a call; return None if too much waits for the worker process already.
 
         Args:
             route: the method.
-            header: returns the header for a claim.
+            header: returns the header for the call and its claim.
             call: has the encoded arguments and the key.
             room: how many bytes may wait to be sent.
         """
@@ -413,19 +462,24 @@ class WorkerProcess:
         key = 0
         if call.affinity is not None:
             key, self._last_keyed = call.affinity[0] << 16 | call.affinity[1], self._claims.issued
+        prefix = header(call, claim).encode()
         request: object = call.body
         if type(request) is Spliced:
-            kind, body = pass_parts(self._parts_socket, header(claim).encode(), request)
+            kind, body = pass_parts(self._parts_socket, prefix, request)
             self._socket.send(kind, call_id, route.number, key, body)
         else:
-            self._socket.send(CALL_WITH_METADATA, call_id, route.number, key, call.body, prefix=header(claim).encode())
-        stream = self._socket.open_stream(call_id, credit=0, window=self._window)
-        sent = self.calls[call_id] = SentCall(route, call, stream, trio.current_time())
+            self._socket.send(CALL_WITH_METADATA, call_id, route.number, key, call.body, prefix=prefix)
+        response: UnaryResponse | CallStream
+        if route.is_unary:
+            response = UnaryResponse()
+        else:
+            response = self._socket.open_stream(call_id, credit=0, window=self._window)
+        sent = self.calls[call_id] = SentCall(self, call_id, route, call, response, self._now())
         if route.method.concurrency is not None:
             self.jobs[call_id] = sent
             self.least_time_left = min(self.least_time_left or math.inf, call.deadline - sent.sent_at)
         self._count(route, 1)
-        return stream
+        return sent
 
     def _count(self, route: Route, change: int) -> None:
         self._plain_calls += change * route.uses_threads
@@ -443,10 +497,10 @@ class WorkerProcess:
         if self.has_entered:
             self.tell(Message.DRAIN, [elsewhere, seconds])
 
-    def cancel(self, stream: CallStream) -> None:
+    def cancel(self, call_id: int) -> None:
         """Cancel the handler of a call that has not ended."""
-        self.cancelled[stream.call_id] = trio.current_time()
-        self._socket.send(FrameKind.CANCEL, stream.call_id)
+        self.cancelled[call_id] = trio.current_time()
+        self._socket.send(FrameKind.CANCEL, call_id)
 
     def has_overdue_handler(self, cancelled_before: float) -> bool:
         """Return whether a call that was cancelled before a time goes on, and not for the other calls of its batch."""
@@ -519,40 +573,44 @@ class WorkerProcess:
             if claim % _CALL_IDS in self.calls:
                 self._forget(claim % _CALL_IDS).fail(error())
 
-    def _forget(self, call_id: int) -> CallStream:
+    def _forget(self, call_id: int) -> UnaryResponse | CallStream:
         self.cancelled.pop(call_id, None)
         self.jobs.pop(call_id, None)
         self._count((sent := self.calls.pop(call_id)).route, -1)
-        return sent.stream
+        return sent.response
 
-    def _end_call(self, call_id: int, error: StatusError | None) -> CallStream:
+    def _end_call(self, call_id: int, error: StatusError | None) -> UnaryResponse | CallStream:
         if call_id in self.jobs:
             self._on_job_end(self, self.jobs[call_id], error)
         return self._forget(call_id)
 
     def _take(self, frames: list[Frame]) -> None:
         for frame in frames:
-            kind, call_id = frame.kind, frame.call_id
-            if kind == FrameKind.STATE:
+            kind = frame.kind
+            if kind == _STATE:
                 self._take_message(*message_of(frame))
                 continue
             self._end_stall()
-            if (sent := self.calls.get(call_id)) is None:
+            if (sent := self.calls.get(frame.call_id)) is None:
                 continue  # it was taken back
-            if kind == ITEM:
-                sent.stream.put(frame.body)
-            elif kind == FrameKind.CREDIT:
-                sent.stream.grant(frame.b)
-            elif kind == RESULT:
-                call = sent.call
-                call.code = self.digest
-                if frame.b and call.arrived_at is not None:
-                    # The node's clock may have stood still while the handler ran.
-                    call.started_at = max(trio.current_time() - frame.b * RUN_TIME_UNIT, call.arrived_at)
-                self._end_call(call_id, None).succeed(for_sending(frame.body))
-            else:
+            if kind == RESULT:
+                self._take_result(sent.call, frame)
+            elif kind not in _OF_STREAMS:
                 error = status_error_of(frame)
-                self._end_call(call_id, error).fail(error)
+                self._end_call(frame.call_id, error).fail(error)
+            elif isinstance(sent.response, UnaryResponse):
+                raise ProtocolError(f"{FrameKind(kind).name} frame for a unary call")
+            elif kind == ITEM:
+                sent.response.put(frame.body)
+            else:
+                sent.response.grant(frame.b)
+
+    def _take_result(self, call: IncomingCall, frame: Frame) -> None:
+        call.code = self.digest
+        if frame.b and call.arrived_at is not None:
+            # The node's clock may have stood still while the handler ran.
+            call.started_at = max(self._now() - frame.b * RUN_TIME_UNIT, call.arrived_at)
+        self._end_call(frame.call_id, None).succeed(for_sending(frame.body))
 
     def _take_message(self, message: Message, argument: Any) -> None:
         if message is Message.LOG:

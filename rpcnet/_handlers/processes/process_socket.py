@@ -28,7 +28,7 @@ import cbor2
 import trio
 
 from rpcnet._core.calls.flow import GrowthBudget
-from rpcnet._core.calls.framing import Frame, FrameKind, FrameReader, encode_head
+from rpcnet._core.calls.framing import Frame, FrameKind, FrameReader, pack_head
 from rpcnet._core.calls.notes import UNKNOWN_DEPTH
 from rpcnet._core.codec.typed_arrays import ALIGNMENT, Parts, for_sending
 from rpcnet._net.host_loop import HostLoop, host_loop
@@ -153,7 +153,7 @@ class ProcessSocket:
         self._output: deque[bytes | bytearray | memoryview] = deque()
         self._sender = trio.lowlevel.ParkingLot()
         self._host: HostLoop | None = None
-        """The asyncio loop around Trio, whose callbacks cost less than waking the sending task."""
+        """The loop around Trio, whose callbacks cost less than waking the sending task."""
         self.unsent_bytes = 0
         """What was written and has not been sent."""
         self.has_ended = False
@@ -192,11 +192,26 @@ class ProcessSocket:
 
     def send(self, kind: int, call_id: int, a: int = 0, b: int = 0, body: bytes = b"", *, prefix: bytes = b"") -> None:
         """Send a frame now, whose body begins with the prefix."""
-        self._queue(encode_head(kind, call_id, a, b, len(prefix) + len(body)) + prefix)
-        message: bytes | Parts = body if type(body) is bytes else for_sending(body)
+        head = pack_head(len(prefix) + len(body), kind, call_id, a, b) + prefix
+        is_short = type(body) is bytes and len(body) <= _JOIN_BYTES
+        if is_short and not self._output:
+            self._send_directly(head + body)
+            return
+        self._queue(head)
+        message: bytes | Parts = for_sending(body)
         for part in message.content[0] if isinstance(message, Parts) else (message,):
             self._queue(part)
         self.write_out()
+
+    def _send_directly(self, frame: bytes) -> None:
+        """Bypass the empty queue, unless the socket does not take the whole frame."""
+        try:
+            sent = self._socket.send(frame)
+        except OSError:
+            sent = 0  # `write_out` meets the error again, and handles it
+        if sent < len(frame):
+            self._queue(frame[sent:])
+            self.write_out()
 
     def tell(self, message: Message, argument: object = None) -> None:
         """Send a message about the process now."""
@@ -272,12 +287,6 @@ class ProcessSocket:
         self.has_ended = not data
         return self._reader.feed(data) if data else None
 
-    @trio.lowlevel.enable_ki_protection
-    async def keep_receiving(self, take: Callable[[list[Frame]], None]) -> None:
-        """Pass on the frames that arrive, until the other side has closed its end."""
-        while not self.has_ended:
-            await self.wait_and_receive(take)
-
     async def wait_and_receive(self, take: Callable[[list[Frame]], None]) -> None:
         """Wait until the socket is readable, read once, and pass on the complete frames. A checkpoint."""
         await trio.lowlevel.wait_readable(self._socket)
@@ -288,6 +297,9 @@ class ProcessSocket:
         """Pass on the frames that have already arrived."""
         while (frames := self.receive()) is not None:
             take(frames)
+
+    def fileno(self) -> int:
+        return self._socket.fileno()
 
     def close(self) -> None:
         """Close the socket; no task may use it any more."""

@@ -10,6 +10,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -31,6 +32,7 @@ from rpcnet._handlers.handlers import Handler
 from rpcnet._handlers.loaded_entries import Entry
 from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._net.endpoint import CallQueue
+from rpcnet._net.host_loop import host_loop
 from rpcnet._net.pump import Corkable
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.server_session import IncomingCall
@@ -46,6 +48,7 @@ from .inspection import answering_in_thread
 from .passed_parts import PassedParts
 from .placement import movable_slots
 from .process_socket import RUN_TIME_UNIT, CallHeader, Message, ProcessSocket, message_of
+from .socket_reader import SocketReader
 from .wear import Wear
 
 _REPORT_INTERVAL = 0.25
@@ -98,7 +101,7 @@ def report_trace(call: IncomingCall, trace_id: int) -> None:
 
 
 class _SocketPump(Corkable):
-    """The ``Pump`` of a worker process: the dispatcher's leader may read, and answers need no flush."""
+    """The ``Pump`` of a worker process: the host loop or the dispatcher's leader reads, and answers need no flush."""
 
     def __init__(self, sock: ProcessSocket, take: Callable[[list[Frame]], None]) -> None:
         self._socket, self._take = sock, take
@@ -107,8 +110,24 @@ class _SocketPump(Corkable):
         self._scope = trio.CancelScope()
         super().__init__()
 
-    async def run(self, on_calls: Callable[[], None]) -> None:
-        """Read whenever no task has the role, until the node has closed the socket."""
+    async def run(self, nursery: trio.Nursery, on_calls: Callable[[], None]) -> None:
+        """Read until the node has closed the socket."""
+        if host_loop.get() is not None and sys.platform == "linux":
+            await self._read_in_host(nursery, on_calls)
+        else:
+            await self._read_by_default(on_calls)
+
+    async def _read_in_host(self, nursery: trio.Nursery, on_calls: Callable[[], None]) -> None:
+        def take(frames: list[Frame]) -> None:
+            self._take(frames)
+            on_calls()
+
+        reader = SocketReader()
+        await nursery.start(reader.run)
+        await reader.keep_receiving(self._socket, take)
+
+    async def _read_by_default(self, on_calls: Callable[[], None]) -> None:
+        """Read whenever the leader does not have the reading role."""
         with self._scope:
             while True:
                 await self.wait_and_read()
@@ -196,7 +215,7 @@ class ProcessServer:
                 nursery.start_soon(self._socket.keep_sending)
                 nursery.start_soon(self._report_counters)
                 nursery.start_soon(self._watch_client)
-                await pump.run(dispatcher.on_calls)
+                await pump.run(nursery, dispatcher.on_calls)
             finally:
                 with trio.CancelScope(shield=True):
                     await dispatcher.end()

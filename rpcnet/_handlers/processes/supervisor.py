@@ -73,6 +73,7 @@ from .placement import Placement
 from .process import Route, SentCall, State, WorkerProcess
 from .process_socket import Message
 from .random_states import RandomStates
+from .socket_reader import SocketReader
 from .takers import PoolTakers
 
 log = logging.getLogger("rpcnet.node")
@@ -179,6 +180,7 @@ class PoolSupervisor:
         self._changes, self._room, self._idle = ParkingLot(), ParkingLot(), ParkingLot()
         """For the tasks that manage processes, for the calls that wait for one, and for :meth:`_watch`."""
         self._calls = 0
+        self._reader = SocketReader()
         self._waiting = Counter[str]()
         self._ended_batches: Batches = {}
         self._ended_loaded: Loaded = {}
@@ -264,6 +266,7 @@ class PoolSupervisor:
         """
         outcome: Exception | None = None
         async with _reaper() as reap, trio.open_nursery() as nursery:
+            await nursery.start(self._reader.run)
             for slot in self._slots:
                 nursery.start_soon(self._keep_filled, slot, nursery, reap, name=f"rpcnet worker process {slot.index}")
             for task in (self._watch, self._replace_on_request, self._drain_with_node):
@@ -364,6 +367,7 @@ class PoolSupervisor:
                 self._shown_app,
                 slot.index,
                 self.config.rpc.stream_window_bytes,
+                reader=self._reader,
                 on_message=self._take,
                 on_job_end=self._on_job_end,
                 on_change=self._takers.on_change,

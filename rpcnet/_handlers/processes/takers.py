@@ -20,6 +20,7 @@ import attrs
 
 from .process import Route, State, WorkerProcess
 
+_READY = State.READY  # in Python 3.11, looking up a member of an enum is slow
 _Rank = tuple[int, int, int, int]
 """The jobs of a process, its calls, its last call, and its position among the takers."""
 
@@ -48,7 +49,7 @@ class PoolTakers:
 
     def on_change(self, process: WorkerProcess) -> None:
         """Note that the load of a process has changed, or that it is stalled or is about to go on."""
-        if process.state is not State.READY or process.stalled_since is not None:
+        if process.state is not _READY or process.stalled_since is not None:
             self.reset()
         for takers in self._by_number.values():
             takers.changed.add(process)

@@ -123,6 +123,16 @@ class Binding(enum.Enum):
 BOUND, LOOSE = Binding.BOUND, Binding.LOOSE
 
 
+class ForwardedResponse(Protocol):
+    """The response that a worker process owes for a call."""
+
+    on_end: Callable[[], None] | None
+
+    @property
+    def has_ended(self) -> bool: ...
+    async def wait_end(self) -> bytes: ...
+
+
 class HandlerScope(Protocol):
     """Cancels a suspended handler, like ``trio.CancelScope``."""
 
@@ -180,7 +190,7 @@ class IncomingCall:
     is_early: bool = False
     """Whether it arrived before the handshake was complete."""
     stream: CallStream | None = None
-    forwarded: CallStream | None = None
+    forwarded: ForwardedResponse | None = None
     """Its cancelled stream to a worker process, whose handler may go on after the answer."""
     final_error: StatusError | None = None
     """An error that no handler here has raised, and that is sent unchanged if the call ends with it."""

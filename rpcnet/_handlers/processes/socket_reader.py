@@ -1,0 +1,121 @@
+"""Reads any number of the sockets between a node and its worker processes, without waking a task for each.
+
+The rules of this file:
+
+* One epoll object contains the sockets. If Trio has a host loop, that loop watches it, and reading takes no iteration
+  of Trio. Otherwise one task does. On a system without epoll, each socket is read by a task of its own.
+* The host loop never gets a socket itself. uvloop would make it non-blocking, and stop watching it after an error.
+* Each readable socket is read once in a round, so a busy worker process cannot starve the others, or the port.
+* An error ends the reading of one socket only, and is raised in the task that has asked for that socket.
+"""
+
+from __future__ import annotations
+
+import select
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import copy_context
+from typing import Any
+
+import attrs
+import trio
+from trio.lowlevel import enable_ki_protection
+
+from rpcnet._core.calls.framing import Frame
+from rpcnet._net.host_loop import HostLoop, host_loop
+
+from .process_socket import ProcessSocket
+
+_EPOLLIN: int = getattr(select, "EPOLLIN", 0)  # only Linux has it
+_MAX_SOCKETS_PER_ROUND = 32
+"""The next round begins with the other readable ones; see epoll_wait(2)."""
+
+
+@attrs.define(eq=False)
+class _Source:
+    """A socket that is being read."""
+
+    sock: ProcessSocket
+    take: Callable[[list[Frame]], None]
+    ended: trio.Event = attrs.Factory(trio.Event)
+    error: Exception | None = None
+
+
+class SocketReader:
+    """The reader of all sockets of a pool, or of the one socket of a worker process."""
+
+    def __init__(self) -> None:
+        self._epoll: Any = None
+        """None unless :meth:`run` runs on Linux."""
+        self._sources: dict[int, _Source] = {}
+        """By descriptor."""
+
+    @enable_ki_protection
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Read the sockets that :meth:`keep_receiving` adds from now on, until cancelled."""
+        if sys.platform == "linux":
+            with select.epoll() as self._epoll:
+                try:
+                    task_status.started()
+                    await self._watch(self._epoll.fileno())
+                finally:
+                    self._epoll = None
+                    self._sources.clear()
+        else:
+            task_status.started()
+
+    async def _watch(self, descriptor: int) -> None:
+        loop = host_loop.get()
+        if loop is not None:
+            with suppress(NotImplementedError):  # from a loop that cannot watch descriptors
+                await self._watch_in_host(loop, descriptor)
+        while True:
+            await trio.lowlevel.wait_readable(descriptor)
+            self._read_round()
+
+    async def _watch_in_host(self, loop: HostLoop, descriptor: int) -> None:
+        loop.add_reader(descriptor, copy_context().run, self._read_round)  # the context names the node in the log
+        try:
+            await trio.sleep_forever()
+        finally:
+            loop.remove_reader(descriptor)
+
+    @enable_ki_protection
+    async def keep_receiving(self, sock: ProcessSocket, take: Callable[[list[Frame]], None]) -> None:
+        """Pass on the frames that arrive, until the other side has closed its end. ``take`` may run outside any task.
+
+        Raises:
+            ProtocolError: the other side has written something else.
+        """
+        if self._epoll is None:
+            while not sock.has_ended:
+                await sock.wait_and_receive(take)
+            return
+        descriptor = sock.fileno()
+        self._epoll.register(descriptor, _EPOLLIN)
+        source = self._sources[descriptor] = _Source(sock, take)
+        try:
+            await source.ended.wait()
+        finally:
+            self._remove(descriptor)
+        if source.error is not None:
+            raise source.error
+
+    @enable_ki_protection
+    def _read_round(self) -> None:
+        for descriptor, _ in self._epoll.poll(0, _MAX_SOCKETS_PER_ROUND):
+            source = self._sources[descriptor]
+            try:
+                if frames := source.sock.receive():
+                    source.take(frames)
+                elif source.sock.has_ended:
+                    self._remove(descriptor)
+            except Exception as error:  # noqa: BLE001 - raised by keep_receiving()
+                source.error = error
+                self._remove(descriptor)
+
+    def _remove(self, descriptor: int) -> None:
+        if (source := self._sources.pop(descriptor, None)) is not None:
+            self._epoll.unregister(descriptor)
+            source.ended.set()
