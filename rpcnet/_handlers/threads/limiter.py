@@ -242,7 +242,7 @@ class ThreadLimiter:
     ) -> Pending | None:
         """Call a function in a thread without a task; return None if the call needs one. Only for the leader.
 
-        In a worker process, a call needs one if others are queued behind it, so that calls are claimed one at a time.
+        In a worker process, a call needs one unless it is alone, so that calls are claimed one at a time.
 
         Raises:
             ResourceExhausted: the call gets no thread.
@@ -250,9 +250,8 @@ class ThreadLimiter:
         most = self._config.max_threads
         if len(self._running) >= most or self.queued is None or not uses_trio_threads():
             return None
-        if self.claims_calls and self.queued:
+        if self.claims_calls and (self.queued or self._running):
             return None
-        may_block = not (self.claims_calls and self._running)  # in a worker process, only for a call that is alone
         now = trio.current_time()
         use = ThreadUse(call.number, method, call.deadline, False, now, id(call), call.note.depth)  # noqa: FBT003 - keywords are slower
         self._begin(use, now)
@@ -263,7 +262,7 @@ class ThreadLimiter:
         call_depth.set(use.depth + 1)
         job = Job(call.number, function, arguments)
         try:
-            n_short = self._threads.start(job, may_block=may_block)
+            n_short = self._threads.start(job, may_block=True)
         except RuntimeError as error:
             self.release(use)
             raise no_thread(call, error) from error
