@@ -7,6 +7,10 @@ mod server;
 
 pub type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
+/// The crate recommends jemalloc for its own benchmarks, but only a program can choose the allocator.
+#[global_allocator]
+static ALLOCATOR: jemallocator::Jemalloc = jemallocator::Jemalloc;
+
 const TICKS_PER_SECOND: f64 = 100.0; // of /proc on Linux
 const PAGE_BYTES: u64 = 4096;
 
