@@ -5,8 +5,9 @@ import sys
 from pathlib import Path
 
 BENCHMARKS = Path(__file__).resolve().parents[1]
+CHECKOUT = BENCHMARKS.parent
 
-sys.path.insert(0, str(BENCHMARKS.parent / "tests" / "realnet"))  # its hosts and its processes with nodes
+sys.path.insert(0, str(CHECKOUT / "tests" / "realnet"))  # its hosts and its processes with nodes
 
 
 def peer_environment(**more: str) -> dict[str, str]:

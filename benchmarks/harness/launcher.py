@@ -53,6 +53,10 @@ class Child:
         """Return the JSON value in its next line."""
         return json.loads(self.line())
 
+    def address(self) -> str:
+        """Wait until a server prints its address as JSON, as ``rpcnet run --json`` does, and return that."""
+        return json.loads(self.line('"address"'))["address"]
+
     def send(self, value: object) -> None:
         """Write a line of JSON to its standard input."""
         print(json.dumps(value), file=self.process.stdin, flush=True)
@@ -66,18 +70,27 @@ class Child:
 
 
 class Launcher(contextlib.ExitStack):
-    """A block whose processes share a new secret, can import ``harness``, and end with it."""
+    """A block whose processes share a new secret, can import ``harness``, and end with it.
 
-    def __init__(self) -> None:
+    Args:
+        checkout: the directory in which they run, and from which they import rpcnet instead of the installed one.
+    """
+
+    def __init__(self, checkout: Path | None = None) -> None:
         super().__init__()
+        self._checkout = checkout
         self.secret = secrets.token_urlsafe(32)
 
     def start(self, command: Sequence[str | Path], **variables: str) -> Child:
         """Start a process, with further environment variables."""
         errors = self.enter_context(tempfile.TemporaryFile("a+"))  # noqa: SIM115 - this is an exit stack
+        environment = peer_environment(**{"RPCNET_SECRET": self.secret, **variables})
+        if self._checkout is not None:
+            environment["PYTHONPATH"] = os.pathsep.join([str(self._checkout), environment["PYTHONPATH"]])
         process = subprocess.Popen(
             command,
-            env=peer_environment(**{"RPCNET_SECRET": self.secret, **variables}),
+            cwd=self._checkout,
+            env=environment,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=errors,

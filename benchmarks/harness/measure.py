@@ -6,6 +6,7 @@ it is done.
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 import os
 import platform
@@ -29,8 +30,11 @@ __all__ = [
     "Side",
     "Usage",
     "busy_seconds",
+    "descendants",
+    "family_cpu_seconds",
     "machine",
     "median_load",
+    "process_cpu_seconds",
     "quantile",
     "steal",
     "usage",
@@ -172,6 +176,35 @@ def _rss_bytes() -> int:
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
+def descendants(pid: int) -> list[int]:
+    """Return the ids of a process's children, their children and so on; none on systems other than Linux."""
+    found = []
+    for thread in Path(f"/proc/{pid}/task").glob("*"):
+        with contextlib.suppress(OSError):  # the thread has ended
+            for child in map(int, (thread / "children").read_text().split()):
+                found += [child, *descendants(child)]
+    return found
+
+
+def process_cpu_seconds(pid: int) -> float:
+    """Return the CPU time of another process on Linux, with its ended threads. The ticks in /proc are too coarse."""
+    clock = (~pid << 3) | 2  # what clock_getcpuclockid(3) returns, which Python does not offer
+    return time.clock_gettime(clock)
+
+
+def _descendants_cpu_seconds(pid: int) -> float:
+    total = 0.0
+    for descendant in descendants(pid):
+        with contextlib.suppress(OSError):  # the process has ended
+            total += process_cpu_seconds(descendant)
+    return total
+
+
+def family_cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process and of its running descendants."""
+    return process_cpu_seconds(pid) + _descendants_cpu_seconds(pid)
+
+
 def quantile(ordered: Sequence[float], fraction: float) -> float | None:
     """Return the nearest-rank quantile of sorted values; None if there are none."""
     return ordered[min(int(len(ordered) * fraction), len(ordered) - 1)] if ordered else None
@@ -239,7 +272,9 @@ class Moment:
         """Return the present figures."""
         stolen, ticks = steal()
         own = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
-        return cls(time.monotonic(), stolen, ticks, busy_seconds(), sum(used.ru_utime + used.ru_stime for used in own))
+        own_seconds = sum(used.ru_utime + used.ru_stime for used in own)
+        own_seconds += _descendants_cpu_seconds(os.getpid())  # getrusage knows only the children that have ended
+        return cls(time.monotonic(), stolen, ticks, busy_seconds(), own_seconds)
 
     def conditions_since(self) -> dict[str, float]:
         """Return the time since this moment, and the share of the processors that others took meanwhile."""

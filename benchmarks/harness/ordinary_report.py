@@ -150,12 +150,12 @@ def markdown(turns: Sequence[Turn], session: dict[str, Any]) -> str:
 def conditions(session: dict[str, Any]) -> str:
     """Return a paragraph that says how and where a session was measured."""
     machine, versions = session["machine"], session["versions"]
-    shown = ("grpcio", "pygrpc-native", "protobuf", "pydantic")
-    libraries = ", ".join(f"{name} {versions[name]}" for name in shown if name in versions)
+    shown = ("grpcio", "pygrpc-native", "protobuf", "pydantic", "fastapi", "aiohttp")
+    libraries = "".join(f"{name} {versions[name]}, " for name in shown if name in versions)
     paragraph = (
         f"Medians of {session['rounds']} alternating rounds of {session['seconds']:g} s on loopback, with the engine "
         f"`{session['engine']}`. {machine['processor']}, {machine['usable_cores']} cores, Python {versions['python']}, "
-        f"{libraries}, {machine['date'][:10]}. Other programs used {session['others_share']:.1%} of the processors."
+        f"{libraries}{machine['date'][:10]}. Other programs used {session['others_share']:.1%} of the processors."
     )
     return textwrap.fill(paragraph, 120)
 
