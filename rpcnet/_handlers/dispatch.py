@@ -30,6 +30,8 @@ The rules of this file:
   scheduler, for at most ``SLICE_SECONDS``.
 * The leader starts calls in slices of that length. If it falls behind, it pauses after each, so that answers are sent,
   probes are answered, and calls that would be late are refused.
+* Inside a ``CallbackLoop``, a callback leads while the queue begins with calls for free threads or worker processes.
+  It leaves all other calls, and the pause, to a task.
 * A task enters its cancel scope once and serves many calls in it, until one of them is cancelled or reaches its
   deadline. Each call gets a copy of a clean context with the environment of its node; see ``app_context.py``.
 * Only Ctrl-C and a cancellation from outside end a task.
@@ -46,8 +48,10 @@ from typing import TYPE_CHECKING
 import trio
 from trio.lowlevel import Abort, RaiseCancelT, current_task, enable_ki_protection, reschedule, wait_task_rescheduled
 
+from rpcnet._net.callback_loop import current_callback_loop
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.environment import clean_context
+from rpcnet._net.host_loop import host_loop
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._util.app_context import copier_of
 from rpcnet._util.context import call_maker, serving_run
@@ -61,7 +65,7 @@ from .handler_table import HandlerTable
 from .lead import Lead
 from .loop_watch import LoopWatch
 from .pump import Pump
-from .running import RunningCall, drive
+from .running import CALLBACK, TRIO_TASK, RunningCall, Starter, drive
 from .turns import SLICE_CALLS, SLICE_SECONDS, pause
 
 if TYPE_CHECKING:
@@ -75,6 +79,10 @@ def _ends_the_task(error: BaseException) -> bool:
     if isinstance(error, Exception):
         return False
     return is_or_has(error, (KeyboardInterrupt, GeneratorExit)) or trio.current_effective_deadline() == -math.inf
+
+
+async def _raise(error: BaseException) -> None:
+    raise error
 
 
 class Dispatcher:
@@ -121,6 +129,8 @@ class Dispatcher:
             on_room=self.on_calls,
         )
         self.lead = Lead(pump, queue.waiting, self.calls)
+        self._callbacks = current_callback_loop()
+        self._is_hosted = host_loop.get() is not None
         self._idle: list[trio.lowlevel.Task] = []
         self._tasks: dict[trio.lowlevel.Task, _HandlerTask] = {}
         self._n_tasks = 0
@@ -151,14 +161,56 @@ class Dispatcher:
     # --- the leader
 
     def on_calls(self) -> None:
-        """Let a task lead if calls are waiting. The pump's reader calls this, and hands over the reading role."""
-        if self._waiting and not self.lead.is_taken:
-            if self.asyncio is not None and self.asyncio.lead():
-                return
-            if self._wake_leader():
-                self.lead.reads = self.lead.pump.take_reading()
-            else:
-                self.calls.on_full()
+        """Find a leader if calls are waiting. The pump's reader calls this, and hands over the reading role."""
+        if not self._waiting or self.lead.is_taken:
+            return
+        if self.asyncio is not None and self.asyncio.lead():
+            return
+        if self._callbacks is not None and self._can_offload_next() and self.lead.take():
+            self._callbacks.call_soon(self._lead_in_callback)
+        else:
+            self._lead_in_task()
+
+    def _lead_in_task(self) -> None:
+        if self._wake_leader():
+            self.lead.reads = self.lead.pump.take_reading()
+        else:
+            self.calls.on_full()
+
+    def _can_offload_next(self) -> bool:
+        """Return whether the first waiting call can be expected to need no task."""
+        handler = self._table.get(self._waiting[0].number)
+        if handler is None or not handler.start.offloads:
+            return False
+        return handler.is_forwarded or self._threads.can_start(len(self._waiting) - 1)
+
+    def _lead_in_callback(self) -> None:
+        if self.calls.room <= 0:  # the server has filled up or ended meanwhile
+            self.hand_over_lead(None)
+            return
+        try:
+            running, is_behind = self.run_slice(CALLBACK)
+        except BaseException as error:  # noqa: BLE001 - the supervisor gets it, as from a task
+            self.lead.give_up()
+            self._nursery.start_soon(_raise, error)
+            return
+        if running is not None:
+            self._continue_in_task(running)
+            self.hand_over_lead(running.call.number)
+        elif is_behind:
+            self.lead.release_port()
+            self.base.run(self._nursery.start_soon, self._hand_over_after_pause)
+        else:
+            self.hand_over_lead(None)
+
+    @enable_ki_protection
+    async def _hand_over_after_pause(self) -> None:
+        await pause()
+        self.hand_over_lead(None)
+
+    def _continue_in_task(self, running: RunningCall) -> None:
+        self.calls.suspend(running, None)
+        self._start_task(running)
 
     def start_own(self, call: IncomingCall) -> None:
         """Start a call that did not come through the port, for which the leader may be waiting, in a new task."""
@@ -174,11 +226,13 @@ class Dispatcher:
 
     def _start_granted(self, call: IncomingCall) -> None:
         """Start a held call. If it only has to be sent, do that now, because its worker process is idle."""
-        if (handler := self._table.get(call.number)) is None or not handler.needs_no_task:
+        handler = self._table.get(call.number)
+        if handler is None or not handler.is_only_sent:
             self._start_task(call)
-        elif (running := self.calls.start(call, self.new_context, self.calls.watch.clock())) is not None:
-            self.calls.suspend(running, None)
-            self._start_task(running)
+            return
+        running = self.calls.start(call, self.new_context, self.calls.watch.clock(), CALLBACK)
+        if running is not None:
+            self._continue_in_task(running)
 
     def claim_lead(self) -> bool:
         """Become the leader after being woken, unless another task has, or should after a turn of the scheduler."""
@@ -190,6 +244,9 @@ class Dispatcher:
 
     def hand_over_lead(self, method: int | None) -> None:
         """Make another task the leader, because a handler of a method has suspended, or none if the node is full."""
+        if self._is_hosted and not self._waiting and not self.lead.reads:
+            self.lead.give_up()  # a new leader would have nothing to do
+            return
         self.lead.is_taken = False
         self.lead.pump.uncork()
         if not self._wake_leader(method):
@@ -197,7 +254,7 @@ class Dispatcher:
                 self.calls.on_full()
             self.lead.give_up()
 
-    def run_slice(self) -> tuple[RunningCall | None, bool]:
+    def run_slice(self, starter: Starter = TRIO_TASK) -> tuple[RunningCall | None, bool]:
         """Start calls until none waits or one suspends; return that one, and whether the leader has to pause."""
         calls, waiting, threads, new_context = self.calls, self._waiting, self._threads, self.new_context
         shedder, clock, running = calls.shedder, calls.watch.clock, None
@@ -211,7 +268,9 @@ class Dispatcher:
             for _ in range(SLICE_CALLS):
                 if not waiting or running is not None or calls.room <= 0 or now > pause_at:
                     break
-                running = calls.start(waiting.popleft(), new_context, now)
+                if starter is CALLBACK and not self._can_offload_next():
+                    return None, False  # a task goes on, without a pause
+                running = calls.start(waiting.popleft(), new_context, now, starter)
                 if calls.step_ended > now:  # noqa: PLR1730 - max() is slower; a refused call takes no step
                     now = calls.step_ended
                 if threads.is_crowded and running is None:

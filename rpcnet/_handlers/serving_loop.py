@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import TypeVar
 
 import trio
 
+from rpcnet._net.callback_loop import run_with_callbacks
 from rpcnet._services.definitions import asyncio_services
 from rpcnet._services.late_asyncio import without_asyncio
 from rpcnet._util.middleware import NEEDS_ASYNCIO
@@ -15,7 +17,7 @@ T = TypeVar("T")
 
 
 def run_serving(main: Callable[[], Awaitable[T]], application: object, middleware: Sequence[object] = ()) -> T:
-    """Run a Trio function that serves an application, as the guest of an asyncio loop if the services need one.
+    """Run a Trio function that serves an application, inside an asyncio loop or else a loop of callbacks.
 
     Args:
         main: the function.
@@ -24,7 +26,8 @@ def run_serving(main: Callable[[], Awaitable[T]], application: object, middlewar
         middleware: middleware, or lists of it, which may need asyncio too.
     """
     if not needs_asyncio_loop(application, middleware):
-        return trio.run(without_asyncio, main)
+        run = trio.run if _is_executor(application) else run_with_callbacks
+        return run(partial(without_asyncio, main))
     from rpcnet._asyncio.program import run_as_guest  # noqa: PLC0415 - Trio programs do not import asyncio
 
     return run_as_guest(main)
@@ -33,6 +36,13 @@ def run_serving(main: Callable[[], Awaitable[T]], application: object, middlewar
 def needs_asyncio_loop(application: object, middleware: Sequence[object]) -> bool:
     """Return whether :func:`run_serving` would use asyncio."""
     return _needs_asyncio(application) or _is_for_asyncio(middleware)
+
+
+def _is_executor(application: object) -> bool:
+    """Return whether this is a worker of a ``ClusterExecutor``, whose tasks come in chunks that share a wake-up."""
+    if isinstance(application, (list, tuple)):
+        return any(map(_is_executor, application))
+    return getattr(application, "__module__", None) == "rpcnet.ext.futures._service"
 
 
 def _is_for_asyncio(middleware: object) -> bool:

@@ -1,11 +1,11 @@
-"""Serve a port in the callbacks of an asyncio loop, if Trio is its guest.
+"""Serve a port in the callbacks of the loop whose guest Trio is: that of asyncio, or ``callback_loop.py``.
 
 The rules of this file:
 
 * A guest waits for sockets and timers in a thread. So the loop itself reads the port, flushes and runs the timer of
   QUIC: a call from asyncio to an asyncio handler then needs neither that thread nor a turn of Trio.
 * A loop that cannot watch a socket, like the default one on Windows, leaves all of this to Trio.
-* On Linux, the loop watches an epoll object that contains the socket. A report of a closed port is an error condition
+* On Linux, asyncio watches an epoll object that contains the socket. A report of a closed port is an error condition
   of the socket itself, and uvloop stops watching a descriptor for good when it has one.
 * An error in a callback is raised in the task of the pump, as it would be without a host.
 """
@@ -37,7 +37,7 @@ class HostLoop(Protocol):
 
     def add_reader(self, descriptor: int, callback: Callable[..., object], /, *args: Any) -> None: ...
     def remove_reader(self, descriptor: int, /) -> bool: ...
-    def call_soon(self, callback: Callable[..., object], /, *args: Any) -> Handle: ...
+    def call_soon(self, callback: Callable[..., object], /, *args: Any) -> object: ...
     def call_later(self, delay: float, callback: Callable[..., object], /, *args: Any, context: Context) -> Handle: ...
 
 
@@ -91,11 +91,11 @@ class HostedPort:
         self.at: float = _NEVER
         """When the timer will fire, in Trio time."""
 
-    def start(self) -> bool:
+    def start(self, *, is_asyncio: bool) -> bool:
         """Start to serve the port; return False if the loop cannot."""
         with ExitStack() as watching:
             descriptor = self._port.fileno()
-            if sys.platform == "linux":
+            if sys.platform == "linux" and is_asyncio:
                 epoll = watching.enter_context(select.epoll())
                 epoll.register(descriptor, select.EPOLLIN)
                 descriptor = epoll.fileno()

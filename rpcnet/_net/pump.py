@@ -11,7 +11,7 @@ The rules of this file:
 * Membership datagrams are delivered before QUIC processes its own, so that an ack never waits for a handler.
 * While more datagrams wait than one turn reads, those from unknown sources are limited (``udp/unknown_sources.py``).
   Dropped datagrams do not use up a turn, so that a flood of them does not cost many turns of the scheduler.
-* If Trio is the guest of an asyncio loop, that loop reads, flushes and runs the timer instead (``host_loop.py``).
+* If Trio is the guest of another loop, that loop reads, flushes and runs the timer instead (``host_loop.py``).
 * One timer serves all connections; nothing polls.
 * Ctrl-C interrupts the application's code, never the pump: a node's tasks are protected, so that it can say goodbye.
 """
@@ -38,6 +38,7 @@ from rpcnet._net.udp.unknown_sources import UnknownSourceLimiter
 from rpcnet._services.code import Code
 from rpcnet._util.bounded_dict import BoundedDict
 
+from .callback_loop import CallbackLoop
 from .host_loop import HostedPort, WatchablePort, host_loop
 from .ports import Address, DatagramPort
 
@@ -203,14 +204,14 @@ class PortPump(Corkable):
                 hosted.stop()
 
     def _start_in_host(self) -> HostedPort | None:
-        """Let the asyncio loop around Trio serve the port; return None if there is none, or it cannot."""
+        """Let the loop around Trio serve the port; return None if there is none, or it cannot."""
         loop, port = host_loop.get(), self._port
         if loop is None or not isinstance(port, WatchablePort):
             return None
         hosted = HostedPort(
             loop, port, read=self._read_in_host, flush=self._flush_any, due=self._quic.next_timer, fire=self._on_timer
         )
-        return hosted if hosted.start() else None
+        return hosted if hosted.start(is_asyncio=not isinstance(loop, CallbackLoop)) else None
 
     def _read_in_host(self) -> None:
         self.busy = True

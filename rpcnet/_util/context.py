@@ -11,6 +11,8 @@ if TYPE_CHECKING:
     from trio.lowlevel import TrioToken
 
 _NEVER = float("inf")
+RunSoon = Callable[[Callable[[], object]], None]
+"""Calls a function in a run of Trio, from any thread, or raises ``trio.RunFinishedError``."""
 
 
 class ServedCall(Protocol):
@@ -43,6 +45,7 @@ class ServingRun(NamedTuple):
     thread: int
     pid: int
     has_real_threads: bool
+    run_soon: RunSoon
 
 
 serving_run: ContextVar[ServingRun | None] = ContextVar("rpcnet serving run", default=None)

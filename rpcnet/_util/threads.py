@@ -23,7 +23,7 @@ from typing import Any, Protocol, TypeVar
 import trio
 from outcome import Outcome, capture
 
-from .context import ServingRun
+from .context import RunSoon, ServingRun
 from .home_thread import HomeThread
 from .tracebacks import clear_own_frames
 from .trio_internals import is_worker_thread, runs_inline
@@ -128,10 +128,23 @@ def has_real_threads() -> bool:
     return _portal_runner.get() is _run_with_trio_portal
 
 
+_run_soon: trio.lowlevel.RunVar[RunSoon | None] = trio.lowlevel.RunVar("rpcnet calls from threads", None)
+
+
+def set_run_soon(run_soon: RunSoon) -> None:
+    """Set what :func:`current_run_soon` returns in this run of Trio."""
+    _run_soon.set(run_soon)
+
+
+def current_run_soon() -> RunSoon:
+    """Return the cheapest way for other threads to call a function in the current run."""
+    return _run_soon.get() or trio.lowlevel.current_trio_token().run_sync_soon
+
+
 def current_serving_run() -> ServingRun:
     """Return the current run of Trio, as the threads of a service need it."""
     token, now = trio.lowlevel.current_trio_token(), trio.lowlevel.current_clock().current_time
-    return ServingRun(token, now, get_ident(), os.getpid(), has_real_threads())
+    return ServingRun(token, now, get_ident(), os.getpid(), has_real_threads(), current_run_soon())
 
 
 async def run_abandonable(function: Callable[[Portal], T]) -> T:

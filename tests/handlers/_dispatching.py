@@ -18,7 +18,7 @@ from rpcnet._core.codec.method_codec import compile_method
 from rpcnet._handlers.capture import Encoding
 from rpcnet._handlers.dispatch import Dispatcher
 from rpcnet._handlers.handler_table import HandlerTable
-from rpcnet._handlers.handlers import Handler
+from rpcnet._handlers.handlers import Handler, Start
 from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.pump import Corkable
@@ -91,7 +91,8 @@ class Table(HandlerTable):
             return self._numbers[work]
 
         definition = attrs.evolve(DEFINITION, name=getattr(work, "__name__", DEFINITION.name))
-        handler = Handler(definition, CODEC, ENCODING, functools.partial(ENCODING.awaited, work), method=work)
+        invoke = functools.partial(ENCODING.awaited, work)
+        handler = Handler(definition, CODEC, ENCODING, invoke, Start(invoke, CODEC.decode_arguments).calling(work))
         self._serve(handler, lambda _: handler)
         return self._numbers.setdefault(work, len(self) - 1)
 

@@ -11,6 +11,7 @@ import trio.testing
 from _dispatching import counts_of, open_harness, slow
 
 import rpcnet
+from rpcnet._handlers.handlers import Start
 
 
 def forward_to_nobody(harness):
@@ -25,9 +26,9 @@ def forward_to_nobody(harness):
         return SimpleNamespace(watch=lambda _: None, wait=wait)
 
     number = harness.table.add(slow)
-    harness.table._handlers[number] = attrs.evolve(
-        harness.table.get(number), method=None, is_forwarded=True, offload=offload
-    )
+    handler = harness.table.get(number)
+    start = Start(handler.invoke, decode=None).offloading(offload)
+    harness.table._handlers[number] = attrs.evolve(handler, is_forwarded=True, start=start)
     return got_task
 
 

@@ -32,6 +32,7 @@ import trio
 from outcome import Outcome, Value, capture
 
 from rpcnet._util.home_thread import HomeThread
+from rpcnet._util.threads import current_run_soon
 from rpcnet._util.tracebacks import clear_own_frames
 from rpcnet._util.trio_internals import ThreadWait
 
@@ -55,6 +56,7 @@ class Job(ThreadWait):
 
     def __init__(self, method: int, function: Callable[..., object], arguments: Sequence[object]) -> None:
         super().__init__()
+        self.run_soon = current_run_soon()
         self.method = method
         self.call: tuple[Any, ...] = (copy_context().run, function, *arguments)
         self.outcome: Outcome[Any] | None = None
@@ -168,7 +170,7 @@ class HandlerThreads:
             is_reported, self._is_reported = self._is_reported, True
         if not is_reported:
             with suppress(trio.RunFinishedError):  # the thread was abandoned
-                job.token.run_sync_soon(self._deliver)
+                job.run_soon(self._deliver)
 
     def _take(self) -> Job | None:
         with self._lock:

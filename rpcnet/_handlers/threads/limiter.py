@@ -237,21 +237,24 @@ class ThreadLimiter:
         result: T = await job.result()
         return result
 
+    def can_start(self, behind: int) -> bool:
+        """Return whether :meth:`start` would take a call, given how many wait behind it in the server's queue."""
+        if self.claims_calls and behind:
+            return False  # the call may crash the process, so the next one is only claimed in a later iteration
+        return len(self._running) < self._config.max_threads
+
     def start(
         self, call: IncomingCall, method: str, function: Callable[..., Captured[bytes]], arguments: Sequence[object]
     ) -> Pending | None:
         """Call a function in a thread without a task; return None if the call needs one. Only for the leader.
 
-        In a worker process, a call needs one unless it is alone, so that calls are claimed one at a time.
-
         Raises:
             ResourceExhausted: the call gets no thread.
         """
         most = self._config.max_threads
-        if len(self._running) >= most or self.queued is None or not uses_trio_threads():
+        if self.queued is None or not self.can_start(len(self.queued)) or not uses_trio_threads():
             return None
-        if self.claims_calls and (self.queued or self._running):
-            return None
+        may_block = not (self.claims_calls and self._running)
         now = trio.current_time()
         use = ThreadUse(call.number, method, call.deadline, False, now, id(call), call.note.depth)  # noqa: FBT003 - keywords are slower
         self._begin(use, now)
@@ -262,7 +265,7 @@ class ThreadLimiter:
         call_depth.set(use.depth + 1)
         job = Job(call.number, function, arguments)
         try:
-            n_short = self._threads.start(job, may_block=True)
+            n_short = self._threads.start(job, may_block=may_block)
         except RuntimeError as error:
             self.release(use)
             raise no_thread(call, error) from error

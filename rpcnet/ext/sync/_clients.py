@@ -110,7 +110,7 @@ class OwnConnection:
         if self._is_closed:
             raise Unavailable("the client has been closed", never_ran=True)
         self._simulated, run = self._simulated or SimulatedClients(self._opener), current_serving_run()
-        return TurnBridge(run.token, run.thread, run.pid), await self._simulated.opened(until)
+        return TurnBridge(run), await self._simulated.opened(until)
 
     def close(self) -> None:
         if sys.is_finalizing():  # the thread has been stopped
@@ -154,7 +154,7 @@ def serving_bridge() -> ThreadBridge | None:
     run = serving_run.get()
     if run is None:
         return None
-    return (ThreadBridge if run.has_real_threads else TurnBridge)(run.token, run.thread, run.pid)
+    return (ThreadBridge if run.has_real_threads else TurnBridge)(run)
 
 
 class _Binding:

@@ -27,7 +27,7 @@ import attrs
 import trio
 
 from rpcnet._clients.timeouts import CallTimeout
-from rpcnet._util.context import call_maker, served_call, serving_run, while_calling
+from rpcnet._util.context import ServingRun, call_maker, served_call, serving_run, while_calling
 from rpcnet._util.garbage import is_collecting, watch_collections
 from rpcnet._util.threads import current_turn
 from rpcnet._util.tracebacks import clear_own_frames, drop_own_frames
@@ -106,19 +106,17 @@ class ThreadBridge:
     """A Trio run, as other threads use it.
 
     Args:
-        token: the token of the run.
-        thread: its thread.
-        pid: its process.
+        run: the run.
         clock: its clock, if the pauses of the program do not count towards deadlines.
     """
 
-    def __init__(
-        self, token: trio.lowlevel.TrioToken, thread: int, pid: int, clock: PausingClock | None = None
-    ) -> None:
+    def __init__(self, run: ServingRun, clock: PausingClock | None = None) -> None:
         watch_collections()
-        self.token, self.clock = token, clock
-        self._thread = thread
-        self._pid = pid
+        self.token = run.token
+        self.clock = clock
+        self._run_soon = run.run_soon
+        self._thread = run.thread
+        self._pid = run.pid
         self._jobs: deque[Job] = deque()
         self._is_woken = False
 
@@ -153,7 +151,7 @@ class ThreadBridge:
     def wake(self) -> None:
         """Make the run start the waiting jobs; if it has ended, they fail."""
         try:
-            self.token.run_sync_soon(self._start_jobs)
+            self._run_soon(self._start_jobs)
         except trio.RunFinishedError:
             self._is_woken = False
             with suppress(IndexError):  # other threads may do the same
@@ -164,7 +162,7 @@ class ThreadBridge:
         """Call a function in the run, unless that has ended or belongs to another process."""
         if not self.is_inherited:
             with suppress(trio.RunFinishedError):
-                self.token.run_sync_soon(function)
+                self._run_soon(function)
 
     def _start_jobs(self) -> None:
         self._is_woken = False  # before looking, so that no job is missed

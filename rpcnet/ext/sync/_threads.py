@@ -25,11 +25,13 @@ from typing import Any, cast
 import trio
 
 from rpcnet._clients.timeouts import CallTimeout
+from rpcnet._net.callback_loop import run_with_callbacks
 from rpcnet._net.environment import set_environment
 from rpcnet._net.ports import DatagramPort
 from rpcnet._net.udp.udp import HasDescriptor, RealEnvironment, UdpPort
 from rpcnet._util.exit_handlers import closing_clients
 from rpcnet._util.garbage import is_collecting
+from rpcnet._util.threads import current_serving_run
 from rpcnet._util.trio_internals import forget_idle_threads
 from rpcnet.errors import ConfigError, JoinError, StatusError, Unavailable
 
@@ -134,7 +136,10 @@ class ClientThread:
 
     def _run(self) -> None:
         try:
-            trio.run(self._stay, clock=self._clock)
+            if self._clock is None:
+                run_with_callbacks(self._stay)
+            else:  # the timers of a host loop would not pause
+                trio.run(self._stay, clock=self._clock)
         except BaseException as error:  # the callers get it
             self._error = error
             if self._opened is not None:
@@ -146,8 +151,7 @@ class ClientThread:
 
     async def _stay(self) -> None:
         self._task = trio.lowlevel.current_task()  # through it, a forked child keeps the whole run
-        token = trio.lowlevel.current_trio_token()
-        self._bridge = bridge = ThreadBridge(token, threading.get_ident(), self._pid, self._clock)
+        self._bridge = bridge = ThreadBridge(current_serving_run(), self._clock)
         if self._is_over:
             return
         set_environment(self._environment)

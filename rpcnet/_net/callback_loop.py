@@ -1,0 +1,245 @@
+"""A small loop of callbacks around Trio, for the runs that rpcnet starts itself.
+
+In Trio, only a task can wait for a socket or a thread, and each wake-up takes one or two turns of the scheduler. A call
+of a plain handler wakes its node twice, and each of its nested calls twice more. These turns cost more than the rest of
+the call. So this loop does all the waiting, and Trio is its guest, which only runs when a task has work::
+
+    wait for a descriptor, a timer, or Trio's next deadline
+    run the callbacks of readable descriptors    the port is read; threads deliver results and start calls
+    run the timers that are due                  QUIC acknowledges and retransmits
+    run one turn of Trio, if it has work         async handlers, and the tasks of the node
+    run the callbacks of `call_soon`             plain handlers start; all output goes out together
+
+The rules of this file:
+
+* A program cannot tell this from ``trio.run``. Callbacks run its hooks, validators and log filters, which may ask for
+  the current task. So they pass for a system task, the *stand-in*, which does nothing else.
+* Callbacks are protected from Ctrl-C, which Trio delivers to the main task. An error of a callback ends the run, like
+  one of ``TrioToken.run_sync_soon``.
+* A function from a thread either runs, or is refused with ``RunFinishedError``.
+* Each step only runs what was ready when it began, so that no step starves the others.
+* The loop needs epoll. Other systems use ``trio.run``.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import select
+import sys
+import threading
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import closing
+from contextvars import Context, copy_context
+from time import perf_counter
+from typing import Any, TypeVar
+
+import trio
+from outcome import Error, Outcome
+from trio.lowlevel import Abort, enable_ki_protection
+
+from rpcnet._util.threads import set_run_soon
+from rpcnet._util.trio_internals import SteppedGuest
+
+from .host_loop import host_loop
+
+T = TypeVar("T")
+_Callback = tuple[Context, Callable[..., object], tuple[Any, ...]]
+"""A function with its context and its arguments."""
+_MAX_EVENTS = 32
+"""The descriptors that one iteration serves. epoll reports the others first the next time."""
+
+
+def run_with_callbacks(main: Callable[[], Awaitable[T]]) -> T:
+    """Run a function like ``trio.run``, inside a :class:`CallbackLoop` if the system allows that."""
+    if not (hasattr(select, "epoll") and hasattr(os, "eventfd")):
+        return trio.run(main)
+    with closing(CallbackLoop()) as loop:
+        return loop.run(main)
+
+
+def current_callback_loop() -> CallbackLoop | None:
+    """Return the loop around the current run of Trio, if it is one of these."""
+    loop = host_loop.get()
+    return loop if isinstance(loop, CallbackLoop) else None
+
+
+class _Timer:
+    """A callback of ``call_later``."""
+
+    __slots__ = ("_timers", "callback")
+
+    def __init__(self, timers: dict[_Timer, float], callback: _Callback) -> None:
+        self._timers = timers
+        self.callback = callback
+
+    def cancel(self) -> None:
+        self._timers.pop(self, None)
+
+
+class CallbackLoop:
+    """The ``HostLoop`` of one run. Only :meth:`run_soon` may be called in other threads."""
+
+    _epoll: Any
+    _wakeup: int
+    _guest: SteppedGuest
+    _token: trio.lowlevel.TrioToken
+
+    def __init__(self) -> None:
+        self._pid = os.getpid()
+        self._context = copy_context()
+        self._readers: dict[int, _Callback] = {}
+        self._timers: dict[_Timer, float] = {}
+        """When each is due. A port has only one, so they need no heap."""
+        self._ready: deque[_Callback] = deque()
+        self._from_threads: deque[Callable[[], object]] = deque()
+        self._lock = threading.RLock()  # a finalizer or a signal handler may interrupt its holder
+        self._serves_threads = True
+        self._turn_at = -math.inf
+        """When Trio needs its next turn, unless it gets an event before."""
+        self._outcomes: list[Outcome[Any]] = []
+        if sys.platform == "linux":
+            self._epoll = select.epoll()
+            self._wakeup = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+            # With edge triggering, each write wakes the loop, and the counter need not be read.
+            self._epoll.register(self._wakeup, select.EPOLLIN | select.EPOLLET)
+
+    def close(self) -> None:
+        """Close the descriptors of the loop."""
+        with self._lock:
+            self._serves_threads = False
+        os.close(self._wakeup)
+        self._epoll.close()
+        self._readers.clear()
+        self._timers.clear()
+        self._ready.clear()
+
+    # --- callbacks
+
+    def add_reader(self, descriptor: int, callback: Callable[..., object], /, *args: Any) -> None:
+        """Call a function in each iteration in which a descriptor is readable, or has an error."""
+        if descriptor not in self._readers:
+            self._watch(descriptor)
+        self._readers[descriptor] = (copy_context(), callback, args)
+
+    def remove_reader(self, descriptor: int, /) -> bool:
+        """Stop watching a descriptor before it is closed; return whether it was watched."""
+        if self._readers.pop(descriptor, None) is None:
+            return False
+        if os.getpid() == self._pid:  # a forked child shares the epoll object, and would make its parent deaf
+            self._epoll.unregister(descriptor)
+        return True
+
+    def call_soon(self, callback: Callable[..., object], /, *args: Any) -> None:
+        """Call a function after the tasks that are ready now."""
+        self._ready.append((copy_context(), callback, args))
+
+    def call_later(self, delay: float, callback: Callable[..., object], /, *args: Any, context: Context) -> _Timer:
+        """Call a function after some seconds."""
+        timer = _Timer(self._timers, (context, callback, args))
+        self._timers[timer] = perf_counter() + delay
+        return timer
+
+    def run_soon(self, function: Callable[[], object]) -> None:
+        """Call a function in the loop, from any thread.
+
+        Raises:
+            trio.RunFinishedError: the run has ended.
+        """
+        with self._lock:
+            if not self._serves_threads:
+                self._token.run_sync_soon(function)
+            elif sys.platform == "linux":
+                self._from_threads.append(function)
+                os.eventfd_write(self._wakeup, 1)
+
+    def _watch(self, descriptor: int) -> None:
+        if sys.platform == "linux":
+            self._epoll.register(descriptor, select.EPOLLIN)
+
+    # --- the run
+
+    @enable_ki_protection
+    def run(self, main: Callable[[], Awaitable[T]]) -> T:
+        """Run a function of Trio, and return its result."""
+        ticks: list[object] = []
+        trio.lowlevel.start_guest_run(main, run_sync_soon_threadsafe=ticks.append, done_callback=self._outcomes.append)
+        self._token = trio.lowlevel.current_trio_token()
+        self._guest = SteppedGuest(ticks.pop())
+        self._guest.report_to(self._request_turn, on_close=lambda: None)
+        self._watch(self._guest.descriptor)
+        trio.lowlevel.spawn_system_task(self._stand_in, name="rpcnet callbacks")
+        trio.lowlevel.spawn_system_task(self._wait_for_end, name="rpcnet end of callbacks")
+        host_loop.set(self)
+        set_run_soon(self.run_soon)
+        with self._guest.as_current_library():
+            while not self._outcomes:
+                self._iterate()
+        result: T = self._outcomes.pop().unwrap()
+        return result
+
+    async def _stand_in(self) -> None:
+        """Be the current task of the callbacks. A cancel scope that one of them opens must not wake it."""
+        self._guest.stand_in = trio.lowlevel.current_task()
+        await trio.lowlevel.wait_task_rescheduled(lambda _: Abort.FAILED)
+
+    async def _wait_for_end(self) -> None:
+        try:
+            await trio.sleep_forever()
+        finally:  # Trio cancels its system tasks after the main task has ended
+            self._on_end()
+
+    def _on_end(self) -> None:
+        if self._guest.stand_in is not None:
+            trio.lowlevel.reschedule(self._guest.stand_in)
+            self._guest.stand_in = None
+        # Only Trio knows until when it can still run the functions of threads.
+        with self._lock:
+            self._serves_threads = False
+            while self._from_threads:
+                self._token.run_sync_soon(self._from_threads.popleft())
+
+    def _iterate(self) -> None:
+        """Wait, and take the steps that the top of this file lists."""
+        ready = self._ready
+        timer_at = min(self._timers.values()) if self._timers else math.inf
+        seconds = min(timer_at, self._turn_at) - perf_counter()
+        if ready or seconds < 0:
+            seconds = 0
+        trio_has_events = False
+        for descriptor, _ in self._epoll.poll(seconds, _MAX_EVENTS):
+            if descriptor == self._guest.descriptor:
+                trio_has_events = True
+            elif descriptor == self._wakeup:
+                for _ in range(len(self._from_threads)):
+                    self._call((self._context, self._from_threads.popleft(), ()))
+            elif descriptor in self._readers:  # an earlier callback may have removed it
+                self._call(self._readers[descriptor])
+        now = perf_counter()
+        if timer_at <= now:
+            self._run_timers(now)
+        if trio_has_events or self._turn_at <= now:
+            pause = self._guest.turn(has_events=trio_has_events)
+            if pause is None:
+                return
+            self._turn_at = perf_counter() + pause
+        if ready:
+            for _ in range(len(ready)):
+                self._call(ready.popleft())
+
+    def _call(self, callback: _Callback) -> None:
+        context, function, args = callback
+        try:
+            context.run(function, *args)
+        except BaseException as error:  # noqa: BLE001 - Trio cancels all tasks, and then raises it
+            self._token.run_sync_soon(Error(error).unwrap)
+
+    def _run_timers(self, now: float) -> None:
+        for timer, at in tuple(self._timers.items()):
+            if at <= now and timer in self._timers:  # an earlier one may have cancelled it
+                del self._timers[timer]
+                self._call(timer.callback)
+
+    def _request_turn(self) -> None:
+        self._turn_at = -math.inf

@@ -1,0 +1,258 @@
+"""The loop of callbacks saves the turns of Trio, and a program cannot tell it from `trio.run`."""
+
+import asyncio
+import contextvars
+import functools
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+
+import pytest
+import sniffio
+import trio
+
+import rpcnet
+import rpcnet.ext.sync
+from rpcnet._handlers.serving_loop import run_serving
+from rpcnet._net.callback_loop import current_callback_loop, run_with_callbacks
+from rpcnet._util.threads import current_run_soon
+from rpcnet.ext.futures._service import Tasks
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs epoll")
+in_both_loops = pytest.mark.parametrize("run", [trio.run, run_with_callbacks])
+
+
+@rpcnet.service
+class Store:
+    @rpcnet.rpc
+    def plain(self, number: int) -> int:
+        time.sleep(0.001)  # longer than the event loop blocks for a handler
+        return number
+
+    @rpcnet.rpc
+    async def waiting(self, number: int) -> int:
+        await trio.lowlevel.checkpoint()
+        return number
+
+
+class StepCounter(trio.abc.Instrument):
+    steps = 0
+
+    def before_task_step(self, task):
+        self.steps += 1
+
+
+async def with_blocking_stub(function, **options):
+    """Serve the store, and return what a function returns for a blocking stub."""
+
+    def call():
+        with rpcnet.ext.sync.connect(server.address) as client:
+            return function(client.stub(Store, timeout=60))
+
+    async with rpcnet.Server(bind="127.0.0.1:0", services=[Store()], **options) as server:
+        return await trio.to_thread.run_sync(call)
+
+
+@pytest.mark.medium
+def test_plain_handlers_and_blocking_callers_take_no_turns_of_trio():
+    counter = StepCounter()
+
+    @rpcnet.hook
+    def count_steps_here(call):
+        trio.lowlevel.add_instrument(counter)
+
+    def call(address):
+        with rpcnet.ext.sync.connect(address, middleware=[count_steps_here]) as client:
+            stub = client.stub(Store, timeout=60)
+            stub.plain(0)
+            before = counter.steps
+            assert [stub.plain(number) for number in range(200)] == list(range(200))
+            return counter.steps - before
+
+    async def main():
+        async with rpcnet.Server(bind="127.0.0.1:0", services=[Store()], middleware=[count_steps_here]) as server:
+            return await trio.to_thread.run_sync(call, server.address)
+
+    assert run_with_callbacks(main) < 200  # timers take some
+
+
+@pytest.mark.medium
+def test_calls_for_threads_and_tasks_share_a_port_with_garbage_while_threads_run_out():
+    async def call(stub, first, results):
+        for number in range(first, 400, 20):
+            method = stub.plain if number % 3 else stub.waiting
+            results[number] = await method(number)
+
+    async def main():
+        results = {}
+        config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_threads=3, max_running_handlers=8))
+        async with (
+            rpcnet.Node("store", bind="127.0.0.1:0", services=[Store()], config=config) as node,
+            rpcnet.connect(node.address) as client,
+            trio.open_nursery() as nursery,
+        ):
+            for first in range(20):
+                nursery.start_soon(call, client.stub(Store, timeout=60), first, results)
+            host, port = node.address.split(":")
+            with socket.socket(type=socket.SOCK_DGRAM) as stranger:
+                for number in range(256):
+                    stranger.sendto(bytes([number]) * 50, (host, int(port)))
+                    await trio.lowlevel.checkpoint()
+        return results
+
+    assert run_with_callbacks(main) == {number: number for number in range(400)}
+
+
+@in_both_loops
+def test_the_hook_of_a_plain_handler_finds_itself_in_a_trio_task(run):
+    seen = []
+
+    def look():
+        with trio.CancelScope() as scope:  # noqa: ASYNC100 - it must not wake the current task
+            scope.cancel()
+        seen.append((sniffio.current_async_library(), trio.lowlevel.in_trio_task(), asyncio._get_running_loop()))
+
+    @rpcnet.hook
+    def hook(call):
+        look()
+        yield
+        look()
+
+    assert run(functools.partial(with_blocking_stub, lambda stub: stub.plain(7), middleware=[hook])) == 7
+    assert seen == [("trio", True, None)] * 2
+
+
+@in_both_loops
+def test_the_error_of_the_main_function_is_raised_unchanged(run):
+    async def main():
+        raise KeyError("key")
+
+    with pytest.raises(KeyError):
+        run(main)
+    assert not trio.lowlevel.in_trio_run()
+    assert not trio.lowlevel.in_trio_task()
+    assert sniffio.thread_local.name is None
+
+
+@in_both_loops
+def test_ctrl_c_in_a_callback_goes_to_the_main_task(run):
+    steps = []
+
+    def callback():
+        signal.raise_signal(signal.SIGINT)
+        steps.append("finished")
+
+    async def main():
+        current_run_soon()(callback)
+        await trio.sleep_forever()
+
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            run(main)
+    finally:
+        signal.signal(signal.SIGINT, before)
+    assert steps == ["finished"]
+
+
+@in_both_loops
+def test_an_error_in_a_callback_ends_the_run_after_the_other_callbacks(run):
+    steps = []
+
+    async def main():
+        current_run_soon()(lambda: 1 / 0)
+        current_run_soon()(lambda: steps.append("next"))
+        await trio.sleep_forever()
+
+    with pytest.raises(trio.TrioInternalError) as raised:
+        run(main)
+    assert raised.value.__cause__.subgroup(ZeroDivisionError)
+    assert steps == ["next"]
+
+
+@in_both_loops
+def test_each_function_of_a_thread_runs_in_order_or_is_refused_when_the_run_ends(run):
+    accepted = []
+    ran = []
+
+    def submit(run_soon, has_begun):
+        run_soon(has_begun.set)
+        for number in range(100_000):
+            try:
+                run_soon(functools.partial(ran.append, number))
+            except trio.RunFinishedError:
+                return
+            accepted.append(number)
+
+    async def main():
+        has_begun = trio.Event()
+        thread = threading.Thread(target=submit, args=(current_run_soon(), has_begun))
+        thread.start()
+        await has_begun.wait()
+        return thread, current_run_soon()
+
+    thread, run_soon = run(main)
+    thread.join()
+    assert ran == accepted
+    with pytest.raises(trio.RunFinishedError):
+        run_soon(list)
+
+
+def test_a_busy_callback_starves_neither_timers_nor_tasks():
+    fired = []
+
+    async def main():
+        loop = current_callback_loop()
+        due = trio.Event()
+
+        def spin():
+            loop.call_soon(spin)
+
+        spin()
+        loop.call_later(0, fired.append, "cancelled", context=contextvars.Context()).cancel()
+        loop.call_later(600, fired.append, "late", context=contextvars.Context())
+        loop.call_later(0.002, due.set, context=contextvars.Context())
+        await due.wait()
+        await trio.sleep(0.001)
+
+    run_with_callbacks(main)
+    assert fired == []
+
+
+def test_services_get_the_loop_and_the_workers_of_an_executor_do_not():
+    async def has_callbacks():
+        return current_callback_loop() is not None
+
+    assert run_serving(has_callbacks, Store)
+    assert not run_serving(has_callbacks, Tasks)
+
+
+_FORKING = """
+import os, trio
+from rpcnet._net.callback_loop import current_callback_loop, run_with_callbacks
+
+async def main():
+    loop = current_callback_loop()
+    readable = trio.Event()
+    loop.add_reader(reading, readable.set)
+    if os.fork() == 0:
+        loop.remove_reader(reading)
+        os._exit(0)
+    os.wait()
+    os.write(writing, b"1")
+    with trio.fail_after(30):
+        await readable.wait()
+
+reading, writing = os.pipe()
+before = os.listdir("/proc/self/fd")
+run_with_callbacks(main)
+print(os.listdir("/proc/self/fd") == before)
+"""
+
+
+@pytest.mark.medium
+def test_a_forked_child_cannot_make_the_loop_deaf_and_no_descriptor_is_left():
+    assert subprocess.check_output([sys.executable, "-c", _FORKING], text=True, timeout=120) == "True\n"
