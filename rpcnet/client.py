@@ -123,6 +123,8 @@ class ClusterClient:
         self._registry = host.registry
         self._prewarmer = ConnectionPrewarmer(host.endpoint)
         self._stubs = Stubs(self._caller, host.config)
+        self._blocking: Any = None
+        """The result of ``rpcnet.ext.sync.current_node()``, if this is the client of a node."""
         self._by_name = MethodsByName(host.config)
         self._has_warned_of_processes = False
         self.workers: WorkerRegistry = WorkerRegistry(host.registry, self._caller.choose_among, self._caller.view_of)

@@ -244,8 +244,7 @@ class Node(AsyncOnly):
         metadata: Mapping[str, str] | None = None,
     ) -> T:
         """Return a typed proxy for a service; see :meth:`ClusterClient.stub`."""
-        stub = self.client.stub
-        return stub(
+        return self.client.stub(
             service,
             timeout=timeout,
             where=where,

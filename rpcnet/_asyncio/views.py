@@ -150,7 +150,7 @@ def call(bridge: AsyncioBridge, function: Any, /, *args: Any, **kwargs: Any) -> 
     if trio.lowlevel.in_trio_task() and not in_asyncio_task():
         return function(*map(_original, args), **{name: _original(value) for name, value in kwargs.items()})
     if isinstance(function, CallableFromAsyncio):
-        return function.from_asyncio(bridge, *args, **kwargs)
+        return function.from_asyncio(bridge, args, kwargs)
     if (copied := getattr(function, COPY_ARGUMENTS, None)) is not None:
         args, kwargs = copied(args, kwargs)
     return call_in_trio(bridge, function, args, kwargs)

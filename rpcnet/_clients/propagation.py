@@ -7,6 +7,7 @@ The rules of this file:
 * Nothing is passed on to a built-in service, or once the call has ended. A batch, a loader and a periodic method serve
   no call with metadata.
 * It is the outermost middleware, so that others see the values and can remove them. The stub's own values stay.
+* If it is the only hook, nothing else looks at the values, so all calls of a handler share their encoding.
 """
 
 from __future__ import annotations
@@ -14,9 +15,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 from rpcnet._util.hooks import Hook
+from rpcnet.errors import StatusError
 from rpcnet.service import BUILTIN_PREFIX
 
 from .middleware import ClientCall
+from .targets import Target
 
 
 class Propagation(Hook):
@@ -24,10 +27,28 @@ class Propagation(Hook):
 
     Args:
         inherited: yields the keys and values that the current task may pass on, given the call's own.
+        encoded: returns all of them, encoded.
     """
 
-    def __init__(self, inherited: Callable[[Mapping[str, str]], Iterator[tuple[str, str]]]) -> None:
+    def __init__(
+        self, inherited: Callable[[Mapping[str, str]], Iterator[tuple[str, str]]], encoded: Callable[[], bytes]
+    ) -> None:
         self._inherited = inherited
+        self._encoded = encoded
+
+    def applied_to(self, target: Target) -> Target | None:
+        """Return the target with the metadata that the hook would add; None if the hook itself has to run."""
+        if target.is_builtin:
+            return target
+        try:
+            metadata = self._encoded()
+        except StatusError:
+            return None  # the hook fails the call
+        if not metadata:
+            return target
+        if target.metadata:
+            return None  # the two must be merged
+        return target.changed(metadata=metadata)
 
     def _around(self, call: ClientCall) -> None:
         if not call.method.startswith(BUILTIN_PREFIX):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
@@ -31,7 +31,7 @@ class AnyStub:
 class CallableFromAsyncio:
     """A method of a stub, as the layers below the clients know it."""
 
-    def from_asyncio(self, bridge: Any, /, *args: object, **kwargs: object) -> Any:
+    def from_asyncio(self, bridge: Any, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Any:
         """Make the call from an asyncio task, given its ``AsyncioBridge``."""
         raise NotImplementedError
 

@@ -31,6 +31,7 @@ from rpcnet import (
 )
 from rpcnet._clients.timeouts import CallTimeout
 from rpcnet._hosts.host import Host
+from rpcnet._util.context import own_node, serving_run
 from rpcnet._util.middleware import check_middleware
 
 from ._calls import CallerIterator
@@ -139,10 +140,15 @@ def current_node() -> ClusterClient:
     Raises:
         RuntimeError: this is not a handler of a node.
     """
-    client = getattr(rpcnet.current_node(), "client", None)
+    node = own_node.get() or rpcnet.current_node()  # which explains why there is none
+    client = getattr(node, "client", None)
     if client is None:
         raise RuntimeError("a Server is not part of a cluster: use rpcnet.ext.sync.connect or connect_cluster")
-    return ClusterClient(ServingNode(client), None, None)
+    # All handlers share one, and with it the methods that it has prepared. `ServingNode` refuses other threads.
+    blocking: ClusterClient | None = client._blocking  # noqa: SLF001 - private only for users
+    if blocking is None or serving_run.get() is None:
+        blocking = client._blocking = ClusterClient(ServingNode(client), None, None)  # noqa: SLF001 - as above
+    return blocking
 
 
 def save_file(

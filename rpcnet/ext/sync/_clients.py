@@ -4,6 +4,7 @@ The rules of this file:
 
 * Making a client or a stub checks its arguments, and neither starts a thread nor uses the network.
 * A stub outlives connections: it makes a new async stub whenever its client has connected again, as after a fork.
+* Stubs that have no option but a timeout share their methods. A client keeps no key and no metadata.
 * A pickle or a copy holds the arguments that made the object, and nothing of its connection. ``Security`` refuses both.
 """
 
@@ -17,7 +18,7 @@ from functools import partial
 from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, Self, TypeAlias, TypeVar, overload
 
 from rpcnet._clients.captured import prepare_call
-from rpcnet._clients.lazy_stubs import stub_class
+from rpcnet._clients.lazy_stubs import MAX_SERVICES, stub_class
 from rpcnet._clients.remote_methods import remote_method
 from rpcnet._clients.statistics import ClientStatistics
 from rpcnet._clients.stubs import RemoteMethod
@@ -30,7 +31,7 @@ from rpcnet.connection import ConnectionStatistics
 from rpcnet.errors import ConfigError, Unavailable
 from rpcnet.events import NodeInfo
 from rpcnet.selectors import Selector
-from rpcnet.service import MethodDefinition, Shape, contract_of_method, definition_of
+from rpcnet.service import MethodDefinition, ServiceDefinition, Shape, contract_of_method, definition_of
 
 from ._calls import Stream, UnaryCall, call_with_requests
 from ._jobs import BridgedTask, ThreadBridge, TurnBridge, check_not_finalizing, deadline_after
@@ -42,6 +43,8 @@ _R = TypeVar("_R")
 _Awaited: TypeAlias = Callable[Concatenate[Any, _P], Coroutine[Any, Any, _R]]
 _Streamed: TypeAlias = Callable[Concatenate[Any, _P], AbstractAsyncContextManager[AsyncIterator[_R]]]
 _ANYBODY = Selector()
+_UNARY = Shape.UNARY  # looking up the member of an enum is slow
+_MAX_METHODS = 1024
 
 
 class Source(Protocol):
@@ -170,9 +173,6 @@ class _Binding:
     def __getstate__(self) -> dict[str, object]:
         return vars(self) | {"_latest": (None, None)}
 
-    def method(self, definitions: Mapping[str, MethodDefinition], name: str) -> Method:
-        return Method(self, definitions[name])
-
     def stub_of(self, client: Any) -> object:
         made_by, stub = self._latest
         if made_by is not client:
@@ -198,7 +198,7 @@ class Method:
         return vars(self) | {"_latest": None}
 
     def __call__(self, /, *args: object, **kwargs: object) -> Any:
-        is_streaming = self.definition.shape is not Shape.UNARY
+        is_streaming = self.definition.shape is not _UNARY
         if is_streaming and self.definition.shape.streams_results:
             return Stream(self.bind, args, kwargs)
         bridge, remote, until = self.bind()
@@ -210,7 +210,8 @@ class Method:
 
     def bind(self) -> tuple[ThreadBridge, RemoteMethod, float]:
         """Begin a call: connect if necessary, and return the run, the async method and the deadline."""
-        binding, latest = self._binding, self._latest
+        binding = self._binding
+        latest = self._latest
         until = deadline_after(binding.timeout)
         bridge, client = binding.source.opened(until)
         bridge.check()
@@ -231,6 +232,19 @@ class Method:
         return Method(self._binding, self.definition, where)
 
 
+class _Methods(dict[str, Method]):
+    """The methods of a service with one set of options, by name. Each is made when it is first looked up."""
+
+    def __init__(self, binding: _Binding, definition: ServiceDefinition) -> None:
+        self._binding = binding
+        self._definition = definition
+        self.stub_class = stub_class(definition.name, tuple(definition.methods))
+
+    def __missing__(self, name: str) -> Method:
+        method = self[name] = Method(self._binding, self._definition.methods[name])
+        return method
+
+
 def _service_of(method: object) -> tuple[type, str]:
     if not isinstance(method, types.FunctionType):
         raise ConfigError(f"method = {method!r:.100}: must be a method of a service class, as in Hashing.digest")
@@ -249,6 +263,14 @@ class _Client:
         self._timeout = checked_timeout(timeout)
         self._config = config
         self._methods: dict[object, Method] = {}
+        self._shared: dict[tuple[int, float | None], _Methods] = {}
+        """By the identity of the definition, which the entry keeps alive, and the timeout."""
+
+    def __getstate__(self) -> dict[str, object]:
+        return vars(self) | {"_shared": {}}
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        vars(self).update(state, _shared={})  # the pickles of earlier releases lack it
 
     def __repr__(self) -> str:
         """Return what it connects to."""
@@ -297,6 +319,8 @@ class _Client:
         bound = self._methods.get(method)
         if bound is None:
             service, name = _service_of(method)
+            if len(self._methods) >= _MAX_METHODS:
+                self._methods.clear()
             bound = self._methods[method] = getattr(self.stub(service), name)
         return bound(*args, **kwargs)
 
@@ -310,14 +334,24 @@ class _Client:
         bridge.check()
         return BridgedTask(bridge, name, until, partial(function, client)).run()
 
-    def _stub(self, service: Callable[..., object], timeout: float | None, **options: Any) -> Any:
+    def _stub(
+        self, service: Callable[..., object], timeout: float | None, options: dict[str, Any], *, is_shared: bool
+    ) -> Any:
         definition = definition_of(service)
         options["metadata"] = metadata = dict(options["metadata"] or {})
         if metadata and self._config is not None:
             encode_metadata(metadata, self._config.max_metadata_bytes)
         timeout = self._timeout if timeout is None else checked_timeout(timeout)
-        binding = _Binding(self._source, service, timeout, options)
-        return stub_class(definition.name, tuple(definition.methods))(partial(binding.method, definition.methods))
+        methods = self._shared.get((id(definition), timeout)) if is_shared else None
+        if methods is None:
+            # The class, because a service object should not live as long as the client.
+            cls = service if isinstance(service, type) else type(service)
+            methods = _Methods(_Binding(self._source, cls, timeout, options), definition)
+            if is_shared:
+                if len(self._shared) >= MAX_SERVICES:
+                    self._shared.clear()  # unlike dropping the oldest entry, this is atomic
+                self._shared[id(definition), timeout] = methods
+        return methods.stub_class(methods.__getitem__)
 
 
 class Connection(_Client):
@@ -336,7 +370,7 @@ class Connection(_Client):
         Raises:
             ConfigError: an argument is wrong.
         """
-        return self._stub(service, timeout, metadata=metadata)
+        return self._stub(service, timeout, {"metadata": metadata}, is_shared=not metadata)
 
     @overload
     def method(
@@ -388,11 +422,11 @@ class ClusterClient(_Client):
         Raises:
             ConfigError: an argument is wrong.
         """
+        is_shared = where == "" and node is None and key is None and wait_for_worker == 0 and not metadata
         if where != "":
             where = Selector.parse(where)
-        return self._stub(
-            service, timeout, where=where, node=node, key=key, wait_for_worker=wait_for_worker, metadata=metadata
-        )
+        options = {"where": where, "node": node, "key": key, "wait_for_worker": wait_for_worker, "metadata": metadata}
+        return self._stub(service, timeout, options, is_shared=is_shared)
 
     @overload
     def method(

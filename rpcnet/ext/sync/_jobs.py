@@ -97,8 +97,10 @@ def next_wait(until: float, mailbox: Mailbox | None = None) -> float:
     left = max(until - now(), 0.0)
     if served_call.get() is None:
         return min(left, _POLL_INTERVAL if get_ident() == main_thread().ident else _MAX_WAIT)
-    with suppress(RuntimeError):  # the handler has started this thread itself
+    try:  # noqa: SIM105 - `suppress` would add three function calls to every nested call
         trio.from_thread.check_cancelled()
+    except RuntimeError:
+        pass  # the handler has started this thread itself
     return min(left, _POLL_INTERVAL)
 
 
