@@ -13,6 +13,7 @@ mod connection;
 mod delivery;
 mod endpoint;
 mod events;
+mod frames;
 mod ids;
 mod link;
 mod panics;
@@ -31,6 +32,7 @@ use pyo3::prelude::*;
 #[pymodule]
 fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
+    module.add_function(wrap_pyfunction!(frames::split_frames, module)?)?;
     module.add_class::<codec::Codec>()?;
     module.add_class::<codec::Copier>()?;
     module.add_class::<endpoint::Endpoint>()?;

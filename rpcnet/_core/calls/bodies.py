@@ -45,9 +45,7 @@ _SHORT_HELLO_BYTES = 16 << 10
 _SHAPE_NUMBERS = {shape: number for number, shape in enumerate(_SHAPES)}
 _read = reader(max_depth=8, other_keys=False)
 _AFFINITY = struct.Struct(">HH")
-_KEY_ALONE = struct.Struct(">IHH")
-KEY_BYTES = _KEY_ALONE.size
-"""The bytes before the arguments in a CALL_WITH_KEY frame without metadata."""
+_int_from_bytes = int.from_bytes  # Each look-up would create a bound method.
 
 Affinity: TypeAlias = tuple[int, int]
 """The slot of a call's key, and its threshold for spill-over. Every pair of 16-bit numbers is valid."""
@@ -172,6 +170,8 @@ def encode_metadata(metadata: Mapping[str, str], max_bytes: int) -> bytes:
     """
     if not metadata:
         return b""
+    name: object  # An application may ignore the annotation.
+    value: object
     for name, value in metadata.items():
         if not (isinstance(name, str) and isinstance(value, str)):
             raise InvalidArgument(f"metadata {name!r}: names and values must be text", never_ran=True)
@@ -179,14 +179,17 @@ def encode_metadata(metadata: Mapping[str, str], max_bytes: int) -> bytes:
         encoded = cbor2.dumps(dict(metadata))
     except UnicodeEncodeError:
         raise InvalidArgument("metadata: names and values must be valid text", never_ran=True) from None
-    _check_metadata_size(len(encoded), max_bytes)
+    if len(encoded) > max_bytes:
+        raise _too_much_metadata(len(encoded), max_bytes)
     return encoded
 
 
 def join_metadata(metadata: bytes, arguments: bytes | Parts) -> bytes:
     """Put encoded metadata before encoded arguments, as the body of CALL_WITH_METADATA."""
     head = len(metadata).to_bytes(4, "big") + metadata
-    return cast(bytes, arguments.after(head)) if isinstance(arguments, Parts) else head + arguments
+    if isinstance(arguments, Parts):
+        return cast(bytes, arguments.after(head))
+    return head + arguments
 
 
 def split_metadata(body: bytes | bytearray | ReceivedParts) -> tuple[bytes, bytes]:
@@ -195,9 +198,11 @@ def split_metadata(body: bytes | bytearray | ReceivedParts) -> tuple[bytes, byte
     Raises:
         ProtocolError: the metadata is longer than the body.
     """
-    end = 4 + int.from_bytes(body[:4], "big")
+    end = 4 + _int_from_bytes(body[:4])
     if end > len(body):
         raise ProtocolError("CALL_WITH_METADATA frame: the metadata is longer than the frame")
+    if isinstance(body, bytes):
+        return body[4:end], body[end:]
     metadata = bytes(body[4:end])
     if isinstance(body, ReceivedParts):
         body = body.joined()
@@ -223,14 +228,6 @@ def split_key(metadata: bytes) -> tuple[Affinity, bytes]:
     return _AFFINITY.unpack_from(metadata), metadata[_AFFINITY.size :]
 
 
-def key_alone(data: bytes, start: int, end: int) -> Affinity | None:
-    """Return the numbers of the CALL_WITH_KEY body in a part of some data; None if it has metadata, or is invalid."""
-    if end - start < KEY_BYTES:
-        return None
-    size, slot, spill_over = _KEY_ALONE.unpack_from(data, start)
-    return (slot, spill_over) if size == _AFFINITY.size else None
-
-
 def decode_metadata(encoded: bytes, max_bytes: int) -> dict[str, str]:
     """Decode the metadata of a call.
 
@@ -238,22 +235,23 @@ def decode_metadata(encoded: bytes, max_bytes: int) -> dict[str, str]:
         ResourceExhausted: it takes more than ``max_bytes``; nothing was decoded.
         InvalidArgument: it does not map text to text.
     """
-    _check_metadata_size(len(encoded), max_bytes)
+    if len(encoded) > max_bytes:
+        raise _too_much_metadata(len(encoded), max_bytes)
     try:
         metadata = _read(encoded)
     except Exception as error:
         raise InvalidArgument("metadata: not valid CBOR", never_ran=True) from error
     if not isinstance(metadata, dict):
         raise InvalidArgument("metadata: must be a map", never_ran=True)
-    if not all(isinstance(name, str) and isinstance(value, str) for name, value in metadata.items()):
-        raise InvalidArgument("metadata: names and values must be text", never_ran=True)
+    for name, value in metadata.items():
+        if not (isinstance(name, str) and isinstance(value, str)):
+            raise InvalidArgument("metadata: names and values must be text", never_ran=True)
     return metadata
 
 
-def _check_metadata_size(size: int, limit: int) -> None:
-    if size > limit:
-        message = f"metadata of {size} bytes is above the limit of {limit} (RpcConfig.max_metadata_bytes)"
-        raise ResourceExhausted(message, never_ran=True)
+def _too_much_metadata(size: int, limit: int) -> ResourceExhausted:
+    message = f"metadata of {size} bytes is above the limit of {limit} (RpcConfig.max_metadata_bytes)"
+    return ResourceExhausted(message, never_ran=True)
 
 
 # --- HELLO

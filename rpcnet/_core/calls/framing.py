@@ -10,15 +10,18 @@ The rules of this file:
   long one would take its memory twice, so its parts are copied to a :class:`LongBody` while it arrives.
 * An invalid frame raises :class:`~rpcnet.errors.ProtocolError` with the frame's name. Its connection is closed; others
   are not affected.
+* All streams have one parser, :class:`FrameReader`. Its inner loop, :func:`split_frames`, is a pure function with a
+  twin in the native engine. Both stop before anything unusual, so that only the reader buffers and reports errors.
 """
 
 from __future__ import annotations
 
 import enum
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from math import ceil
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias, cast
 
 from rpcnet._core.codec.typed_arrays import LongBody, ReceivedParts, fill, own_body
 from rpcnet.errors import ProtocolError
@@ -40,7 +43,6 @@ pack_head = _HEADER.pack
 """What :func:`encode_head` does, for the busiest code; takes the length of the body first."""
 unpack_head = _HEADER.unpack_from
 """Returns the length of the body, and the first four fields of :class:`Frame`, at an offset into some data."""
-_new_tuple = tuple.__new__  # what Frame(...) does, without the overhead of a Python function
 
 
 class StreamKind(enum.IntEnum):
@@ -121,7 +123,8 @@ CALL, CALL_WITH_METADATA, CALL_WITH_KEY, LOOSE_CALL, RESULT, ITEM = (
 """Plain integers for the busiest code: in Python 3.11, looking up a member of an enum is as slow as a function call."""
 
 TENTATIVE_CALLS = (int(FrameKind.TENTATIVE_CALL), int(FrameKind.TENTATIVE_CALL_WITH_METADATA))
-_KINDS = frozenset(int(kind) for kind in FrameKind)
+_MAX_KIND = int(max(FrameKind))
+"""The kinds have no gaps, so every number up to this one is valid."""
 
 
 class Frame(NamedTuple):
@@ -133,6 +136,35 @@ class Frame(NamedTuple):
     b: int
     body: bytes
     """:class:`ReceivedParts` or a :class:`LongBody` if it is long; readers of bodies treat all alike."""
+
+
+Fields: TypeAlias = tuple[int, int, int, int, bytes]
+"""A :class:`Frame` as a plain tuple, which Python creates and unpacks faster."""
+Splitter: TypeAlias = Callable[[bytes, int, int, int], tuple[list[Fields], int]]
+""":func:`split_frames`, or its native twin."""
+as_frame: Callable[[Fields], Frame] = partial(tuple.__new__, Frame)
+"""Does what ``Frame(*fields)`` does, without the overhead of a Python function."""
+
+
+class InvalidHeader(ProtocolError):
+    """The kind or the length of a frame is not allowed."""
+
+    preceding: Sequence[Fields] = ()
+    """The complete frames that arrived together with it, and before it."""
+
+
+def split_frames(data: bytes, offset: int, max_body_bytes: int, max_kind: int, /) -> tuple[list[Fields], int]:
+    """Return the frames from an offset on that are complete and within the limits, and the offset after them."""
+    frames = []
+    size = len(data)
+    while (start := offset + HEADER_BYTES) <= size:
+        length, kind, call_id, a, b = unpack_head(data, offset)
+        end = start + length
+        if end > size or length > max_body_bytes or kind > max_kind:
+            break
+        frames.append((kind, call_id, a, b, data[start:end]))
+        offset = end
+    return frames, offset
 
 
 def encode_frame(kind: int, call_id: int, a: int = 0, b: int = 0, body: bytes = b"") -> bytes:
@@ -206,45 +238,45 @@ class FrameReader:
 
     Args:
         max_body_bytes: the longest body that is accepted, checked before the body is buffered.
+        split: cuts out the complete, short frames. The native function only takes ``bytes``.
     """
 
-    __slots__ = ("_head", "_long", "_max", "_missing", "_parts", "_rest", "buffered_bytes")
+    __slots__ = ("_head", "_long", "_max", "_max_short", "_missing", "_parts", "_split", "buffered_bytes")
 
-    def __init__(self, max_body_bytes: int) -> None:
+    def __init__(self, max_body_bytes: int, split: Splitter = split_frames) -> None:
         self._max = max_body_bytes
-        self._rest = b""
+        self._max_short = min(max_body_bytes, LONG_BYTES)
+        self._split = split
         self._parts: list[bytes] = []
-        self._missing = 0
+        """The start of a header, or of a short frame."""
         self._long: _Assembly | None = None
         self._head = (0, 0, 0, 0)
+        self._missing = 0
+        """How many bytes complete the parts, or the long body."""
         self.buffered_bytes: int = 0
         """The buffered bytes of an incomplete frame."""
 
     @property
     def is_between_frames(self) -> bool:
         """Whether the bytes so far end with a complete frame."""
-        return not self._rest and not self._parts and self._long is None
+        return not self.buffered_bytes
 
     def feed(self, data: bytes) -> list[Frame]:
+        """Do what :meth:`cut` does, and give the fields their names."""
+        return [*map(as_frame, self.cut(data))]
+
+    def cut(self, data: bytes) -> list[Fields]:
         """Add the next bytes and return the frames that they complete.
 
         Raises:
-            ProtocolError: a kind or a length is not allowed; the reader must not be used again.
+            InvalidHeader: a kind or a length is not allowed; the reader must not be used again.
         """
-        if self._parts:
-            self._parts.append(data)
-            self._missing -= len(data)
-            if self._missing > 0:
-                self.buffered_bytes += len(data)
-                return []
-            data = b"".join(self._parts)
-            self._parts = []
-        elif self._rest:
-            data = self._rest + data
-            self._rest = b""
-        elif self._long is not None:
-            return self._extend(self._long, data)
-        return self._cut(data)
+        if self.buffered_bytes:
+            return self._continue_frame(data)
+        frames, offset = self._split(data, 0, self._max_short, _MAX_KIND)
+        if offset < len(data):
+            self._cut_rest(data, offset, frames)
+        return frames
 
     def feed_in_place(self, read_into: Callable[[memoryview], int]) -> list[Frame] | None:
         """Let a function write the next bytes of a long body. Only for a trusted peer: this allocates all of the body.
@@ -257,46 +289,66 @@ class FrameReader:
         self._long.advance(count)
         self._missing -= count
         self.buffered_bytes += count
-        return self._extend(self._long, b"")
+        return self.feed(b"")
 
-    def _extend(self, body: _Assembly, data: bytes) -> list[Frame]:
-        """Add the next bytes of a long body."""
+    def _continue_frame(self, data: bytes) -> list[Fields]:
+        """Add the next bytes to an incomplete frame."""
         missing = self._missing
+        body = self._long
+        if body is None:
+            self._parts.append(data)
+        else:
+            body.add(data[:missing])
         if len(data) < missing:
-            body.add(data)
             self._missing -= len(data)
             self.buffered_bytes += len(data)
             return []
-        body.add(data if len(data) == missing else data[:missing])
+        self.buffered_bytes = 0
+        if body is None:
+            joined = b"".join(self._parts)
+            self._parts = []
+            return self.cut(joined)
         self._long = None
-        return [_new_tuple(Frame, (*self._head, body.finish())), *self._cut(data[missing:])]
+        frames = [(*self._head, cast(bytes, body.finish()))]
+        self._cut_rest(data, missing, frames)
+        return frames
 
-    def _cut(self, data: bytes) -> list[Frame]:
-        frames: list[Frame] = []
-        offset, size, limit = 0, len(data), self._max
-        while size - offset >= HEADER_BYTES:
-            length, kind, call_id, a, b = unpack_head(data, offset)
-            if kind not in _KINDS or length > limit:
-                self._refuse(length, kind)
+    def _cut_rest(self, data: bytes, offset: int, frames: list[Fields]) -> None:
+        """Append the frames from an offset on, where the next one may be long, incomplete or invalid."""
+        size = len(data)
+        while offset < size:
             start = offset + HEADER_BYTES
+            if start > size:
+                self._parts = [data[offset:]]
+                self._missing = start - size
+                break
+            length, kind, call_id, a, b = unpack_head(data, offset)
+            if kind > _MAX_KIND or length > self._max:
+                raise self._refusal(length, kind, frames)
             end = start + length
             if end > size:
                 self._missing = end - size
                 if length > LONG_BYTES:
+                    # A view saves a copy, but it also keeps whatever precedes the body.
                     first = memoryview(data)[start:] if start <= _FEW_BYTES else data[start:]
-                    self._head, self._long = (kind, call_id, a, b), _Assembly(length, first)
+                    self._head = (kind, call_id, a, b)
+                    self._long = _Assembly(length, first)
                 else:
-                    self._parts = [data[offset:] if offset else data]
-                self.buffered_bytes = size - offset
-                return frames
-            body = data[start:end] if length <= LONG_BYTES else own_body(memoryview(data)[start:end])
-            frames.append(_new_tuple(Frame, (kind, call_id, a, b, body)))
-            offset = end
-        self._rest = data[offset:] if offset else data
+                    self._parts = [data[offset:]]
+                break
+            if length > LONG_BYTES:
+                frames.append((kind, call_id, a, b, cast(bytes, own_body(memoryview(data)[start:end]))))
+                offset = end
+            else:
+                short_frames, offset = self._split(data, offset, self._max_short, _MAX_KIND)
+                frames += short_frames
         self.buffered_bytes = size - offset
-        return frames
 
-    def _refuse(self, length: int, kind: int) -> None:
-        if kind not in _KINDS:
-            raise ProtocolError(f"frame of unknown kind {kind}")
-        raise ProtocolError(f"{FrameKind(kind).name} frame of {length} bytes on a stream limited to {self._max} bytes")
+    def _refusal(self, length: int, kind: int, preceding: list[Fields]) -> InvalidHeader:
+        if kind > _MAX_KIND:
+            message = f"frame of unknown kind {kind}"
+        else:
+            message = f"{FrameKind(kind).name} frame of {length} bytes on a stream limited to {self._max} bytes"
+        error = InvalidHeader(message)
+        error.preceding = preceding
+        return error

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping
-from functools import cache
+from functools import lru_cache
 from typing import NamedTuple
 
-from .bodies import Hello, join_metadata
+from .bodies import Hello
 
 UNKNOWN_DEPTH = 0xFFFF
 _NOTE = struct.Struct(">BH?")
+_SIZE = _NOTE.size
 _MARK = 0xFF
 """No CBOR value begins with it."""
-NOTE_BYTES = 4 + _NOTE.size
+NOTE_BYTES = 4 + _SIZE
 """What precedes the arguments of a call that has a note and no metadata."""
-_COMMON_DEPTHS = 16
+_NOTES_KEPT = 64
 
 
 class Note(NamedTuple):
@@ -27,6 +27,7 @@ class Note(NamedTuple):
     """Whether its caller would not send it to another node."""
 
 
+@lru_cache(maxsize=_NOTES_KEPT)
 def encode_note(depth: int, *, stays: bool) -> bytes:
     """Return the bytes of a :class:`Note`."""
     return _NOTE.pack(_MARK, min(depth, UNKNOWN_DEPTH), stays)
@@ -41,14 +42,12 @@ def implied_note(caller: Hello) -> Note:
 
 def split_note(metadata: bytes, implied: Note) -> tuple[Note, bytes]:
     """Split what a frame has in the place of metadata into the note and the rest."""
-    if len(metadata) < _NOTE.size or metadata[0] != _MARK:
+    if len(metadata) < _SIZE or metadata[0] != _MARK:
         return implied, metadata
-    _, depth, stays = _NOTE.unpack_from(metadata)
-    return Note(depth, stays or implied.stays), metadata[_NOTE.size :]
+    return _decode_note(metadata[:_SIZE], implied), metadata[_SIZE:]
 
 
-@cache
-def common_notes(implied: Note) -> Mapping[bytes, Note]:
-    """Return the notes of most calls without metadata, by the first ``NOTE_BYTES`` of their bodies."""
-    encoded = [encode_note(depth, stays=stays) for depth in range(_COMMON_DEPTHS) for stays in (False, True)]
-    return {join_metadata(each, b""): split_note(each, implied)[0] for each in encoded}
+@lru_cache(maxsize=_NOTES_KEPT)  # Few notes differ, and a look-up is faster than a new one.
+def _decode_note(encoded: bytes, implied: Note) -> Note:
+    _, depth, stays = _NOTE.unpack(encoded)
+    return Note(depth, stays or implied.stays)

@@ -8,6 +8,10 @@ _Address: TypeAlias = tuple[str, int]
 _Settings: TypeAlias = dict[str, float]
 Event: TypeAlias = StreamData | StreamReset | StreamStopped | StreamsAvailable | Connected | Ticket
 
+def split_frames(
+    data: bytes, offset: int, max_body_bytes: int, max_kind: int, /
+) -> tuple[list[tuple[int, int, int, int, bytes]], int]: ...
+
 # engine/src/events.rs describes the following classes.
 @final
 class Poll:

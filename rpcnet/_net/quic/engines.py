@@ -37,6 +37,7 @@ from typing import cast
 
 import trio
 
+from rpcnet._core.calls.framing import Splitter, split_frames
 from rpcnet._core.codec.native import Engine
 from rpcnet._net.ports import DatagramPort
 from rpcnet._net.security.identity import Security
@@ -91,6 +92,13 @@ def native_codec() -> Engine | None:
 @functools.cache
 def _installed_codec() -> Engine | None:
     return None if _native_problem() else cast(Engine, importlib.import_module(_MODULE).Codec)
+
+
+def frame_splitter() -> Splitter:
+    """Return the native twin of ``split_frames`` where the native codec is used, and otherwise the original."""
+    if native_codec() is None:
+        return split_frames
+    return cast(Splitter, importlib.import_module(_MODULE).split_frames)
 
 
 def engine_advice() -> str:

@@ -21,7 +21,7 @@ from trio.lowlevel import Abort, RaiseCancelT, Task, current_task, reschedule, w
 
 from rpcnet._core.calls.bodies import encode_error, size_error
 from rpcnet._core.calls.flow import GrowthBudget, ReceiveWindow, SendCredit
-from rpcnet._core.calls.framing import ITEM, Frame, FrameKind, encode_frame, encode_head
+from rpcnet._core.calls.framing import ITEM, Fields, FrameKind, encode_frame, encode_head
 from rpcnet._core.codec.typed_arrays import strings_of
 from rpcnet._util.tracebacks import without_traceback
 from rpcnet.errors import CallCancelled, RpcNetError, StatusError
@@ -306,7 +306,7 @@ class CallStream:
 
     # --- called by the session
 
-    def take_values(self, frames: list[Frame]) -> list[Frame]:
+    def take_values(self, frames: list[Fields]) -> list[Fields]:
         """Receive the values at the beginning of some frames, and return the other frames.
 
         Raises:

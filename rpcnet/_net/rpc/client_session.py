@@ -20,7 +20,7 @@ While calls wait, ``LivenessCheck`` detects a server that no longer answers:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import cycle
 from typing import NamedTuple, cast
@@ -32,16 +32,15 @@ from rpcnet._core.balancing.versions import Limit
 from rpcnet._core.calls.bodies import Hello, MethodEntry, check_request, methods_of
 from rpcnet._core.calls.calls import MissingPart, OutgoingCalls, refuse_unexpected, status_error_of
 from rpcnet._core.calls.framing import (
-    HEADER_BYTES,
     RESULT,
     TENTATIVE_CALLS,
+    Fields,
     Frame,
     FrameKind,
     StreamKind,
     encode_frame,
     encode_head,
     pack_head,
-    unpack_head,
 )
 from rpcnet._core.calls.sharing import MAPPED_BYTES, counted_bytes, join_references
 from rpcnet._core.codec.shared_parts import Layout, LongPart, layout_of
@@ -55,7 +54,6 @@ from rpcnet._net.quic.endpoint import (
     CLOSE_TOO_MANY,
     CloseKind,
     LinkClosed,
-    QuicLink,
     StreamsExhausted,
 )
 from rpcnet.config import RpcConfig
@@ -132,7 +130,6 @@ class ClientSession(Session):
         "_next_lanes",
         "_on_end",
         "_opened",
-        "_reported_load",
         "_request_bytes",
         "_sent_parts",
         "_skip_count",
@@ -185,10 +182,10 @@ class ClientSession(Session):
         self.load_estimator: LoadEstimator | None = None
         """Records how busy and how fast the server is."""
         self._measured: PendingCall | None = None
-        self._measured_since, self._reported_load = 0.0, 0
+        self._measured_since = 0.0
         self._skip_count = self._to_skip = 0
-        # After many answers at once, half of the next calls go out early: the server begins while the rest are made.
         self._flush_after = 0
+        """So many queued calls go out without waiting for the next flush; 0 if all wait."""
 
     @property
     def calls_in_flight(self) -> int:
@@ -300,43 +297,47 @@ class ClientSession(Session):
 
     def send_call(self, waiter: PendingCall, kind: int, number: int, body: bytes, timeout_ms: int) -> None:
         """Send a call that :meth:`can_send` allows. If the connection was about to close, the call fails at once."""
-        waiter.session, waiter.is_in_flight = self, True
+        waiter.session = self
+        waiter.is_in_flight = True
         waiter.call_id = call_id = self._calls.begin(waiter)
         frame = pack_head(len(body), kind, call_id, number, timeout_ms) + body
-        if self._measured is None:
-            self._measure(waiter)
-        if self._queued:  # all output of one flush shares a lane, hence a packet
-            waiter.lane = lane = self._lane
-            parts = self._output.get(lane)
-            if parts is not None:
-                parts.append(frame)
-                if len(parts) == self._flush_after and not self._pump.busy:
-                    self._flush_after = 0
-                    self._pump.flush()
-                return
+        if self._measured is None and self.load_estimator is not None:
+            self._measure(waiter, self.load_estimator)
+        pump = self._pump
+        queued = self._output.get(self._lane)
+        if queued is not None:  # All calls of one flush share a lane, and hence their packets.
+            waiter.lane = self._lane
+            queued.append(frame)
+            if len(queued) == self._flush_after and not pump.busy:
+                self._flush_after = 0
+                pump.flush()
+            return
         waiter.lane = lane = self._lane = next(self._next_lanes)
         if lane not in self._streams:
             self._begin_lane(lane)
-        pump, link = self._pump, self._link
-        if len(self._calls) > 1 or self._flush_after or pump.busy:
+        more_may_follow = len(self._calls) > 1 or self._flush_after or pump.busy
+        if more_may_follow:
             self.write(lane, frame)
-        elif link is None or not pump.send_at_once(link, lane, frame):
-            pump.cork()  # no need to wake the flusher: this method flushes
+        elif self._link is None or not pump.send_at_once(self._link, lane, frame):
+            # Other output waits. A lone call takes it along, which is sooner than waking the flusher.
+            pump.cork()
             self.write(lane, frame)
             pump.finish()
 
-    def _measure(self, waiter: PendingCall) -> None:
+    def _measure(self, waiter: PendingCall, estimator: LoadEstimator) -> None:
         """Measure the duration of a call, one at a time; of many calls in a short time, only a few."""
         if self._to_skip:
             self._to_skip -= 1
-        elif self.load_estimator is not None and self.peer_hello is not None:
-            now = trio.current_time()
-            self._skip_count = (
-                min(self._skip_count + 1, _MAX_SKIPPED) if now < self._measured_since + _SAMPLE_INTERVAL else 0
-            )
+        elif self.peer_hello is not None:
+            now = self._pump.clock.current_time()
+            if now >= self._measured_since + _SAMPLE_INTERVAL:
+                self._skip_count = 0
+            elif self._skip_count < _MAX_SKIPPED:
+                self._skip_count += 1
             self._to_skip = self._skip_count
-            self._measured, self._measured_since = waiter, now
-            self.load_estimator.sent(self.peer_hello.node_id, now)
+            self._measured = waiter
+            self._measured_since = now
+            estimator.sent(self.peer_hello.node_id, now)
 
     def _end_measuring(self, *, has_result: bool) -> None:
         self._measured = None
@@ -620,53 +621,73 @@ class ClientSession(Session):
         if kind is not StreamKind.RESULT:
             raise ProtocolError(f"the server may not open a {kind.name} stream")
 
-    def link_data(self, link: QuicLink, stream_id: int, data: bytes, end: bool) -> None:  # noqa: FBT001
-        """Process bytes of a stream, and record the server's load from the last answer among them."""
-        if stream_id in self._lanes and not end and self.failure is None and self._closed is None:
-            self.heard_at: float = self._pump.now
-            data = self._take_results(stream_id, data)
-            if data:
-                super().link_data(link, stream_id, data, end)
-        else:
-            super().link_data(link, stream_id, data, end)
-        if self._reported_load and self.load_estimator is not None and self.peer_hello is not None:
-            self.load_estimator.reported(
-                self.peer_hello.node_id, self._reported_load - 1 - len(self._calls), self.heard_at
-            )
-            self._reported_load = 0
+    def _meet_stream(self, stream_id: int, data: bytes, *, end: bool) -> InboundStream | None:
+        if stream_id in self._lanes and not end:
+            raise ProtocolError("the server wrote on a lane that the client has not used")
+        return super()._meet_stream(stream_id, data, end=end)
 
-    def _take_results(self, lane: int, data: bytes) -> bytes:
-        """Wake the callers whose results come first in the data of a lane, and return the rest of the data.
-
-        This is what :meth:`on_frame` does, in half the time, for what is most of the input of a busy client.
-        """
-        calls, limit = self._calls, self._lane_limit
-        try:
-            if self._streams[lane].reader.buffered_bytes or self._blocked:
-                return data
-        except KeyError:
-            self.fail(ProtocolError("the server wrote on a lane that the client has not used"))
-            return b""
-        offset, size, before, noted = 0, len(data), len(calls), 0
-        while size - offset >= HEADER_BYTES:
-            length, kind, call_id, load, code = unpack_head(data, offset)
-            start = offset + HEADER_BYTES
-            end = start + length
-            waiter = calls.get(call_id)
-            if kind != RESULT or end > size or length > limit or waiter is None or waiter.lane < 0:
-                break
+    def on_lane(self, lane: int, stream: InboundStream, frames: Sequence[Fields]) -> None:
+        """Wake the callers that these frames answer, and record the server's load from the last result."""
+        calls = self._calls
+        calls_before = len(calls)
+        load = noted_code = 0
+        for kind, call_id, a, b, body in frames:
+            if kind != RESULT:
+                self._on_other_than_result(stream, Frame(kind, call_id, a, b, body))
+                continue
+            waiter = calls.pop(call_id, None)
+            if self._blocked:
+                self._make_room()
+            if waiter is None or waiter.lane < 0:
+                self._on_stray_answer(stream, kind, call_id, waiter)
+                continue
             if waiter is self._measured:
                 self._end_measuring(has_result=True)
-            del calls[call_id]
-            self._reported_load = load
-            if code != noted and self._pump.code_watchers:
-                noted = code
-                self._note_code(code)
-            waiter.succeed(data[start:end])
-            offset = end
-        woken = before - len(calls)
-        self._flush_after = woken // 2 if woken >= _MIN_SPLIT_CALLS and woken > 2 * len(calls) else 0
-        return data[offset:] if offset else data
+            load = a
+            if b != noted_code:  # The results of a burst nearly always come from the same code.
+                noted_code = b
+                if self._pump.code_watchers:
+                    self._note_code(b)
+            waiter.succeed(body)
+        calls_left = len(calls)
+        woken = calls_before - calls_left
+        if woken >= _MIN_SPLIT_CALLS and woken > 2 * calls_left:
+            # The server is nearly idle now. It can begin with half of the next calls while the others are made.
+            self._flush_after = woken // 2
+        else:
+            self._flush_after = 0
+        if load and self.load_estimator is not None and self.peer_hello is not None:
+            calls_of_others = load - 1 - calls_left  # The server has also counted the call that it answered.
+            self.load_estimator.reported(self.peer_hello.node_id, calls_of_others, self.heard_at)
+
+    def _on_other_than_result(self, stream: InboundStream, frame: Frame) -> None:
+        if frame.kind == FrameKind.ERROR:
+            self._on_error(stream, frame)
+        elif frame.kind in _ABOUT_SLOTS and stream.kind is StreamKind.LANE and frame.a in self.slots:
+            self._on_slot_frame(frame)
+        else:
+            raise refuse_unexpected(frame, stream.kind.name.lower())
+
+    def _on_error(self, stream: InboundStream, frame: Frame) -> None:
+        error = status_error_of(frame)  # First: if it is malformed, the call must fail with the connection.
+        waiter = self._calls.end(frame.call_id)
+        self._make_room()
+        if waiter is None or waiter.lane < 0:
+            self._on_stray_answer(stream, frame.kind, frame.call_id, waiter)
+            return
+        if waiter is self._measured:
+            self._end_measuring(has_result=False)
+        waiter.fail(error)
+
+    def _on_stray_answer(
+        self, stream: InboundStream, kind: int, call_id: int, waiter: PendingCall | CallStream | None
+    ) -> None:
+        """Handle an answer for which no call on a lane waits."""
+        if waiter is None:  # The call was cancelled, and the answer only says that its handler has ended.
+            self._cancelled.has_ended(call_id)
+            return
+        waiter.fail(Unavailable("the server broke the protocol"))
+        raise ProtocolError(f"{FrameKind(kind).name} frame on a {stream.kind.name} stream for a call on another")
 
     def _note_code(self, digest: int) -> None:
         """Tell the running scatters which code has made a result, before that can end them."""
@@ -684,35 +705,10 @@ class ClientSession(Session):
 
     def on_frame(self, stream_id: int, stream: InboundStream, frame: Frame) -> None:
         """Wake the caller that this frame answers."""
-        kind = frame.kind
         if stream.kind in _OWN_KINDS:
             self._on_own_stream(stream_id, stream, frame)
-            return
-        if kind in _ABOUT_SLOTS and stream.kind is StreamKind.LANE and frame.a in self.slots:
-            self._on_slot_frame(frame)
-            return
-        error = None
-        if kind == FrameKind.ERROR:
-            error = status_error_of(frame)
-        elif kind != FrameKind.RESULT:
-            raise refuse_unexpected(frame, stream.kind.name.lower())
-        waiter = self._calls.end(frame.call_id)
-        if self._blocked:
-            self._make_room()
-        if waiter is None:
-            self._cancelled.has_ended(frame.call_id)
-            return
-        if not isinstance(waiter, PendingCall) or waiter.lane < 0:
-            waiter.fail(Unavailable("the server broke the protocol"))
-            raise ProtocolError(f"{FrameKind(kind).name} frame on a {stream.kind.name} stream for a call on another")
-        if waiter is self._measured:
-            self._end_measuring(has_result=error is None)
-        if error is None:
-            self._reported_load = frame.a
-            self._note_code(frame.b)
-            waiter.succeed(frame.body)
-        else:
-            waiter.fail(error)
+        else:  # A RESULT stream carries an answer that was too long for the lane of its call.
+            self.on_lane(stream_id, stream, (frame,))
 
     def _on_slot_frame(self, frame: Frame) -> None:
         if frame.kind == FrameKind.OFFER:

@@ -33,7 +33,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
-from functools import cached_property, partial
+from functools import partial
 from typing import Protocol, cast
 
 import attrs
@@ -41,11 +41,9 @@ import trio
 
 from rpcnet._core.addresses import format_address
 from rpcnet._core.calls.bodies import (
-    KEY_BYTES,
     Affinity,
     Hello,
     encode_error,
-    key_alone,
     size_error,
     split_key,
     split_metadata,
@@ -63,20 +61,19 @@ from rpcnet._core.calls.framing import (
     CALL,
     CALL_WITH_KEY,
     CALL_WITH_METADATA,
-    HEADER_BYTES,
-    LONG_BYTES,
     LOOSE_CALL,
     RESULT,
     TENTATIVE_CALLS,
+    Fields,
     Frame,
     FrameKind,
     StreamKind,
+    as_frame,
     encode_frame,
     encode_head,
     pack_head,
-    unpack_head,
 )
-from rpcnet._core.calls.notes import NOTE_BYTES, Note, common_notes, implied_note, split_note
+from rpcnet._core.calls.notes import Note, implied_note, split_note
 from rpcnet._core.calls.sharing import check_offsets, counted_bytes, split_references
 from rpcnet._core.codec.spliced import Spliced
 from rpcnet._core.scheduling.messages import MAX_OFFERS, Demand, Offer, decode_demand, encode_offer
@@ -91,9 +88,9 @@ from .client_session import ClientSession
 from .session import MAX_STATE_BYTES, STREAM_CANCELLED, STREAM_DONE, InboundStream, Session
 from .shared_arguments import KeptParts
 
-_LOOSE_CALLS = (LOOSE_CALL, int(FrameKind.LOOSE_CALL_WITH_METADATA), *TENTATIVE_CALLS)
-_WITH_METADATA = (CALL_WITH_METADATA, int(FrameKind.LOOSE_CALL_WITH_METADATA))
-_CALLS = (CALL, CALL_WITH_METADATA, CALL_WITH_KEY, *_LOOSE_CALLS)
+_LOOSE_CALLS = frozenset({LOOSE_CALL, int(FrameKind.LOOSE_CALL_WITH_METADATA), *TENTATIVE_CALLS})
+_CALLS = _LOOSE_CALLS | {CALL, CALL_WITH_METADATA, CALL_WITH_KEY}
+_WITH_METADATA = _CALLS - {CALL, LOOSE_CALL, int(FrameKind.TENTATIVE_CALL)}
 _LANE, _CONTROL = StreamKind.LANE, StreamKind.CONTROL  # see ``session.py``
 _CONTROL_STREAM = 0
 _MAX_OVERTAKING = 64 << 10
@@ -276,10 +273,10 @@ class ServerSession(Session):
     __slots__ = (  # Python 3.11 finds the attributes of an object much more slowly if its dict has more than 30
         "_demands",
         "_held",
+        "_implied_note",
         "_incoming",
         "_kept_parts",
         "_lane_count",
-        "_lane_limit",
         "_long_results",
         "_on_end",
         "_on_two_way",
@@ -341,7 +338,7 @@ class ServerSession(Session):
         self.arrivals: dict[int, Arrivals] = {}
         self.distance: Distance = Distance()
         self._unread_offers = 0
-        self._lane_limit = min(config.max_message_bytes, LONG_BYTES)
+        self._implied_note = IncomingCall.note
         self._watermark = config.send_watermark_bytes
         self._held: deque[Callable[[], None]] = deque()
 
@@ -366,10 +363,6 @@ class ServerSession(Session):
             return self.reverse.has_called
         return self._lane_count > 0 and self.link.is_client
 
-    @cached_property
-    def _implied_note(self) -> Note:
-        return IncomingCall.note if self.peer_hello is None else implied_note(self.peer_hello)
-
     def send_goaway(self) -> None:
         """Tell the client that no new calls are accepted."""
         if self.peer_hello is not None and not self.is_closed:
@@ -386,7 +379,7 @@ class ServerSession(Session):
     def send_offer(self, number: int, offer: Offer) -> None:
         """Answer the client's demand for a method."""
         if self._closed is None:
-            self._unread_offers = self._unread_offers + 1 if self._is_full else 0
+            self._unread_offers = self._unread_offers + 1 if self._is_full() else 0
             self.write(self._demands[number], encode_offer(number, offer))
 
     def ask_to_confirm(self, call: IncomingCall) -> None:
@@ -533,76 +526,27 @@ class ServerSession(Session):
             if sum(len(held) for _, held, _ in self._overtaking) > _MAX_OVERTAKING:
                 self.fail(ProtocolError("more than 64 KiB before HELLO"))
             return
-        stream = self._streams.get(stream_id)
-        if stream is not None and stream.kind is _LANE and not (end or stream.reader.buffered_bytes or self._is_full):
-            data = self._take_calls(stream_id, data)
-            if not data:
-                return
         super().link_data(link, stream_id, data, end)
         if self._overtaking and self.peer_hello is not None:
             overtaking, self._overtaking = self._overtaking, []
             for held in overtaking:
                 super().link_data(link, *held)
 
-    def _take_calls(self, lane: int, data: bytes) -> bytes:
-        """Accept the calls that come first in the data of a lane, and return the rest of the data.
-
-        This is what :meth:`on_frame` does, in half the time, for what is most of the input of a busy server.
-        """
-        if self.failure is not None or self._closed is not None or self.link.is_early:
-            return data
-        self.heard_at = self._pump.now
-        incoming, limit, implied = self._incoming, self._lane_limit, self._implied_note
-        calls: list[IncomingCall] = []
-        free = incoming.limit - len(incoming)
-        offset, size, now = 0, len(data), trio.current_time()
-        while size - offset >= HEADER_BYTES:
-            length, kind, call_id, number, timeout_ms = unpack_head(data, offset)
-            start = offset + HEADER_BYTES
-            end = start + length
-            if end > size or length > limit or not free:
-                break
-            note = implied
-            if kind == CALL:
-                call = IncomingCall(self, lane, call_id, number, data[start:end])
-            elif kind == LOOSE_CALL:
-                call = IncomingCall(self, lane, call_id, number, data[start:end])
-                call.binding = LOOSE
-            elif kind == CALL_WITH_KEY and (affinity := key_alone(data, start, end)) is not None:
-                call = IncomingCall(self, lane, call_id, number, data[start + KEY_BYTES : end])
-                call.affinity = affinity
-            elif (
-                kind in _WITH_METADATA
-                and length >= NOTE_BYTES
-                and (sent := common_notes(implied).get(data[start : start + NOTE_BYTES])) is not None
-            ):
-                call = IncomingCall(self, lane, call_id, number, data[start + NOTE_BYTES : end])
-                note, call.binding = sent, BOUND if kind == CALL_WITH_METADATA else LOOSE
-            else:
-                break
-            if incoming.setdefault(call_id, call) is not call:
-                break
-            free -= 1
-            call.note = note
-            if timeout_ms:
-                call.deadline = now + timeout_ms / 1000
-            calls.append(call)
-            offset = end
-        if calls:
-            self._sink.accept(calls)
-        return data[offset:] if offset else data
-
     def on_ready(self) -> None:
         """Wait for the client's HELLO."""
 
     def on_hello(self, hello: Hello) -> None:
         """Answer with this side's HELLO."""
-        self._short = min(self._config.lane_limit_bytes, self.message_limit)
+        self._learn(hello)
         self.send_hello(self._control)
 
     def serve_back(self, client: Session, hello: Hello) -> None:
         """Accept calls on a connection that this side has dialled."""
         self.share(client, hello)
+        self._learn(hello)
+
+    def _learn(self, hello: Hello) -> None:
+        self._implied_note = implied_note(hello)
         self._short = min(self._config.lane_limit_bytes, self.message_limit)
 
     def on_control(self, frame: Frame) -> None:
@@ -643,28 +587,55 @@ class ServerSession(Session):
                 raise ProtocolError(f"CALL frame: more than {limit} bytes of requests in flight")
         super().count_partial(stream, size)
 
-    def on_frame(self, stream_id: int, stream: InboundStream, frame: Frame) -> None:
-        """Handle a call, a cancellation, a state exchange or a frame of a streaming call."""
-        kind = frame.kind
-        is_call = kind in _CALLS
-        if is_call and stream.kind is _LANE:
-            self._accept(self._call_of(stream_id, frame))
-        elif kind == FrameKind.CANCEL and stream.kind is StreamKind.LANE:
+    def on_lane(self, lane: int, stream: InboundStream, frames: Sequence[Fields]) -> None:
+        """Handle the frames of a lane in their order. Calls that follow each other go to the sink together."""
+        incoming = self._incoming
+        is_full = self._is_full()
+        now = self._pump.clock.current_time()
+        accepted: list[IncomingCall] = []
+        try:
+            for fields in frames:
+                if fields[0] not in _CALLS:
+                    if accepted:  # The frame may be about one of them.
+                        self._sink.accept(accepted)
+                        accepted = []
+                    self._on_other_than_call(lane, stream, as_frame(fields))
+                    is_full = self._is_full()
+                    continue
+                call = self._call_of(lane, fields, now)
+                has_room = not is_full and len(incoming) < incoming.limit
+                if has_room and incoming.setdefault(call.call_id, call) is call:
+                    accepted.append(call)
+                else:
+                    self._accept(call)  # That holds it back, refuses it, or reports that its id is in use.
+        finally:
+            if accepted:  # They count as in flight, even if a later frame is invalid.
+                self._sink.accept(accepted)
+
+    def _on_other_than_call(self, lane: int, stream: InboundStream, frame: Frame) -> None:
+        if frame.kind == FrameKind.CANCEL:
             running = self._incoming.get(frame.call_id)
             if running is not None:
                 running.cancel()
             elif frame.call_id in self._long_results:
                 self._stop_result(*self._long_results.pop(frame.call_id))
-        elif kind == FrameKind.DEMAND and stream.kind is _LANE:
-            self._on_demand(stream_id, frame)
-        elif kind == FrameKind.CONFIRM and stream.kind is _LANE:
+        elif frame.kind == FrameKind.DEMAND:
+            self._on_demand(lane, frame)
+        elif frame.kind == FrameKind.CONFIRM:
             self._on_confirm(self._incoming.get(frame.call_id))
-        elif stream.call_stream is not None:
+        else:
+            self._on_sharing(lane, stream, frame)
+
+    def on_frame(self, stream_id: int, stream: InboundStream, frame: Frame) -> None:
+        """Handle a call with a stream of its own, a state exchange or a frame of a streaming call."""
+        kind = frame.kind
+        if stream.call_stream is not None:
             self._on_call_stream(stream.call_stream, frame)
-        elif is_call and stream.kind is StreamKind.CALL and stream.call_id is None:
+        elif kind in _CALLS and stream.kind is StreamKind.CALL and stream.call_id is None:
             stream.call_id = frame.call_id
-            call = self._call_of(stream_id, frame)
-            call.own_stream, call.size = True, len(frame.body)
+            call = self._call_of(stream_id, frame, trio.current_time())
+            call.own_stream = True
+            call.size = len(frame.body)
             self._accept(call)
         elif kind == FrameKind.STATE and stream.kind is StreamKind.STATE and stream.call_id is None:
             if self.link.is_early:
@@ -699,7 +670,7 @@ class ServerSession(Session):
         if kind not in _CALLS:
             raise ProtocolError(f"SPLICED_CALL frame: kind {kind} is not a call")
         own_bytes = len(rest)
-        call = self._call_of(stream_id, frame._replace(kind=kind, body=rest))
+        call = self._call_of(stream_id, frame._replace(kind=kind, body=rest), trio.current_time())
         check_offsets(references, len(call.body))
         kept = self._kept_parts.find(references)
         sizes = [len(part.memory) for _, part in kept]
@@ -722,27 +693,34 @@ class ServerSession(Session):
         else:
             raise refuse_unexpected(frame, "call")
 
-    def _call_of(self, stream_id: int, frame: Frame) -> IncomingCall:
-        call = IncomingCall(self, stream_id, frame.call_id, frame.a, frame.body)
-        if frame.b:
-            call.deadline = trio.current_time() + frame.b / 1000
-        if frame.kind in _LOOSE_CALLS:
-            call.binding, call.is_tentative = LOOSE, frame.kind in TENTATIVE_CALLS
-            if call.is_tentative and call.number not in self._demands:
-                raise ProtocolError("TENTATIVE_CALL frame: its method has had no DEMAND")
-        if frame.kind not in (CALL, LOOSE_CALL, FrameKind.TENTATIVE_CALL):
-            call.metadata, call.body = split_metadata(frame.body)
-            if frame.kind == CALL_WITH_KEY:
-                call.affinity, call.metadata = split_key(call.metadata)
-        call.note, call.metadata = split_note(call.metadata, self._implied_note)
-        call.is_early = self.began_early and self.link.is_early
+    def _call_of(self, stream_id: int, fields: Fields, now: float) -> IncomingCall:
+        """Return the call in a frame. Its arguments may follow a key, a note and metadata, in this order."""
+        kind, call_id, number, timeout_ms, body = fields
+        call = IncomingCall(self, stream_id, call_id, number, body)
+        call.note = self._implied_note
+        if timeout_ms:
+            call.deadline = now + timeout_ms / 1000
+        if kind in _LOOSE_CALLS:
+            call.binding = LOOSE
+            if kind in TENTATIVE_CALLS:
+                if number not in self._demands:  # CONFIRM goes out on the lane of the demand.
+                    raise ProtocolError("TENTATIVE_CALL frame: its method has had no DEMAND")
+                call.is_tentative = True
+        if kind in _WITH_METADATA:
+            metadata, call.body = split_metadata(body)
+            if kind == CALL_WITH_KEY:
+                call.affinity, metadata = split_key(metadata)
+            if metadata:
+                call.note, call.metadata = split_note(metadata, call.note)
+        if self.began_early:
+            call.is_early = self.link.is_early
         return call
 
     def _accept(self, call: IncomingCall) -> None:
         config = self._config
         if not self._incoming.begin(call.call_id, call):
             limit = config.max_calls_per_connection
-            if self._is_full:
+            if self._is_full():
                 raise ProtocolError(f"CALL frame: more than {limit} calls in flight, and their answers are not read")
             self._refuse_unaccepted(call, f"more than {limit} calls in flight on one connection")
             return
@@ -754,7 +732,7 @@ class ServerSession(Session):
             self._refuse_unaccepted(
                 call, f"more than {config.max_request_bytes} bytes of requests in flight on one connection"
             )
-        elif self._is_full:
+        elif self._is_full():
             self._hold(partial(self._sink.accept, (call,)))
         else:
             self._sink.accept((call,))
@@ -764,7 +742,7 @@ class ServerSession(Session):
         if len(self._states) > _MAX_STATES:
             raise ProtocolError(f"STATE frame: more than {_MAX_STATES} exchanges at once")
         request = StateRequest(bytes(frame.body), lambda reply: self._reply_state(stream_id, frame.call_id, reply))
-        if self._is_full:
+        if self._is_full():
             self._hold(partial(self._state_sink, request))
         else:
             self._state_sink(request)
@@ -777,9 +755,11 @@ class ServerSession(Session):
         else:
             self.write(call.stream_id, frame)
 
-    @property
     def _is_full(self) -> bool:
-        return self._link is None or bool(self._held) or self._has_backlog(self._link)
+        """Return whether new requests have to wait: behind others, or until the client has read more answers."""
+        if self._link is None or self._held:
+            return True
+        return self._has_backlog(self._link)
 
     def _has_backlog(self, link: QuicLink) -> bool:
         is_full = link.buffered_at_most > self._watermark and self.senders.is_full(link)

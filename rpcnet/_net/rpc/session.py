@@ -6,6 +6,8 @@ The rules of this file:
   frame before HELLO is a protocol error, except in early data; see ``server_session.py``.
 * Output collects per stream until the pump flushes. A stream that violates the protocol closes its connection, with the
   frame's name in the reason; other connections are not affected.
+* All input takes one route: ``link_data`` cuts it into frames. Those of a lane go to ``on_lane`` together, so that a
+  burst of calls or results shares its checks. Those of other streams are handled one by one.
 * Control streams and lanes last as long as the connection. A peer that ends, resets or stops one ends the connection.
 * When one half of a stream is over and nothing will follow on the other, the other half is reset, so that the stream
   leaves no state behind.
@@ -16,7 +18,8 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 import trio
 
@@ -25,10 +28,13 @@ from rpcnet._core.calls.flow import GrowthBudget
 from rpcnet._core.calls.framing import (
     MAX_CONTROL_BYTES,
     MAX_LANE_BYTES,
+    Fields,
     Frame,
     FrameKind,
     FrameReader,
+    InvalidHeader,
     StreamKind,
+    as_frame,
     encode_frame,
 )
 from rpcnet._core.codec.typed_arrays import strings_of
@@ -36,6 +42,7 @@ from rpcnet._core.scheduling.transfers import Sent, Throughput
 from rpcnet._net.addresses import Address
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.endpoint import LinkClosed, QuicLink, StreamsExhausted
+from rpcnet._net.quic.engines import frame_splitter
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ProtocolError, VersionMismatch
 
@@ -52,7 +59,8 @@ _MAX_CANCELLED = 1024
 _MAX_STALLS = 3
 _CREDIT = FrameKind.CREDIT
 _CONTROL = StreamKind.CONTROL  # in Python 3.11, looking up a member of an enum takes as long as calling a function
-_LASTING = (_CONTROL, StreamKind.LANE)
+_LANE = StreamKind.LANE
+_LASTING = (_CONTROL, _LANE)
 
 log = logging.getLogger("rpcnet.rpc")
 
@@ -78,9 +86,9 @@ class InboundStream:
 
     __slots__ = ("call_id", "call_stream", "counted", "kind", "reader", "since")
 
-    def __init__(self, kind: StreamKind, max_body_bytes: int, since: float) -> None:
+    def __init__(self, kind: StreamKind, reader: FrameReader, since: float) -> None:
         self.kind: StreamKind = kind
-        self.reader: FrameReader = FrameReader(max_body_bytes)
+        self.reader: FrameReader = reader
         self.since: float = since
         """When the stream was opened, or an incomplete frame last grew, in Trio time."""
         self.counted: int = 0
@@ -108,6 +116,7 @@ class Session(ABC):
         self._link: QuicLink | None = None
         self._closed: LinkClosed | None = None
         self._streams: dict[int, InboundStream] = {}
+        self._split = frame_splitter()
         self._silent: dict[int, float] = {}
         self._abandoned_streams: dict[int, None] = {}
         self._output: dict[int, list[bytes]] = {}
@@ -353,7 +362,29 @@ class Session(ABC):
             return
         self.heard_at = self._pump.now
         try:
-            self._take(stream_id, data, end=end)
+            stream = self._streams.get(stream_id)
+            if stream is None:
+                stream = self._meet_stream(stream_id, data, end=end)
+                if stream is None:
+                    return
+                data = data[1:]  # The first byte was the kind of the stream.
+            reader = stream.reader
+            frames = reader.cut(data)
+            if reader.buffered_bytes != stream.counted:  # before a complete request is counted
+                self.count_partial(stream, reader.buffered_bytes)
+                link.frame_grew_at = stream.since
+            if stream.kind is _LANE:
+                self.on_lane(stream_id, stream, frames)
+            else:
+                self._take_frames(stream_id, stream, frames)
+            if end:
+                self._end_stream(stream_id, stream)
+        except InvalidHeader as error:
+            if stream is not None and stream.kind is _LANE:
+                # The frames before it belong to other calls, whose results are good.
+                with suppress(ProtocolError):
+                    self.on_lane(stream_id, stream, error.preceding)
+            self.fail(ProtocolError(str(error)))  # The session keeps its failure, which must not keep the frames.
         except (ProtocolError, VersionMismatch) as error:
             self.fail(error)
 
@@ -409,37 +440,37 @@ class Session(ABC):
         self._report_all_sent()
         self.on_closed(reason)
 
-    def _take(self, stream_id: int, data: bytes, *, end: bool) -> None:
-        stream = self._streams.get(stream_id)
-        if stream is None:
-            if stream_id & 1 != self.link.is_client:  # late data on a stream of this side that was cancelled
-                if end:
-                    self.on_stream_reset(stream_id, None)
-                return
-            if stream_id in self._abandoned_streams:
-                return
-            if not data:
-                self._note_silent(stream_id, end=end)
-                return
-            stream = self._begin_stream(stream_id, data[0])
-            data = data[1:]
-        take = self._take_control if stream.kind is _CONTROL else self.on_frame
-        reader = stream.reader
-        frames = reader.feed(data)
-        if reader.buffered_bytes != stream.counted:  # before a complete request is counted
-            self.count_partial(stream, reader.buffered_bytes)
-            self.link.frame_grew_at = stream.since
+    def _meet_stream(self, stream_id: int, data: bytes, *, end: bool) -> InboundStream | None:
+        """Begin to read a stream that is not known; return None if there is nothing to read."""
+        is_own = stream_id & 1 != self.link.is_client
+        if is_own:  # This side has cancelled it, and the data was already on its way.
+            if end:
+                self.on_stream_reset(stream_id, None)
+            return None
+        if stream_id in self._abandoned_streams:
+            return None
+        if not data:
+            self._note_silent(stream_id, end=end)
+            return None
+        return self._begin_stream(stream_id, data[0])
+
+    def _take_frames(self, stream_id: int, stream: InboundStream, frames: list[Fields]) -> None:
+        """Handle the frames of a stream that is not a lane."""
         if stream.call_stream is not None:
-            if frames and frames[0].kind == _CREDIT:  # the first values often arrive with the acceptance of the call
-                take(stream_id, stream, frames.pop(0))
+            if frames and frames[0][0] == _CREDIT:  # the first values often arrive with the acceptance of the call
+                self.on_frame(stream_id, stream, as_frame(frames.pop(0)))
             frames = stream.call_stream.take_values(frames)
-        for frame in frames:
-            take(stream_id, stream, frame)
-        if end:
-            self._streams.pop(stream_id, None)
-            if not reader.is_between_frames:
-                raise ProtocolError(f"{stream.kind.name} stream ended in the middle of a frame")
-            self.on_stream_end(stream_id, stream)
+        for fields in frames:
+            if stream.kind is _CONTROL:
+                self._take_control(as_frame(fields))
+            else:
+                self.on_frame(stream_id, stream, as_frame(fields))
+
+    def _end_stream(self, stream_id: int, stream: InboundStream) -> None:
+        self._streams.pop(stream_id, None)
+        if not stream.reader.is_between_frames:
+            raise ProtocolError(f"{stream.kind.name} stream ended in the middle of a frame")
+        self.on_stream_end(stream_id, stream)
 
     def _note_silent(self, stream_id: int, *, end: bool) -> None:
         """Remember a stream that was opened without data; see :meth:`expire_streams`."""
@@ -471,7 +502,7 @@ class Session(ABC):
             limit = MAX_CONTROL_BYTES
         elif kind is StreamKind.LANE:
             limit = min(limit, MAX_LANE_BYTES)
-        stream = self._streams[stream_id] = InboundStream(kind, limit, trio.current_time())
+        stream = self._streams[stream_id] = InboundStream(kind, FrameReader(limit, self._split), trio.current_time())
         return stream
 
     def expire_streams(self, timeout: float) -> None:
@@ -527,7 +558,7 @@ class Session(ABC):
         stream.counted = size
         stream.since = trio.current_time()
 
-    def _take_control(self, stream_id: int, stream: InboundStream, frame: Frame) -> None:
+    def _take_control(self, frame: Frame) -> None:
         if frame.kind != FrameKind.HELLO:
             if self.peer_hello is None:
                 raise ProtocolError(f"{FrameKind(frame.kind).name} frame on a control stream before HELLO")
@@ -561,6 +592,10 @@ class Session(ABC):
     @abstractmethod
     def check_stream(self, stream_id: int, kind: StreamKind) -> None:
         """Raise ProtocolError if the peer may not open such a stream."""
+
+    @abstractmethod
+    def on_lane(self, lane: int, stream: InboundStream, frames: Sequence[Fields]) -> None:
+        """Called for the frames that have arrived together on a lane."""
 
     @abstractmethod
     def on_frame(self, stream_id: int, stream: InboundStream, frame: Frame) -> None:

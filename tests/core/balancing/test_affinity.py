@@ -269,12 +269,10 @@ def test_a_call_with_a_key_keeps_its_metadata_and_arguments():
         bodies.split_key(b"abc")
 
 
-def test_a_key_without_metadata_is_read_in_place():
-    alone, with_metadata = (bodies.join_key(7, 8, metadata, b"\x80") for metadata in (b"", b"\xa0"))
-    assert bodies.key_alone(b"xy" + alone, 2, 2 + len(alone)) == (7, 8)
-    assert alone[bodies.KEY_BYTES :] == b"\x80"
-    assert bodies.key_alone(alone, 0, bodies.KEY_BYTES - 1) is None
-    assert bodies.key_alone(with_metadata, 0, len(with_metadata)) is None
+def test_a_key_without_metadata_takes_eight_bytes():
+    assert bodies.join_key(7, 8, b"", b"\x80") == b"\0\0\0\4\0\7\0\x08\x80"
+    with pytest.raises(ProtocolError, match="longer than the frame"):
+        bodies.split_metadata(b"\0\0\0\4\0\7\0")
 
 
 def hello_with(method):

@@ -4,7 +4,7 @@ import attrs
 import pytest
 
 from rpcnet._core.calls.bodies import Hello
-from rpcnet._core.calls.notes import UNKNOWN_DEPTH, Note, common_notes, encode_note, implied_note, split_note
+from rpcnet._core.calls.notes import UNKNOWN_DEPTH, Note, encode_note, implied_note, split_note
 
 
 @pytest.mark.parametrize("metadata", [b"", b"\xa1aaab", b"\xff\0"])
@@ -27,7 +27,8 @@ def test_calls_of_earlier_versions_stay_and_only_those_of_nodes_with_slots_may_b
 
 
 @pytest.mark.parametrize("stays", [False, True])
-def test_a_common_note_is_found_only_if_no_metadata_follows(stays):
-    notes = common_notes(Note(UNKNOWN_DEPTH, stays))
-    assert (notes[b"\0\0\0\4\xff\0\2\0"], notes[b"\0\0\0\4\xff\0\0\1"]) == ((2, stays), (0, True))
-    assert b"\0\0\0\5\xff\0\2\0" not in notes
+def test_a_repeated_note_gets_its_own_metadata_and_what_its_caller_implies(stays):
+    implied = Note(UNKNOWN_DEPTH, stays)
+    for metadata in (b"", b"\xa0"):
+        assert split_note(b"\xff\0\2\0" + metadata, implied) == ((2, stays), metadata)
+        assert split_note(b"\xff\0\0\1" + metadata, implied) == ((0, True), metadata)

@@ -99,15 +99,17 @@ def test_notes_survive_cuts_a_late_hello_and_other_traffic(can_move):
     run(main)
 
 
-def test_pinned_and_nested_calls_stay_in_the_fast_parser(monkeypatch):
+def test_pinned_and_nested_calls_and_those_with_a_token_are_not_accepted_one_by_one(monkeypatch):
     async def main(cluster):
         config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(lanes=1))
         [host] = await cluster.start(services=lambda _: [Reader()], config=config)
         stub = host.node.stub(Reader, node=host.name)
         await stub.read(0)
-        monkeypatch.delattr(ServerSession, "_call_of")
+        monkeypatch.delattr(ServerSession, "_accept")
         call_depth.set(3)
         assert await stub.read(1) == (1, 3, True, {})
+        signed = host.node.stub(Reader, node=host.name, metadata={"token": "sesame"})
+        assert await signed.read(2) == (2, 3, True, {"token": "sesame"})
 
     run(main)
 
