@@ -84,7 +84,7 @@ PRIVATE_IN_TRIO = frozenset(
     if name.startswith("_") and not name.startswith("__")
 )
 """The private attributes of scopes and tasks. Every way into Trio's state passes through one, or a private module."""
-INSPECTING = frozenset({"f_locals", "gi_frame", "__closure__", "getclosurevars", "get_referents"})
+INSPECTING = frozenset({"f_locals", "gi_frame", "__closure__", "getclosurevars", "get_referents", "CO_ASYNC_GENERATOR"})
 INSPECTING_FILES = {
     "rpcnet/_handlers/asyncio/hints.py": "warns of asyncio code that runs in Trio",
     "rpcnet/_services/markers.py": "warns of decorators without effect",
@@ -106,6 +106,8 @@ INSPECTING_FILES = {
     "rpcnet/ext/futures/_script/functions.py": "tells equal closures apart",
     "rpcnet/ext/futures/_script/caches.py": "saves recomputing a cache whose entries refer to no task",
     TRIO_INTERNALS: "finds the waits of Trio and trio-asyncio",
+    # This chooses behaviour, because the alternative loses data.
+    "rpcnet/_asyncio/managers.py": "does not cancel the reader of a generator that has entered a stream",
     # These choose behaviour, and released programs rely on it. Do not add to them.
     "rpcnet/_services/plain_lifetime.py": "whether the node enters a service, without `enter=`",
     "rpcnet/_services/thread_streams.py": "whether the iterable of `scatter` runs in a thread",

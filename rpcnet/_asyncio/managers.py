@@ -6,12 +6,15 @@ The rules of this file:
   (normally, by an error, by cancellation), the Trio block ends in the same way.
 * If the Trio block ends on its own, because a node or a stream of requests has failed, the asyncio task that entered it
   is cancelled, and the error is raised at the end of its block, as in ``asyncio.TaskGroup``.
+* A stream that an async generator has entered is the exception. After a ``yield``, the task runs the reader's code,
+  where a cancellation would never reach the end of the block (PEP 789). So the next read raises the error instead.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import inspect
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Any, TypeVar
@@ -24,6 +27,25 @@ from .bridge import AsyncioBridge, BridgedTask
 from .guest import acquire_bridge
 
 T = TypeVar("T")
+_ENTERING = ("__aenter__", "enter_async_context")
+"""The functions that enter a block for their caller: those of a context manager and of ``AsyncExitStack``."""
+
+
+class TrioReader:
+    """Reads the values of a Trio iterator for asyncio."""
+
+    _block: BridgedBlock[Any] | None = None
+    """The block of the iterator, if reads must raise its error."""
+
+    async def _read_in_trio(self, bridge: AsyncioBridge, read: Callable[[], Awaitable[T]]) -> T:
+        if self._block is None:
+            return await bridge.call(read)
+        await self._block.raise_if_failed()
+        try:
+            return await bridge.call(read)
+        except Exception:
+            await self._block.raise_if_failed()  # A stream that its block has closed seems to end normally.
+            raise
 
 
 class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
@@ -50,6 +72,9 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         self._task: asyncio.Task[Any] | None = None
         self._value: T | None = None
         self._is_entered = self._is_interrupted = False
+        self._is_ending = False  # whether the Trio block has been cancelled
+        self._ended: asyncio.Event | None = None  # only for a stream in a generator
+        self._has_read_error = False
 
     async def __aenter__(self) -> T:
         """Enter the block in Trio. If cancelled, wait until it has been exited again."""
@@ -64,8 +89,16 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
             self._task = None
             await bridge.release()
             raise
-        guest_task.on_done = self._interrupt
-        return self._show(self._value, bridge)
+        shown = self._show(self._value, bridge)
+        is_stream = hasattr(type(self._value), "__anext__")
+        if is_stream and _is_entered_by_generator():
+            self._ended = asyncio.Event()
+            guest_task.on_done = self._ended.set
+            if isinstance(shown, TrioReader):
+                shown._block = self  # noqa: SLF001 - private only for users
+        else:
+            guest_task.on_done = self._interrupt
+        return shown
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -81,10 +114,23 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
             del error, traceback
             await self._bridge.release()
 
+    async def raise_if_failed(self) -> None:
+        """If the Trio block is ending, wait for that, and raise its error."""
+        if not self._is_ending or self._ended is None or self._guest_task is None:
+            return
+        await self._ended.wait()
+        if isinstance(self._guest_task.failure, Exception):
+            self._has_read_error = True
+            raise self._guest_task.failure
+
     async def _hold_open(self, guest_task: BridgedTask[None]) -> None:
         async with self._make() as self._value:
             guest_task.report()
-            await self._leave.wait()
+            try:
+                await self._leave.wait()
+            except trio.Cancelled:
+                self._is_ending = True
+                raise
             if self._error is not None:
                 raise self._error
 
@@ -94,7 +140,14 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
             self._task.cancel("the block has ended by itself")
 
     async def _end(self, guest_task: BridgedTask[None], error: BaseException | None) -> bool:
-        guest_task.on_done = bool
+        if self._ended is None:
+            guest_task.on_done = bool
+        elif self._is_ending:
+            await guest_task.wait()
+            is_abandoned = isinstance(error, GeneratorExit | asyncio.CancelledError)
+            if not (is_abandoned or self._has_read_error) and guest_task.failure is not None:
+                raise guest_task.failure
+            return False
         if self._is_interrupted:
             return self._explain(guest_task, error)
         if error is None or isinstance(error, Exception):
@@ -117,3 +170,14 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         if guest_task.failure is not None:
             raise guest_task.failure
         return is_cancelled
+
+
+def _is_entered_by_generator() -> bool:
+    """Return whether the ``async with`` that has led to this call is in an async generator."""
+    frame = inspect.currentframe()
+    while frame is not None and (frame := frame.f_back) is not None:
+        # This includes the generator of ``asynccontextmanager``, which does get the cancellation of its user.
+        serves_manager = frame.f_back is not None and frame.f_back.f_code.co_name in _ENTERING
+        if frame.f_code.co_name not in _ENTERING and not serves_manager:
+            return bool(frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR)
+    return False

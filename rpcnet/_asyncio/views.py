@@ -35,13 +35,13 @@ from rpcnet.files import FileBlocks
 
 from .bridge import AsyncioBridge
 from .host import CallerIterator
-from .managers import BridgedBlock
+from .managers import BridgedBlock, TrioReader
 
 _PLAIN_TYPES = (type, str, float, int, dict, NoneType)
 """The usual arguments of ``stub()``, which need no conversion."""
 
 
-class View:
+class View(TrioReader):
     """Wraps a Trio object for asyncio.
 
     Args:
@@ -92,7 +92,7 @@ class View:
                 return value
             if values.is_exhausted:
                 raise StopAsyncIteration
-        return await bridge.call(values.__anext__)
+        return await self._read_in_trio(bridge, values.__anext__)
 
 
 class _SizedView(View):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 
 import pytest
 import trio
@@ -12,6 +12,7 @@ import trio
 import rpcnet
 import rpcnet.ext.asyncio as aio
 from _asyncio_loops import in_loops, trio_steps
+from rpcnet.testing import run
 
 SECURITY = rpcnet.Security.shared_secret(bytes(range(32)))
 
@@ -73,3 +74,137 @@ async def test_a_second_reader_is_refused_and_the_first_ends_with_the_block():
         with pytest.raises(trio.BusyResourceError):
             await anext(numbers)
     assert await first == "ended"
+
+
+# --- a block that ends by itself
+
+
+@rpcnet.service(asyncio=True)
+class Table:
+    @rpcnet.rpc
+    async def rows(self, count: int, ends: bool) -> AsyncIterator[int]:
+        for number in range(count):
+            yield number
+        if not ends:
+            await asyncio.Event().wait()
+
+    @rpcnet.rpc
+    async def echo(self, rows: AsyncIterator[int]) -> AsyncIterator[int]:
+        async for row in rows:
+            yield row
+
+
+@asynccontextmanager
+async def wrapped(block):
+    async with block as rows:
+        yield rows
+
+
+async def directly(block):
+    async with block as rows:
+        async for row in rows:
+            yield row
+        yield "complete"
+
+
+def through_a_manager(block):
+    return directly(wrapped(block))
+
+
+async def through_a_stack(block):
+    async with AsyncExitStack() as stack:
+        async for row in await stack.enter_async_context(block):
+            yield row
+        yield "complete"
+
+
+def in_simulation(check):
+    """Run an asyncio function in virtual time, with a stub whose timeout is ten seconds."""
+
+    @rpcnet.service(asyncio=True)
+    class Reader:
+        @rpcnet.rpc
+        async def read(self) -> None:
+            await check(aio.current_node().stub(Table, timeout=10))
+            assert not asyncio.current_task().cancelling()
+
+    async def scenario(cluster):
+        (member,) = await cluster.start(1, services=lambda _: [Table(), Reader()])
+        await member.node.stub(Reader).read()
+
+    run(scenario, seed=0)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("rows_of", [directly, through_a_manager, through_a_stack])
+@pytest.mark.parametrize(("count", "ends"), [(9, True), (9, False), (1, False)], ids=["sent", "open", "reading"])
+def test_the_reader_of_a_generator_gets_the_timeout_of_its_stream(rows_of, count, ends):
+    saved = []
+
+    async def save(rows):
+        async for row in rows:
+            await asyncio.sleep(4)
+            saved.append(row)
+
+    async def check(table):
+        with pytest.raises(rpcnet.DeadlineExceeded):
+            await save(rows_of(table.rows(count, ends)))
+
+    in_simulation(check)
+    assert saved == [0, 1, 2][:count]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("pause", [0, 5])
+def test_the_reader_of_a_generator_gets_the_error_of_the_requests(pause):
+    async def requests():
+        yield 1
+        await asyncio.sleep(1)
+        raise KeyError("no more")
+
+    async def check(table):
+        rows = directly(table.echo(requests()))
+        assert await anext(rows) == 1
+        await asyncio.sleep(pause)
+        with pytest.raises(KeyError):
+            await anext(rows)
+
+    in_simulation(check)
+
+
+@pytest.mark.medium
+def test_a_generator_gets_the_timeout_once_unless_it_is_closed():
+    async def late(table, reads):
+        async with table.rows(9, False) as rows:
+            await asyncio.sleep(11)
+            yield "late"
+            if reads:
+                with pytest.raises(rpcnet.DeadlineExceeded):
+                    await anext(rows)
+
+    async def check(table):
+        assert [row async for row in late(table, reads=True)] == ["late"]
+        with pytest.raises(rpcnet.DeadlineExceeded):
+            _ = [row async for row in late(table, reads=False)]
+        async with aclosing(late(table, reads=False)) as rows:
+            await anext(rows)
+
+    in_simulation(check)
+
+
+@pytest.mark.medium
+def test_the_timeout_interrupts_a_coroutine_also_through_a_manager_and_below_a_generator():
+    async def wait_in(block):
+        with pytest.raises(rpcnet.DeadlineExceeded):
+            async with block:
+                await asyncio.Event().wait()
+        return "interrupted"
+
+    async def outcomes(table):
+        yield await wait_in(table.rows(1, False))
+        yield await wait_in(wrapped(table.rows(1, False)))
+
+    async def check(table):
+        assert [outcome async for outcome in outcomes(table)] == ["interrupted"] * 2
+
+    in_simulation(check)
