@@ -12,7 +12,7 @@ from ._core.detector.detector import DetectorSnapshot
 from ._core.partition.partition import PartitionSnapshot
 from ._core.registry.snapshots import RegistrySnapshot
 from ._tasks.bus import Bus
-from ._tasks.channels.proofs import partition_of
+from ._tasks.channels.proofs import is_joining, partition_of
 from ._tasks.channels.snapshots import MembershipSnapshot, RefusedAddress, nodes_of
 from .events import NodeInfo, NodeState, PartitionStatus
 
@@ -155,12 +155,13 @@ class ClusterMembership:
         writable rejects.
 
         With ``StaticQuorum`` and ``LeaseQuorum``, it is only True while the quorum has answered recently. Each read
-        checks that against the clock, so read it immediately before each write.
+        checks that against the clock, so read it immediately before each write. With ``LeaseQuorum`` and
+        ``join="required"``, it is False until the node has joined.
         """
         last = partition_of(self._bus)
         membership = self._bus.latest(MembershipSnapshot)
         has_left = membership is None or membership.local.state is NodeState.LEFT
-        return last is not None and last.writable and not has_left
+        return last is not None and last.writable and not has_left and not is_joining(self._bus)
 
     @property
     def health(self) -> ClusterHealth:
@@ -169,6 +170,9 @@ class ClusterMembership:
         states = Counter(node.state for node in nodes)
         slow = [node.name for node in nodes if node.state is NodeState.ALIVE and node.is_degraded]
         last = partition_of(self._bus)
+        halt_reason = "" if last is None else last.halt_reason
+        if is_joining(self._bus):
+            halt_reason = "it has not joined its cluster yet; check its seeds"
         return ClusterHealth(
             alive=states[NodeState.ALIVE],
             suspect=states[NodeState.SUSPECT],
@@ -179,5 +183,5 @@ class ClusterMembership:
             partition=partition.status,
             writable=partition.writable,
             is_reachable=refused is None or trio.current_time() > refused.at + _REFUSED_FOR,
-            halt_reason="" if last is None else last.halt_reason,
+            halt_reason=halt_reason,
         )

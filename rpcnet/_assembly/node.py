@@ -41,7 +41,7 @@ from rpcnet._net.security.identity import Security, default_name, export_securit
 from rpcnet._net.seeds.seeds import SeedBook, SeedSource
 from rpcnet._net.seeds.snapshot_file import SnapshotFile, next_boot_id
 from rpcnet._tasks.bus import Bus
-from rpcnet._tasks.channels.proofs import NodeTime, await_first_proof, await_proof
+from rpcnet._tasks.channels.proofs import NodeTime, RequiredJoin, await_first_proof, await_proof, is_joining
 from rpcnet._tasks.channels.snapshots import MembershipSnapshot, own_tags
 from rpcnet._tasks.channels.subscriptions import SubscriptionHub
 from rpcnet._tasks.failure_detector import FailureDetectorTask
@@ -56,7 +56,8 @@ from rpcnet._util.randomness import child
 from rpcnet.client import ClientHost, ClientOwner, ClusterClient
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, JoinError
-from rpcnet.events import NodeInfo, NodeState
+from rpcnet.events import NodeInfo, NodeState, WritableChanged
+from rpcnet.quorum import LeaseQuorum
 from rpcnet.selectors import Selector
 from rpcnet.service import MethodDefinition
 from rpcnet.statistics import NodeStatistics
@@ -200,6 +201,12 @@ class NodeAssembly(ServerAssembly):
             is_ipv6=self.endpoint.address.startswith("["),
         )
         self._joiner = Joiner(self.bus, self.endpoint, self.local, self.config, joining)
+        if self._must_join and isinstance(self.config.partition.strategy, LeaseQuorum):
+            self.bus.post(RequiredJoin(is_pending=True))
+
+    @property
+    def _must_join(self) -> bool:
+        return bool(self._book) and self.config.join == "required"
 
     def _on_table_complete(self) -> None:
         super()._on_table_complete()
@@ -262,11 +269,16 @@ class NodeAssembly(ServerAssembly):
         with contextlib.suppress(RuntimeError):  # membership has ended
             await self._publish_tags()
 
+    @property
+    def _is_starting(self) -> bool:
+        """Whether it is too early for periodic runs, and for a warning that they lack a quorum."""
+        return not self._has_started or is_joining(self.bus)
+
     def _is_writable(self) -> bool:
-        return not self._has_started or self.membership.writable
+        return self._is_starting or self.membership.writable
 
     def _has_turn(self, method: MethodDefinition) -> bool:
-        if not self._has_started:
+        if self._is_starting:
             return False
         snapshot = self.registry.snapshot()
         if len(snapshot.nodes) == 1 and trio.current_time() < self._joins_until:  # it is about to meet the others
@@ -394,17 +406,20 @@ class NodeAssembly(ServerAssembly):
         """Join through the seeds, if there are any."""
         if self._dashboard_error is not None:
             raise self._dashboard_error
-        book = self._book
-        if not book or self.config.join != "required":
+        if not self._must_join:
             await trio.lowlevel.checkpoint()
             return
         try:
-            await self._joiner.join(book, is_patient=self.is_command and bool(self._seeds))
+            await self._joiner.join(self._book, is_patient=self.is_command and bool(self._seeds))
         except JoinError as error:
             if self._seeds:
                 raise
             log.warning("%s found none of the nodes it knew and starts alone: %s", self.name, error)
         await await_first_proof(self.bus)
+        if is_joining(self.bus):
+            self.bus.post(RequiredJoin(is_pending=False))
+            if self.membership.writable:
+                self.bus.publish(WritableChanged(writable=True, at=trio.current_time()))
 
     # --- draining and closing
 

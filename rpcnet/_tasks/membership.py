@@ -90,7 +90,7 @@ from rpcnet.quorum import LeaseQuorum
 
 from .bus import Bus
 from .channels.commands import CommandChannel
-from .channels.proofs import post_partition
+from .channels.proofs import is_joining, post_partition
 from .channels.routes import (
     PARTITION_EVENTS,
     announce_halt,
@@ -612,7 +612,9 @@ class PartitionWatch:
         machine = self.machine
         before, snapshot = self._bus.latest(PartitionSnapshot), machine.snapshot()
         post_partition(self._bus, snapshot)
-        if before is not None and snapshot.writable != before.writable:
+        if snapshot.writable and is_joining(self._bus):
+            pass  # The node reports that it is writable when it has joined.
+        elif before is not None and snapshot.writable != before.writable:
             found = [*found, WritableChanged(writable=snapshot.writable, at=now)]
         elif before is not None and before.writable and now >= before.valid_until:
             # The proof had expired for readers before this late task could renew it.

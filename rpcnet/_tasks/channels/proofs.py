@@ -23,6 +23,22 @@ class NodeTime:
 
 
 @attrs.frozen
+class RequiredJoin:
+    """The join without which a node with ``LeaseQuorum`` is not writable, because alone it is its own quorum.
+
+    Only the node's own readers see this. If it published a halt, other new nodes would follow it.
+    """
+
+    is_pending: bool
+
+
+def is_joining(bus: Bus) -> bool:
+    """Return whether the node must complete its join before it is writable."""
+    join = bus.latest(RequiredJoin)
+    return join is not None and join.is_pending
+
+
+@attrs.frozen
 class _NextProof:
     posted: trio.Event = attrs.field(factory=trio.Event)
 

@@ -1,5 +1,6 @@
 """``StaticQuorum`` and ``LeaseQuorum`` keep their bound, and do not halt a healthy cluster."""
 
+import contextlib
 import itertools
 import random
 
@@ -425,5 +426,112 @@ def test_a_scenario_reads_writable_with_the_clock_of_the_node(drift):
         await trio.sleep(BOUND / (1 + drift))
         assert not writable([node])
         cluster.resume(node)
+
+    run(scenario, seed=0)
+
+
+# --- while a node joins
+
+
+@rpcnet.service
+class Ledger:
+    def __init__(self, writers):
+        self.writers = writers
+
+    @rpcnet.rpc
+    async def write(self, delay: float) -> str:
+        await trio.sleep(delay)
+        node = rpcnet.current_node()
+        if node.membership.writable:
+            self.writers.add(node.name)
+        return node.membership.health.halt_reason
+
+    @rpcnet.periodic(every=0.5)
+    async def book(self) -> None:
+        self.writers.add(rpcnet.current_node().name)
+
+
+async def keep_serving(name, seeds, service):
+    """Run a node as a process manager would. Only the one called "a" gets the lease."""
+
+    async def acquire():
+        return name == "a"
+
+    config = rpcnet.NodeConfig(partition=rpcnet.PartitionConfig(strategy=rpcnet.LeaseQuorum(acquire)))
+    while True:
+        with contextlib.suppress(rpcnet.JoinError):
+            async with rpcnet.Node(name, seeds=seeds, services=[service], config=config):
+                await trio.sleep_forever()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seeds", [["a:7946"], ["a:7946", "b:7946", "c:7946"]], ids=["no answer", "a halted seed"])
+def test_a_node_that_restarts_without_the_lease_writes_at_no_moment_of_its_join(seeds, seed):
+    rng = random.Random(seed)
+    writers = set()
+    reasons = set()
+
+    async def customer(name, longest_delay):
+        while True:
+            await trio.sleep(0.2)
+            with contextlib.suppress(rpcnet.RpcNetError), trio.move_on_after(4):
+                async with rpcnet.connect(f"{name}:7946") as client:
+                    while True:
+                        reasons.add(await client.stub(Ledger).write(rng.uniform(0, longest_delay)))
+
+    async def scenario(cluster):
+        a = await cluster.spawn(keep_serving, "a", [], Ledger(writers), name="a")
+        c = await cluster.spawn(keep_serving, "c", ["a:7946"], Ledger(writers), name="c")
+        await trio.sleep(1)
+        b = await cluster.spawn(keep_serving, "b", seeds, Ledger(writers), name="b")
+        await trio.sleep(10)
+        cluster.partition(a, [b, c])
+        await trio.sleep(2 * BOUND)
+        writers.clear()
+        cluster.set_lag(c, 0.3)  # Calls arrive between the seed's first answer and the first proof.
+        await cluster.bounce(b)
+        for name, longest_delay in ("a", 3), ("b", 0.4), ("b", 3):  # The long calls last into the drain.
+            await cluster.spawn(customer, name, longest_delay)
+        await trio.sleep(rng.uniform(11, 19))
+        cluster.pause(b)
+        await trio.sleep(rng.uniform(2, 9))
+        cluster.resume(b)
+        await trio.sleep(5)
+        assert writers == {"a"}
+        assert any("has not joined" in reason for reason in reasons)
+        cluster.set_lag(c, 0)
+        cluster.heal()
+        with trio.fail_after(6 * BOUND):
+            while "b" not in writers:  # noqa: ASYNC110 - the node is replaced with each attempt
+                await trio.sleep(1)
+
+    run(scenario, seed=seed, stuck_after=None)
+
+
+def test_a_node_whose_seed_starts_late_reports_that_it_is_writable_and_warns_of_nothing(caplog):
+    @rpcnet.service
+    class Patient(Ledger):
+        @rpcnet.rpc
+        async def wait(self) -> list[bool]:
+            node = rpcnet.current_node()
+            async with node.events(rpcnet.WritableChanged) as events:
+                return [node.membership.writable, (await anext(events)).writable, node.membership.writable]
+
+    seen = []
+
+    async def customer():
+        async with rpcnet.connect("b:7946") as client:
+            seen.extend(await client.stub(Patient).wait())
+
+    async def scenario(cluster):
+        await cluster.spawn(keep_serving, "b", ["a:7946"], Patient(set()), name="b")
+        await trio.sleep(1)
+        await cluster.spawn(customer)
+        await trio.sleep(2)
+        await cluster.spawn(keep_serving, "a", ["a:7946"], Patient(set()), name="a")
+        await trio.sleep(5)
+        assert seen == [False, True, True]
+        assert not [record for record in caplog.records if record.levelname == "WARNING"]
 
     run(scenario, seed=0)
