@@ -78,6 +78,8 @@ class ProcessPool:
     __rpcnet_pool__ = True
     _node_handler: logging.Handler | None = None
     """A handler of the node, whose records go to the log of the worker processes."""
+    _read_variables: Sequence[str] = ()
+    """The environment variables of ``rpcnet run``, which a worker process would set in vain."""
     _waits_for_all = False
     """Whether the node starts with all of its processes, and not with the first."""
     _kill_cancelled_after = math.inf

@@ -45,6 +45,7 @@ from rpcnet._handlers.processes.process_socket import (
     message_of,
 )
 from rpcnet._handlers.serving_loop import needs_asyncio_loop, run_serving
+from rpcnet._net.variables import ReadVariables
 from rpcnet._services.application import (
     ApplicationConfigError,
     ApplicationFailure,
@@ -95,11 +96,14 @@ def _run_application(
 ) -> int:
     """Import and serve the application, add its objects to a list, and return the exit code."""
     homes = Homes()
+    read = ReadVariables(settings.get("read_variables", ()))  # A node of 0.8.0 or earlier names none.
 
     async def serve() -> None:
         services.extend(await services_of_pool(app, found, settings["arguments"], homes))
         assembly = WorkerProcessAssembly(services, settings, sock, ClaimHolder(descriptors[0]), homes)
         start_default_log()
+        if os.environ.get("RPCNET_WORKER_INDEX") == "0":  # One warning is enough for a pool.
+            read.warn_of_changes()
         await assembly.run(*descriptors[1:3])
 
     try:

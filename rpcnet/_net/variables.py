@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 
 from rpcnet._util.text import mistake_in_secret, unquoted
 
@@ -116,3 +116,21 @@ def _closest(name: str) -> str:
 
     known = {variable.removeprefix(_PREFIX): variable for variable in VARIABLES}
     return "".join(known[found] for found in get_close_matches(name.removeprefix(_PREFIX), known, 1))
+
+
+class ReadVariables:
+    """Variables that a command has read before it imports the application, which may call ``load_dotenv()``."""
+
+    def __init__(self, names: Iterable[str]) -> None:
+        self._values = {name: read_variable(name) for name in names}
+
+    def warn_of_changes(self, only: Container[str] | None = None) -> None:
+        """Log the names of those that have got another value since."""
+        changed = [name for name, value in self._values.items() if read_variable(name) not in (value, None, "")]
+        for name in changed:
+            if only is None or name in only:
+                log.warning(
+                    "%s has no effect, because the application sets it after the command has read its settings; "
+                    "set it earlier, as with 'dotenv run -- rpcnet ...'",
+                    name,
+                )

@@ -64,5 +64,24 @@ def warn_of_unused_secret(context: typer.Context) -> None:
         warn_unused(SECRET_VARIABLE, f"{source} names a certificate")
 
 
+def variables_read(context: typer.Context, *, for_workers: bool = False) -> list[str]:
+    """Return the variables that the application would set too late, except those that an option overrides anyway.
+
+    Args:
+        context: the command.
+        for_workers: whether worker processes import the application, so that the node sees none of its variables.
+    """
+    names = []
+    for option in context.command.params:
+        if not is_on_command_line(context, str(option.name)):
+            names += _variables_of(option)
+    uses_secret = source_of(context, "cert") is None
+    if uses_secret and for_workers:
+        names.append(SECRET_VARIABLE)
+    elif uses_secret and source_of(context, "cluster") is None:
+        names.remove("RPCNET_CLUSTER")  # It is read again with the secret, after the import.
+    return names
+
+
 def _variables_of(parameter: Any) -> list[str]:
     return [parameter.envvar] if isinstance(parameter.envvar, str) else list(parameter.envvar or ())

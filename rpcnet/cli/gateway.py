@@ -15,7 +15,7 @@ import rpcnet
 from rpcnet._core.addresses import check_setting, is_loopback, parse_address
 from rpcnet._json.styles import Style
 from rpcnet._net.security.secrets_file import refuse_key_as_path
-from rpcnet._net.variables import read_variable
+from rpcnet._net.variables import ReadVariables, read_variable
 from rpcnet._services.application import (
     ApplicationConfigError,
     ApplicationFailure,
@@ -46,7 +46,7 @@ from ._request_options import (
     check_middleware_sources,
     items_of,
 )
-from ._unused import warn_of_other_variables, warn_of_unused_secret, warn_unused
+from ._unused import variables_read, warn_of_other_variables, warn_of_unused_secret, warn_unused
 
 if TYPE_CHECKING:
     from rpcnet.ext.gateway import Gateway
@@ -177,7 +177,9 @@ def gateway(
         warn_unused("--allow-host", "a gateway with a token answers to every host name")
     context.call_on_close(set_default_log(standard_error_handler()))
     check_middleware_sources(context)
+    read = ReadVariables([*variables_read(context), TOKEN_VARIABLE])
     middleware = _middleware(options)
+    read.warn_of_changes()
     start_default_log()
     configure_logs((), has_access_log=bool(options.access_log))  # again, after the application's own setup
     seeds, config = (

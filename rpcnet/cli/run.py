@@ -32,6 +32,7 @@ import typer
 
 import rpcnet
 from rpcnet._json.app_arguments import converted_arguments
+from rpcnet._net.variables import ReadVariables
 from rpcnet._services.application import (
     ApplicationConfigError,
     Arguments,
@@ -64,7 +65,7 @@ from ._request_options import (
 from ._running import receive_signals
 from ._serving import run_until_signal, serve
 from ._settings import keys_in
-from ._unused import source_of, warn_of_other_variables, warn_of_unused_secret, warn_unused
+from ._unused import source_of, variables_read, warn_of_other_variables, warn_of_unused_secret, warn_unused
 
 if sys.platform == "win32":
     import msvcrt
@@ -134,8 +135,9 @@ def run(
     configure_logs(requests.log_metadata or in_table)  # the application may log while it is imported
     imported = cache(partial(_load, context, application, source.at_start, workers, limits, requests=requests))
     has_workers = workers is not None
+    read = ReadVariables(variables_read(context))
     serving = partial(
-        _serve, options, context, application, imported, source, requests=requests, has_workers=has_workers
+        _serve, options, context, application, imported, source, requests=requests, has_workers=has_workers, read=read
     )
     names = () if has_workers else (*requests.middleware, *requests.client_middleware)
     run_until_signal(serving, imported, options.log_level, lambda: [import_named(name) for name in names])
@@ -174,16 +176,22 @@ async def _serve(
     *,
     requests: RequestOptions,
     has_workers: bool,
+    read: ReadVariables,
 ) -> int:
     arguments: Arguments = Hidden({}) if has_workers else source.at_start
     found = await make_application(application, imported(), converted_arguments(application, imported(), arguments))
     if isinstance(found, list):
         layers = [] if has_workers else _middleware_for(context, application, found, requests)
+        read.warn_of_changes()
+        for pool in found:
+            if isinstance(pool, rpcnet.ProcessPool):
+                pool._read_variables = variables_read(context, for_workers=True)  # noqa: SLF001 - private only for users
         server: Server = options.node(found, *layers, **requests.rpc())
         warn_of_unused_secret(context)
         warn_of_other_variables(context, reads=["RPCNET_NODE"])
     else:
         check_own_server(context, options, requests, application, found)
+        read.warn_of_changes(only=["RPCNET_MIDDLEWARE"])  # The application may have passed the others to its server.
         server = found
     if options.log_level is not None and logging.getLevelName(logging.root.level) != options.log_level.name:
         warn_unused(str(source_of(context, "log_level")), f"{application} sets the level of the root logger itself")

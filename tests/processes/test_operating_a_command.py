@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -242,3 +243,37 @@ async def test_a_debugger_can_use_the_terminal_under_reload(signs):
             os.close(theirs)
             with trio.CancelScope(shield=True):
                 await process.wait()
+
+
+LOADS_VARIABLES = """
+import os
+os.environ.update(
+    RPCNET_MIDDLEWARE="shop:authenticate",
+    RPCNET_SEEDS="127.0.0.1:1",
+    RPCNET_CLUSTER="shops",
+    RPCNET_SECRET=os.urandom(24).hex(),
+    RPCNET_NAME="overridden",
+    RPCNET_TAGS="zone=a",
+)
+
+def own_node():
+    return rpcnet.Node(bind="127.0.0.1:0", services=[Shop()])
+"""
+
+
+@pytest.mark.parametrize(
+    ("words", "late"),
+    [
+        ("shop:Shop --name=till", ["MIDDLEWARE", "SEEDS"]),
+        ("shop:Shop --name=till --workers=2", ["CLUSTER", "MIDDLEWARE", "SECRET", "SEEDS"]),
+        ("shop:own_node", ["MIDDLEWARE"]),
+    ],
+)
+async def test_only_the_variables_that_the_application_sets_in_vain_are_named(words, late, tmp_path):
+    (tmp_path / "shop.py").write_text(SHOP + LOADS_VARIABLES, "utf-8")
+    exported = {"RPCNET_TAGS": "zone=a"}
+    async with command(*RUN, *words.split(), directory=tmp_path, environment=exported) as (process, output):
+        await until(lambda: "ready:" in output() and output().count("dotenv run") >= len(late))
+        process.terminate()
+        assert await process.wait() == 0
+        assert sorted(re.findall(r"RPCNET_(\w+) has no effect.*dotenv run", output())) == late

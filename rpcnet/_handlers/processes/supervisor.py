@@ -430,6 +430,7 @@ class PoolSupervisor:
             "node": self._about_node,
             "arguments": self.settings._arguments,  # noqa: SLF001 - a pool and its supervisor are one component
             "inheritance": Hidden(self.settings._inheritance.as_data()),  # noqa: SLF001 - as above
+            "read_variables": list(self.settings._read_variables),  # noqa: SLF001 - as above
             "middleware": self.settings.middleware,
             "client_middleware": self.settings.client_middleware,
             "path": [os.fsencode(entry) for entry in launch.path],
