@@ -16,7 +16,8 @@ def main() -> None:
     ``ping``, the health check, is tried first without most of the command line, which takes much longer to import than
     to run.
     """
-    _prepare_serving(next((word for word in sys.argv[1:] if not word.startswith("-")), ""))
+    command = next((word for word in sys.argv[1:] if not word.startswith("-")), "")
+    _prepare_serving(command)
     for name in EXTRA:
         if find_spec(name) is None:
             sys.stderr.write(f"rpcnet: the command line needs {name}: pip install {' '.join(EXTRA)}\n")
@@ -32,6 +33,13 @@ def main() -> None:
 
     try:
         app(prog_name="rpcnet")
+    except SystemExit as end:
+        if command == "run":
+            from .cli._exit_limit import exit_limit  # noqa: PLC0415 - other commands do not need it
+
+            code = end.code or 0
+            exit_limit.enforce(code if isinstance(code, int) else 1)
+        raise
     finally:
         gc.freeze()  # otherwise the interpreter spends time on garbage collection at exit
 

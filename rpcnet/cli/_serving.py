@@ -45,6 +45,7 @@ from rpcnet._net.addresses import is_loopback, parse_address
 from rpcnet._services.application import ApplicationConfigError, ApplicationFailure, Server, users_traceback
 from rpcnet._util.default_log import set_default_log, standard_error_handler, start_default_log
 
+from ._exit_limit import exit_limit
 from ._lines import Output
 from ._metrics import metrics_endpoint
 from ._options import LOCAL, is_taken
@@ -173,6 +174,7 @@ class _Serving:
         name, timeout = reason.name, self.drain_timeout
         text = f"draining after {name}, for at most {timeout:g} s; a second signal ends this process at once"
         self._say(text, "draining", signal=name, timeout=timeout)
+        exit_limit.note_drain(timeout)
         self._is_drained = False
         if isinstance(self.server, (rpcnet.Node, rpcnet.Server)):
             self.server._assembly.begin_stop()  # noqa: SLF001 - the command is part of the package

@@ -277,3 +277,44 @@ async def test_only_the_variables_that_the_application_sets_in_vain_are_named(wo
         process.terminate()
         assert await process.wait() == 0
         assert sorted(re.findall(r"RPCNET_(\w+) has no effect.*dotenv run", output())) == late
+
+
+LEAVES_THREADS = """
+import atexit, concurrent.futures, threading, time
+import rpcnet.cli._exit_limit
+
+rpcnet.cli._exit_limit._THREAD_SECONDS = 0
+
+def endless():
+    threading.Thread(target=threading.Event().wait, name="refresher").start()
+    atexit.register(print, "saved")
+    return Shop()
+
+def failing():
+    executor = concurrent.futures.ThreadPoolExecutor(thread_name_prefix="refresher")
+    atexit.register(executor.submit(threading.Event().wait).result)
+    atexit.register(print, "saved", flush=True)
+    raise KeyError
+
+def slow():
+    def save():
+        threading.main_thread().join()
+        time.sleep(1.5)
+        print("saved")
+
+    threading.Thread(target=save).start()
+    return Shop()
+"""
+
+
+@pytest.mark.parametrize(("app", "drain_timeout", "code"), [("endless", 0, 0), ("failing", 600, 1), ("slow", 600, 0)])
+async def test_threads_delay_the_exit_only_until_the_limit(app, drain_timeout, code, tmp_path):
+    (tmp_path / "shop.py").write_text(SHOP + LEAVES_THREADS, "utf-8")
+    words = (f"shop:{app}", f"--drain-timeout={drain_timeout}")
+    async with command(*RUN, *words, directory=tmp_path) as (process, output):
+        if app != "failing":
+            await until(lambda: "ready:" in output())
+            process.terminate()
+        assert await process.wait() == code
+        assert output().splitlines().count("saved") == 1
+        assert re.findall("threads still run: ([a-z]*)", output()) == ([] if app == "slow" else ["refresher"])
