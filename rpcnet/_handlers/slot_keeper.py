@@ -293,11 +293,20 @@ class SlotKeeper:
 
     def _warn_of_cancelled_jobs(self, now: float) -> None:
         wanted = {slots.scheduler for slots in self.contended if slots.concurrency is not None}
+        lacks_threads = any(slots.uses_threads and slots.concurrency is None for slots in self.contended)
+
+        def keeps_calls_waiting(handler: Handler) -> bool:
+            if handler.slots is None:
+                return False
+            # A unary handler ends by itself, but a generator may wait for its next value forever.
+            may_keep_thread = handler.slots.uses_threads and handler.definition.shape.streams_results
+            return handler.slots.scheduler in wanted or (lacks_threads and may_keep_thread)
+
         before, self._check_at = self._cancelled, now + _LINGERS_AFTER
         self._cancelled = {
             (id(one), one.suspended_at): one.handler.definition.full_name
             for one in self._table.suspended
-            if one.call.is_cancelled and one.handler.slots is not None and one.handler.slots.scheduler in wanted
+            if one.call.is_cancelled and keeps_calls_waiting(one.handler)
         }
         if methods := sorted({method for job, method in self._cancelled.items() if job in before}):
             self._check_at = now + _WARNING_INTERVAL

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
@@ -248,3 +249,36 @@ def test_a_plain_generator_ends_with_its_node() -> None:
         assert len(plain.log) == count < 5
 
     run(scenario)
+
+
+@rpcnet.service
+class Chat:
+    @rpcnet.rpc
+    def listen(self, checks: bool) -> Iterator[str]:
+        yield "welcome"
+        for _ in range(10):
+            time.sleep(1)
+            if checks:
+                trio.from_thread.check_cancelled()
+
+    @rpcnet.rpc
+    def say(self) -> None:
+        pass
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("departed", "checks", "warnings"), [(3, False, 1), (2, False, 0), (3, True, 0)])
+def test_the_log_names_generators_without_readers_if_they_keep_calls_waiting(departed, checks, warnings, caplog):
+    async def scenario(cluster: SimulatedCluster) -> None:
+        config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_threads=3))
+        await cluster.start(1, services=lambda _: [Chat()], config=config)
+        (caller,) = await cluster.start(1)
+        chat = caller.node.stub(Chat)
+        for _ in range(departed):
+            async with chat.listen(checks) as messages:
+                await anext(messages)
+        await chat.say()
+        await trio.sleep(10)
+
+    run(scenario)
+    assert caplog.text.count("a cancelled handler of Chat.listen") == warnings
