@@ -244,7 +244,10 @@ class ClientAssembly:
         self._relay = port = RelayPort(relays, security, self.name, environment, timeout=timeout, wanted=wanted)
         with ExitStack() as on_failure:
             on_failure.callback(port.close)
+            deadline = trio.current_time() + timeout
             is_open = await port.open()
+            if is_required and not is_open:
+                is_open = await port.wait_for_relay(deadline)
             failures = {url: str(error) for url, error in port.failures.items()}
             if is_open and not port.members:
                 failures[repr(port)] = f"it reaches no member called {wanted!r}" if wanted else "it reaches no member"

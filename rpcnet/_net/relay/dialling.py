@@ -48,6 +48,10 @@ _MEANINGS = {
 }
 
 
+class NotReadyError(TunnelError):
+    """The relay has answered with status 503, as it does until it has reached its cluster."""
+
+
 async def open_tunnel(url: RelayUrl, security: Security, name: str, environment: RealEnvironment) -> Tunnel:
     """Return a tunnel on which both sides have proved their credentials.
 
@@ -131,7 +135,8 @@ async def upgrade(tunnel: Tunnel, url: RelayUrl) -> None:
     head = await tunnel.read_head()
     if (status := _status_of(head)) != 101:
         meaning = _MEANINGS.get(status, "it is not a relay, or something on the way does not pass WebSocket")
-        raise TunnelError(f"it answers with HTTP status {status}: {meaning}")
+        kind = NotReadyError if status == 503 else TunnelError
+        raise kind(f"it answers with HTTP status {status}: {meaning}")
     with contextlib.suppress(ProtocolError, ValueError):
         handshake.receive_data(head)
         if getattr(next(handshake.events(), None), "subprotocol", None) == SUBPROTOCOL:

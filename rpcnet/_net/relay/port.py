@@ -32,7 +32,7 @@ from rpcnet._net.security.identity import Security
 from rpcnet._net.udp.udp import RealEnvironment
 from rpcnet._util.bounded_dict import BoundedDict
 
-from .dialling import open_tunnel
+from .dialling import NotReadyError, open_tunnel
 from .frames import (
     CLOSE_NORMAL,
     CLOSE_UNAUTHENTICATED,
@@ -171,6 +171,17 @@ class RelayPort:
         if self._tunnel is not None:
             self.failures.clear()
         return self._tunnel is not None
+
+    async def wait_for_relay(self, deadline: float) -> bool:
+        """After a failed :meth:`open`, retry while a relay is not ready; return whether there is a tunnel."""
+        pause = _MIN_PAUSE
+        with trio.move_on_at(deadline):
+            while not self.is_refused and any(isinstance(error, NotReadyError) for error in self.failures.values()):
+                await trio.sleep(pause)
+                pause = min(_MAX_PAUSE, 2 * pause)
+                if await self.open():
+                    return True
+        return False
 
     async def _open(self, url: RelayUrl) -> None:
         tunnel = await self._open_tunnel(url)

@@ -34,6 +34,7 @@ from _relayed import (
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 import rpcnet
+from _ports import free_address
 from _pki import GOSSIP_KEY, Files, root
 from rpcnet._assembly.relay import open_relay
 from rpcnet._net.environment import current_environment
@@ -228,6 +229,7 @@ def test_the_host_of_a_request_is_not_decoded(host):
     assert accept_upgrade(request, is_ready=True).startswith(b"HTTP/1.1 101")
 
 
+@pytest.mark.slow
 async def test_a_relay_without_its_cluster_is_live_but_not_ready():
     with udp_socket() as silent:
         async with open_relay("127.0.0.1:0", [(await bound(silent)).decode()], SECURITY, RelayLimits()) as (_, url):
@@ -236,8 +238,25 @@ async def test_a_relay_without_its_cluster_is_live_but_not_ready():
                     await stream.send_all(b"GET /%b HTTP/1.0\r\n\r\n" % path)
                     assert (await read_to_end(stream))[9:12] == status
             with pytest.raises(rpcnet.JoinError, match="503: it is not ready"):
-                async with connect_cluster(url):
+                async with connect_cluster(url, config=rpcnet.RpcConfig(connect_timeout=3)):
                     pass
+
+
+@pytest.mark.slow
+async def test_a_client_waits_for_a_relay_that_has_not_reached_its_cluster():
+    seed = free_address()
+
+    async def start_late():
+        await eventually(lambda: "not_ready" in relay.counters.connections)
+        async with node("a", bind=seed):
+            await trio.sleep_forever()
+
+    limits = RelayLimits(handshake_timeout=PATIENCE)
+    async with open_relay("127.0.0.1:0", [seed], SECURITY, limits) as (relay, url), trio.open_nursery() as nursery:
+        nursery.start_soon(start_late)
+        async with connect_cluster(url) as client:
+            assert await client.stub(Echo).echo(b"x") == ("a", b"x")
+        nursery.cancel_scope.cancel()
 
 
 @pytest.mark.medium
