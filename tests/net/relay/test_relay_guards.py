@@ -34,8 +34,8 @@ from _relayed import (
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 import rpcnet
-from _ports import free_address
 from _pki import GOSSIP_KEY, Files, root
+from _ports import free_address
 from rpcnet._assembly.relay import open_relay
 from rpcnet._net.environment import current_environment
 from rpcnet._net.relay import members, server

@@ -501,7 +501,7 @@ def test_a_node_that_restarts_without_the_lease_writes_at_no_moment_of_its_join(
         assert writers == {"a"}
         assert any("has not joined" in reason for reason in reasons)
         cluster.set_lag(c, 0)
-        cluster.heal()
+        cluster.repair()
         with trio.fail_after(6 * BOUND):
             while "b" not in writers:  # noqa: ASYNC110 - the node is replaced with each attempt
                 await trio.sleep(1)
