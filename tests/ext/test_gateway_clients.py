@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
+from urllib.parse import urljoin
 
 import pytest
 from _gateway_processes import TOKEN, client_of, needs_program, posix, run, slow, started
@@ -211,18 +212,26 @@ def test_a_client_from_openapi_python_client(site, tmp_path):
 
 
 @pytest.mark.release
-def test_the_page_asks_for_the_token_and_calls_a_method(site):
+@pytest.mark.parametrize("prefix", ["", "/api"])
+def test_the_page_asks_for_the_token_and_calls_a_method(site, prefix):
     playwright = pytest.importorskip("playwright.sync_api")
     names = ("chromium-headless-shell", "chromium", "google-chrome")
     chromium = os.environ.get("CHROME_PATH") or next(filter(None, map(shutil.which, names)), None)
     if chromium is None:
         pytest.skip("Chromium is not installed: apt-get install chromium-headless-shell, or set CHROME_PATH")
-    _, url = site
+    _, gateway = site
+    url = gateway + prefix
+
+    def strip_prefix(route):
+        route.fulfill(response=route.fetch(url=route.request.url.replace(url, gateway)))
+
     # Where trio-asyncio was imported, asyncio creates loops that run on Trio, and no Trio run is active here.
     with mock.patch("asyncio.new_event_loop", asyncio.SelectorEventLoop), playwright.sync_playwright() as driver:
         browser = driver.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
         page, requested, messages = browser.new_page(), [], []
         page.set_default_timeout(2000 * PATIENCE)
+        if prefix:
+            page.route(f"{url}/**", strip_prefix)
         page.on("request", lambda request: requested.append(request.url))
         page.on("console", lambda message: messages.append(message.text))
         page.on("pageerror", lambda error: messages.append(str(error)))
@@ -238,3 +247,11 @@ def test_the_page_asks_for_the_token_and_calls_a_method(site):
         browser.close()
     assert [one for one in requested if not one.removeprefix("blob:").startswith((url, "data:"))] == []
     assert [one for one in messages if "401" not in one] == []
+
+
+def test_the_server_of_the_document_is_within_the_prefix_of_a_proxy(site):
+    _, url = site
+    with client_of(url) as http:
+        (server,) = http.get("/openapi.json").json()["servers"]
+    for prefix in ("/", "/api/", "/api/v1/"):
+        assert urljoin(f"{url}{prefix}openapi.json", server["url"]) == url + prefix

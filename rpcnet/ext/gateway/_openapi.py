@@ -71,7 +71,8 @@ def openapi_document(
             "title": "rpcnet gateway",
             "version": hashlib.sha256(to_json_bytes([paths, schemas])).hexdigest()[:12],
         },
-        "servers": [{"url": root_path or "/"}],
+        # A proxy may have stripped a prefix, so the server is relative to the document's own address.
+        "servers": [{"url": root_path or "."}],
         "tags": tags,
         "paths": paths,
         "components": {"schemas": schemas},
