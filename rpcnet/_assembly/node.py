@@ -36,10 +36,12 @@ from rpcnet._core.registry.snapshots import RegistrySnapshot
 from rpcnet._core.signals import Leave, UpdateRecord
 from rpcnet._dashboard import ClusterSource, dashboard_task
 from rpcnet._net.addresses import format_address, is_wildcard, parse_address
+from rpcnet._net.environment import current_environment
 from rpcnet._net.ports import Environment
 from rpcnet._net.security.identity import Security, default_name, export_security
 from rpcnet._net.seeds.seeds import SeedBook, SeedSource
 from rpcnet._net.seeds.snapshot_file import SnapshotFile, next_boot_id
+from rpcnet._net.udp.udp import RealEnvironment
 from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.channels.proofs import NodeTime, RequiredJoin, await_first_proof, await_proof, is_joining
 from rpcnet._tasks.channels.snapshots import MembershipSnapshot, own_tags
@@ -379,6 +381,9 @@ class NodeAssembly(ServerAssembly):
         await nursery.start(seeding.run)
         if book and self.config.join == "background":
             nursery.start_soon(self._joiner.keep_joining, book)
+        is_address_guessed = self._advertise is None and self.address != self.endpoint.address
+        if is_address_guessed and isinstance(environment := current_environment(), RealEnvironment):
+            nursery.start_soon(self._joiner.check_guessed_address, environment, name="rpcnet address check")
         nursery.start_soon(self._leave_on_request, name="rpcnet leaving")
         if self._dashboard is not None:
             try:

@@ -141,6 +141,8 @@ class MembershipPort:
         """Processes a datagram, and must not raise; None while there is no membership task."""
         self.hash_of_keys: Callable[[], int] = lambda: 0
         """Returns a hash of the key ring, 32 bits."""
+        self.was_pinged: Callable[[], bool] = lambda: False
+        """Returns whether a ping of another node has arrived."""
         self.left: trio.Event = trio.Event()
         """Set when this node's goodbye has been sent often enough."""
 

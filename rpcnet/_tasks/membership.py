@@ -156,6 +156,7 @@ class MembershipTask:
             started=local.boot_id,
         )
         self._swim.roster.hash_of_keys = port.hash_of_keys
+        port.was_pinged = lambda: self._swim.was_pinged
         self._routes = membership_routes(self._swim)
         self._mailbox = bus.mailbox("membership", *self._routes, QueryCancelled, ProbesSlowed, IsolationEnded)
         bus.post(self._swim.queue)  # shared, because readers only need its length
@@ -425,7 +426,7 @@ class MembershipTask:
         if last is None or now > last.at + _REFUSAL_LOG_INTERVAL:
             log.warning(
                 "other nodes cannot reach this node at %s: datagrams do not arrive, so calls to this node fail. "
-                "Publish its UDP port, or pass an address that leads to it as advertise=",
+                "Publish its UDP port, or pass an address that leads to it as --advertise, or as advertise=",
                 address,
             )
 

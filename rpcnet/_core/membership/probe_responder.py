@@ -168,6 +168,8 @@ class ProbeResponder:
         self._refute = refute
         self._relays = RelayTable()
         self._probed_incarnation = roster.local.incarnation
+        self.was_pinged = False
+        """Whether a ping of another node has ever arrived."""
 
     # --- asking
 
@@ -205,10 +207,17 @@ class ProbeResponder:
         incarnation = self._roster.local.incarnation
         if isinstance(head, (Ping, ShortPing)):
             self._probed_incarnation = incarnation
+            self.was_pinged = self.was_pinged or not self._is_own(head)
         if incarnation < self._probed_incarnation + _MAX_UNPROBED_REFUTATIONS:
             return []
         self._probed_incarnation = incarnation
         return [Emit(AddressRefused(at=now))]
+
+    def _is_own(self, ping: Ping | ShortPing) -> bool:
+        """Return whether this node has sent a ping itself, to a member that advertises the same address."""
+        if isinstance(ping, Ping):
+            return ping.sender == self._roster.local.id
+        return ping.key == _key(self._roster.local.id)
 
     def answer(self, ping: Ping, source: str, now: float) -> list[Effect]:
         local = self._roster.local

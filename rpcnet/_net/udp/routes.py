@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import socket
 
-from rpcnet._net.addresses import is_link_local, is_loopback, is_wildcard, to_socket
+from rpcnet._net.addresses import from_socket, is_link_local, is_loopback, is_wildcard, to_socket
 
 _ANY_PORT = 9
 _IP_MTU, _IPV6_MTU = 14, 24  # Linux, ip(7) and ipv6(7); not in the socket module
@@ -36,6 +36,16 @@ def route_problem(bound: str, ip: str) -> str:
     except OSError as error:
         return _why(error, bound, ip)
     return ""
+
+
+def source_towards(ip: str) -> str | None:
+    """Return this machine's address on the route to an IP address; None without a route."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_DGRAM) as asked:
+            asked.connect(to_socket((ip, _ANY_PORT)))
+            return from_socket(asked.getsockname())[0]
+    except OSError:
+        return None
 
 
 def max_payload_bytes(ip: str) -> int:

@@ -56,7 +56,7 @@ from rpcnet.errors import ConfigError
 from .dns_resolver import DnsResolver
 from .files import read_head, replace_file
 from .local_addresses import LocalAddresses
-from .routes import max_payload_bytes, route_problem, scope_problem
+from .routes import max_payload_bytes, route_problem, scope_problem, source_towards
 from .segments import runs_of, send_run
 
 T = TypeVar("T")
@@ -408,13 +408,7 @@ class RealEnvironment:
     def outward_address(self, *, is_ipv6: bool) -> str | None:
         """Return the source address of packets to other networks; None without a route. Sends nothing."""
         # Addresses reserved for documentation: connecting looks up the route, and sends nothing.
-        family, far = (socket.AF_INET6, "2001:db8::1") if is_ipv6 else (socket.AF_INET, "198.51.100.1")
-        try:
-            with socket.socket(family, socket.SOCK_DGRAM) as asked:
-                asked.connect((far, 9))
-                return from_socket(asked.getsockname())[0]
-        except OSError:
-            return None
+        return source_towards("2001:db8::1" if is_ipv6 else "198.51.100.1")
 
     async def read_file(self, path: str) -> bytes | None:
         """Return the content of a file, at most the first mebibyte; None if it does not exist. A checkpoint.

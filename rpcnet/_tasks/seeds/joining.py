@@ -31,16 +31,19 @@ from rpcnet._core.membership.exchanges import AskerExchange, EmptyView, Received
 from rpcnet._core.membership.members import MemberRecord
 from rpcnet._core.membership.messages import MessageError
 from rpcnet._core.signals import SeedsResolved
+from rpcnet._net.addresses import format_address, parse_address
 from rpcnet._net.endpoint import Endpoint, Pause
 from rpcnet._net.membership_port import ReceivedRecords
 from rpcnet._net.rpc.client_session import UDP_HINT
 from rpcnet._net.rpc.dialling import STARTING
 from rpcnet._net.seeds.seeds import SeedBook, SeedResult
-from rpcnet._net.udp.routes import NoRouteError
+from rpcnet._net.udp.routes import NoRouteError, source_towards
+from rpcnet._net.udp.udp import RealEnvironment
 from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.channels.snapshots import MembershipSnapshot
 from rpcnet.config import GossipConfig, NodeConfig
 from rpcnet.errors import JoinError, NameConflict, RpcNetError, Unauthenticated, VersionMismatch
+from rpcnet.events import NodeState
 
 log = logging.getLogger("rpcnet.membership")
 _FIRST_PAUSE = 0.1
@@ -52,6 +55,8 @@ _WAIT_HINT = (
     '. To wait for a seed that starts later, set a longer join_timeout or join = "background", in NodeConfig or in the '
     "file of --config"
 )
+_UNPINGED_INTERVALS = 20
+"""On average, a reachable node gets one ping in each probe interval."""
 _NAMESAKE_TIMEOUT = 1.0
 """Seconds that a node of the same name has to answer; usually, it is the previous run of this node."""
 
@@ -73,6 +78,8 @@ class Joiner:
         self._local = local
         self._config = config
         self._rng = rng
+        self._seed = ""  # the last one through which the node has joined
+        self._has_joined = trio.Event()
 
     async def join(self, seeds: SeedBook, *, is_patient: bool = False) -> None:
         """Join through the first seed that answers. A checkpoint; cancelling stops the attempt.
@@ -129,6 +136,29 @@ class Joiner:
             else:
                 return
 
+    async def check_guessed_address(self, environment: RealEnvironment) -> None:
+        """Warn if no ping arrives after a join, and the node advertises another interface than the one to its seed."""
+        await self._has_joined.wait()
+        await trio.sleep(_UNPINGED_INTERVALS * self._config.detector.probe_interval)
+        last = self._bus.latest(MembershipSnapshot)
+        has_peers = last is not None and sum(node.state is not NodeState.LEFT for node in last.nodes) > 1
+        if self._endpoint.membership.was_pinged() or not has_peers:
+            return
+        host, port = parse_address(self._local.address)
+        try:
+            ips = await environment.resolve(parse_address(self._seed)[0])
+        except OSError:
+            return
+        source = next((source_towards(ip) for ip in ips if (":" in ip) == (":" in host)), None)
+        if source is not None and source != host:
+            log.warning(
+                "other nodes cannot reach this node at %s, and its route to the seed %s has another address. "
+                "Pass --advertise %s, or advertise=; the seed may need that option too",
+                self._local.address,
+                self._seed,
+                format_address((source, port)),
+            )
+
     async def _ask_source(self, label: str, attempt: _Attempt) -> None:
         """Query a source and contact its addresses, until cancelled; only once if its result never changes."""
         pauses = self._pauses()
@@ -145,6 +175,8 @@ class Joiner:
     async def _ask_seed(self, seed: str, attempt: _Attempt) -> None:
         try:
             if await self._ask_until_it_answers(seed, attempt):
+                self._seed = seed
+                self._has_joined.set()
                 attempt.joined("a seed has answered")
         except NameConflict as conflict:
             attempt.conflict = conflict
