@@ -312,10 +312,15 @@ class ThreadLimiter:
         run = serving_run.get()
 
         def report(change: int) -> None:
-            if run is not None and run.pid == os.getpid():
-                # The client notices a cancellation itself. A thread with another run of Trio cannot report.
-                with suppress(trio.Cancelled, RuntimeError):
-                    run_from_thread(partial(self._count_wait, use, change, run.thread), run.token)
+            if run is None or run.pid != os.getpid():
+                return
+            # The client notices a cancellation itself, and the run may have ended.
+            with suppress(trio.Cancelled, RuntimeError):
+                if run.has_real_threads:
+                    # Waits get long when the node is busy, so the report must not add a task and a round trip.
+                    run.run_soon(partial(self._count_wait, use, change))
+                else:
+                    run_from_thread(partial(self._count_simulated_wait, use, change, run.thread), run.token)
 
         report(1)
         try:
@@ -323,8 +328,11 @@ class ThreadLimiter:
         finally:
             report(-1)
 
-    async def _count_wait(self, use: ThreadUse, change: int, thread: int) -> None:
+    async def _count_simulated_wait(self, use: ThreadUse, change: int, thread: int) -> None:
         check_thread(thread)
+        self._count_wait(use, change)
+
+    def _count_wait(self, use: ThreadUse, change: int) -> None:
         use.open_waits += change
         if not use.open_waits:
             self._calling.pop(use, None)

@@ -44,7 +44,7 @@ A signal does not wake the main thread on Windows, if another thread receives it
 """
 _MAX_WAIT = 3600.0
 _SHORT_WAIT = 0.02
-"""A handler tells its node only about longer waits, because that takes two round trips to the event loop."""
+"""A handler tells its node only about longer waits, because that wakes the event loop twice."""
 
 Mailbox: TypeAlias = SimpleQueue[Callable[[], object] | None]
 """Wakes a waiting thread, and passes functions for it to call."""
