@@ -1,8 +1,8 @@
 """Run one node of the cache, or one operation on it.
 
-Without an operation, the node serves until Ctrl-C. With one (get KEY, set KEY VALUE [TTL] or delete KEY), it joins as a
-guest without entries, calls any node of the cache, prints the result and leaves. "get" exits with 1 if the key does not
-exist.
+Without an operation, the node serves until Ctrl-C. With one (get KEY, set KEY VALUE [TTL] or delete KEY), it connects
+through the first seed that answers, calls any node of the cache, and prints the result. "get" exits with 1 if the key
+does not exist.
 """
 
 from __future__ import annotations
@@ -46,12 +46,11 @@ async def serve(options: argparse.Namespace) -> int:
 
 async def operate(options: argparse.Namespace) -> int:
     """Run one operation as a guest; return the exit code."""
-    async with rpcnet.Node(
-        options.name, bind=options.bind, seeds=options.seed, config=rpcnet.NodeConfig.local()
-    ) as node:
+    # A guest does not join, because the nodes compare all their entries whenever a member comes or goes.
+    async with rpcnet.connect_cluster(options.seed, name=options.name) as client:
         with trio.fail_after(options.timeout):
-            await node.registry.wait_for(1, where="role=cache")
-            value = await apply(node.stub(Cache), options.operation)
+            await client.registry.wait_for(1, where="role=cache")
+            value = await apply(client.stub(Cache), options.operation)
     print(value)
     return int(value == MISSING)
 
@@ -74,8 +73,8 @@ async def apply(cache: Cache, operation: list[str]) -> str:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--name", help="a name that no other node of the cluster has (default: a random one)")
-    parser.add_argument("--bind", default="127.0.0.1:0", help="address and UDP port (%(default)s)")
-    parser.add_argument("--seed", action="append", default=[], help="a node to join through; may be repeated")
+    parser.add_argument("--bind", default="127.0.0.1:0", help="address and UDP port of a node (%(default)s)")
+    parser.add_argument("--seed", action="append", default=[], help="a node of the cluster; may be repeated")
     parser.add_argument("--replicas", type=int, default=2, help="on how many nodes a key lives (%(default)s)")
     parser.add_argument("--megabytes", type=int, default=64, help="how much memory its entries may take (%(default)s)")
     parser.add_argument("--memcached", type=int, default=0, help="TCP port for memcached clients (default: a free one)")
@@ -86,6 +85,8 @@ def main() -> int:
         case []:
             program = serve
         case ["get", _] | ["set", _, _] | ["set", _, _, _] | ["delete", _]:
+            if not options.seed:
+                parser.error("an operation needs at least one --seed")
             program = operate
         case _:
             parser.error("an operation is one of: get KEY, set KEY VALUE [TTL], delete KEY")

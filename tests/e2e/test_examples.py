@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 import trio
 
+from _ports import free_address
+
 pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -71,6 +73,14 @@ async def test_the_cache_can_be_used_from_the_command_line(environment: dict[str
             assert await output_of(environment, *CACHE, "--seed", seed, "get", "colour") == "blue\n"
             missing = await output_of(environment, *CACHE, "--seed", seed, "get", "mood", code=1)
             assert missing == "there is no such key\n"
+
+
+@pytest.mark.slow
+async def test_a_cache_operation_uses_the_next_seed_if_the_first_is_dead(environment: dict[str, str]) -> None:
+    with trio.fail_after(PATIENCE):
+        async with running(environment, *CACHE) as (_, alive):
+            seeds = ("--seed", free_address(), "--seed", alive)
+            assert await output_of(environment, *CACHE, *seeds, "delete", "colour") == "deleted\n"
 
 
 async def test_an_unknown_cache_operation_is_rejected(environment: dict[str, str]) -> None:

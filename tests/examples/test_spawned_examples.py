@@ -116,6 +116,15 @@ async def test_the_cache_survives_a_bounce_and_hands_over_on_sigterm(simulated_c
     assert await cache_of(c).get_many(list(values)) == values
 
 
+async def test_a_cache_operation_does_not_join_the_cluster(simulated_cluster) -> None:
+    a, *_ = await spawn_caches(simulated_cluster)
+    options = Namespace(name="guest", bind="guest:7946", seed=["a:7946"], timeout=20, operation=["set", "key", "value"])
+    await simulated_cluster.spawn(cache_node.operate, options, name="guest")
+    await trio.sleep(5)
+    assert await cache_of(a).get("key") == b"value"
+    assert {peer.name for peer in a.node.registry.nodes()} == {"a", "b", "c"}
+
+
 async def deletions(cluster: SimulatedCluster, schedule: FaultSchedule) -> None:
     hosts, deleted = await spawn_caches(cluster), []
     keys = [f"key{number}" for number in range(150)]

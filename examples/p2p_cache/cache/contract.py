@@ -36,6 +36,7 @@ __all__ = [
     "Outcome",
     "Put",
     "Replica",
+    "Request",
     "Result",
     "Touch",
     "Version",
@@ -133,6 +134,18 @@ class Result:
     outcome: Outcome
     number: int = 0
     """The new number, if the change was a count."""
+
+
+@attrs.frozen
+class Request:
+    """The origin and the age of a list of changes."""
+
+    node_id: str
+    """The node that waits for the results."""
+    version: Version
+    """The version of the first change. Each further change has the next counter."""
+    unchanged_since: Version | None = None
+    """For a loaded value, the version of its key before the load. If the key has a later one, nothing is written."""
 
 
 @attrs.frozen
@@ -294,8 +307,18 @@ class Replica(Protocol):
         ...
 
     @rpcnet.rpc
-    async def change(self, changes: list[Change]) -> list[Result]:
+    async def decide(self, changes: list[Change], request: Request) -> list[Result]:
         """Decide about changes, one after another, and write the results to all replicas."""
+        ...
+
+    @rpcnet.rpc(idempotent=True)
+    async def renew(self, request: Request, above: int) -> Version | None:
+        """Return a version above a counter for a request of this node; None if the node no longer waits for it."""
+        ...
+
+    @rpcnet.rpc
+    async def change(self, changes: list[Change]) -> list[Result]:
+        """Decide about changes as if they were requested here and now. Caches up to rpcnet 0.8 lack ``decide``."""
         ...
 
     @rpcnet.rpc(idempotent=True)

@@ -7,13 +7,15 @@ once, however many callers request it at the same time:
   is cancelled, the next one takes over.
 * Between nodes, the first node of the key's ranking assigns turns. A turn lasts as long as a call: when the caller is
   done, or dead, the next one gets its turn, and finds the value.
+* If the key is written or deleted during a load, the loaded value may be outdated. It is not stored, and callers that
+  arrive after the change do not share it.
 * Loading never depends on the cache. If no node can assign a turn, the caller loads without one.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Hashable
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import attrs
@@ -21,7 +23,22 @@ import trio
 
 import rpcnet
 
-from .contract import SERVICE, Change, Count, Delete, Entry, Extend, Found, If, Outcome, Put, Result, Touch, Version
+from .contract import (
+    SERVICE,
+    Change,
+    Count,
+    Delete,
+    Entry,
+    Extend,
+    Found,
+    If,
+    Outcome,
+    Put,
+    Request,
+    Result,
+    Touch,
+    Version,
+)
 from .moving import HintBook, Mover
 from .peers import PARCEL_BYTES, Peers
 from .reading import Reader
@@ -42,9 +59,9 @@ class Flights:
     """The values that this process is loading."""
 
     def __init__(self) -> None:
-        self._flights: dict[str, _Flight] = {}
+        self._flights: dict[Hashable, _Flight] = {}
 
-    async def join(self, key: str, load: Callable[[], Awaitable[bytes]]) -> bytes:
+    async def join(self, key: Hashable, load: Callable[[], Awaitable[bytes]]) -> bytes:
         """Load a value, or wait for a caller that is already loading it. A checkpoint.
 
         Raises:
@@ -111,7 +128,7 @@ class Cache:
         self._peers = Peers(self, replicas=replicas, call_timeout=call_timeout, unsettled_seconds=unsettled_seconds)
         self._reader = Reader(self._peers)
         self._mover = Mover(self._store, self._peers, HintBook(), settle_seconds)
-        self._writer = Writer(self._peers, self._reader, self._mover.miss, max_value_bytes)
+        self._writer = Writer(self._store, self._peers, self._reader, self._mover.miss, max_value_bytes)
         self._flights = Flights()
         self._turns = KeyLocks()
 
@@ -191,7 +208,8 @@ class Cache:
         """Return the value of a key; if it does not exist, load and store it.
 
         If several callers request a key at the same time, on any nodes, one loads it and the others wait for the value.
-        If loading fails on one node, each of the others tries for itself. A checkpoint.
+        If loading fails on one node, each of the others tries for itself. If the key is written or deleted during the
+        load, the loaded value is returned but not stored. A checkpoint.
 
         Args:
             key: the key.
@@ -202,17 +220,27 @@ class Cache:
             Exception: any error from ``load``, for all callers in this process that waited for it.
         """
         _check_ttl(ttl)
-        found = await self.get(key)
-        return found if found is not None else await self._flights.join(key, lambda: self._load(key, load, ttl))
+        _check_key(key)
+        entry = (await self._reader.read([key])).get(key)
+        if entry is not None and entry.value is not None:
+            return entry.value
+        last_deletion = None if entry is None else entry.version
+        return await self._flights.join((key, last_deletion), lambda: self._load(key, load, ttl))
 
     async def _load(self, key: str, load: Callable[[], Awaitable[bytes]], ttl: float | None) -> bytes:
         async with AsyncExitStack() as stack:
             found = await self._take_turn(key, stack)
             if found is not None:
                 return found.value
-            value = await load()
-            await self.set(key, value, ttl)
-            return value
+            entry = (await self._reader.read([key])).get(key)  # it may have changed during the wait for the turn
+            if entry is not None and entry.value is not None:
+                return entry.value
+            request = self._writer.begin_load(entry)
+            put = Put(key, await load(), ttl)
+            self._check_change(put)
+            [result] = await self._writer.make([put], request)
+            _check(result)
+            return put.value
 
     async def _take_turn(self, key: str, stack: AsyncExitStack) -> Found | None:
         """Wait for the turn to load a key, which ends with the stack; return the value if it has been loaded."""
@@ -374,9 +402,20 @@ class Cache:
         return [key for key, entry in having.items() if entry is None or entry.version < versions[key]]
 
     @rpcnet.rpc
-    async def change(self, changes: list[Change]) -> list[Result]:
+    async def decide(self, changes: list[Change], request: Request) -> list[Result]:
         """Decide about changes, one after another, and write the results to all replicas."""
-        return await self._writer.decide(changes)
+        return await self._writer.decide(changes, request)
+
+    @rpcnet.rpc(idempotent=True)
+    async def renew(self, request: Request, above: int) -> Version | None:
+        """Return a version above a counter for a request of this node; None if the node no longer waits for it."""
+        return self._writer.renew(request, above)
+
+    @rpcnet.rpc
+    async def change(self, changes: list[Change]) -> list[Result]:
+        """Decide about changes as if they were requested here and now. Caches up to rpcnet 0.8 lack ``decide``."""
+        with self._writer.request(len(changes)) as request:
+            return await self._writer.decide(changes, request)
 
     @rpcnet.rpc(idempotent=True)
     async def forget(self) -> None:

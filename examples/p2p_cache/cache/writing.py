@@ -6,6 +6,12 @@ The rules of this file:
   comparing are exact while the nodes agree on the ranking.
 * If that node cannot be reached, the next one decides. A change that may have been applied is repeated only if that is
   harmless; otherwise the caller is told that the outcome is unknown.
+* A write is as old as its request: the node that sends a change also chooses its version. Otherwise a node that has
+  paused would find abandoned requests in its socket, and put them over everything that was written meanwhile.
+* If the key already has a later version, the request is abandoned, was overtaken, or comes from a slow clock. Only its
+  sender knows, so the deciding node asks it for a new version, and gets one only if the sender still waits. The key
+  stays locked meanwhile, so the request cannot be overtaken again.
+* A loaded value is as old as the start of its load, and is written only if its key has not changed since.
 * On a side of a partition that may not continue, changes that depend on the current value are rejected: the other side
   may be changing the same number. Plain values are written on both sides, and the later write wins.
 * If a replica does not answer, a hint is recorded, and another node stores the value in its place.
@@ -15,15 +21,18 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from weakref import WeakValueDictionary
 
 import trio
 
-from .contract import Change, Count, Entry, Extend, Outcome, Put, Replica, Result, Version
+import rpcnet
+
+from .contract import Change, Count, Entry, Extend, Outcome, Put, Replica, Request, Result, Version
 from .peers import Peers, Progress, by_node, parcels
 from .reading import Reader, keep_all
+from .store import Store
 
 __all__ = ["KeyLocks", "Writer"]
 
@@ -31,6 +40,7 @@ _ROUNDS = 10
 """How often a change is retried because of a concurrent write; even a single retry is rare."""
 _PATIENCE = 4
 """The timeout for the deciding node, as a multiple of ``call_timeout``: it calls others up to three times itself."""
+_NEVER_WRITTEN = Version(0, "")
 
 
 class KeyLocks:
@@ -56,6 +66,7 @@ class Writer:
     """Applies changes.
 
     Args:
+        store: the local entries.
         peers: the nodes.
         reader: reads the current entries.
         miss: records that a node could not be sent the entries of keys.
@@ -63,14 +74,22 @@ class Writer:
     """
 
     def __init__(
-        self, peers: Peers, reader: Reader, miss: Callable[[str, Iterable[str]], None], max_value_bytes: int
+        self,
+        store: Store,
+        peers: Peers,
+        reader: Reader,
+        miss: Callable[[str, Iterable[str]], None],
+        max_value_bytes: int,
     ) -> None:
+        self._store = store
         self._peers = peers
         self._reader = reader
         self._miss = miss
         self._max_value_bytes = max_value_bytes
         self._locks = KeyLocks()
         self._counter = 0
+        self._waiting: dict[Request, int] = {}
+        """The requests whose results this node waits for, each with its number of changes."""
 
     def see(self, counter: int) -> None:
         """Record a version's counter, so that the next version of this node is higher."""
@@ -78,26 +97,63 @@ class Writer:
 
     # --- on the node that is called
 
-    async def make(self, changes: Sequence[Change]) -> list[Result]:
-        """Send changes to the nodes that decide about them; return the result of each. A checkpoint."""
+    def _reserve(self, count: int) -> Version:
+        """Take consecutive versions from the clock, and return the first."""
+        first = max(self._counter + 1, int(time.time() * 1e6))
+        self.see(first + count)
+        own = self._peers.node.membership.local
+        return Version(first, f"{own.id}/{own.boot_id}")
+
+    @contextmanager
+    def request(self, count: int) -> Generator[Request, None, None]:
+        """Begin a request for a number of changes, which can be renewed until the block ends."""
+        request = Request(self._peers.node.id, self._reserve(count))
+        self._waiting[request] = count
+        try:
+            yield request
+        finally:
+            del self._waiting[request]
+
+    def renew(self, request: Request, above: int) -> Version | None:
+        """Return a version above a counter for a request; None if this node no longer waits for it."""
+        if request not in self._waiting:
+            return None
+        self.see(above)
+        return self._reserve(self._waiting[request])
+
+    def begin_load(self, tombstone: Entry | None) -> Request:
+        """Return the request that will store a value whose load begins now."""
+        since = _NEVER_WRITTEN if tombstone is None else tombstone.version
+        self.see(since.counter)
+        return Request(self._peers.node.id, self._reserve(1), unchanged_since=since)
+
+    async def make(self, changes: Sequence[Change], load: Request | None = None) -> list[Result]:
+        """Send changes to the nodes that decide about them; return the result of each. A checkpoint.
+
+        Args:
+            changes: the changes.
+            load: the result of :meth:`begin_load`, if the only change stores a loaded value.
+        """
         results = [Result(Outcome.UNREACHABLE)] * len(changes)
         deciding = {number: self._peers.deciding(change.key) for number, change in enumerate(changes)}
         while deciding:
             work = by_node({number: node_ids[:1] for number, node_ids in deciding.items()})
-            for number, result in (await self._ask(work, changes)).items():
+            for number, result in (await self._ask(work, changes, load)).items():
                 results[number] = result
             undone = [number for number in deciding if results[number].outcome is Outcome.UNREACHABLE]
             deciding = {number: deciding[number][1:] for number in undone if deciding[number][1:]}
         return results
 
-    async def _ask(self, work: Mapping[str, list[int]], changes: Sequence[Change]) -> dict[int, Result]:
+    async def _ask(
+        self, work: Mapping[str, list[int]], changes: Sequence[Change], load: Request | None
+    ) -> dict[int, Result]:
         results: dict[int, Result] = {}
 
         async def decide(replica: Replica, numbers: list[int], progress: Progress) -> None:
             for parcel in parcels(numbers, lambda number: _size(changes[number])):
                 for number in parcel:  # unknown until it answers
                     results[number] = Result(Outcome.UNKNOWN)
-                made = await replica.change([changes[number] for number in parcel])
+                made = await self._send(replica, [changes[number] for number in parcel], load)
                 results.update(zip(parcel, made, strict=True))
                 progress()
 
@@ -111,9 +167,21 @@ class Writer:
                     results[number] = Result(Outcome.UNREACHABLE)
         return results
 
+    async def _send(self, replica: Replica, changes: list[Change], load: Request | None) -> list[Result]:
+        is_draining = self._peers.node.id not in self._peers.ids
+        if is_draining and load is None:
+            return await replica.change(changes)  # This node would refuse the call that renews its request.
+        try:
+            if load is not None:
+                return await replica.decide(changes, load)
+            with self.request(len(changes)) as request:
+                return await replica.decide(changes, request)
+        except rpcnet.Unimplemented:  # an older node, during a rolling upgrade
+            return await replica.change(changes)
+
     # --- on the node that decides
 
-    async def decide(self, changes: Sequence[Change]) -> list[Result]:
+    async def decide(self, changes: Sequence[Change], request: Request) -> list[Result]:
         """Apply changes one after another, and inform all replicas.
 
         A checkpoint; if cancelled, some changes may not be applied.
@@ -125,24 +193,57 @@ class Writer:
             for number in [number for number, change in todo.items() if not (may_look or change.may_repeat)]:
                 results[number] = Result(Outcome.HALTED)
                 del todo[number]
-            keys = {change.key for change in todo.values() if not _is_blind(change)}
-            for _ in range(_ROUNDS):
-                current = await self._reader.read(keys) if keys else {}
-                written = self._apply(todo, current, results)
-                keys = await self._tell(written) if written else set()
-                todo = {number: change for number, change in todo.items() if change.key in keys}
-                if not todo:
-                    return results
-        for number in todo:
-            results[number] = Result(Outcome.UNKNOWN)
+            await self._write(todo, request, results)
         return results
 
-    def _apply(self, todo: Mapping[int, Change], current: dict[str, Entry], results: list[Result]) -> dict[str, Entry]:
+    async def _write(self, todo: Mapping[int, Change], request: Request, results: list[Result]) -> None:
+        """Apply changes whose keys are locked, and repeat those for which a replica has a later entry."""
+        version = request.version
+        since = request.unchanged_since
+        to_read = {change.key for change in todo.values() if since is not None or not _is_blind(change)}
+        for round_number in range(_ROUNDS):
+            current = await self._current(todo.values(), to_read)
+            latest = max((entry.version for entry in current.values()), default=_NEVER_WRITTEN)
+            if since is not None and latest > since:
+                _conclude(todo, Outcome.CHANGED, results)
+                return
+            if latest.counter >= version.counter:
+                renewed = await self._ask_to_renew(request, latest.counter)
+                if renewed is None:
+                    # An earlier round may have reached some replicas.
+                    _conclude(todo, Outcome.UNKNOWN if round_number else Outcome.UNREACHABLE, results)
+                    return
+                version = renewed
+            written = self._apply(todo, version, current, results)
+            to_read = await self._tell(written) if written else set()
+            todo = {number: change for number, change in todo.items() if change.key in to_read}
+            if not todo:
+                return
+        _conclude(todo, Outcome.UNKNOWN, results)
+
+    async def _current(self, changes: Iterable[Change], to_read: set[str]) -> dict[str, Entry]:
+        """Return the entries that changes will replace: some from all replicas, and the others from this node."""
+        current = await self._reader.read(to_read) if to_read else {}
+        now = trio.current_time()
+        for change in changes:
+            if change.key not in to_read and (entry := self._store.peek(change.key, now)):
+                current[change.key] = entry
+        return current
+
+    async def _ask_to_renew(self, request: Request, above: int) -> Version | None:
+        """Return a later version for a request; None if its sender has abandoned it, or does not answer."""
+        answers, _ = await self._peers.ask({request.node_id: None}, lambda sender, *_: sender.renew(request, above))
+        return answers.get(request.node_id)
+
+    def _apply(
+        self, todo: Mapping[int, Change], first: Version, current: dict[str, Entry], results: list[Result]
+    ) -> dict[str, Entry]:
         """Apply changes to the current entries, in order; return the entries to write."""
         written: dict[str, Entry] = {}
         for number, change in todo.items():
             entry = current.get(change.key)
-            applied = change.apply(None if entry is None or entry.value is None else entry, self._next(entry))
+            version = Version(first.counter + number, first.writer)
+            applied = change.apply(None if entry is None or entry.value is None else entry, version)
             if applied.entry is not None and len(applied.entry.value or b"") > self._max_value_bytes:
                 results[number] = Result(Outcome.TOO_LARGE)
                 continue
@@ -151,13 +252,6 @@ class Writer:
             if applied.entry is not None:
                 current[change.key] = written[change.key] = applied.entry
         return written
-
-    def _next(self, entry: Entry | None) -> Version:
-        if entry is not None:
-            self.see(entry.version.counter)
-        self._counter = max(self._counter + 1, int(time.time() * 1e6))
-        own = self._peers.node.membership.local
-        return Version(self._counter, f"{own.id}/{own.boot_id}")
 
     async def _tell(self, entries: Mapping[str, Entry]) -> set[str]:
         """Write entries to their replicas; return the keys for which a replica has a later one."""
@@ -186,6 +280,11 @@ class Writer:
                     work.setdefault(spare[turn], {})[key] = entry
             kept, _ = await self._peers.ask(work, keep_all)
             took.update(key for node_id in kept for key in work[node_id])
+
+
+def _conclude(numbers: Iterable[int], outcome: Outcome, results: list[Result]) -> None:
+    for number in numbers:
+        results[number] = Result(outcome)
 
 
 def _is_blind(change: Change) -> bool:
