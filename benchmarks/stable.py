@@ -4,10 +4,10 @@ An ordinary call has typed values, a deadline, and a choice of two workers. The 
 process, on the simulated network, in virtual time and with a fixed seed. Only the calls after a warm-up are counted.
 One case has real sockets, an asyncio caller and plain handlers instead, to count what a simulation replaces.
 
-``perf stat`` counts if the processor's counters are readable, as the difference between a run with the calls and one
-without. Otherwise ``valgrind`` counts, and the run switches it on and off. The figures are compared with those in
-``baseline.json`` for the same counter, Python, libraries and QUIC engine; ``--update`` writes them there. Exit code 1
-means that a figure is more than 10 % above its baseline.
+``valgrind`` counts, and the run switches it on and off. Without it, ``perf stat`` counts the difference between a run
+with the calls and one without. The figures are compared with those in ``baseline.json`` for the same counter, Python,
+libraries and QUIC engine; ``--update`` writes them there. Exit code 1 means that a figure is more than 10 % above its
+baseline. With ``CI=true``, a missing counter or baseline is an error too.
 """
 
 from __future__ import annotations
@@ -26,12 +26,14 @@ import secrets
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import attrs
@@ -58,6 +60,8 @@ SECONDS_PER_CALL = 0.0003
 """About what such a call takes without valgrind."""
 PATIENCE = 300.0
 """Real seconds that nothing takes, even under valgrind."""
+HEADER = "authorization"
+TOKEN = "0123456789" * 20
 
 
 @attrs.frozen
@@ -74,6 +78,10 @@ class Case:
     """Calls or values before those that are counted."""
     calls: int
     """Calls or values that are counted."""
+    is_nested: bool = False
+    """Whether the client calls a fourth node, whose handler calls the workers."""
+    has_token: bool = False
+    """Whether each call carries a token, which every node checks and passes on."""
 
 
 CASES = (
@@ -84,6 +92,9 @@ CASES = (
     Case("a row in a stream", "stream", 1, 500, 3000),
     Case("get in a scatter of 32", "scatter", 32, 320, 1280),
     Case("plain get, asyncio, real UDP", REAL, 1, 50, 200),
+    Case("get that waits", "wait", 1, 50, 200),
+    Case("nested get", "get", 1, 50, 200, is_nested=True),
+    Case("nested get with a token", "get", 1, 50, 200, is_nested=True, has_token=True),
 )
 Counter = Callable[[Case], int]
 """Returns the instructions of a case's calls."""
@@ -103,6 +114,12 @@ class Store:
         """Return the value of a key."""
         return f"{key}@{version}"
 
+    @rpcnet.rpc(idempotent=True)
+    async def wait_and_get(self, key: str, version: int) -> str:
+        """Wait as if for a database, and return the value of a key."""
+        await trio.sleep(0.001)
+        return f"{key}@{version}"
+
     @rpcnet.rpc
     async def order(self, order: Order) -> Order:
         """Return its argument."""
@@ -118,6 +135,22 @@ class Store:
         """Yield rows."""
         for number in range(count):
             yield make_row(number)
+
+
+@rpcnet.service
+class Front:
+    """The service that makes nested calls."""
+
+    @rpcnet.rpc(idempotent=True)
+    async def get(self, key: str, version: int) -> str:
+        """Ask a worker through a new stub, as the manual teaches."""
+        return await rpcnet.current_node().stub(Store).get(key, version)
+
+
+@rpcnet.hook
+def authenticate(call: rpcnet.ServerCall) -> None:
+    if call.metadata.get(HEADER) != TOKEN:
+        raise rpcnet.Unauthenticated("invalid token")
 
 
 @rpcnet.service
@@ -169,9 +202,7 @@ def play(case: Case, *, switches_valgrind: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         run_observer.set(run_observer.get()._replace(on_endpoint=lambda _: None))  # real nodes trace no calls
         del trio.lowlevel.current_clock().current_time  # nor does a wrapper for drift surround their clock
-        client, *_ = await cluster.start(3, services=lambda name: [] if name == "n0" else [Store()])
-        await cluster.converged()
-        load = functools.partial(LOADS[case.load], client.node.stub(Store), case.in_flight)
+        load = functools.partial(LOADS[case.load], await _start_nodes(cluster, case), case.in_flight)
         gc.collect()  # otherwise the imports decide whether a collection of their objects is counted
         await load(case.warm_up)
         with _counted(switches_valgrind=switches_valgrind):
@@ -180,8 +211,32 @@ def play(case: Case, *, switches_valgrind: bool) -> None:
     simulate(scenario, seed=SEED, stuck_after=None)  # under valgrind on a busy machine, imports can take minutes
 
 
+async def _start_nodes(cluster: SimulatedCluster, case: Case) -> Store | Front:
+    """Start the nodes of a case, and return the client's stub."""
+    services = {"n0": [], "n1": [Store()], "n2": [Store()]}
+    called = Store
+    if case.is_nested:
+        services["n3"] = [Front()]
+        called = Front
+    if case.has_token:
+        config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(propagate_metadata=[HEADER]))
+        # `start` takes no middleware.
+        with mock.patch("rpcnet.testing._cluster.Node", functools.partial(rpcnet.Node, middleware=[authenticate])):
+            client, *_ = await cluster.start(len(services), services=services.get, config=config)
+        metadata = {HEADER: TOKEN}
+    else:
+        client, *_ = await cluster.start(len(services), services=services.get)
+        metadata = {}
+    await cluster.converged()
+    return client.node.stub(called, metadata=metadata)
+
+
 async def _get(store: Store, number: int) -> None:
     _verify(await store.get("user:42", number), f"user:42@{number}")
+
+
+async def _wait_and_get(store: Store, number: int) -> None:
+    _verify(await store.wait_and_get("user:42", number), f"user:42@{number}")
 
 
 async def _order(store: Store, number: int) -> None:
@@ -227,6 +282,7 @@ def _verify(answer: object, expected: object) -> None:
 
 LOADS: dict[str, Callable[[Store, int, int], Awaitable[None]]] = {
     "get": functools.partial(_call, _get),
+    "wait": functools.partial(_call, _wait_and_get),
     "order": functools.partial(_call, _order),
     "rows": functools.partial(_call, _rows),
     "stream": _stream,
@@ -252,12 +308,13 @@ def _switch(instrumentation: str) -> None:
 
 def find_counter() -> tuple[str, Counter] | None:
     """Return the name of a tool that can count instructions here, and the function that uses it."""
+    # Only some hosts of virtual machines support perf, and the baseline should apply on all of them.
+    if shutil.which("valgrind") and shutil.which("callgrind_control"):
+        return "valgrind", _count_by_valgrind
     if shutil.which("perf"):
         with contextlib.suppress(subprocess.CalledProcessError, ValueError):
             _perf([sys.executable, "-c", ""])
             return "perf", _count_by_perf
-    if shutil.which("valgrind") and shutil.which("callgrind_control"):
-        return "valgrind", _count_by_valgrind
     return None
 
 
@@ -306,17 +363,43 @@ def engine() -> str:
     return os.environ.get("RPCNET_ENGINE") or ("native" if find_spec("rpcnet._net.quic._native") else "aioquic")
 
 
-def measure(count: Counter) -> dict[str, int]:
+def measure(count: Counter, cases: Sequence[Case]) -> dict[str, int]:
     """Return the instructions of one call, by case. The cases run in parallel, which does not affect counts."""
     with ThreadPoolExecutor(os.cpu_count()) as threads:
-        counted = threads.map(count, CASES)
-        return {case.name: round(total / case.calls) for case, total in zip(CASES, counted, strict=True)}
+        counted = threads.map(count, cases)
+        return {case.name: round(total / case.calls) for case, total in zip(cases, counted, strict=True)}
 
 
 def key_of(counter: str) -> dict[str, str]:
     """Return what figures must have in common to be compared."""
     packages = [package for package in PEERS["rpcnet"].packages if package != "rpcnet"]
-    return {"counter": counter, "processor": platform.machine(), "engine": engine(), **versions(packages)}
+    # Two builds of the same version of Python need different numbers of instructions.
+    is_optimized = "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
+    build = "optimized" if is_optimized else "plain"
+    key = {"counter": counter, "processor": platform.machine(), "engine": engine(), "python build": build}
+    return key | versions(packages)
+
+
+def _entries() -> list[dict[str, Any]]:
+    if not BASELINE.exists():
+        return []
+    return json.loads(BASELINE.read_text(encoding="utf-8"))
+
+
+def baseline_of(counter: str) -> dict[str, int]:
+    """Return the recorded instructions that apply here, by case."""
+    key = key_of(counter)
+    return next((entry["instructions"] for entry in _entries() if entry["key"] == key), {})
+
+
+def require_baseline(counter: str, cases: Sequence[Case]) -> None:
+    """Exit unless every case has a baseline, without which its check could never fail."""
+    known = baseline_of(counter)
+    if missing := [case.name for case in cases if case.name not in known]:
+        sys.exit(
+            f"no baseline of {missing} for {json.dumps(key_of(counter))}: "
+            f"run `make bench-stable ARGS=--update` on this machine, and commit {BASELINE.name}"
+        )
 
 
 def compare(counter: str, found: dict[str, int], *, update: bool) -> bool:
@@ -325,9 +408,8 @@ def compare(counter: str, found: dict[str, int], *, update: bool) -> bool:
     Returns:
         Whether all of them are acceptable.
     """
-    entries = json.loads(BASELINE.read_text(encoding="utf-8")) if BASELINE.exists() else []
     key = key_of(counter)
-    before: dict[str, int] = next((entry["instructions"] for entry in entries if entry["key"] == key), {})
+    before = baseline_of(counter)
     print(f"instructions per call or value, client and server together, counted by {counter}")
     for name, instructions in found.items():
         known = before.get(name)
@@ -336,21 +418,23 @@ def compare(counter: str, found: dict[str, int], *, update: bool) -> bool:
         )
         print(f"  {name:<30}{instructions:>12,}   {change}")
     if update:
-        entries = [entry for entry in entries if entry["key"] != key]
-        entries.append({"key": key, "instructions": found})
+        entries = [entry for entry in _entries() if entry["key"] != key]
+        entries.append({"key": key, "instructions": before | found})
         BASELINE.write_text(json.dumps(entries, indent=1) + "\n", encoding="utf-8")
         print(f"written to {BASELINE}")
         return True
     return all(found[name] <= before.get(name, math.inf) * (1 + TOLERANCE) for name in found)
 
 
-def main() -> None:
+def main(arguments: Sequence[str] | None = None) -> None:
     """Count and compare; or, as the process that is counted, make the calls of a case."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--update", action="store_true", help="make the figures the baseline of these versions")
+    names = [case.name for case in CASES]
+    parser.add_argument("--only", nargs="+", choices=names, default=names, metavar="CASE", help="the names of cases")
     parser.add_argument("--play", default="", help="a case as JSON: make its calls and count nothing")
     parser.add_argument("--switches-valgrind", action="store_true", help="with --play: only the calls are counted")
-    options = parser.parse_args()
+    options = parser.parse_args(arguments)
     if options.play:
         case = Case(**json.loads(options.play))
         if case.load == REAL:
@@ -358,12 +442,18 @@ def main() -> None:
         else:
             play(case, switches_valgrind=options.switches_valgrind)
         return
+    is_in_ci = os.environ.get("CI") == "true"
     counter = find_counter()
     if counter is None:
         print("neither 'perf stat -e instructions:u' nor valgrind works here: nothing is counted")
+        if is_in_ci:
+            sys.exit("CI needs valgrind")
         return
     name, count = counter
-    if not compare(name, measure(count), update=options.update):
+    cases = [case for case in CASES if case.name in options.only]
+    if is_in_ci and not options.update:
+        require_baseline(name, cases)
+    if not compare(name, measure(count, cases), update=options.update):
         sys.exit(f"a figure is more than {TOLERANCE:.0%} above its baseline")
 
 

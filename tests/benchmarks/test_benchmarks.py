@@ -13,7 +13,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 import membership
 import publish
 import stable
-from harness import building, network
+from harness import CHECKOUT, building, network
 from peers import memberlist_peer, rust_peer
 
 pytestmark = pytest.mark.medium
@@ -76,6 +76,43 @@ def test_more_instructions_than_the_baseline_allows_are_an_error(tmp_path, monke
     assert stable.compare("valgrind", {"a call": 5000}, update=False)  # without a baseline
     stable.compare("valgrind", {"a call": 1000}, update=True)
     assert stable.compare("valgrind", {"a call": instructions}, update=False) is is_accepted
+
+
+def test_ci_needs_a_baseline_for_every_case_and_for_its_python(tmp_path, monkeypatch):
+    monkeypatch.setenv("CI", "true")
+    monkeypatch.setattr(stable, "BASELINE", tmp_path / "baseline.json")
+    monkeypatch.setattr(stable, "find_counter", lambda: ("valgrind", lambda case: 1000 * case.calls))
+    first, *others = [case.name for case in stable.CASES]
+    stable.main(["--update", "--only", *others])
+    with pytest.raises(SystemExit, match=f"no baseline of .'{first}'. for"):
+        stable.main([])
+    stable.main(["--update", "--only", first])
+    stable.main([])
+    monkeypatch.setattr(stable.platform, "python_version", lambda: "3.99.0")
+    with pytest.raises(SystemExit, match=r"no baseline .*3\.99\.0"):
+        stable.main([])
+    monkeypatch.delenv("CI")
+    stable.main([])
+
+
+def test_only_ci_needs_a_counter(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("CI", "true")
+    with pytest.raises(SystemExit, match="CI needs valgrind"):
+        stable.main([])
+    monkeypatch.delenv("CI")
+    stable.main([])
+
+
+def test_a_baseline_has_all_cases_for_the_pinned_libraries():
+    pins = set((CHECKOUT / "constraints.txt").read_text().splitlines())
+    libraries = set(stable.PEERS["rpcnet"].packages) - {"rpcnet"}
+    recorded = [
+        set(entry["instructions"])
+        for entry in json.loads(stable.BASELINE.read_text())
+        if {f"{name}=={entry['key'][name]}" for name in libraries} <= pins
+    ]
+    assert {case.name for case in stable.CASES} in recorded, "run `make bench-stable ARGS=--update`"
 
 
 def test_the_rust_crate_is_skipped_without_cargo(monkeypatch):
