@@ -88,7 +88,9 @@ def rates(turns: Iterable[Turn], *, is_shared: bool = False, by_server: bool = F
 
 
 def rounded(number: float, digits: int = 2) -> str:
-    """Return a positive number with so many significant digits, without an exponent."""
+    """Return a number that is not negative with so many significant digits, without an exponent."""
+    if number == 0:
+        return "0"
     number = float(f"{number:.{digits}g}")
     return f"{number:,.{max(0, digits - 1 - math.floor(math.log10(number)))}f}"
 
