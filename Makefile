@@ -190,7 +190,7 @@ test-lowest: prepare $(BIN)/uv ## Test Python 3.11 with the lowest allowed packa
 test-windows: $(BIN)/uv ## Test a Windows build of Python under Wine
 	.ci/wine $(ARGS)
 
-test-pythons: $(VENV)/.installed-release ## Test the wheel and the source distribution on every installed Python
+test-pythons: $(VENV)/.installed-release ## Test the wheel and the source distribution on the oldest and the newest Python
 	$(BIN)/python -m pytest tests/packages $(ARGS)
 
 # The remaining rules prepare the targets above.

@@ -10,7 +10,8 @@
 
 Tests marked ``release`` take too long for every commit, or download much. They run only with ``--release``, which
 ``.ci/release`` passes. Outside ``tests/core``, so do all but the first ``USUAL_SEEDS`` seeds, and all but the first
-of a slow test.
+of a slow test. The mark ``exhaustive`` implies ``release``, but ``.ci/release`` runs such tests only on request.
+Of the seeds that CI leaves out, all after the first ``RELEASE_SEEDS`` of their test get it.
 
 ``make test-all`` and CI run all the others. They pass ``--native-simulations``, so that ``tests/sim`` runs on the
 engine that most users have; otherwise simulations use aioquic. ``RPCNET_ENGINE`` overrides both.
@@ -69,6 +70,7 @@ YOUNG_OBJECTS = 20_000
 """Between two garbage collections. With Python's default, they take a tenth of the time."""
 SHORT_SEEDS = 1
 USUAL_SEEDS = 2
+RELEASE_SEEDS = 3
 SHORT_EXAMPLES = 10
 WHOLE_RUNS = {"docs", "e2e", "examples"}
 LONG_RUNS = {"large", "packages", "realnet"}
@@ -76,18 +78,11 @@ LONG_TIMEOUT = 3600
 """Seconds for a test in ``LONG_RUNS``, or one marked ``release``. pyproject.toml has the limit for all others."""
 CORE = Path(__file__).with_name("core")
 SIMULATIONS = Path(__file__).with_name("sim")
-ABOVE_THE_ENGINE = {
-    *(Path(__file__).with_name(name) for name in ("services", "simulator", "tasks", "util")),
-    *(CORE / name for name in ("balancing", "broadcast", "detector", "partition", "registry", "scheduling")),
-    *(SIMULATIONS / name for name in ("balancing", "handlers", "membership", "nodes", "simulator")),
-}
-"""Folders whose subject does not depend on the QUIC engine."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--short", action="store_true", help="leave out slow tests, and most seeds and examples")
     parser.addoption("--release", action="store_true", help="also run the tests that are marked `release`")
-    parser.addoption("--after-short", action="store_true", help="leave out short tests that are not about an engine")
     parser.addoption("--shards", action="store_true", help="with --dist each, give each file to one process")
     parser.addoption("--tiers", action="store_true", help="list the tests whose time does not fit their mark")
     parser.addoption("--native-simulations", action="store_true", help="run tests/sim on the native engine, if built")
@@ -129,12 +124,8 @@ def mark_further_seeds(items: list[pytest.Item]) -> None:
                 item.add_marker("slow")
             if seed not in seeds[:usual] and not item.path.is_relative_to(CORE):
                 item.add_marker("release")
-
-
-def repeats_the_short_run(item: pytest.Item) -> bool:
-    """Return whether the short run has done what a test does; a simulation has then only run on aioquic."""
-    differs = any(map(item.get_closest_marker, ("slow", "skipif", "hypothesis")))
-    return item.path.parent in ABOVE_THE_ENGINE and not differs
+            if seed not in seeds[:RELEASE_SEEDS] and item.get_closest_marker("release"):
+                item.add_marker("exhaustive")
 
 
 def draw_fewer_examples(test: object) -> None:
@@ -146,6 +137,8 @@ def draw_fewer_examples(test: object) -> None:
 @pytest.hookimpl(tryfirst=True)  # so that -m sees the added marks
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
+        if item.get_closest_marker("exhaustive") is not None:
+            item.add_marker("release")
         is_whole_run = item.path.parent.name in WHOLE_RUNS or item.path.is_relative_to(SIMULATIONS)
         if is_whole_run and item.get_closest_marker("traced") is None:
             item.add_marker("untraced")
@@ -154,8 +147,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     mark_further_seeds(items)
     if not config.getoption("--release"):
         leave_out(config, items, lambda item: item.get_closest_marker("release") is not None)
-    if config.getoption("--after-short"):
-        leave_out(config, items, repeats_the_short_run)
     if config.getoption("--short"):
         leave_out(config, items, lambda item: item.get_closest_marker("slow") is not None)
         for item in items:

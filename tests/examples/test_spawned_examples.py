@@ -163,7 +163,7 @@ def test_deleted_keys_return_after_a_partition_only_without_tombstones(monkeypat
         run(scenario)
 
 
-@pytest.mark.release
+@pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 def test_the_search_finds_the_returning_keys(monkeypatch) -> None:
     remove_tombstones_of_absent_keys(monkeypatch)

@@ -19,7 +19,7 @@ pytestmark = [
 
 
 @pytest.mark.parametrize(
-    "sample", [pytest.param(["40"], id="sample"), pytest.param([], id="all", marks=pytest.mark.release)]
+    "sample", [pytest.param(["40"], id="sample"), pytest.param([], id="all", marks=pytest.mark.exhaustive)]
 )
 @pytest.mark.parametrize("package", ["numpy", "scipy", "pandas", "sklearn"])
 def test_the_objects_of_docstring_examples_arrive_as_arguments_globals_and_results(package, sample, tmp_path):

@@ -71,7 +71,7 @@ def test_a_fault_reveals_the_bug_unless_it_is_corrected(program: type) -> None:
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    "program", [pytest.param(program, marks=[] if program is StaleLock else pytest.mark.release) for program in BUGS]
+    "program", [pytest.param(program, marks=[] if program is StaleLock else pytest.mark.exhaustive) for program in BUGS]
 )
 def test_the_search_finds_the_bug_and_shrinks_it_to_two_faults(program: type) -> None:
     found = search(partial(scenario, program, is_corrected=False), SCHEDULES, BUGS[program][0])
@@ -82,7 +82,7 @@ def test_the_search_finds_the_bug_and_shrinks_it_to_two_faults(program: type) ->
             run(partial(scenario, program, is_corrected=False, schedule=found.schedule))
 
 
-@pytest.mark.release
+@pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("program", BUGS)
 def test_the_search_passes_the_corrected_program(program: type) -> None:
