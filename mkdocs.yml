@@ -63,6 +63,11 @@ nav:
       - command-line.md
       - limits.md
       - performance.md
+      - Scripts:
+          - reference/executor.md
+          - reference/globals.md
+          - reference/hosts.md
+          - reference/project-files.md
       - Services and calls:
           - reference/services.md
           - reference/values.md
@@ -77,10 +82,6 @@ nav:
           - reference/nursery.md
           - reference/asyncio.md
           - reference/blocking.md
-          - reference/executor.md
-          - reference/globals.md
-          - reference/hosts.md
-          - reference/project-files.md
           - reference/connections.md
           - reference/testing.md
           - reference/balancing.md

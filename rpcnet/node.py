@@ -1,4 +1,16 @@
-"""A node: one member of a cluster, for the duration of its ``async with`` block."""
+"""A node: one member of a cluster, for the duration of its ``async with`` block.
+
+This file is the public interface. ``_assembly/node.py`` builds the node: a Trio nursery in which
+``_tasks/supervisor.py`` runs four tasks, and restarts one that fails.
+
+* ``_tasks/membership.py`` gossips about the members, and detects partitions.
+* ``_tasks/failure_detector.py`` schedules probes, and decides when a member has been silent for too long.
+* ``_tasks/registry.py`` keeps the snapshots that the application reads, and serves its subscriptions.
+* ``_tasks/rpc_server.py`` runs the handlers of incoming calls.
+
+The tasks never call each other. They exchange ``ClusterEvent`` objects over the bounded channels of ``_tasks/bus.py``.
+Below them, ``_net/pump.py`` reads and writes the UDP port.
+"""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from rpcnet.testing import SimulatedCluster, run
 
 FOLDER = ROOT / "examples" / "p2p_cache"
 SECTIONS = [
-    pytest.param(section, marks=[pytest.mark.medium] if section.is_simulation else [])
+    pytest.param(section, marks=[pytest.mark.slow] if section.is_simulation else [])
     for section in read_sections(FOLDER / "README.md")
 ]
 
