@@ -177,9 +177,7 @@ def gateway(
         warn_unused("--allow-host", "a gateway with a token answers to every host name")
     context.call_on_close(set_default_log(standard_error_handler()))
     check_middleware_sources(context)
-    read = ReadVariables([*variables_read(context), TOKEN_VARIABLE])
-    middleware = _middleware(options)
-    read.warn_of_changes()
+    middleware = _middleware(options, context)
     start_default_log()
     configure_logs((), has_access_log=bool(options.access_log))  # again, after the application's own setup
     seeds, config = (
@@ -219,16 +217,19 @@ def _application(options: _Options, expose: list[str]) -> Gateway:
     )
 
 
-def _middleware(options: _Options) -> list[rpcnet.Middleware[rpcnet.ClientCall]]:
+def _middleware(options: _Options, context: typer.Context) -> list[rpcnet.Middleware[rpcnet.ClientCall]]:
     if options.client_middleware:
         search_current_directory()
+    read = ReadVariables([*variables_read(context), TOKEN_VARIABLE])
     try:
-        return import_middleware(items_of(options.client_middleware))
+        middleware = import_middleware(items_of(options.client_middleware))
     except ApplicationConfigError as error:
         raise rpcnet.ConfigError(f"--client-middleware {error}") from None
     except ApplicationFailure as failure:
         typer.echo(str(failure), err=True)
         raise typer.Exit(1) from None
+    read.warn_of_changes()
+    return middleware
 
 
 @asynccontextmanager
