@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import functools
+import os
+import sys
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import attrs
+import trio
 import typer
 
 import rpcnet
@@ -23,8 +26,10 @@ from rpcnet._services.application import (
     search_current_directory,
 )
 from rpcnet._util.default_log import set_default_log, standard_error_handler, start_default_log
+from rpcnet._util.hidden import Hidden
 from rpcnet._util.logs import configure_logs
 
+from ._first_process import leave_process_one
 from ._metrics import needing_prometheus
 from ._options import (
     LOCAL,
@@ -37,7 +42,7 @@ from ._options import (
     sharing,
     split_seeds,
 )
-from ._outcomes import printable, report_error
+from ._outcomes import debugging, printable, report_error
 from ._request_options import (
     AccessLogOption,
     ClientMiddlewareOption,
@@ -49,7 +54,10 @@ from ._request_options import (
 from ._unused import variables_read, warn_of_other_variables, warn_of_unused_secret, warn_unused
 
 if TYPE_CHECKING:
+    from rpcnet._handlers.processes.app_metrics import Family
     from rpcnet.ext.gateway import Gateway
+    from rpcnet.ext.gateway._parent import GatewayParent
+    from rpcnet.ext.gateway._server import Connect, GatewayServer
 
 __all__ = ["gateway"]
 
@@ -75,6 +83,9 @@ class _Options:
             "--seed", envvar=SEED_VARIABLES, metavar="HOST:PORT", show_default=LOCAL, help="A seed node; repeatable."
         ),
     ] = None
+    processes: Annotated[
+        int, typer.Option(metavar="N", min=1, help="How many processes serve the address; each has its own limits.")
+    ] = 1
     no_token: Annotated[
         bool, typer.Option("--no-token", help="Serve other machines without a token, as behind a proxy.")
     ] = False
@@ -154,8 +165,109 @@ def gateway(
 
     The secret is read from RPCNET_SECRET, or from the user's file.
     """
+    if options.processes > 1:
+        _check_system()
+        leave_process_one()
+    application, server, security = _parts(options, expose)
+    warn_of_unused_secret(context)
+    warn_of_other_variables(context, reads=[TOKEN_VARIABLE])
+    if options.hosts and read_variable(TOKEN_VARIABLE):
+        warn_unused("--allow-host", "a gateway with a token answers to every host name")
+    context.call_on_close(set_default_log(standard_error_handler()))
+    check_middleware_sources(context)
+    read = ReadVariables([*variables_read(context), TOKEN_VARIABLE])
+    environment = Hidden(dict(os.environ))
+    # A parent of several processes does this too: it reports a mistake only once, and logs in the application's format.
+    middleware = _middleware(options)
+    read.warn_of_changes()
+    _start_logs(options)
+    connect = _connector(options, security, middleware)
     try:
-        from rpcnet.ext.asyncio import connect_cluster  # noqa: PLC0415
+        if options.processes > 1:
+            code = _serve_as_parent(options, expose, server, security, environment)
+        else:
+            code = server.run(
+                connect,
+                beside=_metrics(application, options.metrics, middleware, security),
+                started=functools.partial(_print_offer, expose),
+                waiting=_print_waiting,
+            )
+    except rpcnet.RpcNetError as error:
+        code = report_error(error, as_json=False)
+    raise typer.Exit(code)
+
+
+def _check_system() -> None:
+    if sys.platform != "linux":
+        raise rpcnet.ConfigError("--processes needs Linux to share a port: run several gateways behind a load balancer")
+
+
+def _serve_as_parent(
+    options: _Options,
+    expose: list[str],
+    server: GatewayServer,
+    security: rpcnet.Security | None,
+    environment: Hidden[dict[str, str]],
+) -> int:
+    from rpcnet.ext.gateway._parent import GatewayParent  # noqa: PLC0415 - an extra
+
+    if security is None:
+        rpcnet.Security.default()  # creates the user's secret, or reports a weak one, once for all processes
+    # The middleware's module may have changed variables, even the token. The children must read what the command got.
+    os.environ.clear()
+    os.environ.update(environment.reveal())
+    with server.listen() as listener:
+        parent = GatewayParent(
+            listener,
+            options.processes,
+            main="rpcnet.cli._run_gateway_child",
+            # By name, because a replacement may belong to a newer release, which has further options.
+            settings=(attrs.asdict(options), expose, debugging.get()),
+            drain_timeout=options.drain_timeout,
+            started=functools.partial(_print_offer, expose, server.url_of(listener)),
+            waiting=_print_waiting,
+        )
+        return trio.run(parent.run, _metrics_of_children(parent, options.metrics))
+
+
+def serve_as_child(messages: int, connections: int) -> int:
+    """Serve as one of several processes, given the descriptors from the parent, and return the exit code."""
+    from rpcnet.ext.gateway._child import GatewayChild  # noqa: PLC0415 - an extra
+
+    def collect() -> list[Family]:
+        if options.metrics is None:
+            return []
+        from rpcnet.ext.prometheus._gateway import plain_metrics  # noqa: PLC0415 - an extra
+
+        return plain_metrics(application, middleware, security)
+
+    with closing(GatewayChild(messages, connections)) as child:
+        given, expose, is_debugging = child.settings
+        options = _Options(**given)
+        debugging.set(is_debugging)
+        set_default_log(standard_error_handler())
+        try:
+            application, server, security = _parts(options, expose)
+            middleware = _middleware(options)
+            _start_logs(options)
+            collect()  # otherwise, requests would wait for the imports of the first scrape
+            return child.run(server, _connector(options, security, middleware), collect)
+        except rpcnet.RpcNetError as error:
+            return report_error(error, as_json=False)
+        except typer.Exit as reported:
+            return reported.exit_code
+
+
+def _print_offer(expose: list[str], url: str) -> None:
+    typer.echo(f"{url} offers {', '.join(expose)}")
+
+
+def _print_waiting(line: str) -> None:
+    typer.echo(printable(line), err=True)
+
+
+def _parts(options: _Options, expose: list[str]) -> tuple[Gateway, GatewayServer, rpcnet.Security | None]:
+    try:
         from rpcnet.ext.gateway._server import GatewayServer  # noqa: PLC0415
     except ModuleNotFoundError as error:
         raise rpcnet.ConfigError(f"the gateway needs {error.name}: pip install starlette httptools") from None
@@ -171,30 +283,27 @@ def gateway(
         needs_worker=not options.wait_for_worker,
         security=security,
     )
-    warn_of_unused_secret(context)
-    warn_of_other_variables(context, reads=[TOKEN_VARIABLE])
-    if options.hosts and read_variable(TOKEN_VARIABLE):
-        warn_unused("--allow-host", "a gateway with a token answers to every host name")
-    context.call_on_close(set_default_log(standard_error_handler()))
-    check_middleware_sources(context)
-    middleware = _middleware(options, context)
+    return application, server, security
+
+
+def _start_logs(options: _Options) -> None:
     start_default_log()
     configure_logs((), has_access_log=bool(options.access_log))  # again, after the application's own setup
-    seeds, config = (
+
+
+def _connector(
+    options: _Options, security: rpcnet.Security | None, middleware: list[rpcnet.Middleware[rpcnet.ClientCall]]
+) -> Connect:
+    from rpcnet.ext.asyncio import connect_cluster  # noqa: PLC0415 - the help does not need asyncio
+
+    return functools.partial(
+        connect_cluster,
         split_seeds(options.seeds) or (LOCAL,),
-        rpcnet.RpcConfig(max_metadata_bytes=options.max_metadata_bytes, prefer_zone=options.prefer_zone),
+        security=security,
+        config=rpcnet.RpcConfig(max_metadata_bytes=options.max_metadata_bytes, prefer_zone=options.prefer_zone),
+        middleware=middleware,
+        hedge=rpcnet.HedgePolicy() if options.hedge else None,
     )
-    connect = functools.partial(connect_cluster, seeds, security=security, config=config, middleware=middleware)
-    try:
-        code = server.run(
-            functools.partial(connect, hedge=rpcnet.HedgePolicy() if options.hedge else None),
-            beside=_metrics(application, options.metrics, middleware, security),
-            started=lambda url: typer.echo(f"{url} offers {', '.join(expose)}"),
-            waiting=lambda line: typer.echo(printable(line), err=True),
-        )
-    except rpcnet.RpcNetError as error:
-        code = report_error(error, as_json=False)
-    raise typer.Exit(code)
 
 
 def _application(options: _Options, expose: list[str]) -> Gateway:
@@ -217,19 +326,16 @@ def _application(options: _Options, expose: list[str]) -> Gateway:
     )
 
 
-def _middleware(options: _Options, context: typer.Context) -> list[rpcnet.Middleware[rpcnet.ClientCall]]:
+def _middleware(options: _Options) -> list[rpcnet.Middleware[rpcnet.ClientCall]]:
     if options.client_middleware:
         search_current_directory()
-    read = ReadVariables([*variables_read(context), TOKEN_VARIABLE])
     try:
-        middleware = import_middleware(items_of(options.client_middleware))
+        return import_middleware(items_of(options.client_middleware))
     except ApplicationConfigError as error:
         raise rpcnet.ConfigError(f"--client-middleware {error}") from None
     except ApplicationFailure as failure:
         typer.echo(str(failure), err=True)
         raise typer.Exit(1) from None
-    read.warn_of_changes()
-    return middleware
 
 
 @asynccontextmanager
@@ -242,6 +348,18 @@ async def _metrics(
     with needing_prometheus("--metrics"):
         from rpcnet.ext.prometheus._gateway import serving_metrics  # noqa: PLC0415 - an extra
     async with serving_metrics(application, "--metrics", bind, middleware, security) as url:
+        typer.echo(f"metrics at {url}", err=True)
+        yield
+
+
+@asynccontextmanager
+async def _metrics_of_children(parent: GatewayParent, bind: str | None) -> AsyncGenerator[None, None]:
+    if bind is None:
+        yield
+        return
+    with needing_prometheus("--metrics"):
+        from rpcnet.ext.prometheus._gateway import serving_gathered_metrics  # noqa: PLC0415 - an extra
+    async with serving_gathered_metrics("--metrics", bind, parent.metrics) as url:
         typer.echo(f"metrics at {url}", err=True)
         yield
 

@@ -117,7 +117,7 @@ WORK = [
     *("rpcnet.cli.run.serve", "rpcnet.cli.agent.serve", "rpcnet.cli.run._run_and_reload", "rpcnet.cli.demo._run"),
     *("rpcnet.ext.gateway._server.GatewayServer.run", "rpcnet._assembly.relay.open_relay", "rpcnet.cli.sim.run_all"),
     *("rpcnet.cli.bench._measure", "rpcnet.cli.top.watch_live", "rpcnet.cli.members.watch_live"),
-    "rpcnet.cli.cert._write",
+    *("rpcnet.cli.cert._write", "rpcnet.cli.gateway._serve_as_parent"),
 ]
 PREPARATIONS = [
     *("rpcnet.ext.gateway.Gateway.__init__", "rpcnet.ext.gateway._server.GatewayServer.__init__"),

@@ -7,6 +7,7 @@ import os
 import secrets
 import shutil
 import socket
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -85,6 +86,17 @@ def wait_for_history(url: str, last: str) -> None:
 
 def run(*command: str, **options) -> subprocess.CompletedProcess[bytes]:
     return subprocess.run(command, capture_output=True, env=ENVIRONMENT, timeout=4 * PATIENCE, check=False, **options)
+
+
+def https_settings(directory: Path) -> tuple[tuple[str, ...], ssl.SSLContext]:
+    """Return the options of the command for HTTPS, and the context of a client."""
+    cert = str(directory / "cert.pem")
+    key = str(directory / "key.pem")
+    subject = ("-subj", "/CN=test", "-addext", "subjectAltName=IP:127.0.0.1")
+    run("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-out", cert, "-keyout", key, *subject)
+    trusted = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    trusted.load_verify_locations(cert)
+    return ("--tls-cert", cert, "--tls-key", key), trusted
 
 
 def connect(url: str) -> socket.socket:

@@ -21,6 +21,7 @@ from _gateway_processes import (
     client_of,
     connect,
     gateway,
+    https_settings,
     is_closed,
     needs_module,
     needs_program,
@@ -276,13 +277,7 @@ def test_connections_without_progress_are_closed_but_running_requests_are_not(no
 
 @pytest.fixture
 def https(tmp_path) -> tuple[tuple[str, ...], ssl.SSLContext]:
-    """Returns the options of the command for HTTPS, and the context of a client."""
-    cert, key = str(tmp_path / "cert.pem"), str(tmp_path / "key.pem")
-    subject = ("-subj", "/CN=test", "-addext", "subjectAltName=IP:127.0.0.1")
-    run("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-out", cert, "-keyout", key, *subject)
-    trusted = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    trusted.load_verify_locations(cert)
-    return ("--tls-cert", cert, "--tls-key", key), trusted
+    return https_settings(tmp_path)
 
 
 NO_IDLE_TIMEOUT = "import rpcnet.ext.gateway._connections as connections; connections.IDLE_TIMEOUT = 3600"

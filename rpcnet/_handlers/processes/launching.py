@@ -111,12 +111,13 @@ class Launcher:
         app: the name of the application.
         n_processes: the number of worker processes in all pools of the node.
         roots: directories to search before ``sys.path``.
+        main: the module that the processes run.
 
     Raises:
         ConfigError: this program has no interpreter to start.
     """
 
-    def __init__(self, app: str, n_processes: int, roots: Sequence[str] = ()) -> None:
+    def __init__(self, app: str, n_processes: int, roots: Sequence[str] = (), *, main: str = _MAIN) -> None:
         if getattr(sys, "frozen", False):
             raise ConfigError(
                 "a frozen program, as from PyInstaller, cannot start worker processes, because each would run the "
@@ -124,6 +125,7 @@ class Launcher:
             )
         open_files.raise_limit(n_processes)
         self._app = app
+        self._main = main
         self._roots = roots
         self._threads = max(1, usable_processors() // n_processes)
         self._link: tuple[Path, Path] | None = None
@@ -161,7 +163,7 @@ class Launcher:
         if self._link is not None:
             directory = Path(os.path.realpath(self._link[0]))
             path = [_moved(entry, self._link, directory) for entry in path]
-        return Launch([sys.executable, *options, "-P", "-m", _MAIN, self._app], environment, directory, path)
+        return Launch([sys.executable, *options, "-P", "-m", self._main, self._app], environment, directory, path)
 
 
 class EagerLauncher(Launcher):

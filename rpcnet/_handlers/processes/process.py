@@ -411,7 +411,7 @@ class WorkerProcess:
         if self.failure == _OVERDUE and code != _KILLED:
             self.failure = ""  # It had ended by itself, while the node was too busy to notice.
         has_timed_out = self.failure == _OVERDUE
-        self.failure = self.failure or _cause_of_exit(code)
+        self.failure = self.failure or cause_of_exit(code)
         self.take_back()
         self._take_metrics(None)
         cause = self.failure.partition(":")[0]  # the rest can be a traceback, which is only for the log
@@ -656,7 +656,8 @@ class WorkerProcess:
             self._end_stall()
 
 
-def _cause_of_exit(code: int) -> str:
+def cause_of_exit(code: int) -> str:
+    """Return how a process has ended, as the rest of a sentence about it."""
     if code >= 0:
         return f"exited with code {code}"
     try:

@@ -265,7 +265,7 @@ class PoolSupervisor:
             NodeCrashed: no process could start; the message has the traceback.
         """
         outcome: Exception | None = None
-        async with _reaper() as reap, trio.open_nursery() as nursery:
+        async with running_reaper() as reap, trio.open_nursery() as nursery:
             await nursery.start(self._reader.run)
             for slot in self._slots:
                 nursery.start_soon(self._keep_filled, slot, nursery, reap, name=f"rpcnet worker process {slot.index}")
@@ -382,11 +382,9 @@ class PoolSupervisor:
     async def _wait_before_restart(self, slot: _Slot, process: WorkerProcess) -> None:
         if process.needs_successor and not process.calls:  # so that its memory is free
             await self._until(lambda: process not in self._processes)
-        since = process.ready_since
-        is_stable = since is not None and trio.current_time() - since >= _STABLE_AFTER
         had_job = bool(process.jobs) or any(route.method.concurrency for route in process.lost)
-        is_excused = is_stable or had_job or slot.was_recycled
-        slot.pause = 0.0 if is_excused else min(max(2 * slot.pause, _FIRST_PAUSE), _LONGEST_PAUSE)
+        is_excused = had_job or slot.was_recycled
+        slot.pause = 0.0 if is_excused else pause_before_restart(slot.pause, process.ready_since)
         await trio.sleep(slot.pause)
 
     async def _fill(self, slot: _Slot, process: WorkerProcess) -> None:
@@ -792,8 +790,16 @@ def _state_of(process: WorkerProcess) -> str:
     return "stalled" if process.state is State.READY and process.stalled_since is not None else process.state.value
 
 
+def pause_before_restart(last_pause: float, ready_since: float | None) -> float:
+    """Return the seconds until a process is replaced. They double while processes end soon after their start."""
+    is_stable = ready_since is not None and trio.current_time() - ready_since >= _STABLE_AFTER
+    if is_stable:
+        return 0.0
+    return min(max(2 * last_pause, _FIRST_PAUSE), _LONGEST_PAUSE)
+
+
 @contextlib.asynccontextmanager
-async def _reaper() -> AsyncGenerator[Callable[[int], None], None]:
+async def running_reaper() -> AsyncGenerator[Callable[[int], None], None]:
     """Run ``reaper.py``, and yield a function that sends it a line."""
     reading, writing = os.pipe()
     command = [sys.executable, "-I", "-S", reaper.__file__, str(os.getpid())]

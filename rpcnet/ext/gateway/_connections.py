@@ -35,7 +35,7 @@ _TLS_SHUTDOWN_TIMEOUT = 24 * 3600.0
 """It also cuts a client that is still reading, so the check of progress takes its place."""
 _SIOCOUTQNSD = 0x894B
 _MAX_GROUP, _MIN_GROUPS = 128, 16
-_ACCEPT_PAUSE = 1.0
+ACCEPT_PAUSE = 1.0
 """Seconds to wait if the system can open no further connection, as in asyncio."""
 
 
@@ -172,7 +172,7 @@ class LimitedServer:
                 except OSError as error:  # usually, the process has too many open files
                     if not self._close_idle():
                         log.warning("cannot accept a connection: %s", error)
-                        await asyncio.sleep(_ACCEPT_PAUSE)
+                        await asyncio.sleep(ACCEPT_PAUSE)
                 await asyncio.sleep(0)  # sock_accept does not yield while clients wait, and the new tasks must start
 
     def _admit_waiting(self, listener: socket.socket) -> None:

@@ -84,7 +84,8 @@ class GatewayServer:
         self._exit_code = 0
         self._tls = None if tls is None else tls_context(*tls)
         self._max_connections, self._keep_alive = max_connections, keep_alive
-        self._stopping = asyncio.Event()
+        self.stopping = asyncio.Event()
+        """Set when the drain begins."""
         self._draining: asyncio.Task[None] | None = None
 
     def run(
@@ -94,6 +95,7 @@ class GatewayServer:
         beside: AbstractAsyncContextManager[object],
         started: Callable[[str], None],
         waiting: Callable[[str], None],
+        listener: socket.socket | None = None,
     ) -> int:
         """Serve until a signal arrives, and return the exit code.
 
@@ -102,6 +104,7 @@ class GatewayServer:
             beside: a block that is open for as long as the gateway serves.
             started: gets the URL when the cluster has answered.
             waiting: gets a line about what is still missing.
+            listener: where connections arrive; by default, it binds its address.
 
         Raises:
             ConfigError: the address cannot be bound.
@@ -119,14 +122,13 @@ class GatewayServer:
                     started(url)
                     await asyncio.Event().wait()
             finally:
-                self._stopping.set()
+                self.stopping.set()
 
         async def serve() -> None:
-            address = format_address(listener.getsockname()[:2])
             with self._signals():
-                following = asyncio.create_task(follow(f"{'https' if self._tls else 'http'}://{address}"))
+                following = asyncio.create_task(follow(self.url_of(listening)))
                 try:
-                    await self._serve(listener)
+                    await self._serve(listening)
                 finally:
                     following.cancel()
                     with contextlib.suppress(asyncio.CancelledError):
@@ -136,14 +138,14 @@ class GatewayServer:
             async with beside:
                 await serve()
 
-        with self._listen() as listener, asyncio.Runner(loop_factory=new_loop) as runner:
+        with listener or self.listen() as listening, asyncio.Runner(loop_factory=new_loop) as runner:
             runner.run(main())
         return self._exit_code
 
     async def _serve(self, listener: socket.socket) -> None:
         server = LimitedServer(self._answer, listener, self._tls, self._max_connections, self._keep_alive)
         async with server:
-            await self._stopping.wait()
+            await self.stopping.wait()
             draining = self._draining = asyncio.create_task(server.drain())
             await asyncio.wait([draining], timeout=self._drain_timeout)
             if not draining.done() and self._gateway.statistics().running:
@@ -153,13 +155,19 @@ class GatewayServer:
             draining.cancel()
 
     def _on_signal(self, number: int) -> None:
-        self._stopping.set()
+        self.stopping.set()
         if number == signal.SIGINT:
             self._exit_code = self._exit_code or 128 + number
             if self._draining is not None:
                 self._draining.cancel()
 
-    def _listen(self) -> socket.socket:
+    def url_of(self, listener: socket.socket) -> str:
+        """Return the URL of the gateway at a socket."""
+        scheme = "https" if self._tls else "http"
+        return f"{scheme}://{format_address(listener.getsockname()[:2])}"
+
+    def listen(self) -> socket.socket:
+        """Return a socket that listens at the address, or raise ``ConfigError``."""
         host, port = parse_address(self._bind)
         try:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET

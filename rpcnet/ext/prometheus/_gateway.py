@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING
 
@@ -13,11 +13,12 @@ from prometheus_client.metrics_core import Metric as Family
 from prometheus_client.registry import Collector
 from starlette.applications import Starlette
 from starlette.routing import Route
+from starlette.types import ASGIApp
 
-from rpcnet._handlers.processes.app_metrics import client_metrics
+from rpcnet._handlers.processes import app_metrics
 from rpcnet._net.http import HttpListener
 
-from ._exporter import MetricsPage
+from ._exporter import GatheredPage, MetricsPage, exported_family
 from ._metrics import CERTIFICATE, GATEWAY
 
 if TYPE_CHECKING:
@@ -50,7 +51,10 @@ class _OfClient(Collector):
         self._middleware, self._security = middleware, security
 
     def collect(self) -> list[Family]:
-        return [*client_metrics(self._middleware), *(metric.family(self._security) for metric in CERTIFICATE)]
+        return [
+            *app_metrics.client_metrics(self._middleware),
+            *(metric.family(self._security) for metric in CERTIFICATE),
+        ]
 
 
 def serving_metrics(
@@ -63,19 +67,41 @@ def serving_metrics(
     """
     from rpcnet._asyncio.managers import BridgedBlock  # noqa: PLC0415 - Trio programs do not import asyncio
 
-    client = _OfClient(middleware, security)
-    return BridgedBlock(lambda: _serving_in_trio(gateway, setting, bind, client), None, lambda url, _: url)
+    page = MetricsPage(_registry(gateway, middleware, security))
+    return BridgedBlock(lambda: _serving_in_trio(setting, bind, page), None, lambda url, _: url)
+
+
+def plain_metrics(
+    gateway: Gateway, middleware: Sequence[object], security: Security | None
+) -> list[app_metrics.Family]:
+    """Return the same metrics as data, which one of several processes sends to its parent."""
+    return [app_metrics.Family.of(family) for family in _registry(gateway, middleware, security).collect()]
+
+
+def serving_gathered_metrics(
+    setting: str, bind: str, gather: Callable[[], Awaitable[list[app_metrics.Family]]]
+) -> AbstractAsyncContextManager[str]:
+    """Return a block for Trio that serves the metrics of several processes, and yields their URL."""
+
+    async def families() -> list[Family]:
+        return [exported_family(family) for family in await gather()]
+
+    return _serving_in_trio(setting, bind, GatheredPage(families))
+
+
+def _registry(gateway: Gateway, middleware: Sequence[object], security: Security | None) -> CollectorRegistry:
+    registry = CollectorRegistry()
+    registry.register(GatewayExporter(gateway))
+    registry.register(_OfClient(middleware, security))
+    return registry
 
 
 @asynccontextmanager
-async def _serving_in_trio(gateway: Gateway, setting: str, bind: str, client: _OfClient) -> AsyncGenerator[str, None]:
-    registry = CollectorRegistry()
-    registry.register(GatewayExporter(gateway))
-    registry.register(client)
+async def _serving_in_trio(setting: str, bind: str, page: ASGIApp) -> AsyncGenerator[str, None]:
     listener = await HttpListener.open(setting, bind)
     failure: Exception | None = None
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(listener.serve, Starlette(routes=[Route("/metrics", MetricsPage(registry))]))
+        nursery.start_soon(listener.serve, Starlette(routes=[Route("/metrics", page)]))
         try:
             yield f"{listener.url}metrics"
         except Exception as error:  # noqa: BLE001 - raised again below, outside the nursery and its group

@@ -1,0 +1,8 @@
+"""The program of each process of ``rpcnet gateway --processes``. Its last two arguments are descriptors."""
+
+import sys
+
+from .gateway import serve_as_child
+
+if __name__ == "__main__":
+    sys.exit(serve_as_child(int(sys.argv[-2]), int(sys.argv[-1])))

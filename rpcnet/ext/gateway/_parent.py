@@ -1,0 +1,349 @@
+"""The parent of ``rpcnet gateway --processes``: it owns the port, and keeps the processes running that serve it.
+
+The rules of this file:
+
+* Only the parent listens. It passes the descriptor of each connection to the next child in turn, and never sees a
+  request. With ``SO_REUSEPORT``, a second gateway could silently share the port, and a child that ends would reset the
+  connections in its backlog. With one inherited socket, the child that wakes first would take a client's whole pool.
+* A child gets connections once it knows the cluster. While none does, those that wait for it get them: probes need an
+  answer, and ``--wait-for-worker`` needs the requests.
+* The connections that a child has not taken when it ends go to the others.
+* A child that ends is replaced, with the backoff of worker processes. But if one exits with an error at its start while
+  no other serves, the reason applies to all, and the command ends with that code.
+* The children have sessions of their own, so they get Ctrl-C only from the parent. The reaper of worker processes
+  kills them if the parent dies.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractAsyncContextManager
+
+import trio
+
+from rpcnet._core.calls.framing import Frame
+from rpcnet._handlers.processes.app_metrics import COLLECT_TIMEOUT, Family, Part, merged
+from rpcnet._handlers.processes.launching import Launcher, spawn
+from rpcnet._handlers.processes.process import cause_of_exit
+from rpcnet._handlers.processes.process_socket import ProcessSocket
+from rpcnet._handlers.processes.supervisor import pause_before_restart, running_reaper
+
+from ._child import Message, PassedConnections, argument_of, tell
+from ._connections import ACCEPT_PAUSE
+from ._errors import log
+
+_EXIT_TIMEOUT = 10.0
+"""Seconds after the drain timeout at which a child is killed."""
+_QUEUE_BYTES = 16 << 10
+"""The send buffer for connections. Linux fits about 40 into it; then a child that is blocked gets no more."""
+_RETRY_INTERVAL = 0.01
+"""Seconds between attempts to pass on a connection. The limit on descriptors in transit has no event to wait for."""
+_ACCEPTS_IN_A_ROW = 64
+
+
+class _State(enum.Enum):
+    STARTING = enum.auto()
+    WAITING = enum.auto()
+    JOINED = enum.auto()
+    ENDING = enum.auto()
+
+
+class _Child:
+    """A process that may not run yet, with the parent's ends of its sockets."""
+
+    def __init__(self, index: int, address: tuple[str, int], stack: contextlib.ExitStack) -> None:
+        self.index = index
+        self.state = _State.STARTING
+        self.process: trio.Process | None = None
+        self.serving_since: float | None = None
+        self.last_line = ""
+        self.metrics: list[Family] = []
+        self.metrics_arrived = trio.Event()
+        """Not set while a request for the metrics is unanswered."""
+        self.metrics_arrived.set()
+        ours, self._their_messages = map(stack.enter_context, socket.socketpair())
+        self.messages = ProcessSocket(ours, waits=False)
+        self._connections, theirs = map(stack.enter_context, socket.socketpair(type=socket.SOCK_DGRAM))
+        self._connections.setblocking(False)  # noqa: FBT003 - it takes no keywords
+        self._connections.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _QUEUE_BYTES)
+        self._untaken = stack.enter_context(PassedConnections(theirs.detach(), address))
+
+    @property
+    def is_serving(self) -> bool:
+        return self.state in (_State.WAITING, _State.JOINED)
+
+    async def start(self, launcher: Launcher, settings: object, reap: Callable[[int], None]) -> trio.Process:
+        launch = launcher.launch(self.index)
+        descriptors = [self._their_messages.fileno(), self._untaken.fileno()]
+        command = [*launch.command, *map(str, descriptors)]
+        self.process = await spawn(
+            command, stdin=subprocess.DEVNULL, env=launch.environment, cwd=launch.directory, pass_fds=descriptors
+        )
+        self._their_messages.close()
+        reap(self.process.pid)  # before the settings, without which the child exits by itself
+        tell(self.messages, Message.START, (launch.path, self._untaken.getsockname(), settings))
+        return self.process
+
+    def offer(self, connection: socket.socket) -> bool:
+        """Pass on a connection; return False if too many wait for this child."""
+        if sys.platform == "win32":
+            raise NotImplementedError
+        try:
+            socket.send_fds(self._connections, [b"c"], [connection.fileno()])
+        except OSError:
+            return False
+        return True
+
+    def take_back(self) -> Iterator[socket.socket]:
+        """Yield the connections that the process has not taken."""
+        with contextlib.suppress(OSError):  # none is left
+            while True:
+                yield self._untaken.accept()[0]
+
+    def send_signal(self, number: int) -> None:
+        if self.process is not None:
+            self.process.send_signal(number)
+
+    def kill_group(self) -> None:
+        """Kill the process, and those that its middleware has started."""
+        if sys.platform != "win32" and self.process is not None:
+            with contextlib.suppress(OSError):  # all have ended
+                os.killpg(self.process.pid, signal.SIGKILL)
+
+
+class GatewayParent:
+    """Runs the processes of a gateway.
+
+    Args:
+        listener: the gateway's listening socket.
+        count: the number of children.
+        main: the module that they run, which creates a ``GatewayChild``.
+        settings: what that gets.
+        drain_timeout: seconds that the children give their requests after a signal.
+        started: called once, when all children know the cluster.
+        waiting: gets a line about what is still missing.
+    """
+
+    def __init__(
+        self,
+        listener: socket.socket,
+        count: int,
+        *,
+        main: str,
+        settings: object,
+        drain_timeout: float,
+        started: Callable[[], None],
+        waiting: Callable[[str], None],
+    ) -> None:
+        self._listener = listener
+        self._address = listener.getsockname()[:2]
+        self._count = count
+        self._launcher = Launcher("gateway", count, main=main)
+        self._settings = settings
+        self._drain_timeout = drain_timeout
+        self._started = started
+        self._waiting = waiting
+        self._children: deque[_Child] = deque()
+        """The first one is next in turn for a connection."""
+        self._ended_metrics: list[Family] = []
+        self._has_started = False
+        self._stopping = trio.Event()
+        self._exit_code = 0
+
+    async def run(self, beside: AbstractAsyncContextManager[object]) -> int:
+        """Serve until a signal arrives and the children have ended, inside a block, and return the exit code."""
+        with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+            async with beside, running_reaper() as reap, trio.open_nursery() as self._tasks:
+                self._tasks.start_soon(self._follow_signals, signals)
+                self._tasks.start_soon(self._serve_and_drain)
+                async with trio.open_nursery() as slots:
+                    for index in range(self._count):
+                        slots.start_soon(self._keep_running, index, reap)
+                self._tasks.cancel_scope.cancel()
+        return self._exit_code
+
+    async def metrics(self) -> list[Family]:
+        """Return the metrics of all children together. One that does not answer in time counts with its last ones."""
+        asked = [child for child in self._children if child.state is not _State.STARTING]
+        for child in asked:
+            if child.metrics_arrived.is_set():
+                child.metrics_arrived = trio.Event()
+                tell(child.messages, Message.METRICS)
+        with trio.move_on_after(COLLECT_TIMEOUT):
+            for child in asked:
+                await child.metrics_arrived.wait()
+        parts: list[Part] = [(None, self._ended_metrics)]
+        parts += [({"process": str(child.index)}, child.metrics) for child in self._children]
+        return merged(parts)
+
+    # --- the shutdown
+
+    async def _follow_signals(self, signals: AsyncIterator[int]) -> None:
+        async for number in signals:
+            if number == signal.SIGINT:
+                self._exit_code = self._exit_code or 128 + number
+                if self._stopping.is_set():
+                    self._end_drain()
+            self._stopping.set()
+
+    def _end_drain(self) -> None:
+        for child in self._children:
+            if child.state is _State.ENDING:
+                child.send_signal(signal.SIGINT)
+            else:  # it has not reacted to the first signal either
+                child.kill_group()
+
+    async def _serve_and_drain(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._accept)
+            await self._stopping.wait()
+            nursery.cancel_scope.cancel()
+        self._listener.close()
+        for child in self._children:
+            child.send_signal(signal.SIGTERM)
+        await trio.sleep(self._drain_timeout + _EXIT_TIMEOUT)
+        for child in self._children:
+            log.warning("gateway process %d has not ended after the drain, and is killed", child.index)
+            child.kill_group()
+
+    # --- connections
+
+    async def _accept(self) -> None:
+        self._listener.setblocking(False)  # noqa: FBT003 - it takes no keywords
+        while True:
+            await trio.lowlevel.wait_readable(self._listener)
+            try:
+                for _ in range(_ACCEPTS_IN_A_ROW):
+                    await self._pass_on(self._listener.accept()[0])
+            except (BlockingIOError, ConnectionError):
+                pass  # none waits, or its client has given up
+            except OSError as error:
+                log.warning("cannot accept a connection: %s", error)
+                await trio.sleep(ACCEPT_PAUSE)
+
+    async def _pass_on(self, connection: socket.socket) -> None:
+        """Give a connection to a child. It is only a checkpoint if it has to wait for one."""
+        with connection:
+            while not self._stopping.is_set() and not self._offer(connection):  # noqa: ASYNC110 - see the interval
+                await trio.sleep(_RETRY_INTERVAL)
+
+    def _offer(self, connection: socket.socket) -> bool:
+        wanted = _State.WAITING
+        if any(child.state is _State.JOINED for child in self._children):
+            wanted = _State.JOINED
+        for _ in range(len(self._children)):
+            child = self._children[0]
+            self._children.rotate(-1)
+            if child.state is wanted and child.offer(connection):
+                return True
+        return False
+
+    def _retire(self, child: _Child) -> None:
+        child.state = _State.ENDING
+        for connection in child.take_back():
+            self._tasks.start_soon(self._pass_on, connection)
+
+    # --- the life of a child
+
+    async def _keep_running(self, index: int, reap: Callable[[int], None]) -> None:
+        pause = 0.0
+        while not self._stopping.is_set():
+            serving_since = None
+            try:
+                with contextlib.ExitStack() as stack:
+                    child = _Child(index, self._address, stack)
+                    code = await self._run_child(child, reap)
+                serving_since = child.serving_since
+                cause = cause_of_exit(code)
+            except OSError as error:
+                code = 1
+                cause = f"could not be started: {error}"
+            if self._stopping.is_set():
+                self._note_exit(code)
+                return
+            has_failed_to_start = code > 0 and serving_since is None
+            if has_failed_to_start and not any(other.is_serving for other in self._children):
+                log.error("gateway process %d %s; no other one serves, so the gateway ends", index, cause)
+                self._exit_code = code
+                self._stopping.set()
+                return
+            pause = pause_before_restart(pause, serving_since)
+            log.warning("gateway process %d %s; it is replaced in %g s", index, cause, pause)
+            with trio.move_on_after(pause):
+                await self._stopping.wait()
+
+    def _note_exit(self, code: int) -> None:
+        """Let the command fail if a child may have lost requests during the shutdown."""
+        interrupted = 128 + signal.SIGINT
+        # A child has no handlers for the two signals before and after it serves.
+        is_clean = code in (0, interrupted, -signal.SIGTERM, -signal.SIGINT)
+        if not is_clean and self._exit_code in (0, interrupted):
+            self._exit_code = 1
+
+    async def _run_child(self, child: _Child, reap: Callable[[int], None]) -> int:
+        def take(frames: list[Frame]) -> None:
+            for frame in frames:
+                self._on_message(child, frame)
+
+        async def keep_receiving() -> None:
+            while not child.messages.has_ended:
+                await child.messages.wait_and_receive(take)
+
+        process = await child.start(self._launcher, self._settings, reap)
+        self._children.append(child)
+        if self._stopping.is_set():  # it has missed the signal
+            process.terminate()
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(child.messages.keep_sending)
+                nursery.start_soon(keep_receiving)
+                code = await process.wait()
+                nursery.cancel_scope.cancel()
+        finally:
+            child.kill_group()
+            reap(-process.pid)
+            self._children.remove(child)
+        child.messages.receive_rest(take)
+        self._retire(child)
+        self._ended_metrics = merged([(None, self._ended_metrics), (None, child.metrics)])
+        child.metrics_arrived.set()
+        return code
+
+    def _on_message(self, child: _Child, frame: Frame) -> None:
+        match Message(frame.a):
+            case Message.WAITING:
+                self._on_waiting(child, argument_of(frame))
+            case Message.JOINED if child.state is not _State.ENDING:
+                self._on_joined(child)
+            case Message.DRAINING:
+                self._retire(child)
+            case Message.METRICS:
+                child.metrics = argument_of(frame)
+                child.metrics_arrived.set()
+
+    def _on_waiting(self, child: _Child, line: str) -> None:
+        if child.state is _State.STARTING:
+            child.state = _State.WAITING
+            child.serving_since = trio.current_time()
+        if not line:
+            return
+        is_news = all(other.last_line != line for other in self._children)
+        child.last_line = line
+        if is_news:
+            self._waiting(line)
+
+    def _on_joined(self, child: _Child) -> None:
+        child.state = _State.JOINED
+        child.serving_since = trio.current_time()
+        joined = [other for other in self._children if other.state is _State.JOINED]
+        if len(joined) == self._count and not self._has_started:
+            self._has_started = True
+            self._started()
