@@ -27,16 +27,20 @@ def from_gateway(client):
     """Call through the server of ``rpcnet gateway``."""
 
     def follow(url):
-        _carry_out_plans(client, urllib.parse.urlsplit(url).port)
+        carry_out_plans(client, urllib.parse.urlsplit(url).port)
         os.kill(os.getpid(), signal.SIGTERM)
 
-    settings = {"drain_timeout": 1, "max_connections": 2048, "keep_alive": 300, "needs_worker": True}
-    GatewayServer(_gateway(client), "127.0.0.1:0", None, **settings).run(
+    gateway_server(client).run(
         lambda: client.connect(rpcnet.ext.asyncio.connect_cluster),
         beside=contextlib.nullcontext(),
         started=functools.partial(start_thread, follow),
         waiting=print,
     )
+
+
+def gateway_server(client):
+    settings = {"drain_timeout": 1, "max_connections": 2048, "keep_alive": 300, "needs_worker": True}
+    return GatewayServer(_gateway(client), "127.0.0.1:0", None, **settings)
 
 
 def from_mounted_gateway(client):
@@ -50,7 +54,7 @@ def from_mounted_gateway(client):
     async def serve():
         async with client.connect(rpcnet.ext.asyncio.connect_cluster) as cluster, gateway.serving(cluster):
             serving = asyncio.create_task(uvicorn.Server(config).serve([listener]))
-            await asyncio.to_thread(_carry_out_plans, client, listener.getsockname()[1])
+            await asyncio.to_thread(carry_out_plans, client, listener.getsockname()[1])
             serving.cancel()
 
     asyncio.run(serve())
@@ -61,7 +65,7 @@ def _gateway(client, **options):
     return Gateway(client.services, headers=[METADATA, TOKEN], limits=limits, **options)
 
 
-def _carry_out_plans(client, port):
+def carry_out_plans(client, port):
     for plan in client.plans():
         for call in calls_of(plan):
             start_thread(_make_call, port, call)

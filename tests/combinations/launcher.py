@@ -21,7 +21,7 @@ from pathlib import Path
 import rpcnet
 import rpcnet.__main__
 
-from . import caller_process, ledger, node_process, relay_process, script_process
+from . import caller_process, gateway_processes, ledger, node_process, relay_process, script_process
 from .handlers import HANDLERS, service_class, service_name
 from .values import VALUES
 
@@ -43,6 +43,7 @@ def _command(words):
 
 PROGRAMS = {"node": node_process.main, "caller": caller_process.main, "relay": relay_process.main, "command": _command}
 PROGRAMS["script"] = script_process.main
+PROGRAMS["gateway"] = gateway_processes.main
 
 
 class Launcher:

@@ -102,8 +102,8 @@ def lost_host(scene):
     scene.wait_until_freed()
 
 
-def play(stage, case, ending):
-    with HostScene(stage, case) as scene:
+def play(stage, case, ending, scene_class=HostScene):
+    with scene_class(stage, case) as scene:
         try:
             ending(scene)
             rules.check(scene)
