@@ -116,7 +116,8 @@ class UnaryResponse:
     async def wait_end(self) -> bytes:
         """Return the result, or raise the error. A checkpoint if it waits."""
         if not self.has_ended:
-            self._ended = self._ended or trio.Event()
+            if self._ended is None:
+                self._ended = trio.Event()
             await self._ended.wait()
         if self.error is not None:
             raise without_traceback(self.error)
