@@ -135,6 +135,25 @@ async def test_a_channel_sends_what_its_socket_did_not_take_and_survives_the_end
 
 
 @needs_workers
+def test_short_frames_stay_whole_and_in_order_when_the_socket_fills_up():
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        sender = ProcessSocket(ours, waits=False)
+        receiver = ProcessSocket(theirs, waits=False)
+        ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+        bodies = [os.urandom(60_000) for _ in range(3)]
+        received = []
+        for body in bodies:
+            sender.send(RESULT, 1, body=body)
+            assert sender.unsent_bytes
+            receiver.receive_rest(received.extend)  # so that the next frame could overtake this one
+        while sender.unsent_bytes:
+            sender.write_out()
+            receiver.receive_rest(received.extend)
+        assert [frame.body for frame in received] == bodies
+
+
+@needs_workers
 @pytest.mark.slow
 @pytest.mark.parametrize("keeps_pipe_open", [False, True])
 def test_the_reaper_kills_the_groups_that_it_was_not_told_to_forget(keeps_pipe_open):

@@ -55,10 +55,11 @@ class SocketReader:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Read the sockets that :meth:`keep_receiving` adds from now on, until cancelled."""
         if sys.platform == "linux":
-            with select.epoll() as self._epoll:
+            with select.epoll() as epoll:
+                self._epoll = epoll
                 try:
                     task_status.started()
-                    await self._watch(self._epoll.fileno())
+                    await self._watch(epoll.fileno())
                 finally:
                     self._epoll = None
                     self._sources.clear()
