@@ -74,7 +74,8 @@ def test_one_task_or_the_host_loop_reads_all_sockets(run):
             assert os.get_blocking(pairs[0].ours.fileno())  # a worker process relies on that
         if sys.platform == "linux":
             [task] = {pair.task for pair in pairs}
-            assert (task is not None) == (run is trio.run)
+            is_own_task = task is not None and task.name.endswith("SocketReader.run")
+            assert is_own_task == (run is trio.run)
 
     run(main)
 

@@ -54,6 +54,11 @@ def started_calls():
     }
 
 
+def starts():
+    """Return how often each call was started."""
+    return Counter(itertools.chain(*started_calls().values()))
+
+
 async def wait_for_busy_processes(count):
     await until(lambda: sum(len(numbers) >= 50 for numbers in started_calls().values()) == count)
 
@@ -65,7 +70,7 @@ class Load:
         self._stub = stub
         self._nursery = nursery
         self._numbers = itertools.count()
-        self.ends_at_failure = False
+        self._ends_at_failure = False
         self.long_calls = set()
         self.succeeded = set()
         self.failed = {}
@@ -84,14 +89,14 @@ class Load:
         while any(made.isdisjoint(numbers) for numbers in started_calls().values()):
             made.add(number := next(self._numbers))
             self._nursery.start_soon(self._record, make_call, number)
-            await until(lambda: made <= set().union(*started_calls().values()))
+            await until(lambda: made <= starts().keys())
         self.long_calls |= made
 
     async def _repeat(self, make_call):
         while True:
             number = next(self._numbers)
             await self._record(make_call, number)
-            if number in self.failed and self.ends_at_failure:
+            if number in self.failed and self._ends_at_failure:
                 return
 
     async def _record(self, make_call, number):
@@ -117,22 +122,30 @@ class Load:
         async with self._stub.long_stream(number) as values:
             assert [value async for value in values] == [number, number + 1]
 
+    async def end_with(self, drain):
+        """Drain the node while the load goes on, and wait for the outcome of each call that has started."""
+        last = next(self._numbers)
+        self._nursery.start_soon(self._record, partial(self._call, self._stub.long_call), last)
+        await until(lambda: last in starts())
+        self._ends_at_failure = True
+        drain()
+        await until(lambda: starts().keys() <= self.succeeded | self.failed.keys())
+        self._nursery.cancel_scope.cancel()  # the other calls try to connect again
+
     def lost(self):
-        """Return the calls that were started and did not succeed; also check that none was started twice."""
-        starts = Counter(itertools.chain(*started_calls().values()))
-        assert set(starts.values()) == {1}
-        return starts.keys() - self.succeeded
+        """Return the calls that were started and have failed."""
+        return starts().keys() & self.failed.keys()
 
 
 @asynccontextmanager
 async def under_load(open_node):
-    """Yield the load and the function that reloads. After the block, drain the node while the load goes on."""
+    """Yield the load and the function that reloads. After the block, drain the node."""
     async with open_node() as (stub, reload, drain), trio.open_nursery() as nursery:
         load = Load(stub, nursery)
         await load.start()
         yield load, reload
-        load.ends_at_failure = True
-        drain()
+        await load.end_with(drain)
+    assert set(starts().values()) == {1}
 
 
 async def test_a_drain_finishes_every_call_and_stream_that_has_started(open_node):

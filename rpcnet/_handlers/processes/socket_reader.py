@@ -11,11 +11,11 @@ The rules of this file:
 
 from __future__ import annotations
 
+import os
 import select
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from contextvars import copy_context
 from typing import Any
 
 import attrs
@@ -50,6 +50,7 @@ class SocketReader:
         """None unless :meth:`run` runs on Linux."""
         self._sources: dict[int, _Source] = {}
         """By descriptor."""
+        self._pid = os.getpid()
 
     @enable_ki_protection
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -76,7 +77,7 @@ class SocketReader:
             self._read_round()
 
     async def _watch_in_host(self, loop: HostLoop, descriptor: int) -> None:
-        loop.add_reader(descriptor, copy_context().run, self._read_round)  # the context names the node in the log
+        loop.add_reader(descriptor, self._read_round)
         try:
             await trio.sleep_forever()
         finally:
@@ -118,5 +119,6 @@ class SocketReader:
 
     def _remove(self, descriptor: int) -> None:
         if (source := self._sources.pop(descriptor, None)) is not None:
-            self._epoll.unregister(descriptor)
+            if os.getpid() == self._pid:  # a fork shares the epoll object, and would make its parent deaf
+                self._epoll.unregister(descriptor)
             source.ended.set()
