@@ -138,8 +138,10 @@ class ClusterCaller(HedgingCaller):
         self._host = host
         zone = host.endpoint.config.prefer_zone
         self._balancing = balancing or (LeastConnections() if zone is None else PreferZone(zone=zone))
-        self._owners, self._spill_over = Owners(), threshold_in(balancing)
-        self._has_strategy, self._strategy_uses_keys = balancing is not None, getattr(balancing, "uses_keys", False)
+        self._owners = Owners()
+        self._spill_over = threshold_in(balancing)
+        self._has_strategy = balancing is not None
+        self._strategy_uses_keys = getattr(balancing, "uses_keys", False)
         self._warns_of_keys = self._has_strategy and not self._strategy_uses_keys
         self._limit = policy_or_none("limit", limit, LoadLimit)
         self._registry = host.registry
@@ -151,7 +153,8 @@ class ClusterCaller(HedgingCaller):
         self.waiting = WaitingCalls(
             self, host.endpoint, host.listeners, host.rng, limit=self._limit, active=self._active, demand=host.demand
         )
-        self._with_slots, self._lane_limit = self.waiting.methods, host.endpoint.config.lane_limit_bytes
+        self._with_slots = self.waiting.methods
+        self._lane_limit = host.endpoint.config.lane_limit_bytes
 
     def counts_by_node(self) -> dict[str, tuple[int, int, int]]:
         """Return the numbers of active, successful and failed attempts, by node id."""
@@ -164,7 +167,8 @@ class ClusterCaller(HedgingCaller):
         self._active[peer.id] = self._active.get(peer.id, 0) + 1
 
     def _end(self, peer: NodeInfo, error: StatusError | None) -> None:
-        active, node_id = self._active, peer.id
+        active = self._active
+        node_id = peer.id
         counts = self._counts.get(node_id) or self._count_for(node_id)
         if error is None:
             counts.done += 1
@@ -230,14 +234,16 @@ class ClusterCaller(HedgingCaller):
 
     def _candidates(self, target: Target, body: bytes) -> Nodes:
         """Return the nodes that a call may use now, whatever their load; the same tuple as long as nothing changes."""
-        if target.node is not None or (target.keys.are_used and target.keys.of(body) is not None):
-            return self._with_degraded(target, body)
+        has_key = target.keys.are_used and target.keys.of(body) is not None
+        if has_key or target.node is not None:
+            return self._with_degraded(target, body)  # a degraded node keeps the calls that belong to it
         nodes = self._registry.snapshot().ready_workers(target.name[0], target.where)
         if self._compatibility.known or not nodes:
             nodes = self._matching(target, body)
-        nodes, ejections = self.watch.usable(target, nodes), self.watch.ejections
+        nodes = self.watch.usable(target, nodes)
+        ejections = self.watch.ejections
         if ejections.current and all(ejections.excludes(node, target.full_name, Tie.NONE) for node in nodes):
-            return self._with_degraded(target, body)
+            return self._with_degraded(target, body)  # a degraded node is better than an ejected one
         return nodes
 
     def _with_degraded(self, target: Target, body: bytes) -> Nodes:
@@ -269,11 +275,11 @@ class ClusterCaller(HedgingCaller):
     def _select(self, target: Target, body: bytes, state: RetryState | None = None) -> NodeInfo | None:
         nodes = self._candidates(target, body)
         if state is not None and target.node is None and all(state.avoids(node.id) for node in nodes):
-            nodes = self._with_degraded(target, body)
+            nodes = self._with_degraded(target, body)  # the call has tried every healthy node
             if all(state.avoids(node.id) for node in nodes):
                 nodes += self._draining_self(target, body)
         if self._limit is not None and not (nodes := self.waiting.below_limit(nodes, self._limit)):
-            self.watch.on_overload(target)
+            self.watch.on_overload(target)  # all are full, so ejected nodes may get another chance
             nodes = self.waiting.below_limit(self._candidates(target, body), self._limit)
         if state is not None:
             nodes = state.candidates(nodes)
@@ -308,7 +314,8 @@ class ClusterCaller(HedgingCaller):
     def _matching(self, target: Target, body: bytes) -> Nodes:
         """Return the nodes that may receive a call, whatever their load."""
         if target.node is None:
-            service, count = target.name[0], count_arguments(body)
+            service = target.name[0]
+            count = count_arguments(body)
             ready = self.compatible(target, count, self._registry.snapshot().ready_workers(service, target.where))
             return ready or ready_first(self.usable(target, count), service) or self._draining_self(target, body)
         pinned = self.latest(target.node)
@@ -316,7 +323,8 @@ class ClusterCaller(HedgingCaller):
 
     def _draining_self(self, target: Target, body: bytes) -> Nodes:
         """Return the node of the current handler, if it serves a method and no longer advertises that."""
-        own, service = self.latest(self._host.own_id), target.name[0]
+        own = self.latest(self._host.own_id)
+        service = target.name[0]
         if own is None or served_call.get() is None or not own.is_usable or service in own.services:
             return ()
         if service not in self._host.own_services() or not target.where.matches(own.tags):
@@ -337,7 +345,8 @@ class ClusterCaller(HedgingCaller):
         return [self._endpoint.session(node.address, node.name) for node in self.workers_of(target)]
 
     def _place(self, attempt: Attempt[NodeInfo], peer: NodeInfo) -> NodeInfo | None:
-        target, waiting = attempt.target, self.waiting
+        target = attempt.target
+        waiting = self.waiting
         rule = waiting.methods[target.name].rule
         if not waiting.is_loose(target, rule, attempt.deadline - attempt.begun):
             if rule.kind is _SHARED:
@@ -365,7 +374,8 @@ class ClusterCaller(HedgingCaller):
         return False
 
     def start_granted(self, attempt: Attempt[NodeInfo], node: NodeInfo) -> None:
-        attempt.begun, attempt.preferred = self.pump.clock.current_time(), None
+        attempt.begun = self.pump.clock.current_time()
+        attempt.preferred = None
         self._launch(attempt, node, is_first=False)
         if attempt.session is None:
             attempt.hand_back()
@@ -378,7 +388,8 @@ class ClusterCaller(HedgingCaller):
         return slots is Reach.UNLIMITED or node.id not in self._active
 
     def _other_with_room(self, attempt: Attempt[NodeInfo], full: NodeInfo) -> NodeInfo | None:
-        reach, nodes = partial(self.waiting.reach, attempt.target), self.askable(attempt.target, attempt.body, ())
+        reach = partial(self.waiting.reach, attempt.target)
+        nodes = self.askable(attempt.target, attempt.body, ())
         if len(nodes) > _SAMPLE:
             nodes = tuple(self._rng.sample(nodes, _SAMPLE))
         nodes = tuple([one for one in nodes if one.id != full.id and self._has_room(one, reach(one))])
@@ -434,7 +445,8 @@ class ClusterCaller(HedgingCaller):
         return is_gone and not error.never_ran and self.waiting.is_job(target)
 
     def _prospect(self, request: Request, peer: NodeInfo, error: StatusError) -> Prospect:
-        target, tried = request.target, request.state.avoided
+        target = request.target
+        tried = request.state.avoided
         if error.never_ran or error.hops or not self.is_job(target):  # a deeper tier has made its own attempts
             return super()._prospect(request, peer, error)
         if isinstance(error, Unavailable):
@@ -480,12 +492,16 @@ class ClusterCaller(HedgingCaller):
             return await self._start_in_turn(request, None)
 
     async def _start_in_turn(self, request: Request, preferred: NodeInfo | None) -> Attempt[NodeInfo] | None:
-        target, waiting = request.target, self.waiting
-        method, deadline, now = waiting.methods.get(target.name), request.deadline, trio.current_time()
+        target = request.target
+        waiting = self.waiting
+        method = waiting.methods.get(target.name)
+        deadline = request.deadline
+        now = trio.current_time()
         if method is None or not waiting.is_loose(target, method.rule, deadline - now) or deadline <= now:
             return None
         attempt: Attempt[NodeInfo] = Attempt(target, request.body, deadline, now)
-        attempt.request, attempt.order = request, request.order
+        attempt.request = request
+        attempt.order = request.order
         waiting.add(attempt, preferred)
         return attempt if await attempt.wait_for_start() else None
 
@@ -515,7 +531,8 @@ class ClusterCaller(HedgingCaller):
         return None
 
     async def _compatible_peer(self, request: Request, peer: NodeInfo, refusal: Incompatible) -> NodeInfo | None:
-        target, body = request.target, request.body
+        target = request.target
+        body = request.body
         here = [node.id for node in self._registry.snapshot().nodes]
         self._compatibility.learn(target.contracted, peer, refusal.boot_id, refusal.limit, here=here)
         if target.node is not None:

@@ -62,7 +62,9 @@ class Keys:
     def use(self, rule: KeyRule | None) -> None:
         """Follow a rule from now on, unless there is one already."""
         if rule is not None and self.rule is None:
-            self.rule, self.spill_over, self.are_used = rule, rule.spill_over, True
+            self.rule = rule
+            self.spill_over = rule.spill_over
+            self.are_used = True
             self.encode_arguments = self._encode_with_key
 
     def _encode_with_key(

@@ -4,7 +4,9 @@ import logging
 import traceback
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from unittest import mock
 
+import cbor2
 import pytest
 import trio
 
@@ -87,6 +89,20 @@ async def test_a_key_that_is_spelled_like_a_header_matches_what_the_gateway_forw
     async with shop(rpcnet.NodeConfig(rpc=config)) as (_, front, inside):
         assert await inside(log_and_call) == ANN
     assert [record.Other for record in caplog.records if record.msg == "low credit"] == ["x"]
+
+
+@pytest.mark.medium
+async def test_the_calls_of_a_handler_encode_its_token_once_and_only_pass_it_on_where_they_may():
+    async def call_often():
+        with mock.patch("cbor2.dumps", wraps=cbor2.dumps) as dumps:
+            assert [await front.echo.seen() for _ in range(3)] == [ANN] * 3
+        assert dumps.call_args_list.count(mock.call(ANN)) == 1
+        with rpcnet.detached():
+            assert await front.echo.seen() == {}
+        return await node.stub(Echo, metadata={"own": "x"}).seen()
+
+    async with shop() as (node, front, inside):
+        assert await inside(call_often) == {"own": "x", **ANN}
 
 
 async def test_a_stub_overrides_a_key_in_its_listed_spelling():

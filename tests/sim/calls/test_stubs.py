@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import gc
 import inspect
+import pickle
 import sys
 import weakref
 from collections.abc import AsyncIterator
@@ -107,13 +108,15 @@ def on_a_node(check, service=Store):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize(("front", "most"), [(TrioFront, 14), (AsyncioFront, 34), (PlainFront, 48)])
-def test_a_new_stub_costs_few_function_calls_whatever_the_number_of_methods(front, most):
+@pytest.mark.parametrize(
+    ("front", "most", "most_with_options"), [(TrioFront, 14, 22), (AsyncioFront, 34, 42), (PlainFront, 24, 48)]
+)
+def test_a_new_stub_costs_few_function_calls_whatever_the_number_of_methods(front, most, most_with_options):
     async def check(node):
         costs = await node.stub(front).costs()
         assert costs["none"][0] <= most
         for with_one, with_thirty in costs.values():
-            assert with_one == with_thirty <= most + 8
+            assert with_one == with_thirty <= most_with_options
 
     on_a_node(check, front)
 
@@ -184,6 +187,19 @@ def test_a_client_keeps_the_methods_of_a_limited_number_of_services(monkeypatch)
 
     monkeypatch.setattr(stubs, "MAX_SERVICES", 2)
     on_a_node(check)
+
+
+def test_a_blocking_client_keeps_a_limited_number_of_methods_and_no_token(monkeypatch):
+    monkeypatch.setattr("rpcnet.ext.sync._clients.MAX_SERVICES", 2)
+    client = sync.connect_cluster(["127.0.0.1:1"])  # it never connects
+    for options in ({"metadata": {"token": "a"}}, {"key": 0}, {"node": "a"}, {"where": "a"}, {"wait_for_worker": 1}):
+        method = weakref.ref(client.stub(Store, **options).token)
+        assert method() is None
+    methods = [weakref.ref(client.stub(Store, timeout=seconds).token) for seconds in range(1, 7)]
+    assert [method().timeout for method in methods if method()] == [5, 6]
+    assert pickle.loads(pickle.dumps(client)).stub(Store, timeout=6).token.timeout == 6
+    del client
+    assert not any(method() for method in methods)
 
 
 def test_a_new_stub_uses_a_contract_that_has_been_replaced():
