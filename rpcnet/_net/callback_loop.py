@@ -91,7 +91,7 @@ class CallbackLoop:
         self._context = copy_context()
         self._readers: dict[int, _Callback] = {}
         self._timers: dict[_Timer, float] = {}
-        """When each is due. A port has only one, so they need no heap."""
+        """When each is due. A port has only two, so they need no heap."""
         self._ready: deque[_Callback] = deque()
         self._from_threads: deque[Callable[[], object]] = deque()
         self._lock = threading.RLock()  # a finalizer or a signal handler may interrupt its holder

@@ -57,78 +57,42 @@ host_loop: trio.lowlevel.RunVar[HostLoop | None] = trio.lowlevel.RunVar("rpcnet 
 """The loop whose guest this run of Trio is."""
 
 
-class HostedPort:
-    """The reader, the flusher and the timer of a port, as callbacks of a loop.
+class HostedTimer:
+    """Does what a ``DeadlineTimer`` does, as a callback of a loop. It may fire early, and then fires again.
 
     Args:
         loop: the loop.
-        port: the port.
-        read: reads and delivers a burst.
-        flush: sends what was written, if anything.
         due: returns when to call ``fire``, in Trio time; None for never.
         fire: runs the timers that are due, given the time.
     """
 
-    def __init__(
-        self,
-        loop: HostLoop,
-        port: WatchablePort,
-        *,
-        read: Callable[[], None],
-        flush: Callable[[], None],
-        due: Callable[[], float | None],
-        fire: Callable[[float], None],
-    ) -> None:
-        self._loop, self._port = loop, port
-        self._read, self._flush, self._due, self._fire = read, flush, due, fire
+    def __init__(self, loop: HostLoop, due: Callable[[], float | None], fire: Callable[[float], None]) -> None:
+        self._loop = loop
+        self._due = due
+        self._fire = fire
         self._now = trio.lowlevel.current_clock().current_time
         self._timer: Handle | None = None
         self._context = copy_context()
-        self._watching = ExitStack()
-        self._is_serving = self._will_flush = False
+        self._is_serving = True
         self._failed = trio.Event()
         self._error: Exception | None = None
         self.at: float = _NEVER
         """When the timer will fire, in Trio time."""
 
-    def start(self, *, is_asyncio: bool) -> bool:
-        """Start to serve the port; return False if the loop cannot."""
-        with ExitStack() as watching:
-            descriptor = self._port.fileno()
-            if sys.platform == "linux" and is_asyncio:
-                epoll = watching.enter_context(select.epoll())
-                epoll.register(descriptor, select.EPOLLIN)
-                descriptor = epoll.fileno()
-            try:
-                self._loop.add_reader(descriptor, self._guarded, self._on_readable)
-            except NotImplementedError:
-                return False
-            watching.callback(self._loop.remove_reader, descriptor)
-            self._watching = watching.pop_all()
-        self._is_serving, self._port.on_close = True, self.stop
-        self.rearm()
-        self.flush_soon()
-        return True
-
     def stop(self) -> None:
         """Stop serving; does nothing the second time."""
-        if self._is_serving:
-            self._is_serving = False
-            self._watching.close()
-            if self._timer is not None:
-                self._timer.cancel()
+        self._is_serving = False
+        if self._timer is not None:
+            self._timer.cancel()
 
     async def run(self) -> None:
-        """Wait until cancelled, or raise the error of a callback."""
-        await self._failed.wait()
+        """Serve until cancelled, or raise the error of a callback."""
+        try:
+            await self._failed.wait()
+        finally:
+            self.stop()
         if self._error is not None:
             raise self._error
-
-    def flush_soon(self) -> None:
-        """Flush after the callbacks and tasks that are ready now."""
-        if self._is_serving and not self._will_flush:
-            self._will_flush = True
-            self._loop.call_soon(self._guarded, self._on_flush)
 
     def rearm(self) -> None:
         """Read the due time again, and move the timer if that is earlier."""
@@ -150,6 +114,70 @@ class HostedPort:
                 self._error = error
                 self._failed.set()
 
+    def _on_timer(self) -> None:
+        self.at, self._timer = _NEVER, None
+        self._fire(self._now())
+        self.rearm()
+
+
+class HostedPort(HostedTimer):
+    """The reader, the flusher and the timer of a port, as callbacks of a loop.
+
+    Args:
+        loop: the loop.
+        port: the port.
+        read: reads and delivers a burst.
+        flush: sends what was written, if anything.
+        due: returns when to call ``fire``, in Trio time; None for never.
+        fire: runs the timers that are due, given the time.
+    """
+
+    def __init__(
+        self,
+        loop: HostLoop,
+        port: WatchablePort,
+        *,
+        read: Callable[[], None],
+        flush: Callable[[], None],
+        due: Callable[[], float | None],
+        fire: Callable[[float], None],
+    ) -> None:
+        super().__init__(loop, due, fire)
+        self._port = port
+        self._read = read
+        self._flush = flush
+        self._watching = ExitStack()
+        self._will_flush = False
+
+    def start(self, *, is_asyncio: bool) -> bool:
+        """Start to serve the port; return False if the loop cannot."""
+        with ExitStack() as watching:
+            descriptor = self._port.fileno()
+            if sys.platform == "linux" and is_asyncio:
+                epoll = watching.enter_context(select.epoll())
+                epoll.register(descriptor, select.EPOLLIN)
+                descriptor = epoll.fileno()
+            try:
+                self._loop.add_reader(descriptor, self._guarded, self._on_readable)
+            except NotImplementedError:
+                return False
+            watching.callback(self._loop.remove_reader, descriptor)
+            self._watching = watching.pop_all()
+        self._port.on_close = self.stop
+        self.rearm()
+        self.flush_soon()
+        return True
+
+    def stop(self) -> None:
+        super().stop()
+        self._watching.close()
+
+    def flush_soon(self) -> None:
+        """Flush after the callbacks and tasks that are ready now."""
+        if self._is_serving and not self._will_flush:
+            self._will_flush = True
+            self._loop.call_soon(self._guarded, self._on_flush)
+
     def _on_readable(self) -> None:
         self._port.on_woken()
         self._read()
@@ -157,8 +185,3 @@ class HostedPort:
     def _on_flush(self) -> None:
         self._will_flush = False
         self._flush()
-
-    def _on_timer(self) -> None:
-        self.at, self._timer = _NEVER, None
-        self._fire(self._now())
-        self.rearm()

@@ -32,6 +32,7 @@ from rpcnet._core.calls.framing import Frame, FrameKind, FrameReader, pack_head
 from rpcnet._core.calls.notes import UNKNOWN_DEPTH
 from rpcnet._core.codec.typed_arrays import ALIGNMENT, Parts, for_sending
 from rpcnet._net.host_loop import HostLoop, host_loop
+from rpcnet._net.quic.engines import frame_splitter
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._util.hidden import Hidden
 
@@ -149,7 +150,7 @@ class ProcessSocket:
         with suppress(OSError):  # Linux reduces a size above its limit, and other systems refuse it
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
         self._socket = sock
-        self._reader = FrameReader(_MAX_FRAME_BYTES)
+        self._reader = FrameReader(_MAX_FRAME_BYTES, frame_splitter())
         self._output: deque[bytes | bytearray | memoryview] = deque()
         self._sender = trio.lowlevel.ParkingLot()
         self._host: HostLoop | None = None

@@ -407,7 +407,8 @@ class ServerSession(Session):
 
     def answer(self, call: IncomingCall, body: bytes) -> None:
         """Send the result of a call; a result above the client's limit becomes ``ResourceExhausted``."""
-        size, call_id = len(body), call.call_id
+        size = len(body)
+        call_id = call.call_id
         is_short = size <= self._short and self._closed is None
         if is_short and not (call.own_stream or call.is_cancelled):  # as most answers
             del self._incoming[call_id]
@@ -419,7 +420,8 @@ class ServerSession(Session):
                 parts.append(frame)
                 return
             pump = self._pump
-            is_last = pump.busy and not self._sink.waiting  # of a burst; tasks that write on their own share a flush
+            # Waiting for the next flush only pays if other answers may share it.
+            is_last = load == 1 or (pump.busy and not self._sink.waiting)
             if not (is_last and pump.send_at_once(self.link, call.stream_id, frame)):
                 self.write(call.stream_id, frame)
             return
