@@ -421,7 +421,9 @@ class ServerSession(Session):
                 return
             pump = self._pump
             # Waiting for the next flush only pays if other answers may share it.
-            is_last = load == 1 or (pump.busy and not self._sink.waiting)
+            is_only_call = load == 1
+            ends_burst = pump.busy and not self._sink.waiting
+            is_last = is_only_call or ends_burst
             if not (is_last and pump.send_at_once(self.link, call.stream_id, frame)):
                 self.write(call.stream_id, frame)
             return

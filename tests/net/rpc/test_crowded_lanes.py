@@ -10,6 +10,7 @@ import pytest
 import trio
 
 import rpcnet
+from rpcnet._net.callback_loop import run_with_callbacks
 from rpcnet.testing import run
 
 CONFIG = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(lanes=2, max_calls_per_connection=12))
@@ -19,7 +20,7 @@ CONFIG = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(lanes=2, max_calls_per_connectio
 class Mixed:
     def __init__(self) -> None:
         self.runs: Counter[str] = Counter()
-        self.hanging = 0
+        self.cancelled: list[trio.Event] = []
 
     @rpcnet.rpc
     async def echo(self, name: str, data: bytes, copies: int, seconds: float) -> tuple[str, bytes]:
@@ -36,11 +37,12 @@ class Mixed:
 
     @rpcnet.rpc
     async def hang(self) -> None:
-        self.hanging += 1
+        cancelled = trio.Event()
+        self.cancelled.append(cancelled)
         try:
             await trio.sleep_forever()
         finally:
-            self.hanging -= 1
+            cancelled.set()
 
     @rpcnet.rpc
     async def count(self, upto: int) -> AsyncIterator[int]:
@@ -78,8 +80,8 @@ async def call_each_other(first: rpcnet.Node, second: rpcnet.Node, service: Mixe
             for number in range(80):
                 nursery.start_soon(make_any_call, first, second.name, f"forth {number};")
                 nursery.start_soon(make_any_call, second, first.name, f"back {number};")
-        while service.hanging:
-            await trio.sleep(0.01)
+        for cancelled in service.cancelled:
+            await cancelled.wait()
     assert set(service.runs.values()) == {1}
 
 
@@ -94,3 +96,19 @@ def test_each_call_gets_its_own_answer_although_packets_are_lost_repeated_and_re
         await call_each_other(first.node, second.node, service)
 
     run(main)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("run_loop", [trio.run, run_with_callbacks])
+def test_each_call_gets_its_own_answer_on_real_sockets(run_loop):
+    async def main():
+        service = Mixed()
+        security = rpcnet.Security.shared_secret("n3Vv8ZyTq0-Lk2wXbR7mHd", cluster="lanes")
+        options = {"services": [service], "config": CONFIG, "security": security}
+        async with (
+            rpcnet.Node("first", **options) as first,
+            rpcnet.Node("second", seeds=[first.address], **options) as second,
+        ):
+            await call_each_other(first, second, service)
+
+    run_loop(main)
