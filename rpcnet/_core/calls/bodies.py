@@ -15,7 +15,7 @@ from __future__ import annotations
 import enum
 import math
 import struct
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from typing import TypeAlias, cast
@@ -170,9 +170,8 @@ def encode_metadata(metadata: Mapping[str, str], max_bytes: int) -> bytes:
     """
     if not metadata:
         return b""
-    name: object  # An application may ignore the annotation.
-    value: object
-    for name, value in metadata.items():
+    pairs: Iterable[tuple[object, object]] = metadata.items()  # An application may ignore the annotation.
+    for name, value in pairs:
         if not (isinstance(name, str) and isinstance(value, str)):
             raise InvalidArgument(f"metadata {name!r}: names and values must be text", never_ran=True)
     try:
@@ -206,10 +205,8 @@ def split_metadata(body: bytes | bytearray | ReceivedParts) -> tuple[bytes, byte
     metadata = bytes(body[4:end])
     if isinstance(body, ReceivedParts):
         body = body.joined()
-    if isinstance(body, bytearray):  # a long one, which is not copied
-        drop_start(body, end)
-        return metadata, cast(bytes, body)
-    return metadata, body[end:]
+    drop_start(body, end)  # A long body is not copied.
+    return metadata, cast(bytes, body)
 
 
 def join_key(slot: int, spill_over: int, metadata: bytes, arguments: bytes | Parts) -> bytes:
