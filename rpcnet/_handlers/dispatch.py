@@ -31,7 +31,8 @@ The rules of this file:
 * The leader starts calls in slices of that length. If it falls behind, it pauses after each, so that answers are sent,
   probes are answered, and calls that would be late are refused.
 * Inside a ``CallbackLoop``, a callback leads while the queue begins with calls for free threads or worker processes.
-  It leaves all other calls, and the pause, to a task.
+  It leaves all other calls, and the pause, to a task. In a worker process, it starts one call in each iteration, so
+  that few are claimed if one of them takes the GIL or crashes.
 * A task enters its cancel scope once and serves many calls in it, until one of them is cancelled or reaches its
   deadline. Each call gets a copy of a clean context with the environment of its node; see ``app_context.py``.
 * Only Ctrl-C and a cancellation from outside end a task.
@@ -182,21 +183,27 @@ class Dispatcher:
         handler = self._table.get(self._waiting[0].number)
         if handler is None or not handler.start.offloads:
             return False
-        return handler.is_forwarded or self._threads.can_start(len(self._waiting) - 1)
+        return handler.is_forwarded or self._threads.has_free_thread()
 
     def _lead_in_callback(self) -> None:
         if self.calls.room <= 0:  # the server has filled up or ended meanwhile
             self.hand_over_lead(None)
             return
+        is_paced = self._threads.is_paced = self._threads.claims_calls
         try:
-            running, is_behind = self.run_slice(CALLBACK)
+            running, is_behind = self.run_slice(CALLBACK, 1 if is_paced else SLICE_CALLS)
         except BaseException as error:  # noqa: BLE001 - the supervisor gets it, as from a task
             self.lead.give_up()
             self._nursery.start_soon(_raise, error)
             return
+        finally:
+            self._threads.is_paced = False
         if running is not None:
             self._continue_in_task(running)
             self.hand_over_lead(running.call.number)
+        elif is_paced:
+            self.lead.give_up()
+            self.on_calls()
         elif is_behind:
             self.lead.release_port()
             self.base.run(self._nursery.start_soon, self._hand_over_after_pause)
@@ -254,7 +261,7 @@ class Dispatcher:
                 self.calls.on_full()
             self.lead.give_up()
 
-    def run_slice(self, starter: Starter = TRIO_TASK) -> tuple[RunningCall | None, bool]:
+    def run_slice(self, starter: Starter = TRIO_TASK, most: int = SLICE_CALLS) -> tuple[RunningCall | None, bool]:
         """Start calls until none waits or one suspends; return that one, and whether the leader has to pause."""
         calls, waiting, threads, new_context = self.calls, self._waiting, self._threads, self.new_context
         shedder, clock, running = calls.shedder, calls.watch.clock, None
@@ -265,7 +272,7 @@ class Dispatcher:
         now = clock()
         pause_at = now + SLICE_SECONDS
         try:
-            for _ in range(SLICE_CALLS):
+            for _ in range(most):
                 if not waiting or running is not None or calls.room <= 0 or now > pause_at:
                     break
                 if starter is CALLBACK and not self._can_offload_next():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import sys
 import threading
 import weakref
 from collections.abc import Callable
@@ -18,6 +19,7 @@ from rpcnet._handlers import dispatch
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._handlers.threads import handler_threads
+from rpcnet._net.callback_loop import current_callback_loop, run_with_callbacks
 from rpcnet._net.rpc.server_session import IncomingCall
 
 PLAIN, ASYNC = 0, 1
@@ -113,6 +115,28 @@ async def test_in_a_worker_process_only_a_call_that_is_alone_needs_no_task():
         assert counts_of(server.dispatcher).tasks == 1
         assert await server.answers(server.submit([returning(2), returning(3)])) == [2, 3]
         assert counts_of(server.dispatcher).tasks > 1
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the loop of callbacks needs epoll")
+@pytest.mark.usefixtures("patient")
+def test_the_callbacks_of_a_worker_process_start_one_call_in_each_iteration_without_a_task():
+    waiting = []
+
+    def count_waiting(server):
+        waiting.append(len(server.queue.waiting))
+        if server.queue.waiting:
+            current_callback_loop().call_soon(count_waiting, server)
+
+    async def main():
+        async with serving() as server:
+            server.table.threads.claims_calls = True
+            calls = server.submit([threading.Barrier(4, timeout=30).wait] * 4)  # they must overlap
+            count_waiting(server)
+            assert set(await server.answers(calls)) == {0, 1, 2, 3}
+            assert counts_of(server.dispatcher).tasks == 0
+
+    run_with_callbacks(main)
+    assert waiting == [4, 3, 2, 1, 0]
 
 
 @pytest.mark.usefixtures("patient")

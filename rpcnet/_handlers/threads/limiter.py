@@ -125,6 +125,8 @@ class ThreadLimiter:
         """The calls of the server that have not been started; None if the event loop must never block for a handler."""
         self.claims_calls = False
         """Whether this is a worker process, whose node can take back the calls that have not been started."""
+        self.is_paced = False
+        """Whether the current leader starts only one call in each iteration of the event loop."""
         self.has_short_calls = False
         """Whether :meth:`wait_briefly` must follow the calls that were just started."""
         self.is_crowded = False
@@ -237,10 +239,8 @@ class ThreadLimiter:
         result: T = await job.result()
         return result
 
-    def can_start(self, behind: int) -> bool:
-        """Return whether :meth:`start` would take a call, given how many wait behind it in the server's queue."""
-        if self.claims_calls and behind:
-            return False  # the call may crash the process, so the next one is only claimed in a later iteration
+    def has_free_thread(self) -> bool:
+        """Return whether :meth:`start` would find a thread."""
         return len(self._running) < self._config.max_threads
 
     def start(
@@ -252,9 +252,12 @@ class ThreadLimiter:
             ResourceExhausted: the call gets no thread.
         """
         most = self._config.max_threads
-        if self.queued is None or not self.can_start(len(self.queued)) or not uses_trio_threads():
+        if self.queued is None or not self.has_free_thread() or not uses_trio_threads():
             return None
-        may_block = not (self.claims_calls and self._running)
+        if self.claims_calls and self.queued and not self.is_paced:
+            return None  # the call may crash the process, so the next one is only claimed in a later iteration
+        # A worker process starts calls singly, so blocking for each would keep them from overlapping.
+        may_block = not (self.claims_calls and (self._running or self.queued))
         now = trio.current_time()
         use = ThreadUse(call.number, method, call.deadline, False, now, id(call), call.note.depth)  # noqa: FBT003 - keywords are slower
         self._begin(use, now)
