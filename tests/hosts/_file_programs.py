@@ -37,7 +37,9 @@ FAMILIES = {
     "chain": [],  # Each finished task is followed by one that reads its directory.
     "early": [],  # The script reads the directory of each finished task.
     "feed": [],  # The script changes each directory just before it submits that directory's task.
-    "mixed": [],  # All of these.
+    "resume": [],  # A task skips a directory that has the marker of an earlier one.
+    "cleaned": [],  # Somebody cleans the caches of the hosts after each stage.
+    "mixed": [],  # All of these, except for the markers.
 }
 FAMILIES["mixed"] = [kind for kinds in FAMILIES.values() for kind in kinds]
 NAMES = ["a", "B", "b", ".dot", "é ü", "-x", "k=1", "new\nline", "q[1]*", os.fsdecode(b"\xff")]
@@ -155,6 +157,14 @@ def task(own, others, seed, kinds):
     return seen
 
 
+def task_unless_done(own, *args):
+    if (own / "_SUCCESS").exists():
+        return snapshot(own)
+    seen = task(own, *args)
+    (own / "_SUCCESS").touch()
+    return seen
+
+
 def stage(pool, top, family, seed):
     """Run a stage, and return all that its tasks and the script have seen."""
     rng = Random(seed)
@@ -167,12 +177,13 @@ def stage(pool, top, family, seed):
         for _ in range(rng.randrange(5)):
             operate(directory, rng, WRITING + FAMILIES["mixed"])
     rng.shuffle(directories)
+    function = task_unless_done if family == "resume" else task
     futures = {}
     for own in directories[2:]:
         if family in ("feed", "mixed"):
             time.sleep(0.01)
             operate(own, rng, kinds)
-        futures[pool.submit(task, own, directories[:2], rng.random(), kinds)] = own
+        futures[pool.submit(function, own, directories[:2], rng.random(), kinds)] = own
     seen = {}
     followers = {}
     for future in as_completed(futures):
@@ -188,9 +199,12 @@ def stage(pool, top, family, seed):
     return seen | {"end": snapshot(top)}
 
 
-def play(make_pool, seeds, runs):
+def play(make_pool, seeds, runs, clean=bool):
     """Yield what each family and seed sees, in two stages for each of some executors."""
     for run in range(runs):
         with make_pool() as pool:
             for key in [(family, seed, run, number) for family in FAMILIES for seed in seeds for number in range(2)]:
                 yield key, stage(pool, Path(f"data/{key[0]}-{key[1]}"), key[0], repr(key))
+                if key[0] in ("cleaned", "mixed"):
+                    clean()
+        yield run, {"after the shutdown": snapshot(Path("data"))}

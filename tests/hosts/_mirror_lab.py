@@ -57,11 +57,16 @@ class Host:
         marker.begin()
         return marker
 
+    def discard(self, name):
+        """Delete a file as the task does that has created it."""
+        Marker(str(self.running), self.agent.prefix).note_discard(str(self.data / name))
+        (self.data / name).unlink()
+
     def crash(self, marker):
         Path(marker._mark).rename(self.running / "crashed")
 
     def as_if_delivered(self):
-        """Make what the tree holds count as the work of delivered tasks, as 0.7.0 does by using it."""
+        """Make what the tree holds count as the work of another run, even if this host returns."""
         Path(self.agent.prefix).with_name("used").touch()
 
     def cut(self):
@@ -95,6 +100,9 @@ class Run:
         return self.hosts.values()
 
     def end(self):
+        """End a chunk on each host, and then the round."""
+        for host in self.hosts.values():
+            host.begin_task().end()
         return "\n".join(self.mirror.end_round())
 
     def result_from(self, host):

@@ -52,7 +52,7 @@ def test_an_open_file_and_a_pipe_wait_and_the_loss_of_their_host_names_the_file(
     assert (run.end(), "still open" in caplog.text, "'data/log'" in caplog.text) == ("", True, True)
 
 
-def test_only_a_deleted_original_is_kept_and_one_message_says_where(here, start, caplog):
+def test_only_deleted_files_are_kept_and_one_message_says_where(here, start, caplog):
     write(here / "data", {"moved/a": "renamed", "replaced": "old"})
     [a] = (run := start()).begin()
     write(a.data, {"out": "output", "replaced": "new"})
@@ -62,9 +62,9 @@ def test_only_a_deleted_original_is_kept_and_one_message_says_where(here, start,
     for name in ("in", "out"):
         (a.data / name).unlink()
     assert (run.result_from(a), files_of(here / "data")) == ("", {"there/a": "renamed", "replaced": "new"})
-    assert (run.mirror.close(), kept_aside(here)) == ([], ["input"])
+    assert (run.mirror.close(), kept_aside(here)) == ([], ["input", "output"])
     [message] = caplog.messages
-    assert (here / message.split("stay in '")[1].split("'")[0] / "deleted/data/in").exists()
+    assert (here / message.split("stay in '")[1].split("'")[0] / "deleted/data/in~").exists()
 
 
 def test_a_directory_with_excluded_files_outlasts_its_deletion(here, start):
@@ -95,7 +95,7 @@ def test_old_versions_stay_unless_the_tasks_that_were_running_end_well(here, sta
         task.end(has_raised=end == "raises")
     assert run.end() == ""
     if end == "well":
-        assert (list(here.glob(".rpcnet-*")), caplog.text) == ([], "")
+        assert (kept_aside(here), caplog.text) == (["delivered"], "")
     else:
         assert (kept_aside(here), "replaced/data/in" in caplog.text) == (["delivered", "input", "third"], True)
 
@@ -145,7 +145,7 @@ def test_no_other_host_replaces_the_scratch_file_of_a_running_task(here, start, 
     write(b.data, {"scratch": "b"})
     assert (run.result_from(b), run.submit(), (a.data / "scratch").read_text()) == ("", "", "a")
     for host in (a, b):
-        (host.data / "scratch").unlink()
+        host.discard("scratch")
     task.end()
     assert (run.end(), files_of(here).keys()) == ("", {"data/in", "pyproject.toml"})
 
@@ -243,7 +243,7 @@ def test_the_halves_that_have_come_back_before_a_kill_are_named(start, caplog, v
         run.kill()
         start()
     assert "'data/new'" in caplog.text
-    assert ("/replaced/data/in'" if victim == "host" else "/pending'") in caplog.text
+    assert ("/replaced/data/in~'" if victim == "host" else "/pending'") in caplog.text
 
 
 @slow
@@ -462,3 +462,58 @@ def test_an_output_does_not_go_on_between_getting_its_name_and_its_entry(start, 
     write(a.data, {"out": "1"})
     assert (run.result_from(a), (b.data / "out").exists()) == ("", False)
     assert (run.submit(), (b.data / "out").exists()) == ("", True)
+
+
+@slow
+@pytest.mark.parametrize("when", ["between rounds", "before the shutdown", "while other hosts work"])
+def test_a_host_that_is_cleaned_while_it_has_no_task_deletes_nothing(here, start, caplog, when):
+    [a] = (run := start()).begin()
+    write(a.data, {"new/out": "1"})
+    run.result_from(a)
+    if when != "while other hosts work":
+        run.end()
+    shutil.rmtree(a.data)
+    if when == "while other hosts work":
+        assert run.mirror.end_round() == []
+    expected = {"in": "input", "new/out": "1"}
+    if when != "before the shutdown":
+        run.begin()
+        assert (files_of(a.data), run.end()) == (expected, "")
+    assert (run.mirror.close(), files_of(here / "data"), caplog.text) == ([], expected, "")
+
+
+@pytest.mark.medium
+def test_beside_a_long_task_a_cleaned_output_is_kept_and_a_scratch_file_is_not(here, start):
+    [a] = (run := start()).begin()
+    long_task = a.begin_task()
+    for name, text in {"out": "equal", "later": "equal", "scratch": "temporary"}.items():
+        write(a.data, {name: text})
+        run.result_from(a)
+    a.discard("scratch")
+    (a.data / "out").unlink()
+    assert (run.result_from(a), kept_aside(here)) == ("", ["equal"])
+    long_task.end()
+    assert (run.mirror.close(), kept_aside(here)) == ([], ["equal"])
+
+
+@slow
+@pytest.mark.parametrize("parts", [1, 200])
+def test_no_file_or_directory_gets_its_name_if_its_transfer_is_cut(here, start, parts):
+    [a] = (run := start()).begin()
+    outputs = {f"new/part-{number}": "1" for number in range(parts)} | {"new/z": "x" * (1 << 20), "_SUCCESS": ""}
+    write(a.data, outputs)
+    a.on_frame = lambda frame: (len(frame) > 100_000 and a.cut()) or frame
+    run.result_from(a)
+    assert [path.name for path in (here / "data").iterdir()] == ["in"]
+    run.kill()
+    assert (start().problems, files_of(here / "data")) == ([], {"in": "input", **outputs})
+
+
+@pytest.mark.medium
+def test_a_marker_gets_its_name_after_the_files_that_were_written_before_it(here, start):
+    [a] = (run := start()).begin()
+    write(a.data, {"part": "1", "_SUCCESS": ""})
+    with feed.INotify() as events:
+        events.add_watch(here / "data", feed._CREATE)
+        run.result_from(a)
+        assert [event.name for event in events.read(0) if event.name[0] != "."] == ["part", "_SUCCESS"]

@@ -93,7 +93,7 @@ def test_a_conflict_keeps_all_versions_and_ends_with_its_round(here, start):
     write(b.data, {"in": "of b", "equal": "1", "kind/deep/er": "directory"})
     write(here, {"data/in": "of the script"})
     problem = run.end()
-    assert all(each in problem for each in ("'data/in'", "/from-a/data/in'", "/from-b/data/in'", "journal"))
+    assert all(each in problem for each in ("'data/in'", "/from-a/data/in~'", "/from-b/data/in~'", "journal"))
     assert not any(each in problem for each in ("equal", "not come back"))
     assert kept_aside(here) == ["directory", "of a", "of b"]
     run.begin()
@@ -245,7 +245,7 @@ def test_too_many_files_are_refused_on_either_side(here, start, monkeypatch):
 
 
 @slow
-def test_the_files_of_a_lost_host_are_named_until_a_run_puts_them_aside(here, start, caplog):
+def test_the_files_of_a_lost_host_are_named_until_a_run_fetches_them(here, start, caplog):
     a, _ = (run := start("ab")).begin()
     write(a.data, {"new/out": "1", "in": "2"})
     a.end()
@@ -254,13 +254,68 @@ def test_the_files_of_a_lost_host_are_named_until_a_run_puts_them_aside(here, st
     assert f"an earlier run may have left outputs in '{a.root}' on a" in caplog.text
     run = start("a")
     assert run.problems == []
-    assert (kept_aside(here), "from-a/data/new/out" in caplog.text) == (["1", "2"], True)
+    assert (kept_aside(here), "'data/new/out' from a" in caplog.text) == (["input"], True)
     run.begin()
-    assert files_of(a.data) == files_of(here / "data") == {"in": "input"}
-    assert (run.end(), (here / "data" / "new").exists()) == ("", False)
+    assert files_of(a.data) == files_of(here / "data") == {"in": "2", "new/out": "1"}
+    assert run.end() == ""
     caplog.clear()
     start("b")
     assert caplog.text == ""
+
+
+@slow
+@pytest.mark.parametrize(
+    ("since", "named", "kept"), [("nothing", ["90"], ["80"]), ("edited", ["edited"], ["90"]), ("deleted", [], ["90"])]
+)
+def test_the_next_run_gets_the_last_checkpoint_of_a_killed_one_unless_the_user_was_there(
+    here, start, since, named, kept
+):
+    [a] = (run := start()).begin()
+    a.begin_task()
+    write(a.data, {"out/checkpoint": "80"})
+    run.result_from(a)
+    write(a.data, {"out/checkpoint": "90"})
+    run.kill()
+    if since == "edited":
+        write(here, {"data/out/checkpoint": "edited"})
+    elif since == "deleted":
+        shutil.rmtree(here / "data/out")
+    assert start().problems == []
+    assert (list(files_of(here / "data/out").values()), kept_aside(here)) == (named, kept)
+
+
+@pytest.mark.medium
+def test_new_files_of_a_killed_run_do_not_bring_back_a_deleted_directory(here, start):
+    [a] = (run := start()).begin()
+    write(a.data, {"out": "1", "new/out": "2"})
+    run.kill()
+    shutil.rmtree(here / "data")
+    assert (start().problems, (here / "data").exists(), kept_aside(here)) == ([], False, ["1", "2"])
+
+
+@pytest.mark.medium
+def test_the_drafts_of_a_killed_run_are_gone_when_its_files_have_come_back(here, start):
+    [a] = (run := start()).begin()
+    write(a.data, {"out": "1"})
+    run.kill()
+    with subprocess.Popen(["/bin/sh", "-c", ":"]) as dead:
+        write(here / "data", {f".rpcnet-{drafts.machine()}-{dead.pid}-{'0' * 12}.part": "1"})
+    start()
+    assert files_of(here / "data").keys() == {"in", "out"}
+
+
+@pytest.mark.medium
+def test_a_recursive_pattern_finds_no_kept_file(here, start):
+    longest = "n" * 251 + ".csv"
+    write(here / "data", {"deleted.csv": "deleted", "replaced.csv": "replaced"})
+    [a] = (run := start()).begin()
+    (a.data / "deleted.csv").unlink()
+    run.result_from(a)
+    write(a.data, {"replaced.csv": "half", longest: "lost"})
+    write(here / "data", {longest: "won"})
+    a.crash(a.begin_task())
+    assert (run.end(), kept_aside(here)) == ("", ["deleted", "lost", "replaced"])
+    assert sorted(path.read_text() for path in here.rglob("*.csv")) == ["half", "won"]
 
 
 def test_a_host_that_returns_without_its_tree_gets_the_delivered_outputs_too(start, tmp_path):
@@ -475,7 +530,6 @@ def test_a_later_run_fetches_the_outputs_of_the_second_of_two_scripts(here, star
     write(b.data, {"out": "1"})
     one.kill()
     two.kill()
-    b.as_if_delivered()
     start().kill()
     assert (here / "data" / "out").read_text() == "1"
     assert start().hosts["a"].root == one.hosts["a"].root

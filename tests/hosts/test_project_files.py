@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import textwrap
-from pathlib import Path
 
 import pytest
 from _mirror_lab import files_of, write
@@ -17,6 +16,7 @@ from test_host_installation import make_wheel
 import rpcnet
 from _scripted_hosts import PATIENCE
 from rpcnet.ext.futures import ClusterExecutor
+from test_released_api import unpack_release
 
 pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"), pytest.mark.untraced]
 slow = pytest.mark.slow
@@ -269,7 +269,7 @@ def test_half_a_file_of_a_crashed_process_loses_to_that_of_another_host(run, pro
 
 @slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-def test_undelivered_files_come_back_after_ctrl_c_and_are_put_aside_after_a_kill(run, project, number):
+def test_undelivered_files_come_back_after_ctrl_c_and_with_the_next_run_after_a_kill(run, project, number):
     program = f"""
         def work():
             Path("data/out").write_text("1")
@@ -281,10 +281,49 @@ def test_undelivered_files_come_back_after_ctrl_c_and_are_put_aside_after_a_kill
     """
     run(program, code=-number)
     if number == signal.SIGKILL:
-        assert (project / run(NEXT_RUN).partition("put aside:")[2].strip("\n '")).read_text() == "1"
-        assert not (project / "data" / "out").exists()
-    else:
-        assert (project / "data" / "out").read_text() == "1"
+        assert "may be incomplete:\n    'data/out' from a" in run(NEXT_RUN)
+    assert (project / "data" / "out").read_text() == "1"
+
+
+@slow
+@pytest.mark.parametrize("command", ["find . -type f -delete", "rm -r .rpcnet-mirrors"])
+def test_the_outputs_outlast_a_cleaned_cache_and_later_tasks_get_them(run, project, command):
+    program = f"""
+        with ClusterExecutor(1, hosts=[apart("a")], mirror=["data"], idempotent=True) as pool:
+            pool.submit(Path("data/out").write_text, "1").result()
+            subprocess.run({command.split()}, cwd=OUTSIDE / "a", check=True)
+            assert pool.submit(Path("data/out").read_text).result() == "1"
+            subprocess.run({command.split()}, cwd=OUTSIDE / "a", check=True)
+    """
+    run(program)
+    assert files_of(project / "data") == {"in": "input", "out": "1"}
+
+
+@slow
+def test_the_script_holds_no_scratch_file_that_its_task_has_deleted(run):
+    program = """
+        import tempfile
+
+        def convert():
+            Path("data/own.scratch").write_text("1")
+            with tempfile.TemporaryDirectory(dir="data") as directory:
+                subprocess.run(["touch", f"{directory}/tool.scratch"], check=True)
+                (OUTSIDE / "written").touch()
+                wait_until((OUTSIDE / "fetched").exists)
+            os.remove("data/own.scratch")
+
+        with ClusterExecutor(3, hosts=[apart("a")], mirror=["data"]) as pool:
+            pool.submit(wait_until, (OUTSIDE / "end").exists)
+            converting = pool.submit(convert)
+            pool.submit(wait_until, (OUTSIDE / "written").exists).result()
+            before = list(Path().rglob("*.scratch*"))
+            (OUTSIDE / "fetched").touch()
+            converting.result()
+            after = list(Path().rglob("*.scratch*"))
+            (OUTSIDE / "end").touch()
+        assert (len(before), after) == (2, []), (before, after)
+    """
+    assert run(program) == ""
 
 
 @slow
@@ -528,18 +567,13 @@ def test_the_file_that_a_failed_task_has_cut_short_is_kept_whole(run, project, f
             assert pool.submit(rewrite).exception()
     """
     assert "replaced/data/in" in run(program)
-    assert [path.read_text() for path in project.glob(".rpcnet-kept-*/replaced/data/in")] == ["input"]
+    assert [path.read_text() for path in project.glob(".rpcnet-kept-*/replaced/data/in~")] == ["input"]
 
 
 @slow
-def test_a_tree_that_0_7_0_has_left_is_fetched_completely(run, project, tmp_path):
-    archive = subprocess.run(
-        "git archive 78102eb0 rpcnet", shell=True, cwd=Path(__file__).parents[2], capture_output=True, check=False
-    )
-    if archive.returncode:
-        pytest.skip("needs the history of the repository")
-    (old := tmp_path / "old").mkdir()
-    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=old, check=True)
+@pytest.mark.parametrize("commit", ["78102eb0", "3835ebd9"], ids=["0.7.0", "0.8.0"])
+def test_a_tree_that_a_release_has_left_is_fetched_completely(run, project, tmp_path, commit):
+    unpack_release(commit, old := tmp_path / "old")
     program = """
         assert Path(rpcnet.__file__).is_relative_to(OUTSIDE / "old")
 

@@ -5,7 +5,17 @@ The contract:
 1. When the script gets a result, it has the files that the task has closed.
 2. A task sees the files that the script had when it submitted that task, or newer ones.
 3. Deleting, renaming, linking and changing a mode are changes like writing.
-4. No failure destroys the last whole copy of a file.
+4. A lost task, a lost host or a cleaned cache does not destroy the last whole copy of a file.
+
+The terms:
+
+* A *birth* is a name that a task has created since the last chunk ended on its host. No result needs it yet.
+* The *bell* is a directory that a worker process touches, or *rings*, at the end of each chunk. What has changed since
+  then belongs to tasks that still run.
+* A *moment* is a number from one counter in the script. Moments order submissions, results and transfers.
+* A *receipt* says that a transfer has covered all that happened before a moment. Each task and each result waits for a
+  receipt that is later than its own moment.
+* The *turn* is the lock that a thread of the script holds to send files, to begin or end a round, or to add a host.
 
 ::
 

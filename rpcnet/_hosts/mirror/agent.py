@@ -189,6 +189,8 @@ class Agent:
         # The order matters. A failure is taken before the look, which so finds all that the failed task has changed.
         # Any other chunk that may have made one of these changes counts as running, until the next report.
         running = set(marks.running())
+        had_ended = marks.take_ended()
+        discards = marks.take_discards()
         doubt = marks.take_doubt(is_early=request.is_early)
         repeated = [self._project.without_alias(path.removeprefix(self.prefix)) for path in marks.take_repeated()]
         if request.follows_crash or doubt is Origin.INTERRUPTED:
@@ -200,7 +202,11 @@ class Agent:
             running.add(f"ended after {rung_at}")  # A whole chunk may have run during the look.
         if not changes.feed.has_events:
             marks.separate_chunks()
-        return changes.report(Activity(sorted(running) if request.is_early else [], doubt, repeated))
+        # What has happened during the look counts for this report and for the next.
+        if had_ended or running or marks.has_ended() or doubt is not Origin.FINISHED:
+            changes.note_tasks()
+        scratch = {path.removeprefix(self.prefix) for path in discards | marks.discards()}
+        return changes.report(Activity(sorted(running) if request.is_early else [], doubt, repeated), scratch)
 
     def close(self) -> list[str]:
         """Leave the slot after the node has ended, and return notices. If that fails, the next keeper cleans up."""

@@ -2,10 +2,11 @@
 
 Beside their files, the next stage would take them for inputs. It has these directories:
 
-* ``from-HOST``: versions of a host that have lost a conflict, or belong to tasks without a result;
+* ``from-HOST``: versions of a host that have lost a conflict, or belong to lost tasks;
 * ``replaced`` and ``deleted``: versions of the script;
-* ``pending``: versions of the script whose fate is still open. Their names end with ``~``, so that a pattern such as
-  ``**/*.csv`` does not find them in a healthy run.
+* ``pending``: versions of the script whose fate is still open.
+
+The names of all its files end with ``~``, so that a pattern such as ``**/*.csv`` does not find them.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from rpcnet._hosts.project import RESERVED, Project, is_within
 _PENDING = "pending"
 _MAX_COPIED_BYTES = 64 << 20
 _NAME_LENGTH = 200
+_MAX_NAME_BYTES = 255
 
 
 class Aside:
@@ -37,9 +39,10 @@ class Aside:
         """By the directories that contain them."""
         self._serials = itertools.count(1)
 
-    def path_for(self, name: str, host: str) -> str:
+    def path_for(self, name: str, host: str, *, is_directory: bool) -> str:
         """Return a free path for the version of a host."""
-        return self._free_path(self._directory_for(name, 0), quote(f"from-{host}", "@#"), name)
+        kept_name = name if is_directory else _backup_name(name)
+        return self._free_path(self._directory_for(name, 0), quote(f"from-{host}", "@#"), kept_name)
 
     def pending_path(self, name: str, size: int) -> str:
         """Return a free path for a version of the script."""
@@ -50,9 +53,9 @@ class Aside:
         return f"{directory}/{next(self._serials)}{flat[-_NAME_LENGTH:]}~"
 
     def keep(self, pending: str, name: str, label: str) -> str:
-        """Give a pending version its own name again, below a label, and return where it is."""
+        """Move a pending version to its own path below a label, and return where it is."""
         with self._lock, contextlib.suppress(OSError):  # On a full disk, it stays where it is.
-            path = self._free_path(directory_of(pending), label, name)
+            path = self._free_path(directory_of(pending), label, _backup_name(name))
             os.rename(pending, path)
             return path
         return pending
@@ -100,6 +103,11 @@ class Aside:
 def directory_of(pending: str) -> str:
     """Return the directory ``.rpcnet-kept-*`` of a pending version."""
     return pending.rpartition(f"/{_PENDING}/")[0]
+
+
+def _backup_name(name: str) -> str:
+    has_room = len(os.fsencode(os.path.basename(name))) < _MAX_NAME_BYTES
+    return f"{name}~" if has_room else f"{name[:-1]}~"
 
 
 def _is_free(path: str, directory: str) -> bool:

@@ -6,6 +6,12 @@ or in place, where the script also creates files. There, only this list does.
 
 Times cannot replace it: a network file system may date a file after the end of its task, whose result would then come
 without that file.
+
+In place, a birth waits even if the script creates the same name afterwards. A new batch gets it all the same, because
+it may be a checkpoint, unless the host has a single worker (``agent.py``).
+
+A second list of the same form has the *discards*: the births that their own tasks are about to delete or rename. If
+such a file has come back with a neighbour's result, the script need not keep it.
 """
 
 from __future__ import annotations
@@ -20,24 +26,32 @@ _open = os.open
 """A worker process later wraps the original, to watch its tasks."""
 
 
-def add_birth(births: str, path: str) -> None:
-    """Add a path to a list if it is free."""
+def add_birth(births: str, path: str) -> bool:
+    """Add a path to a list if it is free, and return whether it is."""
     if os.path.lexists(path):
-        return
+        return False
+    # If a neighbour creates the path and ends after this second check, the birth goes to a deleted list.
+    add_path(births, path, only_if_free=True)
+    return True
+
+
+def add_path(listing: str, path: str, *, only_if_free: bool = False) -> None:
+    """Add a path to a list, unless that is full."""
     with contextlib.suppress(OSError):
-        descriptor = _open(births, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        descriptor = _open(listing, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         try:
-            # If a neighbour creates the path and ends after this second check, the birth goes to a deleted list.
-            if not os.path.lexists(path) and os.fstat(descriptor).st_size < _MAX_BYTES:
+            if only_if_free and os.path.lexists(path):
+                return
+            if os.fstat(descriptor).st_size < _MAX_BYTES:
                 os.write(descriptor, b"\0%b\0\0" % os.fsencode(path))
         finally:
             os.close(descriptor)
 
 
-def read_births(births: str) -> set[str]:
+def read_paths(listing: str) -> set[str]:
     """Return the paths of a list, except one that a full disk has cut short."""
     try:
-        with open(births, "rb") as file:
+        with open(listing, "rb") as file:
             entries = os.fsdecode(file.read()).split("\0\0")[:-1]
     except OSError:
         return set()

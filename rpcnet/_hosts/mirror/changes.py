@@ -7,6 +7,7 @@ The rules of this file:
 * A new file is not read before the script asks for it. Without an earlier digest, only its exact stamp shows that it is
   still the reported version. If it has changed, like a log, the next look reads it.
 * A failure casts doubt on every change that is not settled yet, because nobody knows which task has made it.
+* If no task has run since the last look, a missing file means that somebody has cleaned the cache, as between two runs.
 * A change in the project's ``.git`` is reported as a deletion, so that the host gets the script's version again.
 """
 
@@ -57,6 +58,9 @@ class Changes:
         """That of changes which no look has found yet."""
         self._pending: dict[str, Origin] = {}
         """All changed names, including those that wait or have failed."""
+        self._fresh: set[str] = set()
+        """Those that the last look was the first to find."""
+        self._have_tasks_run = False
         self._expected: set[str] = set()
         self._versions: dict[str, Version] = {}
         self._deleted: set[str] = set()
@@ -89,6 +93,7 @@ class Changes:
             except OSError as error:
                 self._problem = {tree.project.directory: Failure(Cause.OTHER, failure_of(error).text)}
                 return
+            self._fresh = stamps.keys() - self._pending.keys()
             self._pending = {name: self._origin_of(name, stamp) for name, stamp in stamps.items()}
             self._expected.clear()
             self._problem = {}
@@ -219,7 +224,11 @@ class Changes:
             text += f", and was moved to {self._replica.move_away(name)!r}"
         self._failed[name] = Failure(Cause.OTHER, text)
 
-    def report(self, activity: Activity) -> Report:
+    def note_tasks(self) -> None:
+        """Note that tasks may have made the changes of the next report."""
+        self._have_tasks_run = True
+
+    def report(self, activity: Activity, discards: set[str]) -> Report:
         """Return what the last look has found, given what the tasks had done before it."""
         self._doubt = max(self._doubt, activity.doubt)
         if self._problem:
@@ -227,12 +236,16 @@ class Changes:
         origins = self._pending = {name: max(origin, self._doubt) for name, origin in self._pending.items()}
         for name in _within(origins, origins.keys() & activity.repeated):
             origins[name] = Origin.REPEATED
+        if not self._have_tasks_run:
+            origins.update(dict.fromkeys(self._deleted & self._fresh, Origin.INHERITED))
+        self._have_tasks_run = False
         self._doubt = Origin.FINISHED
         versions = self._versions.copy()
         for name, version in versions.items():
             if origins[name] is not version.origin:
                 versions[name] = version._replace(origin=origins[name])
-        return Report(activity, versions, {name: origins[name] for name in self._deleted}, self._failed, self._open)
+        deleted = {name: origins[name] for name in self._deleted}
+        return Report(activity, versions, deleted, self._failed, self._open, list(_within(deleted, discards)))
 
     def hash(self, tree: Tree, names: Iterable[str]) -> dict[str, str]:
         digests = {}

@@ -4,9 +4,11 @@ The rules of this file:
 
 * A host learns that a change was taken only after the script has that version, under its name or aside. Until then it
   reports the change again, so any step may fail.
+* The files of a host get their names when all have arrived, and in the order in which they were written. Otherwise a
+  marker such as ``_SUCCESS`` could stand for data that a lost host has never sent.
 * Deletions come last. If a host is lost before the output of a task is back, the retry needs the input. Only what is in
   the way is removed first, as when a file takes the name of a directory.
-* Each version that is replaced or removed goes to the ledger.
+* Each version that is replaced or removed goes to the ledger, except a task's own scratch file.
 * A host is not trusted with names: each must be one that may come back, and each link must stay in the mirror.
 """
 
@@ -27,6 +29,7 @@ from rpcnet._hosts.project import Project, parents_of
 from rpcnet._hosts.record_locks import open_keeping_locks
 
 from .decisions import Action, Base, Change, Origin, Ours, incoming, must_wait, remover
+from .drafts import Draft
 from .failures import CHANGED, Cause, Failure, Refused, failure_of, listed
 from .ledger import Fetched, Held, Ledger
 from .link import RECORD_BYTES, LinkClosed
@@ -68,10 +71,18 @@ class _Visit:
         self.versions = dict(report.versions)
         """Those of the report, with the digests that have become known since."""
         self.running = frozenset(report.activity.running)
+        self.scratch = frozenset(report.scratch)
         self.failed = dict(report.failed)
         self.actions: dict[str, Action] = {}
+        self.drafts: dict[str, Draft] = {}
+        """The files that have arrived, and wait for their names."""
         self.disputed: set[str] = set()
         self.is_in_environment = functools.cache(self._is_in_environment)
+
+    def order_of_writing(self, name: str) -> tuple[bool, int, int, str]:
+        """Return a key that sorts directories first and links last. Within one tick, a marker is the smaller file."""
+        stamp = self.versions[name].stamp
+        return stamp.is_link, stamp.changed, -stamp.size, name
 
     def _is_in_environment(self, directory: str) -> bool:
         tree = Tree(self._project)
@@ -119,6 +130,8 @@ class Collection:
         self._delete(deletions)
         let_a_tick_pass(ours.stamp for ours in self._ours.values())
         for_each(answering, self._settle)
+        if self._inherited:
+            self._remove_abandoned_drafts()
         return self._report()
 
     # --- asking
@@ -200,15 +213,15 @@ class Collection:
 
     def _remove_for(self, visit: _Visit, tree: Tree, name: str, ours: Ours) -> None:
         held = None
-        if not ours.stamp.is_directory:
-            held = self._hold(name, ours)._replace(is_deleted_original=not ours.is_fetched)
+        is_scratch = ours.is_fetched and name in visit.scratch
+        if not (ours.stamp.is_directory or is_scratch):
+            held = self._hold(name, ours)._replace(is_deleted=True)
         tree.remove(name, Old(ours.stamp, None if held is None else held.path))
         origin = self._changes[name][visit.remote.host].origin
         self._ledger.add(name, Fetched(None, origin, visit.remote), visit.running, held)
 
     def _hold(self, name: str, ours: Ours) -> Held:
-        size = ours.stamp.size
-        return Held(name, self._ledger.aside.pending_path(name, size), ours.digest or "", size)
+        return Held(name, self._ledger.aside.pending_path(name, ours.stamp.size), ours.digest or "", ours.stamp)
 
     def _fail(self, name: str, error: OSError) -> None:
         for host in self._changes.pop(name):
@@ -252,11 +265,10 @@ class Collection:
                 del self._changes[name][host]
                 self._visits[host].failed[name] = CHANGED
 
-    def _note_digest(self, visit: _Visit, name: str, digest: str) -> Version:
+    def _note_digest(self, visit: _Visit, name: str, digest: str) -> None:
         changes = self._changes[name]
         changes[visit.remote.host] = changes[visit.remote.host]._replace(digest=digest)
         visit.versions[name] = visit.versions[name]._replace(digest=digest)
-        return visit.versions[name]
 
     def _stamps(self, tree: Tree) -> dict[str, Stamp | None]:
         """Return the script's stamps of the changed names, parents first."""
@@ -281,13 +293,16 @@ class Collection:
 
     def _examine(self, tree: Tree, name: str, stamp: Stamp | None) -> Ours:
         fetched = self._ledger.fetched(name, stamp)
-        is_fetched = fetched is not None and fetched.is_output
+        is_fetched = fetched is not None
         origin = self._ledger.in_place if fetched is None else fetched.origin
         if stamp is None:
             return Ours(None, NEVER, origin, is_fetched)
         changes = self._changes[name].values()
         known = [each.base.digest for each in changes if each.base is not None and each.base.stamp == stamp]
-        digest = known[0] if known and not tree.is_in_memory(name) else tree.digest(name, stamp)
+        # Since an earlier run, a power cut may have left a file its stamp without its content.
+        is_left_over = any(each.origin is Origin.INHERITED and each.digest is not None for each in changes)
+        trusts_stamp = not (is_left_over or tree.is_in_memory(name))
+        digest = known[0] if known and trusts_stamp else tree.digest(name, stamp)
         is_open = stamp.is_file and any(each.digest != digest for each in changes) and tree.is_being_written(name)
         return Ours(digest, stamp, origin, is_fetched, is_open)
 
@@ -296,69 +311,105 @@ class Collection:
     def _fetch(self, progress: Progress, remote: Remote) -> None:
         visit = self._visits[remote.host]
         versions = visit.versions
-        taken = {name: action for name, action in visit.actions.items() if action in (*_ARRIVING, Action.TOUCH)}
-        files = dict.fromkeys(name for name in taken if taken[name] in _ARRIVING and versions[name].stamp.is_file)
-        if files:
-            progress.expect(sum(versions[name].stamp.size for name in files))
-            write_request(remote.link, Fetch(list(files)))
-        with Tree(self._project) as tree:
-            for name, action in taken.items():
-                arrival = Arrival(remote.link, progress.count) if name in files else None
+        taken = [name for name, action in visit.actions.items() if action in (*_ARRIVING, Action.TOUCH)]
+        files = [name for name in taken if visit.actions[name] in _ARRIVING and versions[name].stamp.is_file]
+        with Tree(self._project) as tree, contextlib.ExitStack() as cleanup:
+            if files:
+                progress.expect(sum(versions[name].stamp.size for name in files))
+                write_request(remote.link, Fetch(files))
+                for name in files:
+                    self._receive(visit, tree, name, Arrival(remote.link, progress.count), cleanup)
+                remote.read_answer()
+            others = set(taken).difference(files)
+            for name in sorted([*others, *visit.drafts], key=visit.order_of_writing):
                 try:
-                    if action is Action.KEEP:
-                        self._keep(visit, tree, name, arrival)
-                    elif (stamp := versions[name].stamp).is_link:
-                        with self._ledger.symlinks.adding(tree, name, stamp.target, visit.is_in_environment):
-                            self._take(visit, tree, name, arrival)
-                    elif stamp.is_file and self._ours[name].digest is None:
-                        with self._ledger.arriving(name):
-                            self._take(visit, tree, name, arrival)
-                    else:
-                        self._take(visit, tree, name, arrival)
+                    self._place(visit, tree, name)
                 except OSError as error:
                     visit.failed[name] = failure_of(error)
-                    if arrival is not None:
-                        arrival.skip()
-        if files:
-            remote.read_answer()
 
-    def _keep(self, visit: _Visit, tree: Tree, name: str, arrival: Arrival | None) -> None:
+    def _receive(self, visit: _Visit, tree: Tree, name: str, arrival: Arrival, cleanup: contextlib.ExitStack) -> None:
+        """Put the next file of a host aside, or into a draft."""
         version = visit.versions[name]
-        if version.stamp.is_directory and version.origin is Origin.ABANDONED:
+
+        def check(digest: str) -> None:
+            if version.digest not in (digest, UNREAD):  # The decision was about another content.
+                raise Refused(CHANGED)
+            self._note_digest(visit, name, digest)
+
+        draft = None
+        try:
+            arrival.check()  # before its directories are made
+            if visit.actions[name] is Action.KEEP:
+                self._keep(visit, tree, name, arrival.blocks(check))
+            else:
+                draft = cleanup.enter_context(tree.draft_beside(self._top_of_new(name)))
+                tree.fill(draft, name, arrival.blocks(check), _attributes(version))
+                visit.drafts[name] = draft
+        except OSError as error:
+            visit.failed[name] = failure_of(error)
+            if draft is not None:
+                draft.close()  # The other files may need its room.
+            arrival.skip()
+
+    def _top_of_new(self, name: str) -> str:
+        """Return the highest new directory above a name, or else the name. A directory can be a marker too."""
+        while (ours := self._ours.get(os.path.dirname(name))) is not None and ours.digest is None:
+            name = os.path.dirname(name)
+        return name
+
+    def _place(self, visit: _Visit, tree: Tree, name: str) -> None:
+        stamp = visit.versions[name].stamp
+        if visit.actions[name] is Action.KEEP:
+            self._keep(visit, tree, name, None)
+        elif stamp.is_link:
+            with self._ledger.symlinks.adding(tree, name, stamp.target, visit.is_in_environment):
+                self._take(visit, tree, name)
+        elif stamp.is_file and self._ours[name].digest is None:
+            with self._ledger.arriving(name):
+                self._take(visit, tree, name)
+        else:
+            self._take(visit, tree, name)
+
+    def _keep(self, visit: _Visit, tree: Tree, name: str, blocks: Iterable[memoryview] | None) -> None:
+        version = visit.versions[name]
+        if version.stamp.is_directory and version.origin >= Origin.INHERITED:
             return  # Its files make it if it has any.
-        path = self._ledger.aside.path_for(name, visit.remote.host)
-        _write(tree, path, version, arrival, None)
-        if arrival is not None:
-            version = self._note_digest(visit, name, arrival.digest)
-        self._ledger.note_arrival(path, version.digest)
+        path = self._ledger.aside.path_for(name, visit.remote.host, is_directory=version.stamp.is_directory)
+        if blocks is None:
+            stamp = _write(tree, path, version, None, None)
+        else:
+            stamp = tree.write(path, blocks, _attributes(version), None)
+        self._ledger.note_arrival(path, visit.versions[name].digest, stamp)
         self.kept.append(_Kept(name, visit.remote.host, version.origin, path))
 
-    def _take(self, visit: _Visit, tree: Tree, name: str, arrival: Arrival | None) -> None:
+    def _take(self, visit: _Visit, tree: Tree, name: str) -> None:
         version = visit.versions[name]
         action = visit.actions[name]
+        draft = visit.drafts.get(name)
         ours = self._ours[name]
         held = None
         if action is Action.TOUCH:
             stamp = _touch(tree, name, version, ours.stamp)
         elif ours.digest is None:
-            stamp = _write(tree, name, version, arrival, None)
+            stamp = _write(tree, name, version, draft, None)
         else:
             held = self._hold(name, ours)
-            stamp = _write(tree, name, version, arrival, Old(ours.stamp, held.path))
-        if arrival is not None:
-            version = self._note_digest(visit, name, arrival.digest)
+            stamp = _write(tree, name, version, draft, Old(ours.stamp, held.path))
         if held is not None and action is Action.DISPLACE:
             path = self._ledger.aside.keep(held.path, name, "replaced")
             self.kept.append(_Kept(name, self._source_of(name), ours.origin, path))
             held = None
-        is_output = ours.is_fetched
-        if ours.digest is None:
-            is_output = version.digest not in self._ledger.deleted_originals
-        self._ledger.note_arrival(name, version.digest)
-        self._ledger.add(name, Fetched(stamp, version.origin, visit.remote, is_output), visit.running, held)
-        self._ours[name] = Ours(version.digest, stamp, version.origin, is_output)
-        if version.origin is Origin.INHERITED and action is not Action.TOUCH:
+        self._ledger.note_arrival(name, version.digest, stamp)
+        self._ledger.add(name, Fetched(stamp, version.origin, visit.remote), visit.running, held)
+        self._ours[name] = Ours(version.digest, stamp, version.origin, is_fetched=True)
+        if version.origin is Origin.INHERITED and not stamp.is_directory:
             self._inherited.append(f"{self._project.shown(name)} from {visit.remote.host}")
+
+    def _remove_abandoned_drafts(self) -> None:
+        """Remove the drafts of a script that was killed during a transfer, before this one lists its outputs."""
+        with Tree(self._project) as tree, contextlib.suppress(OSError):  # The next round scans too, and reports it.
+            tree.remove_drafts_of_listed_files()
+            tree.scan(self._project.mirrored)
 
     def _settle(self, remote: Remote) -> None:
         visit = self._visits[remote.host]
@@ -394,9 +445,9 @@ class Collection:
         """Return the base of a version whose content the script has from elsewhere."""
         if change.base is not None and change.base.digest == base.digest:
             return change.base  # If the script has a newer time or mode, the host still has to get that.
-        self._ledger.note_arrival(name, base.digest)
+        self._ledger.note_arrival(name, base.digest, base.stamp)
         self._ledger.merged.add(name)
-        if change.origin is Origin.ABANDONED and base.stamp.is_file and self._ledger.fetched(name, base.stamp) is None:
+        if change.origin is Origin.INHERITED and base.stamp.is_file and self._ledger.fetched(name, base.stamp) is None:
             self._inherited.append(self._project.shown(name))  # It has arrived just before the script was killed.
         return base
 
@@ -421,7 +472,7 @@ class Collection:
             else:
                 conflicts.append(line)
         if abandoned:
-            log.warning("a lost host or a killed script has left files, which are put aside:%s", listed(abandoned))
+            log.warning("a lost host has left files, which are put aside:%s", listed(abandoned))
         if leftovers:
             log.warning("interrupted tasks have left other versions of files:%s", listed(leftovers))
         problem = f"machines have changed the same files, and all conflicting versions are kept:{listed(conflicts)}"
@@ -450,14 +501,9 @@ def _attributes(version: Version) -> Attributes:
     return Attributes(modified, version.mode & 0o777, version.has_new_mode)
 
 
-def _write(tree: Tree, name: str, version: Version, arrival: Arrival | None, old: Old | None) -> Stamp:
-    def check(digest: str) -> None:
-        if version.digest not in (digest, UNREAD):  # The decision was about another content.
-            raise Refused(CHANGED)
-
-    if arrival is not None:
-        arrival.check()  # before its directories are made
-        return tree.write(name, arrival.blocks(check), _attributes(version), old)
+def _write(tree: Tree, name: str, version: Version, draft: Draft | None, old: Old | None) -> Stamp:
+    if draft is not None:
+        return tree.publish(draft, name, old)
     if version.stamp.is_link:
         return tree.write_link(name, version.stamp.target, old)
     return tree.make_directory(name, version.mode, is_mode_chosen=version.has_new_mode)

@@ -40,9 +40,9 @@ class Origin(enum.IntEnum):
     REPEATED = 3
     """A task has begun or removed this very file and has failed, and gets a second run."""
     INHERITED = 4
-    """It was there when the host started, and may be the output of a task whose result was delivered."""
+    """No task of this run has made the change: an earlier run has, or somebody who has cleaned the host's cache."""
     ABANDONED = 5
-    """It was there when the host started, and belongs to a task whose result was never delivered."""
+    """It was there when a lost host returned, and belongs to a task that has failed or run again since."""
 
 
 class Ours(NamedTuple):
@@ -107,7 +107,7 @@ def _may_remove(ours: Ours, change: Change) -> bool:
     if change.base is None or not change.removes_base:
         return False
     if change.origin >= Origin.INHERITED:
-        return False  # Between two runs, anybody may clean a host's cache.
+        return False  # Anybody may clean a host's cache.
     if change.origin is Origin.REPEATED:
         return False  # The second run needs its input.
     if change.base.digest != ours.digest:
@@ -133,7 +133,7 @@ def _is_candidate(change: Change) -> bool:
     if change.digest is None:
         return False
     if change.origin is Origin.ABANDONED:
-        return False  # A script that skips existing outputs would take it for done.
+        return False  # The script has gone on, and its next stage would take it for the retry's output.
     if change.origin is Origin.INHERITED:
         return change.is_written  # After a power cut, an input may have its old time but not its content.
     return change.is_written or change.has_new_mode or change.digest != change.base_digest
@@ -182,6 +182,8 @@ def _beside(final: str | None, change: Change) -> Action:
         return Action.IGNORE  # It is only an old copy.
     if final is None or change.origin is Origin.FINISHED:
         return Action.KEEP  # A task has written the old content again, so it is an output.
+    if change.origin is Origin.INHERITED:
+        return Action.KEEP  # A power cut may have emptied the script's copy.
     return Action.IGNORE  # A failed task has written nothing new, and there is a newer version.
 
 

@@ -1,7 +1,8 @@
 """A file that is being written, and does not have its name yet.
 
 Files arrive while programs list their directories, so a draft stays out of sight where it can. On a host, it is beside
-the tree. In the project, it has no name on Linux, except for the instant before it replaces another file.
+the tree. In the project, it has no name on Linux, except for the instant before it replaces another file. But
+a nameless draft needs a descriptor while it waits for the rest of its transfer, so only some can be nameless.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import os
 import re
 import socket
 import sys
+import threading
 import zlib
 from collections.abc import Iterable
 from typing import Self
@@ -25,6 +27,8 @@ PARTIAL = re.compile(rf"{re.escape(RESERVED)}([0-9a-f]{{8}})-(\d{{1,9}})-[0-9a-f
 _DESCRIPTORS = "/proc/self/fd"
 _CAN_BE_NAMELESS = os.path.isdir(_DESCRIPTORS)
 _FLUSHED_BYTES = 8 << 20
+_nameless_drafts = threading.Semaphore(128)
+"""An eighth of the usual limit of open files."""
 _serials = itertools.count(int.from_bytes(os.urandom(5)))
 
 
@@ -32,14 +36,16 @@ class Draft:
     """One file or link. Leaving its block removes it, unless it has got its name.
 
     Args:
-        parent: a descriptor of the directory that it is meant for.
-        workshop: on a host, the directory for its temporary name; empty on the script's machine.
+        directory: the path of the directory for its temporary name.
+        is_on_host: whether that directory is beside a tree.
     """
 
-    def __init__(self, parent: int, workshop: str) -> None:
-        self._parent = parent
-        self._is_on_host = bool(workshop)
-        self._temporary = f"{workshop or '.'}/{RESERVED}{machine()}-{os.getpid()}-{next(_serials):012x}.part"
+    written: os.stat_result
+    """The status of a file when it was complete."""
+
+    def __init__(self, directory: str, *, is_on_host: bool) -> None:
+        self._is_on_host = is_on_host
+        self._temporary = f"{directory}/{RESERVED}{machine()}-{os.getpid()}-{next(_serials):012x}.part"
         self._nameless: int | None = None
         self._has_temporary_name = False
 
@@ -47,27 +53,36 @@ class Draft:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
         if self._nameless is not None:
             os.close(self._nameless)
+            self._nameless = None
+            _nameless_drafts.release()
         if self._has_temporary_name:
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(self._temporary, dir_fd=self._parent)
+            self._has_temporary_name = False
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+                os.unlink(self._temporary)
 
     def open(self, mode: int) -> int:
         """Create a file, and return a descriptor that the caller closes before the file gets its name."""
-        if sys.platform == "linux" and _CAN_BE_NAMELESS and not self._is_on_host:
-            try:
-                descriptor = os.open(".", os.O_WRONLY | os.O_TMPFILE, mode, dir_fd=self._parent)
-            except OSError:  # Not every file system can. Any other error comes again below.
-                pass
-            else:
+        if not self._is_on_host and (descriptor := self._open_nameless(mode)) is not None:
+            return descriptor
+        descriptor = os.open(self._temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+        self._has_temporary_name = True
+        return descriptor
+
+    def _open_nameless(self, mode: int) -> int | None:
+        if sys.platform == "linux" and _CAN_BE_NAMELESS and _nameless_drafts.acquire(blocking=False):
+            with contextlib.suppress(OSError):  # Not every file system can. Any other error comes again with a name.
+                descriptor = os.open(os.path.dirname(self._temporary), os.O_WRONLY | os.O_TMPFILE, mode)
                 with contextlib.suppress(OSError):
                     self._nameless = os.open(f"{_DESCRIPTORS}/{descriptor}", os.O_PATH)
                     return descriptor
                 os.close(descriptor)
-        descriptor = os.open(self._temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode, dir_fd=self._parent)
-        self._has_temporary_name = True
-        return descriptor
+            _nameless_drafts.release()
+        return None
 
     def fill(self, descriptor: int, blocks: Iterable[memoryview]) -> None:
         written = flushed = 0
@@ -81,21 +96,21 @@ class Draft:
                 flushed = written
 
     def make_link(self, target: str) -> None:
-        os.symlink(target, self._temporary, dir_fd=self._parent)
+        os.symlink(target, self._temporary)
         self._has_temporary_name = True
 
-    def take_free_name(self, last: str) -> None:
+    def take_free_name(self, parent: int, last: str) -> None:
         """Get a name atomically. Raise ``OSError`` if it is taken, or if the file system has no hard links."""
         if self._nameless is None:
-            os.link(self._temporary, last, src_dir_fd=self._parent, dst_dir_fd=self._parent, follow_symlinks=False)
+            os.link(self._temporary, last, dst_dir_fd=parent, follow_symlinks=False)
         else:
-            os.link(f"{_DESCRIPTORS}/{self._nameless}", last, dst_dir_fd=self._parent, follow_symlinks=True)
+            os.link(f"{_DESCRIPTORS}/{self._nameless}", last, dst_dir_fd=parent, follow_symlinks=True)
 
-    def replace(self, last: str) -> None:
+    def replace(self, parent: int, last: str) -> None:
         if not self._has_temporary_name:
-            self.take_free_name(self._temporary)
+            self.take_free_name(parent, self._temporary)
             self._has_temporary_name = True
-        os.rename(self._temporary, last, src_dir_fd=self._parent, dst_dir_fd=self._parent)
+        os.rename(self._temporary, last, dst_dir_fd=parent)
         self._has_temporary_name = False
 
 

@@ -5,8 +5,8 @@ The rules of this file:
 * The disk may be behind the memory, since the process can die at any time. A file without its record counts as an
   output, which is the safe mistake.
 * But an input that the script then deletes would return. So each one is noted in the journal before it gets its name.
-* The record of an output stays in memory until the script has flushed that file. Otherwise a power cut could leave the
-  script an empty file, which would count as a change, and replace the host's.
+* The record of an output is only stored with the host's stamp once the script has flushed that file. Otherwise a power
+  cut could leave the script an empty file, which would count as a change, and replace the host's.
 * The journal, ``arriving``, is merged into ``index`` when it has become half as long, and at the end of a run.
 """
 
@@ -18,7 +18,7 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
-from .stamps import Stamp
+from .stamps import NEVER, Stamp
 from .tree import Tree
 
 _SHORT_JOURNAL = 1000
@@ -107,15 +107,17 @@ class Index:
         if self._journal is not None:
             os.close(self._journal)
             self._journal = None
-        if not self._unsaved:
+        if not (self._unsaved or self._uncommitted):
             return
-        committed = {
-            name: (digest, script_stamp, f"{stamp}/{mode}")
-            for name, (digest, script_stamp, stamp, mode) in self.records.items()
-            if name not in self._uncommitted
-        }
+        stored = {name: self._stored(name, record) for name, record in self.records.items()}
         with contextlib.suppress(OSError):
-            (self._directory / "index.new").write_text(json.dumps(committed), encoding="ascii")
+            (self._directory / "index.new").write_text(json.dumps(stored), encoding="ascii")
             (self._directory / "index.new").replace(self._directory / "index")
             self._unsaved = 0
             (self._directory / "arriving").unlink()
+
+    def _stored(self, name: str, record: Record) -> tuple[str, str, str]:
+        stamp = record.stamp
+        if name in self._uncommitted and not stamp.is_directory:
+            stamp = NEVER  # The next run reports the file again, and its base lets a newer version replace it.
+        return record.digest, record.script_stamp, f"{stamp}/{record.mode}"

@@ -5,8 +5,11 @@ half a file, or the deletion of an input whose output never comes. So each chang
 were running on its host have ended, and their files are back. Meanwhile its old version is pending in ``aside.py``::
 
     on trial -- all those chunks end well --> released -- the new files are flushed --> the old version is deleted
-        |                                                                   (kept, if a task has deleted an original)
+        |                                                                   (kept, if its name was deleted)
         +-- one fails, or the host is lost --> the old version is kept, and the new one loses to that of a retry
+
+A deleted file is kept even if it was an output, because nothing tells the work of a task from that of somebody who
+cleans the host's cache.
 """
 
 from __future__ import annotations
@@ -45,8 +48,6 @@ class Fetched(NamedTuple):
     """None for a deletion."""
     origin: Origin
     source: Remote
-    is_output: bool = True
-    """False if it stands for one of the script's own files, which a task has changed or renamed."""
 
 
 class Held(NamedTuple):
@@ -55,9 +56,9 @@ class Held(NamedTuple):
     name: str
     path: str
     digest: str
-    size: int
-    is_deleted_original: bool = False
-    """Whether a task has deleted it, and this executor had not fetched it."""
+    stamp: Stamp
+    is_deleted: bool = False
+    """Otherwise it was replaced."""
 
 
 _Trial: TypeAlias = dict[str, list[Held]]
@@ -77,16 +78,14 @@ class Ledger:
         """The worst failure of this round on the hosts that work in place."""
         self.merged: set[str] = set()
         """The files to which several machines have given the same new content in this round."""
-        self.deleted_originals: set[str] = set()
-        """The digests of the script's own files that tasks have deleted or renamed in this round."""
         self._lock = threading.RLock()
         self._flushing = threading.Lock()
         self._fetched: dict[str, Fetched] = {}
         self._arriving: set[str] = set()
         self._unforwarded: dict[str, int] = {}
         """The fetched names that the other hosts have not needed yet, each with its earliest moment, in order."""
-        self._arrived: dict[str, str] = {}
-        """A path for each digest that has arrived in this round."""
+        self._arrived: dict[tuple[str, int], str] = {}
+        """The paths that have arrived in this round, by what a rename preserves: digest and modification time."""
         self._trials: dict[Remote, dict[frozenset[str], _Trial]] = {}
         """By the chunks that they wait for, the oldest first."""
         self._released: list[Held] = []
@@ -125,26 +124,17 @@ class Ledger:
             trial = self._trials.setdefault(fetched.source, {}).setdefault(running, {})
             if held is not None:
                 self._unflushed.add(held.path)  # It may be a copy from another disk.
-                if held.is_deleted_original:
-                    self._note_deleted_original(held.digest)
             self._interrupted.discard(name)
             if held is not None and fetched.origin is not Origin.FINISHED:
                 self._save(held)
                 held = None
             self._extend(trial, name, [] if held is None else [held])
 
-    def _note_deleted_original(self, digest: str) -> None:
-        """Let a file with the same content stand for the original, whether it arrives later or has arrived."""
-        self.deleted_originals.add(digest)
-        twin = self._arrived.get(digest, "")
-        if (fetched := self._fetched.get(twin)) is not None and fetched.stamp is not None:
-            self._fetched[twin] = fetched._replace(is_output=False)
-
-    def note_arrival(self, path: str, digest: str) -> None:
+    def note_arrival(self, path: str, digest: str, stamp: Stamp) -> None:
         """Note a file that must be flushed before its host relies on it."""
         with self._lock:
             self._unflushed.add(path)
-            self._arrived[digest] = path
+            self._arrived[digest, stamp.modified] = path
 
     def is_unforwarded(self, name: str) -> bool:
         return name in self._unforwarded
@@ -246,14 +236,13 @@ class Ledger:
                 self._give_up(held)
 
     def _give_up(self, held: Held) -> None:
-        twin = self._arrived.get(held.digest, held.name)
+        twin = self._arrived.get((held.digest, held.stamp.modified), held.name)
         is_renamed = twin != held.name and os.path.lexists(twin)
-        if held.is_deleted_original and not is_renamed:
-            # Until 0.7.0, a task could delete its inputs to make room on its host, and the script kept them.
+        if held.is_deleted and not is_renamed:
             self.aside.keep(held.path, held.name, "deleted")
             self._deleted_in.add(self._project.shown(directory_of(held.path)))
             self._deleted_files += 1
-            self._deleted_bytes += held.size
+            self._deleted_bytes += held.stamp.size
         else:
             with contextlib.suppress(OSError):
                 os.unlink(held.path)
@@ -268,7 +257,6 @@ class Ledger:
             self.in_place = Origin.FINISHED
             interrupted = list(map(self._project.shown, self._interrupted))
             self._interrupted.clear()
-            self.deleted_originals.clear()
             self._arrived.clear()
             self._unforwarded.clear()
         self.aside.tidy()
@@ -296,7 +284,8 @@ class Ledger:
         self.end_round()
         if self._deleted_files:
             log.warning(
-                "tasks have deleted %d of the script's files, with %.1f MB; they stay in %s until you remove that",
+                "tasks have deleted %d of the script's files, with %.1f MB, unless a host's cache was cleaned; "
+                "they stay in %s until you remove that. Name scratch files in exclude=",
                 self._deleted_files,
                 self._deleted_bytes / 1e6,
                 " and ".join(sorted(self._deleted_in)),

@@ -3,7 +3,7 @@
 * While a process runs a chunk, the directory of marks has the empty file ``PID-SERIAL``. If the process is gone and its
   mark is not, a task was lost.
 * All processes share one list of births. The end of any chunk deletes it, because its result may need those files.
-* After an error of writing, the mark is renamed instead of removed, which works on a full disk too.
+* At its end, a chunk renames its mark, which works on a full disk too. The new name says whether writing has failed.
 * At the end of a chunk, the process touches the prefix of the tree, the *bell*. What has changed later belongs to tasks
   that still run. The bell has the clock of the tree's file system, and its event is in order with those of the files.
   A host that works in place has its bell beside the marks.
@@ -20,15 +20,18 @@ import subprocess
 import time
 from collections.abc import Iterable
 
-from .births import add_birth, change_time, read_births
+from .births import add_birth, add_path, change_time, read_paths
 from .decisions import Origin
 from .stamps import TICK
 
 # The suffixes of files beside the directory of marks.
+_ENDED = ".ended"
 _RAISED = ".raised"
 _BEGUN = ".begun"
 _BELL = ".bell"
 _BIRTHS = ".births"
+_DISCARDS = ".discards"
+_TAKEN = ".taken"
 _SEPARATED = ".separated"
 
 _NEARLY_FULL_BYTES = 64 << 20
@@ -63,9 +66,13 @@ class Marker:
         """Return whether a path is older than the chunk. Raise ``OSError`` if it is free."""
         return os.lstat(path).st_ctime_ns < self._began_at - TICK * 1e9
 
-    def note_birth(self, path: str) -> None:
-        """Announce a call that creates a path unless it exists."""
-        add_birth(self._directory + _BIRTHS, path)
+    def note_birth(self, path: str) -> bool:
+        """Announce a call that creates a path unless it exists, and return whether it is free."""
+        return add_birth(self._directory + _BIRTHS, path)
+
+    def note_discard(self, path: str) -> None:
+        """Announce a call that deletes or renames what the same task has created."""
+        add_path(self._directory + _DISCARDS, path)
 
     def may_have_cut_files(self, error: BaseException | None) -> bool:
         """Return whether an exception may stand for a failed write. Some libraries raise their own on a full disk."""
@@ -98,7 +105,7 @@ class Marker:
             if has_raised:
                 os.rename(self._mark, self._directory + _RAISED)
             else:
-                os.unlink(self._mark)
+                os.rename(self._mark, self._directory + _ENDED)
 
 
 def ring(bell: str) -> None:
@@ -132,13 +139,31 @@ class Marks:
         chunks = os.listdir(self._directory)
         return [*chunks, _RAISED] if os.path.exists(self._directory + _RAISED) else chunks
 
+    def has_ended(self) -> bool:
+        """Return whether a chunk has ended well since :meth:`take_ended`."""
+        return os.path.exists(self._directory + _ENDED)
+
+    def take_ended(self) -> bool:
+        return _remove(self._directory + _ENDED)
+
+    def discards(self) -> set[str]:
+        """Return the paths that their own tasks have removed since :meth:`take_discards`."""
+        return read_paths(self._directory + _DISCARDS)
+
+    def take_discards(self) -> set[str]:
+        try:
+            os.rename(self._directory + _DISCARDS, self._directory + _TAKEN)  # Workers go on with a new list.
+        except OSError:
+            return set()
+        return read_paths(self._directory + _TAKEN)
+
     def births(self) -> set[str]:
         """Return the paths that running chunks have created since the last one ended."""
         dead = set(itertools.filterfalse(_is_alive, os.listdir(self._directory)))
         if dead - self._dead:  # A crash has ended a chunk, whose first tasks may have results.
             self._end_lost_chunk()
         self._dead = dead
-        return read_births(self._directory + _BIRTHS)
+        return read_paths(self._directory + _BIRTHS)
 
     def _end_lost_chunk(self) -> None:
         _remove(self._directory + _BIRTHS)

@@ -70,6 +70,8 @@ class Report(NamedTuple):
     failed: Mapping[str, Failure] = {}
     open_files: Sequence[str] = ()
     """Those that wait, because a process has them open for writing."""
+    scratch: Sequence[str] = ()
+    """The deleted names that one task has both created and deleted."""
 
 
 class ListUsed(NamedTuple):

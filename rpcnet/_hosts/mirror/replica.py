@@ -28,7 +28,7 @@ from .index import Index, Record
 from .link import Link
 from .marks import last_ring
 from .messages import Append, Entry, Remove, Store
-from .stamps import DIRECTORY, OTHER, Stamp, let_a_tick_pass
+from .stamps import DIRECTORY, NEVER, OTHER, Stamp, let_a_tick_pass
 from .transfer import Arrival
 from .tree import Attributes, Old, Tree
 
@@ -194,7 +194,7 @@ class Replica:
                 with contextlib.suppress(OSError):
                     if records[name].stamp.is_link and tree.stamp(name) is OTHER:  # It leads out of this run's mirror.
                         tree.remove(name, Old(OTHER))
-                    elif (stamp := self._replaceable(tree, name)) is not None:
+                    elif records[name].stamp != NEVER and (stamp := self._replaceable(tree, name)) is not None:
                         tree.remove(name, Old(stamp))
                 with contextlib.suppress(OSError):
                     if (stamp := tree.stamp(name)) is not None and stamp.is_file:

@@ -206,6 +206,9 @@ class Mirror:
                 problems = self._fetch_all(remotes, expects_leftovers=self._retries) + self._commit(remotes)
                 if problems:
                     return problems
+            else:
+                # If a cache was cleaned meanwhile, the next tasks would lack those files, and seem to delete them.
+                self._collect(self._receivers(), Look(is_early=True), expects_leftovers=self._retries)
             moment = self.ledger.now()
             self._batches_at_round = self._batches_at_sending = self._batches
             if problems := self._send_all():
@@ -263,7 +266,7 @@ class Mirror:
 
     def _left_behind(self, remote: Remote) -> list[str]:
         """Report the files of a lost host that may belong to delivered results."""
-        where = f"They are in {remote.place}, until the next run with that host puts them aside"
+        where = f"They are in {remote.place}, until the next run with that host fetches them"
         if names := list(map(self.project.shown, remote.open_files)):
             log.warning("%s was cut off with files that were still open. %s:%s", remote.host, where, listed(names))
         if names := list(map(self.project.shown, remote.disputed)):

@@ -7,8 +7,8 @@ The rules of this file:
 * Its keeper locks ``lock``, and has the name of its machine in ``owner``. Machines with one home may not share locks,
   so only that machine takes over a slot whose keeper has died.
 * A slot has the file ``unfetched`` until a keeper has seen that all its outputs are back. Such slots are taken first.
-* While a script gets each result with its files, ``delivering`` has the time of ``used``. What is left after a crash
-  then belongs to tasks without a result. A keeper of 0.7.0, whose slot may hold a night's work, changes that time.
+* While a script gets each result with its files, ``delivering`` has the time of ``used``. If the host is lost and
+  returns to that script, what is left belongs to tasks that have failed or run again. Any other run fetches it.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ class Slot(NamedTuple):
     was_released: bool
     """Whether its last keeper has ended in order, or there was none."""
     was_delivering: bool
+    """Whether the same script has had it before, and had fetched all that earlier runs had left."""
 
     def identity(self) -> str:
         """Return a text that differs from that of any other slot, also one with this path on a new machine."""
@@ -47,7 +48,7 @@ class Slot(NamedTuple):
 
     def mark_delivering(self, *, is_delivering: bool) -> None:
         path = self.directory / "delivering"
-        with contextlib.suppress(OSError):  # The next run then fetches all, which loses nothing.
+        with contextlib.suppress(OSError):  # A host that returns then hands over all, which loses nothing.
             if not is_delivering:
                 path.unlink()
             elif not _is_delivering(self.directory):
@@ -70,11 +71,13 @@ class Slot(NamedTuple):
 
 
 def take_slot(cache: Path, key: str, preferred: str) -> Slot:
-    """Take the slot with a name if it is free, or else another of a key."""
+    """Take the slot that the script has had before if it is free, or else another of a key."""
     names = [f"{key}-{number}" for number in range(_MAX_SLOTS)]
     for name in sorted(names, key=lambda each: (each != preferred, not (cache / each / "unfetched").exists())):
         (cache / name).mkdir(mode=0o700, exist_ok=True)
         if (slot := _try_to_take(cache / name)) is not None:
+            if name != preferred:
+                slot = slot._replace(was_delivering=False)
             (slot.directory / "used").touch()
             slot.mark_delivering(is_delivering=slot.was_delivering)
             with contextlib.suppress(OSError):  # a full disk must not keep outputs from leaving it

@@ -94,7 +94,7 @@ class Stamp(str):
 OTHER = Stamp("other")
 """A special file, or a link that leaves the mirror. It is never replaced, and never travels."""
 NEVER = Stamp("")
-"""The script's stamp of a version that it has only put aside."""
+"""The script's stamp of a version that it has only put aside, or a host's of one that may not be flushed."""
 
 
 def let_a_tick_pass(stamps: Iterable[Stamp | None]) -> None:

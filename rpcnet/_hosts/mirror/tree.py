@@ -73,7 +73,6 @@ class Tree:
     def __init__(self, project: Project, prefix: str = "") -> None:
         self.project = project
         self._prefix = prefix
-        self._workshop = os.path.dirname(prefix)
         self._followed = {} if prefix else project.followed
         self._opened: tuple[str, int] | None = None
         self._locks = RecordLocks()
@@ -346,26 +345,42 @@ class Tree:
 
     def write(self, name: str, blocks: Iterable[memoryview], attributes: Attributes, old: Old | None) -> Stamp:
         """Store a file in place of another, or under a free name, and return its stamp."""
+        with self.draft_beside(name) as draft:
+            self.fill(draft, name, blocks, attributes)
+            return self.publish(draft, name, old)
+
+    def draft_beside(self, name: str) -> Draft:
+        """Return an empty draft for a name, or for any below it. The directories above the name are created."""
+        self._parent(name, creates=True)
+        directory = os.path.dirname(self._prefix or self.path_of(name))
+        return Draft(directory, is_on_host=bool(self._prefix))
+
+    def fill(self, draft: Draft, name: str, blocks: Iterable[memoryview], attributes: Attributes) -> None:
+        """Write the file that is meant for a name."""
+        descriptor = draft.open(attributes.mode)
+        try:
+            if not self._prefix:
+                with contextlib.suppress(FileNotFoundError):
+                    _inherit_permissions(descriptor, os.lstat(self.path_of(name)))
+            if attributes.is_mode_chosen:
+                _set_mode(descriptor, attributes.mode | stat.S_IRUSR)
+            draft.fill(descriptor, blocks)
+            os.utime(descriptor, ns=(time.time_ns(), attributes.modified))
+            draft.written = os.fstat(descriptor)
+        finally:
+            os.close(descriptor)  # NFS reports a full disk only now
+
+    def publish(self, draft: Draft, name: str, old: Old | None) -> Stamp:
+        """Give a filled draft its name, and return its stamp."""
         parent, last = self._parent(name, creates=True)
-        with Draft(parent, self._workshop) as draft:
-            descriptor = draft.open(attributes.mode)
-            try:
-                if old is not None and old.stamp.is_file and not self._prefix:
-                    _inherit_permissions(descriptor, os.lstat(last, dir_fd=parent))
-                if attributes.is_mode_chosen:
-                    _set_mode(descriptor, attributes.mode | stat.S_IRUSR)
-                draft.fill(descriptor, blocks)
-                os.utime(descriptor, ns=(time.time_ns(), attributes.modified))
-                written = os.fstat(descriptor)
-            finally:
-                os.close(descriptor)  # NFS reports a full disk only now
-            self._publish(draft, name, old)
+        self._give_name(draft, name, old)
+        draft.close()
         # The new name has changed its stamp. If another program has too, the older stamp makes that a change.
         with contextlib.suppress(FileNotFoundError):
             status = os.lstat(last, dir_fd=parent)
-            if _without_change_time(status) == _without_change_time(written):
+            if _without_change_time(status) == _without_change_time(draft.written):
                 return Stamp.of(status)
-        return Stamp.of(written)
+        return Stamp.of(draft.written)
 
     def append(self, name: str, stamp: Stamp, end: bytes, modified: int) -> Stamp:
         """On a host: add to the file with a stamp, and return its new stamp."""
@@ -394,21 +409,20 @@ class Tree:
 
     def write_link(self, name: str, target: str, old: Old | None) -> Stamp:
         """Store a symbolic link in the same way. An absolute one leads into this tree."""
-        parent, _ = self._parent(name, creates=True)
-        with Draft(parent, self._workshop) as draft:
+        with self.draft_beside(name) as draft:
             draft.make_link(self._prefix + target if target.startswith("/") else target)
-            self._publish(draft, name, old)
+            self._give_name(draft, name, old)
         return Stamp.of_link(target)
 
-    def _publish(self, draft: Draft, name: str, old: Old | None) -> None:
-        _, last = self._parent(name)
+    def _give_name(self, draft: Draft, name: str, old: Old | None) -> None:
+        parent, last = self._parent(name)
         if old is None:
             with contextlib.suppress(OSError):
-                draft.take_free_name(last)
+                draft.take_free_name(parent, last)
                 return
         with _replacing:
             self._give_up(name, old)
-            draft.replace(last)
+            draft.replace(parent, last)
 
     def remove(self, name: str, old: Old) -> None:
         """Remove a file, a link, or a directory that holds nothing but bytecode."""
@@ -501,7 +515,7 @@ def _set_mode(descriptor: int, mode: int) -> None:
 
 def _inherit_permissions(descriptor: int, old: os.stat_result) -> None:
     """Give a file the owner and the mode of the one that it replaces, as if a task had opened that."""
-    if sys.platform != "win32":
+    if sys.platform != "win32" and stat.S_ISREG(old.st_mode):
         with contextlib.suppress(OSError):
             os.fchmod(descriptor, old.st_mode & 0o707)  # If the group cannot be set, no other gets its rights.
             os.fchown(descriptor, -1, old.st_gid)

@@ -13,7 +13,7 @@ from typing import Any
 
 from rpcnet._hosts.mirror.marks import Marker
 from rpcnet._hosts.mirror.stamps import Stamp
-from rpcnet._hosts.project import Project, is_within
+from rpcnet._hosts.project import Project, is_within, parents_of
 
 _MAX_FILES = 500_000
 """As many as a mirror can have."""
@@ -22,12 +22,15 @@ begun_files: set[str] = set()
 """Those that the current task has emptied or created. One to which it appends may have the work of others."""
 removed_inputs: set[str] = set()
 """Those that it has deleted or renamed, without its own temporary files."""
+_born: set[str] = set()
+"""The files and directories that it has created."""
 
 
 def begin_task() -> None:
     """Forget the files of the last task."""
     begun_files.clear()
     removed_inputs.clear()
+    _born.clear()
 
 
 class Announcer:
@@ -62,33 +65,42 @@ class Announcer:
 
     def before_open(self, file: Any, mode: str = "r", *_: object, **__: object) -> None:
         if mode.strip("rbt") and (path := self._path_of(file)):
-            self._marker.note_birth(path)
+            self._note_birth(path)
             if "w" in mode or "x" in mode:
                 self._note(self._begun, path)
 
     def _before_os_open(self, path: Any, flags: int, *_: object, dir_fd: int | None = None, **__: object) -> None:
         if flags & (os.O_WRONLY | os.O_RDWR) and (path := self._path_of(path, dir_fd)):
-            self._marker.note_birth(path)
+            self._note_birth(path)
             if flags & os.O_TRUNC:
                 self._note(self._begun, path)
 
     def _before_mkdir(self, path: Any, *_: object, dir_fd: int | None = None, **__: object) -> None:
         if path := self._path_of(path, dir_fd):
-            self._marker.note_birth(path)
+            self._note_birth(path)
 
     def _before_link(self, _: object, dst: Any, *__: object) -> None:
         if path := self._path_of(dst):
-            self._marker.note_birth(path)
+            self._note_birth(path)
 
     def _before_remove(self, path: Any, *, dir_fd: int | None = None) -> None:
-        if self._tree and (path := self._path_of(path, dir_fd)) and self._marker.is_input(path):
+        if not (self._tree and (path := self._path_of(path, dir_fd))):
+            return
+        # A subprocess may have filled the task's temporary directory.
+        if not _born.isdisjoint((path, *parents_of(path))):
+            self._marker.note_discard(path)
+        if self._marker.is_input(path):
             self._note(removed_inputs, path)
 
     def _before_rename(self, src: Any, dst: Any) -> None:
         self._before_remove(src)
         if path := self._path_of(dst):
-            self._marker.note_birth(path)
+            self._note_birth(path)
             self._note(self._begun, path)
+
+    def _note_birth(self, path: str) -> None:
+        if self._marker.note_birth(path):
+            self._note(_born, path)
 
     def _note(self, paths: set[str], path: str) -> None:
         if len(paths) < _MAX_FILES:
