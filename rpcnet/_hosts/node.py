@@ -30,6 +30,7 @@ from rpcnet.config import NodeConfig
 from rpcnet.errors import RpcNetError
 from rpcnet.processes import MAX_WORKERS
 
+from . import early_imports  # noqa: F401 - before this process gets the path of the script
 from .keeper.copies import CODE, RUNNING, remove_copy
 from .plan import NodeSettings
 

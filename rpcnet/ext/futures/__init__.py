@@ -4,6 +4,14 @@
 and only between a program and the workers that it has started.
 """
 
+try:
+    import cloudpickle as _cloudpickle  # noqa: F401
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(
+        f"{__name__} needs the package {error.name}, which the extra 'futures' installs", name=error.name
+    ) from None
+
+from rpcnet._hosts import early_imports as _early_imports  # noqa: F401 - before the script changes its path
 from rpcnet._hosts.host import Host as Host
 from rpcnet._util import exit_handlers as _exit_handlers  # noqa: F401 - before those of the program
 

@@ -28,6 +28,7 @@ import cloudpickle
 import numpy as np
 import pytest
 
+from _scripted_hosts import eventually
 from rpcnet.ext.futures import ClusterExecutor, WorkerLost, _pickles
 from rpcnet.ext.futures._dispatcher import Dispatcher
 from rpcnet.ext.futures._groups import value_of
@@ -262,16 +263,37 @@ def test_chunksize_fixes_the_chunks(pool, chunks):
     assert chunks == [[0, 1, 2], [3, 4, 5], [6]]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("quick_after", [0, 3000])
-def test_slow_tasks_after_quick_ones_spread_over_the_workers(pool, quick_after):
-    def work(seconds):
-        if seconds:
-            time.sleep(seconds)
+def test_slow_tasks_after_quick_ones_spread_over_the_workers(pool, chunks, tmp_path, quick_after):
+    """The slow tasks run in lockstep, so the machine's load cannot make one worker faster than the other."""
+
+    def work(position):
+        if 1000 <= position < 1016:
+            (gate := tmp_path / str(position)).touch()
+            time.sleep(0.25)  # longer than a chunk may take
+            deadline = time.monotonic() + LIMIT
+            while gate.exists() and time.monotonic() < deadline:
+                time.sleep(0.01)
         return os.getpid()
 
-    pids = list(pool.map(work, [0] * 1000 + [0.1] * 16 + [0] * quick_after))
-    assert max(Counter(pids[1000:1016]).values()) <= 11
+    def is_at_rest():
+        positions = [int(gate.name) for gate in tmp_path.iterdir()]
+        if len(positions) != 1:
+            return len(positions) == 2
+        held = next(chunk for chunk in reversed(chunks) if positions[0] in chunk)
+        counts = pool.statistics()
+        return counts.waiting + counts.running == len(held)  # Nothing is left for the other worker.
+
+    results = pool.map(work, range(1016 + quick_after))
+    released = 0
+    while released < 16:
+        eventually(is_at_rest)
+        for gate in list(tmp_path.iterdir()):
+            gate.unlink()
+            released += 1
+    pids = list(results)
+    assert max(Counter(pids[1000:1016]).values()) <= 10
 
 
 def test_buffersize_limits_the_items_that_are_taken(pool):

@@ -8,6 +8,7 @@ import importlib
 import itertools
 import os
 import pickle
+import platform
 import random
 import subprocess
 import sys
@@ -710,6 +711,65 @@ def test_a_function_that_outlasts_its_task_keeps_its_globals(pool, script):
     pool.submit(script.leave).result()
     list(pool.map(script.assign, range(8)))
     assert pool.submit(lambda name: vars(os).pop(name)(), "left").result() == 7
+
+
+SINGLETON = """
+class Model:
+    pass
+def predict():
+    if not hasattr(Model, "weights"):
+        Model.weights = os.urandom(8)
+    return Model.weights
+"""
+
+
+def test_what_a_task_stores_on_a_class_outlasts_a_garbage_collection(pool, script):
+    script.run(SINGLETON)
+    weights = pool.submit(script.predict).result()
+    pool.submit(gc.collect).result()
+    assert pool.submit(script.predict).result() == weights
+
+
+TEMPORARY_MEMORY = """
+import resource
+def page_faults():
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+def shrink(_):
+    before = page_faults()
+    b"x" * 24_000_000
+    time.sleep(0.01)  # A worker checks its size at most every 5 ms.
+    return page_faults() - before
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other allocators return large blocks immediately")
+def test_tasks_reuse_the_memory_that_earlier_ones_have_freed(script):
+    script.run(TEMPORARY_MEMORY)
+    with ClusterExecutor(1) as pool:
+        assert sorted(pool.map(script.shrink, range(20)))[10] < 100
+
+
+ENUM_WITH_TABLE = """
+import enum
+class Index:
+    def __reduce__(self):
+        return tempfile.mkdtemp, (None, None, loads)
+class Colour(enum.Enum):
+    RED = 1
+    def label(self):
+        return labels[self]
+index = Index()
+labels = {Colour.RED: "red"}
+def describe(number):
+    return index and Colour(number).label()
+"""
+
+
+def test_an_enum_with_a_table_of_its_members_does_not_load_the_globals_again(keeping, script, tmp_path):
+    script.run(f"import tempfile; loads = {str(tmp_path)!r}{ENUM_WITH_TABLE}")
+    assert list(keeping.map(script.describe, [1, 1])) == ["red", "red"]
+    assert len(list(tmp_path.iterdir())) == 1
 
 
 MIXED_CLASSES = """

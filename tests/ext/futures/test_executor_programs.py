@@ -265,3 +265,30 @@ threading._register_atexit(os.mkdir, "exiting")
 @pytest.mark.slow
 def test_the_callback_of_the_last_task_can_use_a_thread_pool_at_exit(tmp_path):
     assert output_of(tmp_path, CALLBACK_AT_EXIT)[0] == ["saved"]
+
+
+OWN_MODULES = """
+import sys
+from rpcnet.ext.futures import ClusterExecutor
+
+sys.path.insert(0, "src")
+before = set(sys.modules)
+with ClusterExecutor(1, {options}) as pool:
+    print(pool.submit(abs, -1).result())
+print([name for name in sys.modules.keys() - before if name in sys.stdlib_module_names and name[0] != "_"])
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", ["", "hosts=['localhost'], mirror=['out'], exclude=['*.log']"])
+def test_a_directory_that_is_added_to_the_path_hides_no_standard_module_from_the_executor(tmp_path, options):
+    (tmp_path / "src").mkdir()
+    for name in ("statistics", "secrets", "calendar", "email", "fractions"):
+        (tmp_path / f"src/{name}.py").touch()
+    assert output_of(tmp_path, OWN_MODULES.format(options=options))[0] == ["1", "[]"]
+
+
+def test_without_cloudpickle_the_import_names_the_extra(tmp_path):
+    with script(tmp_path, "import sys; sys.modules['cloudpickle'] = None; import rpcnet.ext.futures") as process:
+        _, errors = process.communicate(timeout=LIMIT)
+    assert errors.endswith("needs the package cloudpickle, which the extra 'futures' installs\n")

@@ -9,6 +9,13 @@ A class is *open* while its attributes are being loaded. Its instances then alre
   for its attributes. Then a *draft* is loaded without hooks, and the next attempt borrows the draft's.
 * An object without its attributes is *blank*. If one was hashed, a last attempt gives it the hash of its previous copy.
 * Each hash from an open class is checked after the load, because a set would silently miss an object with a wrong one.
+
+What remains:
+
+* A ``__reduce__`` that calls the constructor fails. Other methods that a hook calls have the previous task's globals.
+* Borrowed hooks use the draft's globals, whose instances may be incomplete. Loading fails if they read those instances,
+  and can fail if they call ``super().__hash__()``.
+* It can also fail if a hash depends on the address of an attribute, or on the object whose set holds the instance.
 """
 
 from __future__ import annotations
