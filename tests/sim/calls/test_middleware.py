@@ -447,7 +447,7 @@ def test_without_middleware_the_handler_is_called_directly() -> None:
     def plain(middleware: list[rpcnet.Middleware[rpcnet.ServerCall]]) -> list[str]:
         table = rpcnet.Node(services=[Printer()], middleware=middleware)._assembly.table
         handlers = [handler for handler in map(table.get, range(len(table))) if handler is not None]
-        return [handler.definition.name for handler in handlers if handler.method is not None]
+        return [handler.definition.name for handler in handlers if handler.start.is_direct]
 
     assert "one" in plain([])
     assert "one" not in plain([Recorder()])
