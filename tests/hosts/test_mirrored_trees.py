@@ -285,6 +285,18 @@ def test_the_next_run_gets_the_last_checkpoint_of_a_killed_one_unless_the_user_w
 
 
 @pytest.mark.medium
+def test_the_files_of_a_lost_task_and_its_retry_only_warn_the_next_run(here, start, caplog):
+    a, b = (run := start("ab")).begin()
+    write(a.data, {"out": "half"})
+    a.end()
+    write(b.data, {"out": "whole"})
+    run.result_from(b)
+    run.kill()
+    assert (start("ab").problems, (here / "data/out").read_text()) == ([], "whole")
+    assert "from-a/data/out~" in caplog.text
+
+
+@pytest.mark.medium
 def test_new_files_of_a_killed_run_do_not_bring_back_a_deleted_directory(here, start):
     [a] = (run := start()).begin()
     write(a.data, {"out": "1", "new/out": "2"})

@@ -492,6 +492,8 @@ class Collection:
             return False  # The half has won, as when an earlier run has fetched it.
         if kept.origin is Origin.REPEATED:
             return True
+        if kept.origin is Origin.INHERITED:
+            return True  # The retries of an earlier run must not keep this one from starting.
         # An OSError somewhere on a host must not hide that several machines append to one file.
         return kept.origin > Origin.SUSPECT >= self._ours[kept.name].origin
 
