@@ -81,8 +81,8 @@ class Host:
 
 
 class Run:
-    def __init__(self, directory, hosts, mirror=("data",), exclude=()):
-        self.mirror = rounds.Mirror(selection.find_project(mirror, exclude), retries=True)
+    def __init__(self, directory, hosts, mirror=("data",), exclude=(), *, retries=True):
+        self.mirror = rounds.Mirror(selection.find_project(mirror, exclude), retries=retries)
         self.directory, self.hosts = directory, {}
         for name in hosts:
             self.join(name)

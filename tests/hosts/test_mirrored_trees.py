@@ -284,6 +284,22 @@ def test_the_next_run_gets_the_last_checkpoint_of_a_killed_one_unless_the_user_w
     assert (list(files_of(here / "data/out").values()), kept_aside(here)) == (named, kept)
 
 
+@slow
+@pytest.mark.parametrize("joins_late", [False, True])
+def test_two_versions_that_a_killed_run_has_left_do_not_fail_the_next_one(here, start, caplog, joins_late):
+    a, b = (run := start("ab")).begin()
+    write(a.data, {"scratch": "longer of a"})
+    write(b.data, {"scratch": "of b"})
+    run.kill()
+    run = start("a" if joins_late else "ab", retries=False)
+    if joins_late:
+        run.join("b")
+    run.begin()
+    assert (run.problems, run.end()) == ([], "")
+    assert ((here / "data/scratch").read_text(), kept_aside(here)) == ("longer of a", ["of b"])
+    assert "from-b/data/scratch~" in caplog.text
+
+
 @pytest.mark.medium
 def test_the_files_of_a_lost_task_and_its_retry_only_warn_the_next_run(here, start, caplog):
     a, b = (run := start("ab")).begin()

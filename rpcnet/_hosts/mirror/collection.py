@@ -483,14 +483,15 @@ class Collection:
         return _HERE if fetched is None else fetched.source.host
 
     def _is_leftover(self, kept: _Kept) -> bool:
-        """Return whether a retry explains a version that has lost, so that it is no conflict."""
-        if kept.origin is Origin.FINISHED or not self._expects_leftovers:
+        """Return whether a retry or an earlier run explains a version that has lost, so that it is no conflict."""
+        is_of_earlier_run = kept.origin is Origin.INHERITED
+        if kept.origin is Origin.FINISHED or not (self._expects_leftovers or is_of_earlier_run):
             return False
         if _begins_with(kept.name, kept.path):
             return True
         if _begins_with(kept.path, kept.name):
             return False  # The half has won, as when an earlier run has fetched it.
-        if kept.origin is Origin.REPEATED:
+        if kept.origin is Origin.REPEATED or is_of_earlier_run:
             return True
         if kept.origin is Origin.INHERITED:
             return True  # The retries of an earlier run must not keep this one from starting.
