@@ -772,6 +772,25 @@ def test_an_enum_with_a_table_of_its_members_does_not_load_the_globals_again(kee
     assert len(list(tmp_path.iterdir())) == 1
 
 
+ENUM_WITH_HASH = """
+import enum
+class Suit(enum.Enum):
+    CLUBS, DIAMONDS, HEARTS, SPADES = range(4)
+    __hash__ = {own_hash}
+    def is_known(self):
+        return self in known
+known = set(Suit)
+def count_known():
+    return sum(suit.is_known() for suit in Suit)
+"""
+
+
+@pytest.mark.parametrize("own_hash", ["object.__hash__", "lambda self: self.value"])
+def test_an_enum_with_its_own_hash_finds_its_members_in_a_global_set(pool, script, own_hash):
+    script.run(ENUM_WITH_HASH.format(own_hash=own_hash))
+    assert pool.submit(script.count_known).result() == 4
+
+
 MIXED_CLASSES = """
 table, steps = [Counted()], []
 alias = steps
