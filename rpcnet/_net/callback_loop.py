@@ -173,7 +173,8 @@ class CallbackLoop:
         trio.lowlevel.spawn_system_task(self._wait_for_end, name="rpcnet end of callbacks")
         host_loop.set(self)
         set_run_soon(self.run_soon)
-        with self._guest.as_current_library():
+        # A signal handler may raise between two turns, as with `sys.exit`. Exit handlers must then find no run.
+        with closing(self._guest), self._guest.as_current_library():
             while not self._outcomes:
                 self._iterate()
         result: T = self._outcomes.pop().unwrap()

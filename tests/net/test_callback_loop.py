@@ -256,3 +256,30 @@ print(os.listdir("/proc/self/fd") == before)
 @pytest.mark.medium
 def test_a_forked_child_cannot_make_the_loop_deaf_and_no_descriptor_is_left():
     assert subprocess.check_output([sys.executable, "-c", _FORKING], text=True, timeout=120) == "True\n"
+
+
+_EXITING = """
+import atexit, signal, sys, trio
+from rpcnet._net.callback_loop import current_callback_loop, run_with_callbacks
+
+def signal_when_waiting(frame, event, function):
+    if event == "c_call" and function == current_callback_loop()._epoll.poll:
+        signal.raise_signal(signal.SIGUSR1)
+
+async def main():
+    sys.setprofile(signal_when_waiting)
+    await trio.sleep_forever()
+
+async def save():
+    print("saved")
+
+signal.signal(signal.SIGUSR1, lambda *_: sys.exit(7))
+atexit.register(trio.run, save)
+run_with_callbacks(main)
+"""
+
+
+@pytest.mark.medium
+def test_an_exit_handler_can_run_trio_after_a_signal_handler_has_exited():
+    ended = subprocess.run([sys.executable, "-c", _EXITING], capture_output=True, text=True, timeout=120, check=False)
+    assert (ended.returncode, ended.stdout) == (7, "saved\n")
