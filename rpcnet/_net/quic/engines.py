@@ -50,8 +50,8 @@ from .link import EarlyLinkHandler, EndpointIdentity, LinkHandler, QuicLink
 
 _VARIABLE = "RPCNET_ENGINE"
 _MODULE = "rpcnet._net.quic._native"
-_VERSION = "0.5"
-"""The version of the native engine that rpcnet needs; the last part may be any number."""
+_VERSION = "0.5.1"
+"""The version of the native engine that rpcnet needs; the last part, which counts additions, may be higher."""
 _NOT_BUILT = "was not built"
 _REASON = Path(__file__).with_name("_native_missing.txt")
 """Where the build records why it made no engine."""
@@ -147,7 +147,9 @@ def _native_problem() -> str:
     except ImportError as error:
         return f"does not load: {error}"
     version: str = native.__version__
-    if version.rpartition(".")[0] != _VERSION:
+    interface, _, additions = version.rpartition(".")
+    needed_interface, _, needed_additions = _VERSION.rpartition(".")
+    if interface != needed_interface or int(additions) < int(needed_additions):
         return f"has version {version}, and this version of rpcnet needs {_VERSION}"
     return ""
 

@@ -160,11 +160,12 @@ def test_simulations_do_not_depend_on_which_engines_are_installed(monkeypatch: p
 
 
 @pytest.mark.usefixtures("default_engine")
+@pytest.mark.parametrize("version", ["0.1.9", "0.5.0"])
 def test_an_engine_of_another_version_is_reported_once_and_not_used(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    version: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setitem(sys.modules, "rpcnet._net.quic._native", SimpleNamespace(__version__="0.1.9"))
-    problem = f"the native engine has version 0.1.9, and this version of rpcnet needs {_VERSION}"
+    monkeypatch.setitem(sys.modules, "rpcnet._net.quic._native", SimpleNamespace(__version__=version))
+    problem = f"the native engine has version {version}, and this version of rpcnet needs {_VERSION}"
     assert [engine_name(), engine_name()] == ["aioquic", "aioquic"]
     assert caplog.messages == [f"using aioquic, which is slower, because {problem}"]
     monkeypatch.setenv("RPCNET_ENGINE", "native")
@@ -186,7 +187,7 @@ def test_an_engine_that_does_not_load_is_reported_once_and_not_used(
 
 def test_rpcnet_accepts_the_version_of_the_engine_in_this_repository() -> None:
     manifest = tomllib.loads((ROOT / "engine" / "Cargo.toml").read_text(encoding="utf-8"))
-    assert manifest["package"]["version"].rpartition(".")[0] == _VERSION
+    assert manifest["package"]["version"] == _VERSION
 
 
 def test_an_unknown_engine_is_rejected_with_the_names_of_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
