@@ -259,12 +259,16 @@ class ProcessSocket:
     async def keep_sending(self) -> None:
         """Send what :meth:`write` has queued, and what the socket did not take, until cancelled."""
         self._host = host_loop.get()
-        while True:
-            self.write_out()
-            if self._output:
-                await trio.lowlevel.wait_writable(self._socket)
-            else:
-                await self._sender.park()
+        try:
+            while True:
+                self.write_out()
+                if self._output:
+                    await trio.lowlevel.wait_writable(self._socket)
+                else:
+                    await self._sender.park()
+        finally:
+            # A worker process never frees its socket, and the loop would keep its services from closing their files.
+            self._host = None
 
     # --- receiving
 
