@@ -30,7 +30,7 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from contextvars import Context, copy_context
 from time import perf_counter
 from typing import Any, TypeVar
@@ -114,6 +114,10 @@ class CallbackLoop:
         self._readers.clear()
         self._timers.clear()
         self._ready.clear()
+        # An abandoned thread may keep this loop. It must not keep the services, whose files close when they are freed.
+        self._context = Context()
+        with suppress(AttributeError):  # the run has not started
+            del self._guest
 
     # --- callbacks
 
