@@ -96,7 +96,12 @@ def _installed_codec() -> Engine | None:
 
 def frame_splitter() -> Splitter:
     """Return the native twin of ``split_frames`` where the native codec is used, and otherwise the original."""
-    if native_codec() is None:
+    return split_frames if read_variable(_VARIABLE) == "aioquic" else _installed_splitter()
+
+
+@functools.cache
+def _installed_splitter() -> Splitter:
+    if _native_problem():
         return split_frames
     return cast(Splitter, importlib.import_module(_MODULE).split_frames)
 
