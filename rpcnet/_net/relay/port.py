@@ -118,6 +118,7 @@ class RelayPort:
         self._texts: BoundedDict[Address, bytes] = BoundedDict(_MAX_ADDRESSES)
         self._sources: BoundedDict[bytes, Address] = BoundedDict(_MAX_ADDRESSES)
         self._received = self._received_bytes = self._sent = self._sent_bytes = self._dropped = self._refusals = 0
+        self._note_retry = environment.note_retry
         self.environment = AliasEnvironment()
         """The environment for the endpoint of this port."""
         self.members: list[str] = []
@@ -177,9 +178,11 @@ class RelayPort:
         pause = _MIN_PAUSE
         with trio.move_on_at(deadline):
             while not self.is_refused and any(isinstance(error, NotReadyError) for error in self.failures.values()):
+                self._note_retry(self.explain("the deadline passed while connecting"))
                 await trio.sleep(pause)
                 pause = min(_MAX_PAUSE, 2 * pause)
                 if await self.open():
+                    self._note_retry(None)
                     return True
         return False
 

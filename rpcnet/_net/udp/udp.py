@@ -353,6 +353,9 @@ class RealEnvironment:
     def note_connection(self, connection: HasDescriptor) -> None:
         """Learn of a TCP connection that a client has opened instead of a port."""
 
+    def note_retry(self, reason: str | None) -> None:
+        """Learn why a client tries again to connect, or with None that it no longer does."""
+
     async def resolve(self, host: str) -> list[str]:
         """Return the IP addresses of a host, the best first; an IP address is returned unchanged. A checkpoint.
 

@@ -47,11 +47,12 @@ _PAUSE_TIMEOUT = 1.0
 
 
 class _RecordingEnvironment(RealEnvironment):
-    """Remembers its ports."""
+    """Remembers its ports, and why connecting takes long."""
 
     def __init__(self) -> None:
         super().__init__()
         self.ports: list[HasDescriptor] = []
+        self.retry_reason: str | None = None
 
     async def bind(self, address: str) -> DatagramPort:
         self.ports.append(port := cast("UdpPort", await super().bind(address)))
@@ -59,6 +60,9 @@ class _RecordingEnvironment(RealEnvironment):
 
     def note_connection(self, connection: HasDescriptor) -> None:
         self.ports = [*(port for port in self.ports if port.fileno() >= 0), connection]
+
+    def note_retry(self, reason: str | None) -> None:
+        self.retry_reason = reason
 
 
 class ClientThread:
@@ -116,6 +120,8 @@ class ClientThread:
             self.check_not_current()
             seconds = next_wait(until)
             if not self._settled.wait(seconds) and not seconds:
+                if (reason := self._environment.retry_reason) is not None:
+                    raise Unavailable(reason, never_ran=True)  # as when the client itself gives up
                 raise CallTimeout(f"the deadline passed while connecting to {self._peer}", never_ran=True)
             if self._settled.is_set() and self._opened is None:
                 raise _for_caller(self._error)
