@@ -94,9 +94,10 @@ async def test_a_key_that_is_spelled_like_a_header_matches_what_the_gateway_forw
 @pytest.mark.medium
 async def test_the_calls_of_a_handler_encode_its_token_once_and_only_pass_it_on_where_they_may():
     async def call_often():
-        with mock.patch("cbor2.dumps", wraps=cbor2.dumps) as dumps:
+        # Only in that module, because the Python codec also uses cbor2 for the results.
+        with mock.patch("rpcnet._core.calls.bodies.cbor2", wraps=cbor2) as spy:
             assert [await front.echo.seen() for _ in range(3)] == [ANN] * 3
-        assert dumps.call_args_list.count(mock.call(ANN)) == 1
+        assert spy.dumps.call_args_list.count(mock.call(ANN)) == 1
         with rpcnet.detached():
             assert await front.echo.seen() == {}
         return await node.stub(Echo, metadata={"own": "x"}).seen()
