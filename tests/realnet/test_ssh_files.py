@@ -134,7 +134,8 @@ def test_the_example_gives_the_local_files(lab):
 def test_a_journal_is_a_conflict_that_keeps_every_line(lab):
     done = run(lab[0], project := make_project(lab[0].files / "project", JOURNAL, *ON_HOSTS))
     assert (done.returncode, "a shared database, journal or log cannot work" in done.stderr) == (1, True)
-    assert sorted(int(n) for path in project.rglob("journal.log") for n in path.read_text().split()) == [*range(36)]
+    versions = [*project.rglob("journal.log"), *project.rglob("journal.log~")]
+    assert sorted(int(n) for path in versions for n in path.read_text().split()) == [*range(36)]
 
 
 @pytest.mark.parametrize("returns", [True, False])
