@@ -100,7 +100,8 @@ class HostedTimer:
         if at is not None and at < self.at - _RESOLUTION / 2 and self._is_serving:
             if self._timer is not None:
                 self._timer.cancel()
-            self.at, delay = at, at - self._now()
+            self.at = at
+            delay = at - self._now()
             delay = max(delay, _RESOLUTION) if delay > 0 else 0
             # The current context may be that of a handler, whose call the timer would keep in memory.
             self._timer = self._loop.call_later(delay, self._guarded, self._on_timer, context=self._context)
@@ -115,7 +116,8 @@ class HostedTimer:
                 self._failed.set()
 
     def _on_timer(self) -> None:
-        self.at, self._timer = _NEVER, None
+        self.at = _NEVER
+        self._timer = None
         self._fire(self._now())
         self.rearm()
 
