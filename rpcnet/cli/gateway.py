@@ -6,7 +6,7 @@ import functools
 import os
 import sys
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, chdir, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -177,8 +177,12 @@ def gateway(
     check_middleware_sources(context)
     read = ReadVariables([*variables_read(context), TOKEN_VARIABLE])
     environment = Hidden(dict(os.environ))
-    # A parent of several processes does this too: it reports a mistake only once, and logs in the application's format.
-    middleware = _middleware(options)
+    if options.processes > 1 and options.client_middleware:
+        # The parent imports it too: it reports a mistake only once, and logs in the application's format.
+        with chdir(os.curdir):  # The module may change the directory, but the children must start in this one.
+            middleware = _middleware(options)
+    else:
+        middleware = _middleware(options)
     read.warn_of_changes()
     _start_logs(options)
     connect = _connector(options, security, middleware)

@@ -371,6 +371,13 @@ def test_each_process_has_the_options_and_shows_no_secret(node, tmp_path):
             assert secret not in "".join([gateway.output, *shown.values()])
 
 
+def test_the_middleware_can_change_the_directory(node, tmp_path):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "moving.py").write_text("import os\nfrom _turnstile import add_pid\nos.chdir('data')\n", "utf-8")
+    with Command(tmp_path, node, RPCNET_CLIENT_MIDDLEWARE="moving:add_pid") as gateway:
+        assert Path(f"/proc/{gateway.next_pid()}/cwd").samefile(tmp_path / "data")
+
+
 def test_a_second_gateway_cannot_share_the_port(node, tmp_path):
     with Command(tmp_path, node) as first:
         address = first.wait_for(r"http://(\S+) offers")
