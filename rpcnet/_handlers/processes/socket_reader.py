@@ -2,8 +2,8 @@
 
 The rules of this file:
 
-* One epoll object contains the sockets. If Trio has a host loop, that loop watches it, and reading takes no iteration
-  of Trio. Otherwise one task does. On a system without epoll, each socket is read by a task of its own.
+* One epoll object contains the sockets. If Trio has a suitable host loop, that watches it, and reading takes no
+  iteration of Trio. Otherwise one task does. On a system without epoll, each socket is read by its own task.
 * The host loop never gets a socket itself. uvloop would make it non-blocking, and stop watching it after an error.
 * Each readable socket is read once in a round, so a busy worker process cannot starve the others, or the port.
 * An error ends the reading of one socket only, and is raised in the task that has asked for that socket.
@@ -23,6 +23,7 @@ import trio
 from trio.lowlevel import enable_ki_protection
 
 from rpcnet._core.calls.framing import Frame
+from rpcnet._net.callback_loop import current_callback_loop
 from rpcnet._net.host_loop import HostLoop, host_loop
 
 from .process_socket import ProcessSocket
@@ -43,9 +44,14 @@ class _Source:
 
 
 class SocketReader:
-    """The reader of all sockets of a pool, or of the one socket of a worker process."""
+    """The reader of all sockets of a pool, or of the one socket of a worker process.
 
-    def __init__(self) -> None:
+    Args:
+        needs_task: whether the frames must be taken with a current task. The callbacks of asyncio have none.
+    """
+
+    def __init__(self, *, needs_task: bool = False) -> None:
+        self._needs_task = needs_task
         self._epoll: Any = None
         """None unless :meth:`run` runs on Linux."""
         self._sources: dict[int, _Source] = {}
@@ -68,7 +74,7 @@ class SocketReader:
             task_status.started()
 
     async def _watch(self, descriptor: int) -> None:
-        loop = host_loop.get()
+        loop = current_callback_loop() if self._needs_task else host_loop.get()
         if loop is not None:
             with suppress(NotImplementedError):  # from a loop that cannot watch descriptors
                 await self._watch_in_host(loop, descriptor)

@@ -180,7 +180,7 @@ class PoolSupervisor:
         self._changes, self._room, self._idle = ParkingLot(), ParkingLot(), ParkingLot()
         """For the tasks that manage processes, for the calls that wait for one, and for :meth:`_watch`."""
         self._calls = 0
-        self._reader = SocketReader()
+        self._reader = SocketReader(needs_task=True)  # a result resumes hooks, which may use anyio
         self._waiting = Counter[str]()
         self._ended_batches: Batches = {}
         self._ended_loaded: Loaded = {}
