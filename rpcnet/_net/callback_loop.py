@@ -172,6 +172,7 @@ class CallbackLoop:
         self._token = trio.lowlevel.current_trio_token()
         self._guest = SteppedGuest(ticks.pop())
         self._guest.report_to(self._request_turn, on_close=lambda: None)
+        self._guest.close_wakeup_sockets()  # a program may have a blocking client in each of many threads
         self._watch(self._guest.descriptor)
         trio.lowlevel.spawn_system_task(self._stand_in, name="rpcnet callbacks")
         trio.lowlevel.spawn_system_task(self._wait_for_end, name="rpcnet end of callbacks")

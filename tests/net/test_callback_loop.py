@@ -222,6 +222,28 @@ def test_a_busy_callback_starves_neither_timers_nor_tasks():
     assert fired == []
 
 
+_COUNTS_DESCRIPTORS = """
+import os, trio
+from rpcnet._net.callback_loop import run_with_callbacks
+
+async def main():
+    print(len(os.listdir("/proc/self/fd")))
+    for end in trio.socket.socketpair():  # they get the numbers that the loop has freed
+        with end:
+            await trio.lowlevel.wait_writable(end)
+
+trio.run(main)
+run_with_callbacks(main)
+"""
+
+
+@pytest.mark.medium
+def test_the_loop_takes_as_many_descriptors_as_trio_alone():
+    output = subprocess.check_output([sys.executable, "-c", _COUNTS_DESCRIPTORS], text=True, timeout=60)
+    in_trio, in_loop = output.split()
+    assert in_loop == in_trio
+
+
 def test_services_get_the_loop_and_the_workers_of_an_executor_do_not():
     async def has_callbacks():
         return current_callback_loop() is not None
