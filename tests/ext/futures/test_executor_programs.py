@@ -272,6 +272,8 @@ import sys
 from rpcnet.ext.futures import ClusterExecutor
 
 sys.path.insert(0, "src")
+from calendar import HOLIDAYS  # The executor works without the standard module of this name.
+
 before = set(sys.modules)
 with ClusterExecutor(1, {options}) as pool:
     print(pool.submit(abs, -1).result())
@@ -283,8 +285,9 @@ print([name for name in sys.modules.keys() - before if name in sys.stdlib_module
 @pytest.mark.parametrize("options", ["", "hosts=['localhost'], mirror=['out'], exclude=['*.log']"])
 def test_a_directory_that_is_added_to_the_path_hides_no_standard_module_from_the_executor(tmp_path, options):
     (tmp_path / "src").mkdir()
-    for name in ("statistics", "secrets", "calendar", "email", "fractions"):
+    for name in ("statistics", "secrets", "email", "fractions"):
         (tmp_path / f"src/{name}.py").touch()
+    (tmp_path / "src/calendar.py").write_text("HOLIDAYS = []")
     assert output_of(tmp_path, OWN_MODULES.format(options=options))[0] == ["1", "[]"]
 
 
