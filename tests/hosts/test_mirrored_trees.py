@@ -301,6 +301,21 @@ def test_two_versions_that_a_killed_run_has_left_do_not_fail_the_next_one(here, 
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("header", ["", "loss\n"])
+def test_a_script_may_reset_a_file_to_which_the_tasks_of_a_killed_run_have_appended(here, start, caplog, header):
+    write(here / "data", {"log": header})
+    [a] = (run := start()).begin()
+    write(a.data, {"log": f"{header}0.5\n"})
+    run.kill()
+    write(here / "data", {"log": header})
+    run = start()
+    assert (run.problems, kept_aside(here)) == ([], [f"{header}0.5\n"])
+    assert "from-a/data/log~" in caplog.text
+    run.begin()
+    assert (a.data / "log").read_text() == header
+
+
+@pytest.mark.medium
 def test_the_files_of_a_lost_task_and_its_retry_only_warn_the_next_run(here, start, caplog):
     a, b = (run := start("ab")).begin()
     write(a.data, {"out": "half"})

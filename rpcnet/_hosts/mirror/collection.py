@@ -490,11 +490,13 @@ class Collection:
         if _begins_with(kept.name, kept.path):
             return True
         if _begins_with(kept.path, kept.name):
-            return False  # The half has won, as when an earlier run has fetched it.
+            # If the file has come from the script, that has reset it, as it does with a log at each start.
+            # Otherwise the half has won, as when an earlier run has fetched it.
+            change = self._changes[kept.name].get(kept.machine)
+            has_come_from_script = change is not None and change.base is not None
+            return is_of_earlier_run and has_come_from_script
         if kept.origin is Origin.REPEATED or is_of_earlier_run:
             return True
-        if kept.origin is Origin.INHERITED:
-            return True  # The retries of an earlier run must not keep this one from starting.
         # An OSError somewhere on a host must not hide that several machines append to one file.
         return kept.origin > Origin.SUSPECT >= self._ours[kept.name].origin
 
