@@ -53,6 +53,10 @@ def _prepare_serving(command: str) -> None:
         leave_process_one()
         if command == "run":
             hold_hangup()
+    if command in ("run", "gateway"):
+        from ._handlers.processes.exiting import flush_files_at_exit  # noqa: PLC0415 - as above
+
+        flush_files_at_exit()
 
 
 if __name__ == "__main__":

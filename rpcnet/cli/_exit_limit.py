@@ -7,7 +7,6 @@ that the manual allows for a shutdown.
 
 from __future__ import annotations
 
-import gc
 import os
 import sys
 import threading
@@ -71,5 +70,4 @@ def _exit_when(is_late: threading.Event, code: int) -> None:
             f"rpcnet: exiting although these threads still run: {names}. "
             "Stop them, or close their connections, in the service's __exit__ or __aexit__\n"
         )
-    gc.unfreeze()  # Otherwise the open files would not be found, and would lose their buffers.
     exit_without_main_thread(code)

@@ -378,6 +378,26 @@ def test_the_middleware_can_change_the_directory(node, tmp_path):
         assert Path(f"/proc/{gateway.next_pid()}/cwd").samefile(tmp_path / "data")
 
 
+AUDITING = """
+audit = open("audit.txt", "a")
+
+async def record(call, proceed):
+    audit.write("called")
+    return await proceed()
+"""
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_file_that_the_middleware_leaves_open_is_flushed(count, node, tmp_path):
+    (tmp_path / "auditing.py").write_text(AUDITING, "utf-8")
+    middleware = ("--client-middleware=_turnstile:add_pid", "--client-middleware=auditing:record")
+    with Command(tmp_path, node, f"--processes={count}", *middleware, RPCNET_CLIENT_MIDDLEWARE="") as gateway:
+        gateway.next_pid()
+        gateway.process.terminate()
+        assert gateway.exit_code() == 0
+    assert (tmp_path / "audit.txt").read_text("utf-8") == "called"
+
+
 def test_a_second_gateway_cannot_share_the_port(node, tmp_path):
     with Command(tmp_path, node) as first:
         address = first.wait_for(r"http://(\S+) offers")

@@ -318,3 +318,22 @@ async def test_threads_delay_the_exit_only_until_the_limit(app, drain_timeout, c
         assert await process.wait() == code
         assert output().splitlines().count("saved") == 1
         assert re.findall("threads still run: ([a-z]*)", output()) == ([] if app == "slow" else ["refresher"])
+
+
+LEAVES_FILES_OPEN = """
+audit = open("audit.txt", "w")
+audit.write("started")
+atexit.register(audit.write, ", ended")
+child = subprocess.Popen("cat", stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+threading.Thread(target=child.stdout.read, daemon=True).start()  # this file is in use at the exit
+"""
+
+
+@pytest.mark.parametrize("app", ["Shop", "endless"])
+async def test_a_file_that_the_application_leaves_open_is_flushed(app, tmp_path):
+    (tmp_path / "shop.py").write_text(SHOP + LEAVES_THREADS + LEAVES_FILES_OPEN, "utf-8")
+    async with command(*RUN, f"shop:{app}", "--drain-timeout=1", directory=tmp_path) as (process, output):
+        await until(lambda: "ready:" in output())
+        process.terminate()
+        assert await process.wait() == 0
+    assert (tmp_path / "audit.txt").read_text("utf-8") == "started, ended"

@@ -1,4 +1,4 @@
-"""The end of a worker process, which must lose nothing that a service has written.
+"""The end of a serving process, which must lose nothing that a service has written.
 
 In a script, an object is freed when its last reference goes, and closes its files from the outside in. Here the service
 objects are in reference cycles with their handlers. The garbage collector may close the descriptor of such a file
@@ -29,6 +29,20 @@ def exit_without_main_thread(code: int) -> NoReturn:
     atexit._run_exitfuncs()  # noqa: SLF001 - as in multiprocessing
     _flush_files()
     os._exit(code)
+
+
+def flush_files_at_exit() -> None:
+    """Save the buffers of open files in a process that uses ``gc.freeze()``, where Python would never close them.
+
+    Call this before the application is imported, so that its own exit handlers run first.
+    """
+    atexit.register(_flush_frozen_files)
+
+
+def _flush_frozen_files() -> None:
+    gc.unfreeze()  # Otherwise they would not be found.
+    _flush_files()
+    gc.freeze()
 
 
 def _flush_files() -> None:
