@@ -517,3 +517,40 @@ def test_a_marker_gets_its_name_after_the_files_that_were_written_before_it(here
         events.add_watch(here / "data", feed._CREATE)
         run.result_from(a)
         assert [event.name for event in events.read(0) if event.name[0] != "."] == ["part", "_SUCCESS"]
+
+
+def rotate_checkpoint(run, host, number):
+    """Let a running task replace its checkpoint between the end of a neighbour and the transfer of its files."""
+    host.begin_task().end()
+    write(host.data, {f"checkpoint-{number}": f"epoch {number}"})
+    host.discard(f"checkpoint-{number - 1}")
+    run.mirror.fetch_early(run.mirror.remotes[host.name])
+    run.mirror.ledger.flush()
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("rotations", [1, 3])
+def test_a_lost_host_leaves_one_of_the_checkpoints_that_its_task_rotates(here, start, rotations):
+    [a] = (run := start()).begin()
+    a.begin_task()
+    write(a.data, {"checkpoint-0": "epoch 0"})
+    run.result_from(a)
+    for number in range(rotations):
+        rotate_checkpoint(run, a, number + 1)
+    a.cut()
+    run.mirror.close()
+    assert [*files_of(here / "data").values(), *kept_aside(here)] != ["input"]
+
+
+@pytest.mark.medium
+def test_rotated_checkpoints_do_not_pile_up_while_a_log_stays_open(here, start, caplog):
+    [a] = (run := start()).begin()
+    task = a.begin_task()
+    write(a.data, {"checkpoint-0": "epoch 0"})
+    with (a.data / "log").open("w"):
+        for number in range(3):
+            run.result_from(a)
+            rotate_checkpoint(run, a, number + 1)
+            assert kept_aside(here) == [f"epoch {number}"]
+    task.end()
+    assert (run.end(), run.mirror.close(), kept_aside(here), caplog.text) == ("", [], [], "")

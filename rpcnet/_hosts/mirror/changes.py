@@ -245,7 +245,9 @@ class Changes:
             if origins[name] is not version.origin:
                 versions[name] = version._replace(origin=origins[name])
         deleted = {name: origins[name] for name in self._deleted}
-        return Report(activity, versions, deleted, self._failed, self._open, list(_within(deleted, discards)))
+        scratch = list(_within(deleted, discards))
+        is_partial = bool(activity.running) and len(origins) > len(versions) + len(deleted)
+        return Report(activity, versions, deleted, self._failed, self._open, scratch, is_partial)
 
     def hash(self, tree: Tree, names: Iterable[str]) -> dict[str, str]:
         digests = {}

@@ -8,7 +8,8 @@ The rules of this file:
   marker such as ``_SUCCESS`` could stand for data that a lost host has never sent.
 * Deletions come last. If a host is lost before the output of a task is back, the retry needs the input. Only what is in
   the way is removed first, as when a file takes the name of a directory.
-* Each version that is replaced or removed goes to the ledger, except a task's own scratch file.
+* Each version that is replaced or removed goes to the ledger, except a task's own scratch file once all other
+  changes of its host are back.
 * A host is not trusted with names: each must be one that may come back, and each link must stay in the mirror.
 """
 
@@ -77,7 +78,13 @@ class _Visit:
         self.drafts: dict[str, Draft] = {}
         """The files that have arrived, and wait for their names."""
         self.disputed: set[str] = set()
+        self.held_scratch: list[Held] = []
         self.is_in_environment = functools.cache(self._is_in_environment)
+
+    @property
+    def lacks_files(self) -> bool:
+        """Whether the host has changes that do not come back in this pass."""
+        return bool(self.report.is_partial or self.failed or self.disputed)
 
     def order_of_writing(self, name: str) -> tuple[bool, int, int, str]:
         """Return a key that sorts directories first and links last. Within one tick, a marker is the smaller file."""
@@ -214,9 +221,14 @@ class Collection:
     def _remove_for(self, visit: _Visit, tree: Tree, name: str, ours: Ours) -> None:
         held = None
         is_scratch = ours.is_fetched and name in visit.scratch
-        if not (ours.stamp.is_directory or is_scratch):
-            held = self._hold(name, ours)._replace(is_deleted=True)
+        is_dispensable = is_scratch and not visit.lacks_files  # Otherwise it may be a checkpoint whose successor waits.
+        if not (ours.stamp.is_directory or is_dispensable):
+            held = self._hold(name, ours)._replace(is_deleted=not is_scratch)
         tree.remove(name, Old(ours.stamp, None if held is None else held.path))
+        if held is not None and is_scratch:
+            self._ledger.hold_scratch(visit.remote, held)
+            visit.held_scratch.append(held)
+            held = None
         origin = self._changes[name][visit.remote.host].origin
         self._ledger.add(name, Fetched(None, origin, visit.remote), visit.running, held)
 
@@ -440,6 +452,9 @@ class Collection:
         self.failed[remote] = visit.failed
         if not (visit.failed or visit.disputed):  # Otherwise a file that was renamed may not be back yet.
             self._ledger.confirm(remote, visit.running)
+        # A busy host always has files that wait, so only the scratch files of one transfer are held.
+        if visit.held_scratch or not visit.lacks_files:
+            self._ledger.release_scratch(remote, except_for=visit.held_scratch)
 
     def _agreed(self, name: str, change: Change, base: Base) -> Base:
         """Return the base of a version whose content the script has from elsewhere."""

@@ -9,7 +9,7 @@ were running on its host have ended, and their files are back. Meanwhile its old
         +-- one fails, or the host is lost --> the old version is kept, and the new one loses to that of a retry
 
 A deleted file is kept even if it was an output, because nothing tells the work of a task from that of somebody who
-cleans the host's cache.
+cleans the host's cache. A task's own scratch file has no trial. It is only pending while its successor may be missing.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Held(NamedTuple):
     digest: str
     stamp: Stamp
     is_deleted: bool = False
-    """Otherwise it was replaced."""
+    """Otherwise it was replaced, or was a scratch file."""
 
 
 _Trial: TypeAlias = dict[str, list[Held]]
@@ -88,6 +88,7 @@ class Ledger:
         """The paths that have arrived in this round, by what a rename preserves: digest and modification time."""
         self._trials: dict[Remote, dict[frozenset[str], _Trial]] = {}
         """By the chunks that they wait for, the oldest first."""
+        self._scratch: dict[Remote, list[Held]] = {}
         self._released: list[Held] = []
         self._unflushed: set[str] = set()
         self._interrupted: set[str] = set()
@@ -181,6 +182,18 @@ class Ledger:
                         self._extend(older, name, versions)
             self._trials[remote] = remaining
 
+    def hold_scratch(self, remote: Remote, held: Held) -> None:
+        """Note a file that its own task has deleted, and that is kept if its host is lost before the release."""
+        with self._lock:
+            self._unflushed.add(held.path)
+            self._scratch.setdefault(remote, []).append(held)
+
+    def release_scratch(self, remote: Remote, *, except_for: list[Held]) -> None:
+        with self._lock:
+            self._released += set(self._scratch.pop(remote, [])).difference(except_for)
+            if except_for:
+                self._scratch[remote] = except_for.copy()
+
     def _extend(self, trial: _Trial, name: str, later: list[Held]) -> None:
         versions = trial.setdefault(name, [])
         versions += later
@@ -189,6 +202,8 @@ class Ledger:
         del versions[1:-1]
 
     def _fail_trials(self, remote: Remote, origin: Origin) -> None:
+        for held in self._scratch.pop(remote, []):
+            self._save(held)
         for trial in self._trials.pop(remote, {}).values():
             for name, versions in trial.items():
                 self._doubt(name, remote, origin)

@@ -72,6 +72,8 @@ class Report(NamedTuple):
     """Those that wait, because a process has them open for writing."""
     scratch: Sequence[str] = ()
     """The deleted names that one task has both created and deleted."""
+    is_partial: bool = False
+    """Whether some changes wait for a later report, because running tasks have just made them or still write them."""
 
 
 class ListUsed(NamedTuple):
