@@ -6,9 +6,9 @@ and only between a program and the workers that it has started.
 
 try:
     import cloudpickle as _cloudpickle  # noqa: F401
-except ModuleNotFoundError as error:
+except ModuleNotFoundError as _error:
     raise ModuleNotFoundError(
-        f"{__name__} needs the package {error.name}, which the extra 'futures' installs", name=error.name
+        f"{__name__} needs the package {_error.name}, which the extra 'futures' installs", name=_error.name
     ) from None
 
 from rpcnet._hosts import early_imports as _early_imports  # noqa: F401 - before the script changes its path
