@@ -29,7 +29,8 @@ def changed_examples(release):
 @pytest.mark.slow
 def test_the_examples_that_have_changed_since_the_last_release_pass_its_tests_in_their_old_form(tmp_path):
     unpack_release(RELEASES[-1], tmp_path / "package", will_run=False)  # skips the test in a copy without history
-    files = subprocess.check_output(["git", "archive", RELEASES[-1], "examples", "tests", "pyproject.toml"], cwd=ROOT)
+    paths = ["examples", "tests", "pyproject.toml", "README.md"]
+    files = subprocess.check_output(["git", "archive", RELEASES[-1], *paths], cwd=ROOT)
     with tarfile.open(fileobj=io.BytesIO(files)) as archive:
         archive.extractall(release := tmp_path / "release", filter="data")
     if not (names := changed_examples(release)):
