@@ -49,6 +49,13 @@ def test_a_ping_is_answered_to_its_source_address() -> None:
     assert reply == Datagram(Ack(7, A.id, A.id, Status.of(A)))
 
 
+def test_a_node_knows_whether_a_ping_has_ever_reached_it() -> None:
+    swim = machine(A, B)
+    assert not swim.was_pinged
+    swim.handle_datagram(datagram(ping_from(B, A)), "b:1", 3.0)
+    assert swim.was_pinged
+
+
 def test_an_answer_contains_status_and_coordinates() -> None:
     swim = machine(A, B)
     swim.own_vitals(OwnVitals(coordinates=(0.5, -0.25, 0.125, 0.5), stall=1.9, at=2.0), 2.0)

@@ -11,7 +11,7 @@ import cbor2
 import pytest
 
 import rpcnet
-from rpcnet._core.schemas.contracts import Contract, contract_of, described_service
+from rpcnet._core.schemas.contracts import Contract, contract_of, described_service, use_description
 from rpcnet.service import MethodDefinition, Shape, definition_of
 
 
@@ -153,3 +153,17 @@ def test_a_described_service_is_described_again_as_its_server_did() -> None:
     assert OWN.describe()["methods"]["submit"] == OWN.descriptions["submit"]
     expected = {"name": "Printing", "version": 1, "methods": {"submit": told("submit")}}
     assert contract(told("submit")).describe() == expected
+
+
+def test_a_stub_can_tell_that_a_description_has_replaced_its_contract() -> None:
+    @rpcnet.service
+    class Clock:
+        @rpcnet.rpc
+        async def hour(self) -> int: ...
+
+    definition = definition_of(Clock)
+    former = contract_of(definition)
+    assert not former.is_replaced
+    use_description(definition, former.descriptions)
+    assert former.is_replaced
+    assert not contract_of(definition).is_replaced
