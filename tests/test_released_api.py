@@ -21,7 +21,18 @@ import rpcnet.testing
 pytestmark = pytest.mark.slow  # `make check` runs it
 
 ROOT = Path(__file__).resolve().parent.parent
-RELEASES = ("3931964", "6dd17168", "0774c612", "567a3fd3", "cb6e9977", "90f23570", "468156b7", "78102eb0", "3835ebd9")
+RELEASES = (
+    "3931964",
+    "6dd17168",
+    "0774c612",
+    "567a3fd3",
+    "cb6e9977",
+    "90f23570",
+    "468156b7",
+    "78102eb0",
+    "3835ebd9",
+    "0bb7c212",
+)
 """The released commits, oldest first. The tests of mixed clusters run each of them too."""
 
 FORMER_ATTRIBUTES = (
