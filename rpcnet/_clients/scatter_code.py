@@ -36,6 +36,7 @@ from rpcnet._net.rpc.pending_call import PendingCall
 from rpcnet._services.code import MAX_FILES, Code, imported_class, imported_digest
 from rpcnet._services.direct import written
 from rpcnet._util.bounded_dict import BoundedDict
+from rpcnet._util.latch import Latch
 from rpcnet.errors import StatusError
 from rpcnet.service import definition_of
 
@@ -157,7 +158,7 @@ class CodeCheck:
     def block_for_answers(self) -> None:
         """Do the same in a thread."""
         if self._asking:
-            answered = threading.Event()
+            answered = Latch()
             self._on_answered = answered.set
             if self._asking:  # the last answer may have come just now
                 answered.wait(_ANSWER_TIMEOUT)

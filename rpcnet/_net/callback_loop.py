@@ -16,24 +16,27 @@ The rules of this file:
   the current task. So they pass for a system task, the *stand-in*, which does nothing else.
 * Callbacks are protected from Ctrl-C, which Trio delivers to the main task. An error of a callback ends the run, like
   one of ``TrioToken.run_sync_soon``.
-* A function from a thread either runs, or is refused with ``RunFinishedError``.
+* A signal handler may raise while no task runs, as with ``sys.exit``. That cancels the main task, so that it leaves its
+  blocks, and the run raises the error afterwards. A second such error abandons the run.
 * Each step only runs what was ready when it began, so that no step starves the others.
-* The loop needs epoll. Other systems use ``trio.run``.
+* The loop needs epoll, and some private names of Trio. Without them, it leaves the program to ``trio.run``.
 """
 
 from __future__ import annotations
 
+import heapq
+import itertools
 import math
 import os
 import select
 import sys
-import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from contextvars import Context, copy_context
+from queue import SimpleQueue
 from time import perf_counter
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import trio
 from outcome import Error, Outcome
@@ -43,20 +46,24 @@ from rpcnet._util.threads import set_run_soon
 from rpcnet._util.trio_internals import SteppedGuest
 
 from .host_loop import host_loop
+from .thread_calls import EventWakeup, ThreadCalls
 
 T = TypeVar("T")
 _Callback = tuple[Context, Callable[..., object], tuple[Any, ...]]
 """A function with its context and its arguments."""
 _MAX_EVENTS = 32
 """The descriptors that one iteration serves. epoll reports the others first the next time."""
+_MAX_CANCELLED = 100
+"""How many cancelled timers the heap may hold, beyond one for each active timer."""
 
 
 def run_with_callbacks(main: Callable[[], Awaitable[T]]) -> T:
     """Run a function like ``trio.run``, inside a :class:`CallbackLoop` if the system allows that."""
-    if not (hasattr(select, "epoll") and hasattr(os, "eventfd")):
-        return trio.run(main)
-    with closing(CallbackLoop()) as loop:
-        return loop.run(main)
+    if hasattr(select, "epoll") and hasattr(os, "eventfd"):
+        with closing(CallbackLoop()) as loop:
+            if loop.start(main):
+                return cast("T", loop.run())
+    return trio.run(main)
 
 
 def current_callback_loop() -> CallbackLoop | None:
@@ -68,56 +75,59 @@ def current_callback_loop() -> CallbackLoop | None:
 class _Timer:
     """A callback of ``call_later``."""
 
-    __slots__ = ("_timers", "callback")
+    __slots__ = ("_number", "_timers")
 
-    def __init__(self, timers: dict[_Timer, float], callback: _Callback) -> None:
+    def __init__(self, timers: dict[int, _Callback], number: int) -> None:
         self._timers = timers
-        self.callback = callback
+        self._number = number
 
     def cancel(self) -> None:
-        self._timers.pop(self, None)
+        self._timers.pop(self._number, None)
 
 
 class CallbackLoop:
-    """The ``HostLoop`` of one run. Only :meth:`run_soon` may be called in other threads."""
+    """The ``HostLoop`` of one run."""
 
     _epoll: Any
-    _wakeup: int
     _guest: SteppedGuest
     _token: trio.lowlevel.TrioToken
+    _from_threads: ThreadCalls
 
     def __init__(self) -> None:
         self._pid = os.getpid()
         self._context = copy_context()
         self._readers: dict[int, _Callback] = {}
-        self._timers: dict[_Timer, float] = {}
-        """When each is due. A port has only two, so they need no heap."""
+        self._timers: dict[int, _Callback] = {}
+        """The active timers, by their number. Each open connection of a service has one."""
+        self._timer_heap: list[tuple[float, int]] = []
+        """When each timer is due, and its number. A cancelled timer stays for a while."""
+        self._timer_numbers = itertools.count()
         self._ready: deque[_Callback] = deque()
-        self._from_threads: deque[Callable[[], object]] = deque()
-        self._lock = threading.RLock()  # a finalizer or a signal handler may interrupt its holder
-        self._serves_threads = True
         self._turn_at = -math.inf
         """When Trio needs its next turn, unless it gets an event before."""
+        self._main_scope = trio.CancelScope()
+        self._interruption: BaseException | None = None
+        """What a signal handler has raised while no task was running."""
         self._outcomes: list[Outcome[Any]] = []
+        self._wakeup: EventWakeup | None = EventWakeup()
+        self._wakeup_descriptor = self._wakeup.descriptor
         if sys.platform == "linux":
             self._epoll = select.epoll()
-            self._wakeup = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-            # With edge triggering, each write wakes the loop, and the counter need not be read.
-            self._epoll.register(self._wakeup, select.EPOLLIN | select.EPOLLET)
+            self._epoll.register(self._wakeup_descriptor, select.EPOLLIN | select.EPOLLET)
 
     def close(self) -> None:
         """Close the descriptors of the loop."""
-        with self._lock:
-            self._serves_threads = False
-        os.close(self._wakeup)
+        self._wakeup = None
         self._epoll.close()
         self._readers.clear()
         self._timers.clear()
         self._ready.clear()
         # An abandoned thread may keep this loop. It must not keep the services, whose files close when they are freed.
         self._context = Context()
+        self._interruption = None
         with suppress(AttributeError):  # the run has not started
             del self._guest
+            self._from_threads.close()
 
     # --- callbacks
 
@@ -141,22 +151,12 @@ class CallbackLoop:
 
     def call_later(self, delay: float, callback: Callable[..., object], /, *args: Any, context: Context) -> _Timer:
         """Call a function after some seconds."""
-        timer = _Timer(self._timers, (context, callback, args))
-        self._timers[timer] = perf_counter() + delay
-        return timer
-
-    def run_soon(self, function: Callable[[], object]) -> None:
-        """Call a function in the loop, from any thread.
-
-        Raises:
-            trio.RunFinishedError: the run has ended.
-        """
-        with self._lock:
-            if not self._serves_threads:
-                self._token.run_sync_soon(function)
-            elif sys.platform == "linux":
-                self._from_threads.append(function)
-                os.eventfd_write(self._wakeup, 1)
+        if len(self._timer_heap) > 2 * len(self._timers) + _MAX_CANCELLED:
+            self._timer_heap[:] = sorted(entry for entry in self._timer_heap if entry[1] in self._timers)
+        number = next(self._timer_numbers)
+        self._timers[number] = (context, callback, args)
+        heapq.heappush(self._timer_heap, (perf_counter() + delay, number))
+        return _Timer(self._timers, number)
 
     def _watch(self, descriptor: int) -> None:
         if sys.platform == "linux":
@@ -165,25 +165,65 @@ class CallbackLoop:
     # --- the run
 
     @enable_ki_protection
-    def run(self, main: Callable[[], Awaitable[T]]) -> T:
-        """Run a function of Trio, and return its result."""
-        ticks: list[object] = []
-        trio.lowlevel.start_guest_run(main, run_sync_soon_threadsafe=ticks.append, done_callback=self._outcomes.append)
+    def start(self, main: Callable[[], Awaitable[object]]) -> bool:
+        """Prepare the run of a function. Return False, without having called it, if Trio lacks a private name."""
+        ticks: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        trio.lowlevel.start_guest_run(
+            self._run_main, main, run_sync_soon_threadsafe=ticks.put, done_callback=self._outcomes.append
+        )
+        first_tick = ticks.get()
+        try:
+            self._guest = SteppedGuest(first_tick)
+        except AttributeError:
+            self._main_scope.cancel()
+            first_tick()
+            while not self._outcomes:
+                ticks.get()()
+            self._outcomes.pop().unwrap()
+            return False
         self._token = trio.lowlevel.current_trio_token()
-        self._guest = SteppedGuest(ticks.pop())
         self._guest.report_to(self._request_turn, on_close=lambda: None)
         self._guest.close_wakeup_sockets()  # a program may have a blocking client in each of many threads
         self._watch(self._guest.descriptor)
         trio.lowlevel.spawn_system_task(self._stand_in, name="rpcnet callbacks")
         trio.lowlevel.spawn_system_task(self._wait_for_end, name="rpcnet end of callbacks")
         host_loop.set(self)
-        set_run_soon(self.run_soon)
-        # A signal handler may raise between two turns, as with `sys.exit`. Exit handlers must then find no run.
+        self._from_threads = ThreadCalls(cast("EventWakeup", self._wakeup), self._call_for_thread)
+        set_run_soon(self._from_threads.run_soon)
+        return True
+
+    @enable_ki_protection
+    def run(self) -> object:
+        """Run the function of :meth:`start`, and return its result."""
+        # If the run is abandoned, exit handlers must find no run.
         with closing(self._guest), self._guest.as_current_library():
-            while not self._outcomes:
-                self._iterate()
-        result: T = self._outcomes.pop().unwrap()
+            try:
+                self._iterate_until_end()
+            except BaseException as error:
+                if not trio.lowlevel.in_trio_run():  # It has interrupted Trio's own end.
+                    raise
+                self._interrupt(error)
+                # The error may have cut an iteration short, after Trio's turn or epoll's only report of a wake-up.
+                self._request_turn()
+                self._from_threads.run_waiting()
+                self._iterate_until_end()
+        result = self._outcomes.pop().unwrap()
+        if self._interruption is not None:
+            raise self._interruption
         return result
+
+    async def _run_main(self, main: Callable[[], Awaitable[object]]) -> object:
+        if not self._main_scope.cancel_called:
+            with self._main_scope:
+                return await main()
+        return None
+
+    def _interrupt(self, error: BaseException) -> None:
+        """Cancel the main task because a signal handler has raised an error; raise a second such error."""
+        if self._interruption is not None:
+            raise error
+        self._interruption = error
+        self._main_scope.cancel(reason="a signal handler has raised an error")
 
     async def _stand_in(self) -> None:
         """Be the current task of the callbacks. A cancel scope that one of them opens must not wake it."""
@@ -193,23 +233,28 @@ class CallbackLoop:
     async def _wait_for_end(self) -> None:
         try:
             await trio.sleep_forever()
-        finally:  # Trio cancels its system tasks after the main task has ended
+        except trio.Cancelled:  # Trio cancels its system tasks after the main task has ended
             self._on_end()
+            raise
 
     def _on_end(self) -> None:
         if self._guest.stand_in is not None:
             trio.lowlevel.reschedule(self._guest.stand_in)
             self._guest.stand_in = None
-        # Only Trio knows until when it can still run the functions of threads.
-        with self._lock:
-            self._serves_threads = False
-            while self._from_threads:
-                self._token.run_sync_soon(self._from_threads.popleft())
+        self._from_threads.close()
+        self._from_threads.run_waiting()
+
+    def _iterate_until_end(self) -> None:
+        while not self._outcomes:
+            self._iterate()
 
     def _iterate(self) -> None:
         """Wait, and take the steps that the top of this file lists."""
         ready = self._ready
-        timer_at = min(self._timers.values()) if self._timers else math.inf
+        heap = self._timer_heap
+        while heap and heap[0][1] not in self._timers:
+            heapq.heappop(heap)
+        timer_at = heap[0][0] if heap else math.inf
         seconds = min(timer_at, self._turn_at) - perf_counter()
         if ready or seconds < 0:
             seconds = 0
@@ -217,9 +262,8 @@ class CallbackLoop:
         for descriptor, _ in self._epoll.poll(seconds, _MAX_EVENTS):
             if descriptor == self._guest.descriptor:
                 trio_has_events = True
-            elif descriptor == self._wakeup:
-                for _ in range(len(self._from_threads)):
-                    self._call((self._context, self._from_threads.popleft(), ()))
+            elif descriptor == self._wakeup_descriptor:
+                self._from_threads.run_waiting()
             elif descriptor in self._readers:  # an earlier callback may have removed it
                 self._call(self._readers[descriptor])
         now = perf_counter()
@@ -238,14 +282,22 @@ class CallbackLoop:
         context, function, args = callback
         try:
             context.run(function, *args)
+        except SystemExit as error:
+            self._interrupt(error)
         except BaseException as error:  # noqa: BLE001 - Trio cancels all tasks, and then raises it
             self._token.run_sync_soon(Error(error).unwrap)
 
+    def _call_for_thread(self, function: Callable[[], object]) -> None:
+        self._call((self._context, function, ()))
+
     def _run_timers(self, now: float) -> None:
-        for timer, at in tuple(self._timers.items()):
-            if at <= now and timer in self._timers:  # an earlier one may have cancelled it
-                del self._timers[timer]
-                self._call(timer.callback)
+        heap = self._timer_heap
+        due = []
+        while heap and heap[0][0] <= now:
+            due.append(heapq.heappop(heap)[1])
+        for number in due:
+            if number in self._timers:  # an earlier one may have cancelled it
+                self._call(self._timers.pop(number))
 
     def _request_turn(self) -> None:
         self._turn_at = -math.inf

@@ -98,16 +98,29 @@ class OwnConnection:
         thread = self._thread
         if thread is None or not thread.is_usable:
             check_not_finalizing()
-            with process().lock:
-                if self._is_closed:
-                    raise Unavailable("the client has been closed", never_ran=True)
-                if (thread := self._thread) is None or not thread.is_usable:
-                    thread = ClientThread(self._opener, self._peer, skips_pauses=self._skips_pauses)
-                    thread.start()
-                    self._thread = thread
+            thread = self._start_thread()
             if self._is_closed:  # `close` may have come too early to see this thread
                 thread.stop()  # type: ignore[unreachable, unused-ignore]  # another thread sets it
         return thread.opened(until)
+
+    def _start_thread(self) -> ClientThread:
+        """Return a usable thread, which is new unless another caller has just started one."""
+        lock = process().lock
+        try:
+            lock.acquire()  # On Python 3.14, `with` keeps the lock if a signal handler raises right after this step.
+            if self._is_closed:
+                raise Unavailable("the client has been closed", never_ran=True)
+            thread = self._thread
+            if thread is None or not thread.is_usable:
+                thread = ClientThread(self._opener, self._peer, skips_pauses=self._skips_pauses)
+                thread.start()
+                self._thread = thread
+            return thread
+        finally:
+            try:  # noqa: SIM105 - a signal handler could run inside `suppress`, before the release
+                lock.release()
+            except RuntimeError:
+                pass  # The wait for the lock was interrupted.
 
     async def _opened_in_simulation(self, until: float) -> tuple[ThreadBridge, Any]:
         if self._is_closed:

@@ -6,6 +6,8 @@ The rules of this file:
 * A forked child shares the keys and packet numbers of its parent's connections, so it must never send on them. It
   replaces their sockets, and keeps their objects forever, because freeing a task would run the code that closes them.
 * A fork waits until the threads are between two steps, so that the child inherits no lock that they hold.
+* A signal handler may raise anywhere in a calling thread, so a call holds no lock that other threads need. The only
+  exception is ``Process.lock``, for the start of a thread, which is released even then.
 * Some servers fork without telling Python. So the process id decides whether a thread is inherited.
 """
 
@@ -25,12 +27,14 @@ from typing import Any, cast
 import trio
 
 from rpcnet._clients.timeouts import CallTimeout
-from rpcnet._net.callback_loop import run_with_callbacks
+from rpcnet._net.callback_loop import current_callback_loop, run_with_callbacks
 from rpcnet._net.environment import set_environment
 from rpcnet._net.ports import DatagramPort
+from rpcnet._net.thread_calls import serve_threads_in_task
 from rpcnet._net.udp.udp import HasDescriptor, RealEnvironment, UdpPort
 from rpcnet._util.exit_handlers import closing_clients
 from rpcnet._util.garbage import is_collecting
+from rpcnet._util.latch import Latch
 from rpcnet._util.threads import current_serving_run
 from rpcnet._util.trio_internals import forget_idle_threads
 from rpcnet.errors import ConfigError, JoinError, StatusError, Unavailable
@@ -83,7 +87,7 @@ class ClientThread:
         self._pid = os.getpid()
         self._environment = _RecordingEnvironment()
         self._scope = trio.CancelScope()
-        self._settled = threading.Event()
+        self._settled = Latch()
         self._bridge: ThreadBridge | None = None
         self._task: trio.lowlevel.Task | None = None
         self._opened: tuple[ThreadBridge, Any] | None = None
@@ -157,6 +161,8 @@ class ClientThread:
 
     async def _stay(self) -> None:
         self._task = trio.lowlevel.current_task()  # through it, a forked child keeps the whole run
+        if current_callback_loop() is None:
+            serve_threads_in_task()
         self._bridge = bridge = ThreadBridge(current_serving_run(), self._clock)
         if self._is_over:
             return
@@ -167,10 +173,10 @@ class ClientThread:
                 self._settled.set()
                 await trio.sleep_forever()
 
-    def pause(self, forked: threading.Event) -> None:
+    def pause(self, forked: Latch) -> None:
         """Stop the thread between two steps until an event is set."""
         if self._bridge is not None and not self._is_over and self._thread is not threading.current_thread():
-            paused = threading.Event()
+            paused = Latch()
             self._bridge.run_soon(partial(_pause, paused, forked))
             paused.wait(_PAUSE_TIMEOUT)
 
@@ -183,7 +189,7 @@ class ClientThread:
                     os.dup2(nothing.fileno(), port.fileno(), inheritable=False)
 
 
-def _pause(paused: threading.Event, forked: threading.Event) -> None:
+def _pause(paused: Latch, forked: Latch) -> None:
     paused.set()
     forked.wait(_PAUSE_TIMEOUT)
 
@@ -229,7 +235,7 @@ class Process:
         self.threads: set[ClientThread] = set()
         self.lock = threading.RLock()
         """Held while a client starts its thread."""
-        self.forks: dict[int, threading.Event] = {}
+        self.forks: dict[int, Latch] = {}
         """The forks that are under way, by thread; each event is set when its fork is over."""
         self.successors: dict[int, Process] = {}
         """Only filled in a forked child, so that its threads agree on one successor without a lock."""
@@ -253,7 +259,7 @@ def process() -> Process:
 
 def _before_fork() -> None:
     here = process()
-    forked = here.forks[threading.get_ident()] = threading.Event()
+    forked = here.forks[threading.get_ident()] = Latch()
     for thread in here.threads.copy():
         thread.pause(forked)
 

@@ -1,0 +1,156 @@
+"""Functions that other threads pass to a run of Trio, without a lock.
+
+``TrioToken.run_sync_soon`` takes a lock. A signal handler may raise at any point in the main thread, as Celery's soft
+time limit does. On Python 3.14, that includes the moment after ``with lock:`` has acquired the lock, which then stays
+held and blocks all other threads.
+
+The rules of this file:
+
+* A function either runs, in the order of its thread, or is refused with ``RunFinishedError``.
+* Only Trio knows until when it can still run a function. So the token takes over when the main task has ended.
+* A descriptor that wakes the run is closed when its last reference goes. Otherwise a late thread could write to
+  another file that has received its number.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import socket
+import sys
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Protocol
+
+import trio
+from outcome import Error
+
+from rpcnet._util.threads import set_run_soon
+
+
+class Wakeup(Protocol):
+    """Wakes a run from any thread."""
+
+    def wake(self) -> None: ...
+
+
+class EventWakeup:
+    """An eventfd. With edge triggering, each write wakes the run, and the counter need not be read."""
+
+    descriptor: int
+
+    def __init__(self) -> None:
+        self._file: io.FileIO | None = None
+        if sys.platform == "linux":
+            self.descriptor = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+            self._file = io.FileIO(self.descriptor)  # pyfakefs replaces `os.close`, and would not know the descriptor.
+
+    def wake(self) -> None:
+        if sys.platform == "linux":
+            os.eventfd_write(self.descriptor, 1)
+
+    def __del__(self) -> None:
+        if self._file is not None:
+            self._file.close()
+
+
+class _SocketWakeup:
+    """A pair of sockets, which every system has."""
+
+    def __init__(self, reader: socket.socket, writer: socket.socket) -> None:
+        self._reader = reader
+        self._writer = writer
+        reader.setblocking(False)  # noqa: FBT003 - it takes no keywords
+        writer.setblocking(False)  # noqa: FBT003 - as above
+        with suppress(OSError):  # Only Windows uses TCP for the pair.
+            writer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    def wake(self) -> None:
+        with suppress(BlockingIOError):  # The run has enough to wake it.
+            self._writer.send(b"\0")
+
+    async def wait(self) -> None:
+        await trio.lowlevel.wait_readable(self._reader)
+        with suppress(BlockingIOError):
+            self._reader.recv(4096)
+
+    def __del__(self) -> None:
+        self._writer.close()
+        self._reader.close()
+
+
+class ThreadCalls:
+    """The queue of the current run. Only :meth:`run_soon` may be called in other threads.
+
+    Args:
+        wakeup: makes the run call :meth:`run_waiting`.
+        call: calls a function, and does not raise its error.
+    """
+
+    def __init__(self, wakeup: Wakeup, call: Callable[[Callable[[], object]], None]) -> None:
+        self._wakeup: Wakeup | None = wakeup
+        """None when the token has taken over."""
+        self._call = call
+        self._token = trio.lowlevel.current_trio_token()
+        self._waiting: deque[Callable[[], object]] = deque()
+
+    def run_soon(self, function: Callable[[], object]) -> None:
+        """Call a function in the run.
+
+        Raises:
+            trio.RunFinishedError: the run has ended.
+        """
+        wakeup = self._wakeup
+        if wakeup is not None:
+            self._waiting.append(function)
+            if self._wakeup is not None:
+                wakeup.wake()
+                return
+            try:  # The run may have looked for the last time just before the function was added.
+                self._waiting.remove(function)
+            except ValueError:
+                return  # The run has taken it.
+        self._token.run_sync_soon(function)
+
+    def run_waiting(self) -> None:
+        """Call the functions that wait now."""
+        for _ in range(len(self._waiting)):
+            try:
+                function = self._waiting.popleft()
+            except IndexError:  # The run is ending, and a thread has taken its function back.
+                return
+            self._call(function)
+
+    def close(self) -> None:
+        """Leave further functions to the token."""
+        self._wakeup = None
+
+
+def serve_threads_in_task() -> None:
+    """Give a run without a loop of callbacks a queue, which ``current_run_soon`` then uses."""
+    token = trio.lowlevel.current_trio_token()
+    wakeup = _SocketWakeup(*socket.socketpair())
+
+    def call(function: Callable[[], object]) -> None:
+        try:
+            function()
+        except BaseException as error:  # noqa: BLE001 - Trio cancels all tasks, and then raises it
+            token.run_sync_soon(Error(error).unwrap)
+
+    calls = ThreadCalls(wakeup, call)
+    trio.lowlevel.spawn_system_task(_serve, calls, wakeup, name="rpcnet calls from threads")
+    set_run_soon(calls.run_soon)
+
+
+async def _serve(calls: ThreadCalls, wakeup: _SocketWakeup) -> None:
+    try:
+        while True:
+            await wakeup.wait()
+            calls.run_waiting()
+    except trio.Cancelled:  # Trio cancels its system tasks after the main task has ended.
+        calls.close()
+        calls.run_waiting()
+        raise
+    finally:
+        del wakeup  # The traceback must not keep the sockets open.
