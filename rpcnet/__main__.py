@@ -8,6 +8,8 @@ from importlib.util import find_spec
 
 EXTRA = ("typer", "rich")
 """Packages that commands need. They are checked first, since most commands would only fail halfway through."""
+SERVING = ("run", "agent", "gateway", "relay")
+"""The commands that serve until a signal arrives."""
 
 
 def main() -> None:
@@ -17,7 +19,17 @@ def main() -> None:
     to run.
     """
     command = next((word for word in sys.argv[1:] if not word.startswith("-")), "")
+    if command not in SERVING:
+        _run_command()
+        return
     _prepare_serving(command)
+    from ._handlers.processes.exit_limit import exit_limit  # noqa: PLC0415 - other commands do not need it
+
+    with exit_limit.enforced():
+        _run_command()
+
+
+def _run_command() -> None:
     for name in EXTRA:
         if find_spec(name) is None:
             sys.stderr.write(f"rpcnet: the command line needs {name}: pip install {' '.join(EXTRA)}\n")
@@ -33,13 +45,6 @@ def main() -> None:
 
     try:
         app(prog_name="rpcnet")
-    except SystemExit as end:
-        if command == "run":
-            from .cli._exit_limit import exit_limit  # noqa: PLC0415 - other commands do not need it
-
-            code = end.code or 0
-            exit_limit.enforce(code if isinstance(code, int) else 1)
-        raise
     finally:
         gc.freeze()  # otherwise the interpreter spends time on garbage collection at exit
 
@@ -53,10 +58,6 @@ def _prepare_serving(command: str) -> None:
         leave_process_one()
         if command == "run":
             hold_hangup()
-    if command in ("run", "gateway"):
-        from ._handlers.processes.exiting import flush_files_at_exit  # noqa: PLC0415 - as above
-
-        flush_files_at_exit()
 
 
 if __name__ == "__main__":

@@ -2,7 +2,10 @@
 
 import sys
 
+from rpcnet._handlers.processes.exit_limit import exit_limit
+
 from .gateway import serve_as_child
 
 if __name__ == "__main__":
-    sys.exit(serve_as_child(int(sys.argv[-2]), int(sys.argv[-1])))
+    with exit_limit.enforced():
+        sys.exit(serve_as_child(int(sys.argv[-2]), int(sys.argv[-1])))

@@ -22,6 +22,7 @@ from typing import Any
 
 import trio
 
+from rpcnet._handlers.processes.exit_limit import exit_limit, kill_children
 from rpcnet._util.fork_signals import handle_except_in_forks
 
 _ENDING = (signal.SIGTERM, signal.SIGINT)
@@ -38,22 +39,28 @@ def receive_signals(*numbers: int) -> Iterator[AsyncIterator[int]]:
 
 
 @contextmanager
-def ending_signals() -> Iterator[AsyncIterator[int] | None]:
+def ending_signals(drain_timeout: float = 0.0) -> Iterator[AsyncIterator[int] | None]:
     """Yield the first signal that asks this process to end. A second one ends it with code 128 + its number.
+
+    Args:
+        drain_timeout: the seconds that a command that serves gets before its exit limit counts.
 
     Yields:
         an iterator with a single element; None if all these signals are ignored.
     """
     obeyed = [number for number in _ENDING if signal.getsignal(number) is not signal.SIG_IGN]
     usual = {signal.SIGTERM: signal.getsignal(signal.SIGTERM), signal.SIGINT: signal.default_int_handler}
-    with receive_signals(*obeyed) if obeyed else nullcontext() as signals:
+    with receive_signals(*obeyed) if obeyed else nullcontext() as signals, exit_limit.started_by(obeyed, drain_timeout):
         receivers: dict[int, Any] = {number: signal.getsignal(number) for number in obeyed}
         has_come = False
 
         def on_signal(number: int, frame: FrameType | None) -> None:
             nonlocal has_come
-            if has_come:
-                os._exit(128 + number)  # pragma: no cover: ends the process before coverage is written
+            if has_come:  # pragma: no cover: ends the process before coverage is written
+                try:
+                    kill_children()
+                finally:
+                    os._exit(128 + number)
             has_come = True
             receivers[number](number, frame)
 

@@ -40,12 +40,12 @@ import typer
 
 import rpcnet
 from rpcnet._builtin.event_forms import as_data, as_line, timed
+from rpcnet._handlers.processes.exit_limit import exit_limit
 from rpcnet._handlers.serving_loop import run_serving
 from rpcnet._net.addresses import is_loopback, parse_address
 from rpcnet._services.application import ApplicationConfigError, ApplicationFailure, Server, users_traceback
 from rpcnet._util.default_log import set_default_log, standard_error_handler, start_default_log
 
-from ._exit_limit import exit_limit
 from ._lines import Output
 from ._metrics import metrics_endpoint
 from ._options import LOCAL, is_taken
@@ -92,7 +92,7 @@ async def serve(
         server._assembly.is_command = True  # noqa: SLF001 - the command is part of the package
     endpoint = nullcontext() if metrics is None else metrics_endpoint("--metrics", metrics)
     async with endpoint as serve_metrics:
-        with ending_signals() as signals:
+        with ending_signals(drain_timeout + _extra_leave_seconds(server)) as signals:
             serving = _Serving(server, drain_timeout, output, shows_events, serve_metrics)
             async with (
                 in_background(output.run),
@@ -105,6 +105,14 @@ async def serve(
                 finally:
                     await output.finish()
     return serving.exit_code
+
+
+def _extra_leave_seconds(server: Server) -> float:
+    """Return by how much ``leave_timeout`` exceeds its default, which is all that the exit limit allows for."""
+    if not isinstance(server, rpcnet.Node):
+        return 0.0
+    default: float = attrs.fields(rpcnet.NodeConfig).leave_timeout.default
+    return max(server.config.leave_timeout - default, 0.0)
 
 
 @attrs.define(eq=False)
@@ -174,7 +182,6 @@ class _Serving:
         name, timeout = reason.name, self.drain_timeout
         text = f"draining after {name}, for at most {timeout:g} s; a second signal ends this process at once"
         self._say(text, "draining", signal=name, timeout=timeout)
-        exit_limit.note_drain(timeout)
         self._is_drained = False
         if isinstance(self.server, (rpcnet.Node, rpcnet.Server)):
             self.server._assembly.begin_stop()  # noqa: SLF001 - the command is part of the package
@@ -244,7 +251,7 @@ def run_until_signal(
     if log_level is not None:
         logging.root.setLevel(log_level.name)
     try:
-        code = run_serving(serve, application(), middleware())
+        code = run_serving(partial(_serve_and_note_end, serve), application(), middleware())
     except (rpcnet.ConfigError, rpcnet.SecurityError, ApplicationConfigError) as error:
         code = _say(f"rpcnet: {error}", 1 if may_pass(error) else 2)
     except rpcnet.RpcNetError as error:
@@ -258,6 +265,16 @@ def run_until_signal(
     finally:
         undo_default_log()
     raise typer.Exit(code)
+
+
+async def _serve_and_note_end(serve: Callable[[], Awaitable[int]]) -> int:
+    """Tell the exit limit of the end from inside the event loop, because asyncio waits for threads before it closes."""
+    code = 1
+    try:
+        code = await serve()
+    finally:
+        exit_limit.note_stopped(code)
+    return code
 
 
 def _say(text: str, code: int) -> int:

@@ -3,6 +3,8 @@
 In a script, an object is freed when its last reference goes, and closes its files from the outside in. Here the service
 objects are in reference cycles with their handlers. The garbage collector may close the descriptor of such a file
 before it has flushed its buffer, and Python then drops the error.
+
+``exit_limit.py`` lists the steps of the end, and limits their time.
 """
 
 from __future__ import annotations
@@ -11,23 +13,30 @@ import atexit
 import gc
 import io
 import os
+import select
+import stat
+import sys
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import NoReturn
+from time import monotonic
+from typing import IO, Any, NoReturn
 
 _BUFFERED = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
+_READER_SECONDS = 1.0
+"""How long the readers of all full pipes and sockets together may take to make room."""
 
 
 def release(services: list[object]) -> None:
     """Free the service objects after everything that refers to them, and empty their list."""
-    _flush_files()  # for an object that the application keeps alive, or has put into a cycle itself
+    _flush(_open_files())  # for an object that the application keeps alive, or has put into a cycle itself
     gc.collect()
     services.clear()
 
 
 def exit_without_main_thread(code: int) -> NoReturn:
     """End the process from another thread, because the main one runs a handler that was abandoned."""
-    atexit._run_exitfuncs()  # noqa: SLF001 - as in multiprocessing
-    _flush_files()
+    run_exit_handlers()
+    flush_files()
     os._exit(code)
 
 
@@ -36,17 +45,67 @@ def flush_files_at_exit() -> None:
 
     Call this before the application is imported, so that its own exit handlers run first.
     """
-    atexit.register(_flush_frozen_files)
+    atexit.register(flush_files)
 
 
-def _flush_frozen_files() -> None:
-    gc.unfreeze()  # Otherwise they would not be found.
-    _flush_files()
-    gc.freeze()
+def run_exit_handlers() -> None:
+    """Run the functions of ``atexit`` in the current thread."""
+    atexit._run_exitfuncs()  # noqa: SLF001 - as in multiprocessing
 
 
-def _flush_files() -> None:
-    for found in gc.get_objects():
-        if type(found) in _BUFFERED:
-            with suppress(Exception):  # it is closed, or its target is the application's own
-                found.flush()
+def flush_files() -> None:
+    """Flush all open files for the last time, including the files that ``gc.freeze()`` hides."""
+    is_frozen = gc.get_freeze_count() > 0
+    gc.unfreeze()
+    files = _open_files()
+    if is_frozen:
+        gc.freeze()
+    _flush(files)
+    _flush_each([sys.stdout, sys.stderr])  # Python waits for their readers too, however slow they are.
+
+
+def _open_files() -> list[IO[Any]]:
+    return [found for found in gc.get_objects() if type(found) in _BUFFERED]
+
+
+def _flush(files: Iterable[IO[Any]]) -> None:
+    """Flush the files on disk first, because the other kinds may block."""
+    on_disk = []
+    without_descriptor = []
+    with_reader = []
+    for file in files:
+        try:
+            is_on_disk = stat.S_ISREG(os.fstat(file.fileno()).st_mode)
+        except Exception:  # noqa: BLE001 - it is closed, or its target is the application's own
+            without_descriptor.append(file)
+            continue
+        if is_on_disk:
+            on_disk.append(file)
+        else:
+            with_reader.append(file)
+    _flush_each(on_disk)
+    _flush_each(without_descriptor)
+    _flush_each(on_disk)  # A member of an archive has no descriptor, and has just written to the archive's buffer.
+    until = monotonic() + _READER_SECONDS
+    # A thread that is stuck in a write to a full pipe or socket holds the lock of its file, perhaps forever.
+    _flush_each(file for file in with_reader if _has_room(file, until))
+
+
+def _flush_each(files: Iterable[IO[Any]]) -> None:
+    for file in files:
+        with suppress(Exception):  # it is closed, or its target is the application's own
+            file.flush()
+
+
+def _has_room(file: IO[Any], until: float) -> bool:
+    """Wait until a pipe, a socket or a device accepts data; return False if that has not happened by a time."""
+    if sys.platform == "win32":  # It cannot poll a pipe.
+        return True
+    try:
+        if not file.writable():
+            return False
+        poller = select.poll()
+        poller.register(file, select.POLLOUT)
+        return bool(poller.poll(max(until - monotonic(), 0) * 1000))
+    except (OSError, ValueError):  # Another thread has closed it.
+        return False

@@ -1,0 +1,254 @@
+"""The steps with which a command that serves ends its process, and the deadline that no step can outlast.
+
+A process manager only restarts a process that has ended. But Python waits forever for a thread, an exit handler or a
+full pipe. So each step has a limit, in seconds after the drain timeout::
+
+    1. the server drains, and leaves its services                18
+    2. Python waits for threads, executors and `to_thread`       17, or a second after step 1
+    3. the exit handlers run                                     19
+    4. open files are flushed                                    19.7
+    5. Python frees its objects, and libraries clean up          20
+
+The main thread takes these steps as in any program. If it misses a limit, the *watcher* takes the remaining ones: it
+says what is late, ends the children of ``multiprocessing``, takes steps 3 and 4, and exits without step 5.
+
+The rules of this file:
+
+* The time runs from the signal handler, because the event loop may be blocked. Without a signal, it runs from the end
+  of step 1, and there is no drain timeout.
+* A process that ends in time notices nothing.
+* The watcher does nothing that can block. It gives each such action to a thread, and goes on at the action's limit.
+* All threads start with the time, because Python refuses new threads while it shuts down. They are plain threads of
+  ``_thread``, whose start takes no lock that the interrupted code may hold.
+* The exit handlers run once: in the main thread or for the watcher, whichever claims them first.
+* A worker process needs no watcher, because its node kills it together with its children.
+"""
+
+from __future__ import annotations
+
+import _thread
+import atexit
+import faulthandler
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from queue import Empty, SimpleQueue
+from time import monotonic, sleep
+from types import FrameType
+from typing import Any
+
+from .exiting import flush_files, flush_files_at_exit, run_exit_handlers
+
+_THREAD_SECONDS = 17.0
+"""The limit of step 2 after the drain timeout. The next five limits count from this one."""
+_SERVER_AFTER = 1.0
+_LATEST_THREADS_AFTER = 1.5
+_EXIT_HANDLERS_AFTER = 2.0
+_FLUSH_AFTER = 2.7
+_DEADLINE_AFTER = 3.0
+
+_LEAST_THREAD_SECONDS = 1.0
+"""Even after the slowest shutdown, the idle threads of an executor can end."""
+_REPORT_SECONDS = 0.2
+_TERMINATE_SECONDS = 0.3
+"""The time of a child process between SIGTERM and SIGKILL."""
+_LONGEST_DRAIN = 30 * 86400.0
+"""Timers refuse infinity, and on Windows more than 49 days."""
+
+
+class _Action:
+    """A function that may block forever, and the thread that waits to call it."""
+
+    def __init__(self, function: Callable[[], object]) -> None:
+        self._requests: SimpleQueue[None] = SimpleQueue()
+        self._ends: SimpleQueue[None] = SimpleQueue()
+        _thread.start_new_thread(self._serve, (function,))
+
+    def _serve(self, function: Callable[[], object]) -> None:
+        self._requests.get()
+        try:
+            function()
+        finally:
+            self._ends.put(None)
+
+    def run(self, *, until: float) -> None:
+        """Call the function, and wait until it returns or the time has come."""
+        self._requests.put(None)
+        with suppress(Empty):
+            self._ends.get(timeout=_seconds_until(until))
+
+
+class ExitLimit:
+    """The end of this process. Outside of :meth:`enforced`, as in a program that embeds a command, it does nothing."""
+
+    def __init__(self) -> None:
+        self._pid: int | None = None
+        self._limit: float | None = None
+        """The time from which the limits count; None until the end has begun."""
+        self._code: int | None = None
+        """The exit code; None during step 1."""
+        self._server_ends: SimpleQueue[None] = SimpleQueue()
+        self._exit_handlers = threading.Lock()
+        """Acquired for good by the thread that claims the exit handlers."""
+
+    # --- in the main thread
+
+    @contextmanager
+    def enforced(self) -> Iterator[None]:
+        """Limit the end of a process whose whole command runs in the block."""
+        self._pid = os.getpid()
+        # Exit handlers run in reverse order, so these two follow the handlers of the application.
+        atexit.register(self._set_alarm)
+        flush_files_at_exit()
+        code = 1
+        try:
+            yield
+            code = 0
+        except SystemExit as end:
+            code = exit_code_of(end)
+            raise
+        finally:
+            self.note_stopped(code)
+            atexit.register(self._claim_exit_handlers)
+
+    @contextmanager
+    def started_by(self, signals: Iterable[int], drain_timeout: float) -> Iterator[None]:
+        """Start the time when a signal arrives during the block. Each signal must have a handler, which still runs."""
+        handlers: dict[int, Any] = {number: signal.getsignal(number) for number in signals}
+
+        def on_signal(number: int, frame: FrameType | None) -> None:
+            self._start(drain_timeout)
+            handlers[number](number, frame)
+
+        for number in handlers:
+            signal.signal(number, on_signal)
+        try:
+            yield
+        finally:
+            for number, handler in handlers.items():
+                signal.signal(number, handler)
+
+    def note_stopped(self, code: int) -> None:
+        """Note that step 1 is over, and with which code the process should exit."""
+        self._code = code
+        self._server_ends.put(None)
+        self._start(drain_timeout=0)
+
+    def _start(self, drain_timeout: float) -> None:
+        if self._pid != os.getpid() or self._limit is not None:
+            return
+        limit = monotonic() + min(drain_timeout, _LONGEST_DRAIN) + _THREAD_SECONDS
+        self._limit = limit
+        with suppress(RuntimeError, OSError):  # The process has run out of threads or descriptors.
+            functions = (self._report, _end_awaited_children, run_exit_handlers, flush_files)
+            _thread.start_new_thread(self._watch, (limit, *map(_Action, functions)))
+            # The watcher cannot run while an extension holds the GIL, but this timer can. It exits with 1. Its stacks
+            # are discarded, because writing them to a full pipe would block it.
+            nowhere = os.open(os.devnull, os.O_WRONLY)
+            faulthandler.dump_traceback_later(_seconds_until(limit + _DEADLINE_AFTER), exit=True, file=nowhere)
+
+    def _claim_exit_handlers(self) -> None:
+        """Be the first exit handler. If the watcher has claimed the handlers, wait until it ends the process."""
+        is_main_thread = threading.get_ident() == threading.main_thread().ident
+        if is_main_thread and self._pid == os.getpid():
+            self._exit_handlers.acquire()
+
+    def _set_alarm(self) -> None:
+        """Be the last exit handler. Python stops all threads in step 5, so only the kernel can end a stuck library."""
+        is_main_thread = threading.get_ident() == threading.main_thread().ident
+        if sys.platform != "win32" and is_main_thread and self._limit is not None:
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.setitimer(signal.ITIMER_REAL, _seconds_until(self._limit + _DEADLINE_AFTER) + _REPORT_SECONDS)
+
+    # --- in other threads
+
+    def _watch(self, limit: float, report: _Action, children: _Action, exit_handlers: _Action, flush: _Action) -> None:
+        self._wait_for_first_steps(limit)
+        if self._exit_handlers.acquire(blocking=False):
+            report.run(until=monotonic() + _REPORT_SECONDS)
+            children.run(until=limit + _EXIT_HANDLERS_AFTER)
+            exit_handlers.run(until=limit + _EXIT_HANDLERS_AFTER)
+        else:
+            sleep(_seconds_until(limit + _EXIT_HANDLERS_AFTER))
+            report.run(until=monotonic() + _REPORT_SECONDS)
+        flush.run(until=limit + _FLUSH_AFTER)
+        try:
+            kill_children()
+        finally:
+            os._exit(1 if self._code is None else self._code)
+
+    def _wait_for_first_steps(self, limit: float) -> None:
+        """Wait until the time for steps 1 and 2 is over."""
+        try:
+            self._server_ends.get(timeout=_seconds_until(limit + _SERVER_AFTER))
+        except Empty:
+            return
+        threads_limit = max(limit, monotonic() + _LEAST_THREAD_SECONDS)
+        sleep(_seconds_until(min(threads_limit, limit + _LATEST_THREADS_AFTER)))
+
+    def _report(self) -> None:
+        place = _place_of_main_thread()
+        if self._code is None:
+            text = f"the server has not stopped in time. The main thread is in {place}"
+        elif names := _awaited_threads():
+            text = (
+                f"these threads still run: {', '.join(names)}. "
+                "Stop them, or close their connections, in the service's __exit__ or __aexit__"
+            )
+        else:
+            text = f"the main thread is still in {place}"
+        with suppress(OSError):  # The descriptor may be closed. Another thread may hold the lock of `sys.stderr`.
+            os.write(2, f"rpcnet: exiting although {text}\n".encode(errors="backslashreplace"))
+
+
+exit_limit = ExitLimit()
+
+
+def exit_code_of(end: SystemExit) -> int:
+    """Return the code with which Python exits after this exception."""
+    if end.code is None:
+        return 0
+    return end.code if isinstance(end.code, int) else 1
+
+
+def kill_children() -> None:
+    """Kill the children of ``multiprocessing``. They would wait for work forever, and forks would keep the port."""
+    for child in _children():
+        child.kill()
+
+
+def _end_awaited_children() -> None:
+    """End the children for which the exit handler of ``multiprocessing`` would wait. It ends its daemons itself."""
+    children = [child for child in _children() if not child.daemon]
+    for child in children:
+        child.terminate()
+    until = monotonic() + _TERMINATE_SECONDS
+    for child in children:
+        child.join(_seconds_until(until))
+        child.kill()
+
+
+def _children() -> list[Any]:
+    multiprocessing = sys.modules.get("multiprocessing")
+    return [] if multiprocessing is None else multiprocessing.active_children()
+
+
+def _awaited_threads() -> list[str]:
+    """Return the names of the threads that are not daemons, or that belong to an executor, which waits for daemons."""
+    of_executors = getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", ())
+    others = [thread for thread in threading.enumerate() if thread is not threading.main_thread()]
+    return [thread.name for thread in others if not thread.daemon or thread in of_executors]
+
+
+def _place_of_main_thread() -> str:
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented
+    if frame is None:
+        return "native code"
+    return f"{frame.f_code.co_name} ({frame.f_code.co_filename}, line {frame.f_lineno})"
+
+
+def _seconds_until(time: float) -> float:
+    return max(time - monotonic(), 0.0)
