@@ -168,10 +168,7 @@ class NodeAssembly(ServerAssembly):
 
     async def _assemble(self, environment: Environment, security: Security) -> None:
         self.hub.thread = self.health.thread
-        # A scenario reads ``writable`` in its own task, whose time is not that of a simulated node with drift.
-        # ``Environment`` cannot require this method, because applications implement that protocol.
-        read_clock = getattr(environment, "simulated_time", trio.lowlevel.current_clock().current_time)
-        self.bus.post(NodeTime(read_clock))
+        self.bus.post(NodeTime(self.read_clock))
         self.registry._await_proof = functools.partial(await_proof, self.bus)  # noqa: SLF001 - private only for users
         check_admins(self.config.admins, names_are_free=not security.name_prefix)
         given = self._given_name

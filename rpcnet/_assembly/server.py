@@ -118,6 +118,8 @@ class ServerAssembly:
     address: str
     endpoint: Endpoint
     rng: Random
+    read_clock: Callable[[], float]
+    """Returns the Trio time of this server, in any task or thread."""
 
     def __init__(
         self,
@@ -142,7 +144,7 @@ class ServerAssembly:
         self.health = HealthState(self._draining)
         everywhere = [HealthService(self.health), ReflectionService(lambda: self.table.definitions, self._list_code)]
         configure_logs(config.rpc.log_metadata)
-        self._host = host = CallHost(owner, find_node, self._draining, config.rpc)
+        self._host = host = CallHost(owner, find_node, self._draining, config.rpc, self._now)
         served = [*self._services, *everywhere, *builtin]
         self.table = HandlerTable(served, config.rpc, host, settings["middleware"], is_complete=not self.pools)
         self.health.know(self.table.service_names)
@@ -182,6 +184,9 @@ class ServerAssembly:
     def _draining(self) -> trio.Event:
         return self.running.endpoint.draining
 
+    def _now(self) -> float:
+        return self.read_clock()
+
     @property
     def running(self) -> Self:
         """This object, once its port is open.
@@ -212,6 +217,9 @@ class ServerAssembly:
         security = self._security = self._security or Security.default()
         security.check_bind(self._bind)
         self.rng = environment.rng()
+        # A scenario may read the clock in its own task, whose time is not that of a simulated node with drift.
+        # ``Environment`` cannot require this method, because applications implement that protocol.
+        self.read_clock = getattr(environment, "simulated_time", trio.lowlevel.current_clock().current_time)
         await self._assemble(environment, security)
         self._is_assembled = True
         self._before_start()

@@ -162,7 +162,8 @@ class WorkerProcessAssembly:
         self._node = ParentNode(self._health)
         self._about_node: Mapping[str, Any] = settings["node"]
         self._services_of_node: list[str] = []
-        self._host = host = _ProcessCallHost(self._node, lambda _: None, lambda: self._draining, config)
+        now = trio.lowlevel.current_clock().current_time
+        self._host = host = _ProcessCallHost(self._node, lambda _: None, lambda: self._draining, config, now)
         middleware = homes.in_main_thread(lambda: import_middleware(settings["middleware"]))
         validator_home = home_of_validators(services, homes.home_of)
         self._table = HandlerTable(
