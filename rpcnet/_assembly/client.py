@@ -30,7 +30,9 @@ from rpcnet._net.endpoint import Endpoint, Role
 from rpcnet._net.environment import current_environment
 from rpcnet._net.ports import DatagramPort, Environment
 from rpcnet._net.relay.urls import RelayUrl
+from rpcnet._net.rpc.dialling import SPARE_INTERVAL
 from rpcnet._net.security.identity import Security, default_name
+from rpcnet._net.seeds.seed_sources import AddressSeed
 from rpcnet._net.seeds.seeds import Seed, SeedBook, check_seed
 from rpcnet._net.udp.udp import RealEnvironment
 from rpcnet._tasks.bus import Bus
@@ -50,6 +52,8 @@ if TYPE_CHECKING:
 
 _ANY_IPV4 = "127.0.0.1:1"
 """Stands for seeds without an address when a port is opened; it is never dialled."""
+_LOOKUP_INTERVAL = 1.0
+"""Seconds between two lookups of names that do not resolve yet."""
 
 
 class ClientAssembly:
@@ -98,7 +102,8 @@ class ClientAssembly:
         environment = current_environment()
         self._rng = environment.rng()
         if relay is None:
-            routes, failures = await self._open([peer.address], environment, follows_cluster=False)
+            book = SeedBook([AddressSeed(peer.address)], environment=environment, rng=self._rng)
+            _, routes, failures = await self._open_seeds(book, environment, follows_cluster=False, is_required=True)
         else:
             _, routes, failures = await self._open_tunnel([relay], environment, wanted=peer.name)
         if not routes:
@@ -141,11 +146,12 @@ class ClientAssembly:
             addresses = [route.address for route in routes]
         else:
             book = SeedBook(seeds, environment=environment, rng=self._rng)
-            addresses = await book.addresses(within=self.config.connect_timeout)
-            routes, failures = await self._open(addresses, environment, follows_cluster=True)
+            addresses, routes, failures = await self._open_seeds(
+                book, environment, follows_cluster=True, is_required=is_required
+            )
             endpoints, answers = _endpoints_of(routes), book.answers() | failures
         if not (endpoints or is_required):  # a name may only resolve once a node runs
-            [placeholder], _ = await self._open([_ANY_IPV4], environment, follows_cluster=True)
+            [placeholder], _ = await self._open([_ANY_IPV4], environment, follows_cluster=True, is_required=True)
             endpoints = [placeholder.endpoint]
         if not endpoints:
             listed = "; ".join(f"{seed}: {answer}" for seed, answer in answers.items())
@@ -179,8 +185,28 @@ class ClientAssembly:
             *parts, own_id=self._node[0], own_services=lambda: self._services, hooks=self._hooks, demand=self._demand
         )
 
+    async def _open_seeds(
+        self, book: SeedBook, environment: Environment, *, follows_cluster: bool, is_required: bool
+    ) -> tuple[list[str], list[Route], dict[str, str]]:
+        """Return the addresses of some seeds, and the results of :meth:`_open` for them. A checkpoint."""
+        timeout = self.config.connect_timeout
+        deadline = trio.current_time() + timeout
+        # A long timeout asks to wait for the server, and the name of a container only resolves once it runs. With the
+        # default timeout, a mistyped name fails immediately.
+        waits_for_names = is_required and timeout > SPARE_INTERVAL
+        while True:
+            addresses = await book.addresses(within=timeout, needs_one=is_required)
+            routes, failures = await self._open(
+                addresses, environment, follows_cluster=follows_cluster, is_required=is_required
+            )
+            if routes or not waits_for_names or trio.current_time() + _LOOKUP_INTERVAL > deadline:
+                _note_retry(environment, None)
+                return addresses, routes, failures
+            _note_retry(environment, "; ".join((book.answers() | failures).values()))
+            await trio.sleep(_LOOKUP_INTERVAL)
+
     async def _open(
-        self, addresses: Sequence[str], environment: Environment, *, follows_cluster: bool
+        self, addresses: Sequence[str], environment: Environment, *, follows_cluster: bool, is_required: bool
     ) -> tuple[list[Route], dict[str, str]]:
         """Choose the name, and open the ports that are needed to connect to some addresses. A checkpoint.
 
@@ -188,6 +214,7 @@ class ClientAssembly:
             addresses: the addresses to connect to.
             environment: resolves names and opens ports.
             follows_cluster: whether other addresses may follow later, as far as the security settings allow it.
+            is_required: whether to wait for slow lookups if no address resolves within ``connect_timeout``.
 
         Returns:
             The routes to the addresses, the preferred ones first, and the reasons for the addresses without a route.
@@ -198,7 +225,8 @@ class ClientAssembly:
         """
         security = self._choose_name()
         may_be_local = not (follows_cluster and allows_other_machines(security))
-        found, failures = await resolve_all(addresses, environment, self.config)
+        resolved = await resolve_all(addresses, environment, within=self.config.connect_timeout, needs_one=is_required)
+        found = resolved.ips
         ports: dict[bool, DatagramPort] = {}
         endpoints: dict[bool, Endpoint] = {}
         try:
@@ -216,7 +244,10 @@ class ClientAssembly:
             for is_ipv6 in dict.fromkeys(":" in ip for ip in ips)
             if is_ipv6 in endpoints
         ]
-        return routes, failures
+        if routes:
+            # The other seeds may be down, so a name with a slow lookup is tried last. Its dial looks it up again.
+            routes += [Route(routes[0].endpoint, address) for address in resolved.late]
+        return routes, resolved.failures
 
     async def _open_tunnel(
         self, relays: Sequence[RelayUrl], environment: Environment, *, wanted: str = "", is_required: bool = True
@@ -282,6 +313,12 @@ class ClientAssembly:
             role=Role.CLIENT,
             follows_cluster=follows_cluster,
         )
+
+
+def _note_retry(environment: Environment, reason: str | None) -> None:
+    """Tell a blocking client why connecting takes long, for the error of a call whose deadline passes meanwhile."""
+    if isinstance(environment, RealEnvironment):
+        environment.note_retry(reason)
 
 
 def _endpoints_of(routes: Sequence[Route]) -> list[Endpoint]:

@@ -5,12 +5,14 @@ The rules of this file:
 * A port reaches addresses of one family, IPv4 or IPv6. If a host name has both, there is a port for each until one of
   the addresses has answered; then the other port is closed.
 * Connection attempts start one after another, each with a head start, and the first one that answers wins.
+* Lookups have their own timeout, but a slow name delays other addresses for ``connect_timeout`` at most.
 * A client that only connects to this machine binds only the loopback interface. A client of a cluster does not know in
   advance where it will connect: its seed may be on this machine and the other nodes elsewhere.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Sequence
 
 import attrs
@@ -21,7 +23,7 @@ from rpcnet._net.addresses import is_loopback, parse_address
 from rpcnet._net.endpoint import Endpoint, Pause
 from rpcnet._net.ports import DatagramPort, Environment
 from rpcnet._net.security.identity import Security
-from rpcnet.config import RpcConfig
+from rpcnet._net.udp.host_names import look_up, unresolved
 from rpcnet.errors import ConfigError, RpcNetError, SecurityError, Unavailable
 
 _HEAD_START = 0.5
@@ -143,28 +145,50 @@ async def bind_all(
         raise refusals[0]
 
 
+@attrs.frozen
+class Resolved:
+    """The results of the lookups for some addresses."""
+
+    ips: dict[str, list[str]]
+    """The IP addresses by address, in the order of the addresses."""
+    failures: dict[str, str]
+    """Why the other addresses have none."""
+    late: list[str]
+    """The addresses among the failures whose lookup was abandoned."""
+
+
 async def resolve_all(
-    addresses: Sequence[str], environment: Environment, config: RpcConfig
-) -> tuple[dict[str, list[str]], dict[str, str]]:
-    """Return the IP addresses for each address, and the reasons for those that have none."""
+    addresses: Sequence[str], environment: Environment, *, within: float, needs_one: bool
+) -> Resolved:
+    """Look up the hosts of some addresses concurrently. A checkpoint.
+
+    Args:
+        addresses: each is ``"host:port"``.
+        environment: resolves names.
+        within: seconds after which unanswered lookups are abandoned.
+        needs_one: whether to wait longer as long as no address has resolved.
+    """
     found: dict[str, list[str]] = {}
-    failures: dict[str, str] = {}
-    timeout = config.connect_timeout
+    failures = {address: unresolved(parse_address(address)[0]) for address in addresses}
+    late = dict.fromkeys(addresses)
+    deadline = trio.current_time() + within
 
     async def resolve(address: str) -> None:
         host, _ = parse_address(address)
         try:
-            found[address] = await environment.resolve(host)
-            del failures[address]
+            found[address] = await look_up(host, environment)
         except OSError as error:
-            failures[address] = f"{host} does not resolve: {error}"
+            failures[address] = unresolved(host, error)
+        else:
+            del failures[address]
+            limit.deadline = deadline
+        del late[address]
 
-    with trio.move_on_after(timeout):
+    with trio.move_on_at(math.inf if needs_one else deadline) as limit:
         async with trio.open_nursery() as nursery:
-            for address in addresses:
-                failures[address] = f"{parse_address(address)[0]} does not resolve within {timeout:g} s"
+            for address in list(late):
                 nursery.start_soon(resolve, address)
-    return {address: found[address] for address in addresses if address in found}, failures
+    return Resolved({address: found[address] for address in addresses if address in found}, failures, list(late))
 
 
 async def first_to_answer(routes: Sequence[Route]) -> tuple[Route | None, dict[Route, RpcNetError]]:

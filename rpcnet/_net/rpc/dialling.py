@@ -14,15 +14,21 @@ The rules of this file:
   sent again as well.
 * If another process answers at the address of a member, that member is unavailable. If the user has named the server,
   or the server refuses this side, the error is ``Unauthenticated``.
-* Each failed dial to a host name tries the next of its addresses.
+* Each failed dial to a host name tries the next of its addresses. The time of lookups does not count towards
+  ``connect_timeout``, because a resolver with a dead name server needs as long.
+* QUIC repeats an unanswered first packet after doubling pauses, so a long dial would notice its server late. Such a
+  dial starts a spare handshake every few seconds, which replaces the previous spare. The first handshake continues,
+  because its link may just be slow. The handshake that opens first is kept. A spare carries no early calls.
 """
 
 from __future__ import annotations
 
 import contextvars
 import enum
+import itertools
+import math
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, nullcontext, suppress
 from random import Random
 
 import trio
@@ -33,10 +39,10 @@ from rpcnet._core.balancing.redialling import DialKey, Redialling
 from rpcnet._core.calls.bodies import Hello
 from rpcnet._core.calls.framing import FrameKind, encode_frame
 from rpcnet._net.addresses import Address, is_literal, parse_address
-from rpcnet._net.ports import Environment
 from rpcnet._net.pump import PortPump
+from rpcnet._net.quic.connection import IDLE_MESSAGE
 from rpcnet._net.quic.endpoint import CLOSE_HANDSHAKE_TIMEOUT, CloseKind, LinkClosed, QuicEndpoint
-from rpcnet._net.udp.host_names import HostNames
+from rpcnet._net.udp.host_names import LOOKUP_TIMEOUT, HostNames, unresolved
 from rpcnet._net.udp.routes import NoRouteError
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.config import RpcConfig
@@ -50,6 +56,8 @@ from .shared_links import SharedLinks
 
 STARTING = "it is starting, and takes calls when its services have started"
 
+SPARE_INTERVAL = 5.0
+"""Seconds between two handshakes of one dial. A handshake sends its first packet five times in three seconds."""
 _ROUTE_SECONDS = 1.0
 """A route that was found is not looked up again for this long."""
 _MAX_ROUTES = 1024
@@ -72,6 +80,17 @@ def _no_connection(key: DialKey, config: RpcConfig, why: object) -> str:
     return f"no connection with {_whom(key)} within {config.connect_timeout:g} s: {why}"
 
 
+@contextmanager
+def _stopped(timeout: trio.CancelScope) -> Iterator[None]:
+    """Stop the clock of a timeout during a block."""
+    left = timeout.deadline - trio.current_time()
+    timeout.deadline = math.inf
+    try:
+        yield
+    finally:
+        timeout.deadline = trio.current_time() + left
+
+
 class Pause(enum.Enum):
     """What to do while an address is in its pause after a failed dial."""
 
@@ -86,7 +105,17 @@ class Pause(enum.Enum):
 class DialledSession(EarlyClientSession):
     """The dialling side of a connection, with details of the dial."""
 
-    __slots__ = ("_has_expired", "_on_open", "dialled_at", "has_failed", "is_abandoned", "is_to_member", "key")
+    __slots__ = (
+        "_has_expired",
+        "_on_open",
+        "dialled_at",
+        "first",
+        "has_failed",
+        "is_abandoned",
+        "is_to_member",
+        "key",
+        "spares",
+    )
 
     def __init__(
         self,
@@ -110,7 +139,11 @@ class DialledSession(EarlyClientSession):
         """Whether the dial has already been reported as failed."""
         self._has_expired = False
         self.is_abandoned = False
-        """Whether the dial was given up because the port's address has changed."""
+        """Whether the dial was given up because the port's address has changed, or for a spare handshake."""
+        self.first: DialledSession | None = None
+        """For a pending spare handshake, the first handshake of its dial."""
+        self.spares: trio.CancelScope | None = None
+        """The scope of the task that starts spare handshakes for this one."""
         self.is_to_member = False
         """Whether the address and the name come from membership."""
 
@@ -120,6 +153,16 @@ class DialledSession(EarlyClientSession):
         address = self.far_end
         said_at = None if address is None or self.was_open else self._pump.starting_at.get(address)
         return said_at is not None and said_at >= self.dialled_at
+
+    @property
+    def is_answered(self) -> bool:
+        """Whether the server has acknowledged anything."""
+        return self.was_open or self.round_trip > 0
+
+    @property
+    def has_idled_out(self) -> bool:
+        """Whether the connection has ended because ``idle_timeout`` passed in silence."""
+        return self._closed is not None and self._closed.message == IDLE_MESSAGE and not self._closed.by_peer
 
     @property
     def why_unanswered(self) -> str:
@@ -147,6 +190,12 @@ class DialledSession(EarlyClientSession):
         """Give up a connection that has not opened in time, and tell the calls that still wait for it why."""
         self.has_failed = self._has_expired = True
         self.shut()
+
+    def abandon(self, why: str) -> None:
+        """Give up a handshake without counting it as failed; the tasks that wait for it look for a connection again."""
+        self.has_failed = True
+        self.is_abandoned = True
+        self.close(CLOSE_PEER_FAILED, why)
 
     def allow_calls_back(self, hello: Hello) -> None:
         """Allow the server to call on this connection as well, if it is another node."""
@@ -181,7 +230,6 @@ class Dialler:
         pump: reads and flushes the port.
         quic: all QUIC connections of the port.
         names: resolves host names, for the port's address family.
-        environment: resolves the other addresses of a name.
         config: limits.
         hello: returns the HELLO of a new connection.
         rng: for the jitter.
@@ -198,7 +246,6 @@ class Dialler:
         pump: PortPump,
         quic: QuicEndpoint,
         names: HostNames,
-        environment: Environment,
         config: RpcConfig,
         hello: Callable[[], Hello],
         rng: Random,
@@ -214,7 +261,6 @@ class Dialler:
         self._pump = pump
         self._quic = quic
         self._names = names
-        self._environment = environment
         self._config = config
         self._hello = hello
         self._owner = owner
@@ -355,10 +401,11 @@ class Dialler:
             raise Unavailable(f"the {self._owner} has stopped", never_ran=True)
         timeout = self._config.connect_timeout
         now = pause
-        with trio.move_on_after(timeout):
+        # Lookups stop the clock of the inner timeout, and the outer timeout limits their sum.
+        with trio.move_on_after(timeout + LOOKUP_TIMEOUT), trio.move_on_after(timeout) as limit:
             while True:
                 try:
-                    return await self._try(key, now, even_draining=even_draining, is_early=is_early)
+                    return await self._try(key, now, limit, even_draining=even_draining, is_early=is_early)
                 except Unavailable:
                     is_busy = isinstance(self.redialling.error(key), ResourceExhausted)
                     if not (is_busy or pause is Pause.AGAIN) or self.is_closed:
@@ -395,15 +442,17 @@ class Dialler:
         session = self._current.get(key)
         return isinstance(session, DialledSession) and session.is_to_starting_server
 
-    async def _try(self, key: DialKey, pause: Pause, *, even_draining: bool, is_early: bool) -> ClientSession:
-        """Return the connection, after one dial if there is none."""
+    async def _try(
+        self, key: DialKey, pause: Pause, limit: trio.CancelScope, *, even_draining: bool, is_early: bool
+    ) -> ClientSession:
+        """Return the connection, after one dial if there is none; ``limit`` is the caller's ``connect_timeout``."""
         self._expire_dial(key)
         session = self._open_session(key) or self._current.get(key)
         if session is None or (session.is_draining and not even_draining):
             left = self.redialling.pause(key, trio.current_time())
             if left and pause is not Pause.IGNORE:
                 await trio.sleep(left)
-            session = await self._dial(key, even_draining=even_draining)
+            session = await self._dial(key, limit, even_draining=even_draining)
         if is_early and isinstance(session, EarlyClientSession):
             await session.wait_early()
             if session.is_early:
@@ -411,8 +460,9 @@ class Dialler:
         try:
             await session.wait_open()
         except RpcNetError:
-            if isinstance(session, DialledSession) and session.is_abandoned:
-                return await self._try(key, pause, even_draining=even_draining, is_early=is_early)
+            # The engine ends a silent handshake after ``idle_timeout``, even if the caller wants to wait longer.
+            if isinstance(session, DialledSession) and (session.is_abandoned or session.has_idled_out):
+                return await self._try(key, pause, limit, even_draining=even_draining, is_early=is_early)
             other = self._find(key, even_draining=even_draining)
             if other is None:
                 raise
@@ -426,9 +476,9 @@ class Dialler:
             raise draining
         return session
 
-    async def _dial(self, key: DialKey, *, even_draining: bool) -> ClientSession:
+    async def _dial(self, key: DialKey, limit: trio.CancelScope, *, even_draining: bool) -> ClientSession:
         try:
-            resolved = await self._resolve(key)
+            resolved = await self._resolve_for_dial(key, limit)
         finally:
             self._on_dial()
         before = self._open_session(key) or self._current.get(key)
@@ -436,7 +486,20 @@ class Dialler:
             if even_draining or not before.is_draining:
                 return before  # another task has dialled meanwhile
             self._supersede(key, before)
-        self._current[key] = dialled = DialledSession(
+        dialled = self._new_session(key)
+        self._current[key] = dialled
+        # Send no early data after trouble with a server: it may be draining, and would reject call after call.
+        dialled.may_assume = before is None and key not in self.redialling.unreachable
+        self._start_handshake(dialled, resolved)
+        is_long = self._config.connect_timeout > SPARE_INTERVAL
+        may_have_moved = self._names.is_looking_up(parse_address(key[0])[0])
+        if (is_long or may_have_moved) and self._nursery is not None:
+            dialled.spares = trio.CancelScope(deadline=dialled.dialled_at + self._config.connect_timeout)
+            contextvars.Context().run(self._nursery.start_soon, self._start_spares, dialled, dialled.spares, resolved)
+        return dialled
+
+    def _new_session(self, key: DialKey) -> DialledSession:
+        dialled = DialledSession(
             key,
             self._pump,
             self._config,
@@ -445,13 +508,14 @@ class Dialler:
             on_open=self._opened,
             on_end=self._ended,
         )
-        self._sessions[dialled] = None
         dialled.load_estimator = self.load_estimator
         dialled.is_to_member = self._knows_members and bool(key[1])
-        # Send no early data after trouble with a server: it may be draining, and would reject call after call.
-        dialled.may_assume = before is None and key not in self.redialling.unreachable
+        return dialled
+
+    def _start_handshake(self, dialled: DialledSession, resolved: Address) -> None:
+        self._sessions[dialled] = None
         early = dialled if dialled.may_assume else None
-        expected = key[1] or None
+        expected = dialled.key[1] or None
         now = trio.current_time()
         was_busy = self._pump.busy
         self._pump.cork()  # the flusher need not wake
@@ -466,7 +530,6 @@ class Dialler:
                 self._pump.finish()  # the first call goes out with the first packet
             else:
                 self._pump.flush()
-        return dialled
 
     def _allow_reverse_calls(self, dialled: DialledSession, hello: Hello) -> None:
         if self._shared is not None and self._shared.is_with_other(dialled.link, hello):
@@ -474,37 +537,97 @@ class Dialler:
             self._on_two_way(dialled, hello)
 
     def _opened(self, dialled: DialledSession) -> None:
+        if dialled.spares is not None:
+            dialled.spares.cancel()
+        if dialled.first is not None:
+            self._replace_first(dialled.first, dialled)
+            dialled.first = None
         self.redialling.succeeded(dialled.key)
         self.register(dialled)
 
     def _ended(self, dialled: DialledSession) -> None:
         self._forget(dialled)
+        if dialled.spares is not None:
+            dialled.spares.cancel()
         key = dialled.key
         if self._current.get(key) is dialled:
             del self._current[key]
-        if not dialled.was_open and not dialled.has_failed and self._open_session(key) is None:
+        if dialled.was_open or dialled.has_failed:
+            return
+        first = dialled.first
+        if first is not None:
+            if first.link.closing is not None or first.is_closed or first.is_answered:
+                return  # The first handshake has its own result.
+            # The server has refused the spare, so the callers should hear why instead of waiting for the timeout.
+            self._supersede(key, first)
+            first.abandon("a later handshake was refused")
+        if self._open_session(key) is None:
             self.redialling.failed(key, dialled.end, trio.current_time())
 
-    async def _resolve(self, key: DialKey) -> Address:
+    # --- spare handshakes
+
+    @enable_ki_protection
+    async def _start_spares(self, first: DialledSession, scope: trio.CancelScope, address: Address) -> None:
+        """Start spare handshakes while the first handshake of a dial is unanswered."""
+        key = first.key
+        host, port = parse_address(key[0])
+        spare: DialledSession | None = None
+        with scope:
+            for turn in itertools.count(self.redialling.failures(key) + 1):
+                with trio.move_on_after(SPARE_INTERVAL) as interval:
+                    address = (await self._names.wait_moved(host, address[0]), port)
+                if interval.cancelled_caught:
+                    with suppress(OSError):  # Without a new address, the previous address is tried again.
+                        address = await self._resolve(key, turn)
+                await trio.lowlevel.checkpoint_if_cancelled()
+                if first.is_answered or (spare is not None and spare.is_answered):
+                    continue  # Another handshake would only compete for a slow link.
+                if spare is not None:
+                    spare.abandon("nobody answered")
+                spare = self._new_session(key)
+                spare.first = first
+                spare.may_assume = False
+                self._start_handshake(spare, address)
+        if spare is not None and not spare.was_open:
+            spare.abandon("the dial has ended")
+
+    def _replace_first(self, first: DialledSession, spare: DialledSession) -> None:
+        """Move the callers of a dial to its spare handshake, which has opened."""
+        if first.link.proof is not None:
+            return  # The first handshake is complete too, and may carry calls of the other node. The spare idles out.
+        self._supersede(first.key, first)
+        self._current.setdefault(spare.key, spare)
+        first.link_early_lost(first.link)  # Early calls may run twice, so they are sent again on the spare.
+        first.abandon("a later handshake has succeeded")
+
+    # --- addresses
+
+    async def _resolve_for_dial(self, key: DialKey, limit: trio.CancelScope) -> Address:
+        """Return the address for the next dial; without one, the dial has failed."""
+        host, _ = parse_address(key[0])
+        failures = self.redialling.failures(key)
+        try:
+            with nullcontext() if is_literal(host) else _stopped(limit):
+                return await self._resolve(key, failures)
+        except OSError as error:
+            problem = str(error) if isinstance(error, NoRouteError) else unresolved(host, error)
+            unknown = Unavailable(problem, never_ran=True)
+            is_counted = self.redialling.failures(key) > failures  # by another caller that waited for this lookup
+            if not is_counted:
+                self.redialling.failed(key, unknown, trio.current_time())
+            raise unknown from error
+
+    async def _resolve(self, key: DialKey, turn: int) -> Address:
+        """Return the address for the handshake that follows ``turn`` failed ones, or raise ``OSError``."""
         host, port = parse_address(key[0])
         if trio.current_time() < self._routed_until.get(host, 0.0):
             return host, port
-        failures = self.redialling.failures(key)
-        try:
-            if is_literal(host) or not failures:
-                ip = await self._names.resolve(host)
-            else:
-                found = await self._environment.resolve(host)
-                usable = [ip for ip in found if (":" in ip) == self._names.is_ipv6] or found
-                ip = usable[failures % len(usable)]
-            self._names.check_route(ip)
-            self._routed_until[ip] = trio.current_time() + _ROUTE_SECONDS
-        except OSError as error:
-            problem = str(error) if isinstance(error, NoRouteError) else f"{host} does not resolve: {error}"
-            unknown = Unavailable(problem, never_ran=True)
-            self.redialling.failed(key, unknown, trio.current_time())
-            raise unknown from error
+        ip = await self._names.resolve(host, turn)
+        self._names.check_route(ip)
+        self._routed_until[ip] = trio.current_time() + _ROUTE_SECONDS
         return ip, port
+
+    # --- giving up
 
     def _supersede(self, key: DialKey, session: ClientSession) -> None:
         """Replace a connection whose server is draining; its calls continue."""
@@ -534,9 +657,8 @@ class Dialler:
         """Make the dials up to a time begin again; a handshake cannot change its address (RFC 9000, section 9)."""
         for session in self.sessions():
             if isinstance(session, DialledSession) and not session.was_open and session.dialled_at <= until:
-                session.has_failed = session.is_abandoned = True
                 self._supersede(session.key, session)
-                session.close(CLOSE_PEER_FAILED, "the tunnel has changed during the handshake")
+                session.abandon("the tunnel has changed during the handshake")
 
     # --- for callers with a choice
 

@@ -166,7 +166,7 @@ class SeedBook:
                 found = SeedResult(source.last.addresses, _why(error))
         return found or SeedResult(source.last.addresses, f"no answer within {_SOURCE_TIMEOUT:g} s")
 
-    async def addresses(self, *, within: float = math.inf) -> list[str]:
+    async def addresses(self, *, within: float = math.inf, needs_one: bool = False) -> list[str]:
         """Query all sources at the same time and return their addresses, without this node's own and unreachable ones.
 
         A checkpoint; cancelling abandons the queries. Returns a limited number, in turns: the first address of each
@@ -174,11 +174,18 @@ class SeedBook:
 
         Args:
             within: seconds after which unanswered queries are abandoned.
+            needs_one: whether to wait longer as long as no source has named an address.
         """
-        with trio.move_on_after(within):
+        deadline = trio.current_time() + within
+
+        async def ask(label: str) -> None:
+            if (await self.ask(label)).addresses:
+                limit.deadline = deadline
+
+        with trio.move_on_at(math.inf if needs_one else deadline) as limit:
             async with trio.open_nursery() as nursery:
                 for label in self._sources:
-                    nursery.start_soon(self.ask, label, name=f"rpcnet seeds of {label}")
+                    nursery.start_soon(ask, label, name=f"rpcnet seeds of {label}")
         rows = zip_longest(*(source.last.addresses for source in self._sources.values()))
         mixed = dict.fromkeys(address for row in rows for address in row if address is not None)
         wanted = list(filter(self._is_wanted, mixed))

@@ -29,7 +29,8 @@ if TYPE_CHECKING:
     import dns.asyncresolver
     import dns.name
 
-_TIMEOUT = 5.0
+_TIMEOUT = 14.0
+"""Seconds for one lookup. A dead server costs 2 seconds for each name of the search list; a seed source has 15."""
 _PORT = 53
 _KINDS = ("A", "AAAA")
 

@@ -4,8 +4,12 @@ The rules of this file:
 
 * The kernel never gets a name: it would query a resolver, and block the whole process.
 * A datagram to an unresolved name is lost, as on any network, but starts a lookup.
-* A name is looked up again after a while. The old address stays in use until there is an answer, and if the lookup
-  fails.
+* For datagrams, a name is looked up again after a while. The old address stays in use until there is an answer, and if
+  the lookup fails.
+* A name has one lookup at a time, with its own timeout. The lookup outlives the tasks that wait for it, so that a late
+  answer serves the next connection.
+* A connection looks its name up again. If DNS is slow or fails temporarily, it uses the last known addresses, as
+  resolvers do (RFC 8767). If DNS says that the name does not exist, the connection fails.
 * A port sends only to its own address family, so it uses a name's first address of that family.
 * The interface in a link-local address is valid on one machine only, and other nodes send their own. A port that is
   bound to such an address uses its own interface; a port that is bound to all addresses uses that of a seed.
@@ -13,8 +17,12 @@ The rules of this file:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import copy
+import socket
+from collections.abc import Callable, Sequence
+from contextvars import Context
 
+import attrs
 import trio
 from trio.lowlevel import enable_ki_protection
 
@@ -24,10 +32,43 @@ from rpcnet._util.bounded_dict import BoundedDict
 
 from .routes import NoRouteError
 
+LOOKUP_TIMEOUT = 15.0
+"""Seconds for one lookup. By default, glibc waits 5 seconds for each dead name server, and knows up to three."""
+_LATE_AFTER = 1.0
+"""Seconds after the start of a lookup from which connections use the last known addresses."""
+_NO_SUCH_NAME = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))  # FreeBSD lacks the second
 _FRESH_SECONDS = 30.0
 _MAX_LOOKUPS = 4
 _MAX_NAMES = 4096
 """The limit of cached names; beyond it, the oldest is dropped, and looked up again when needed."""
+
+
+async def look_up(host: str, environment: Environment) -> list[str]:
+    """Return the IP addresses of a host, the best first, within :data:`LOOKUP_TIMEOUT`. A checkpoint.
+
+    Raises:
+        OSError: the name is unknown or the resolver does not answer.
+    """
+    with trio.move_on_after(LOOKUP_TIMEOUT):
+        return await environment.resolve(host)
+    raise TimeoutError(f"the DNS lookup got no answer within {LOOKUP_TIMEOUT:g} s")
+
+
+def unresolved(host: str, why: object = "the DNS lookup has no answer yet") -> str:
+    """Return the message for a host name without an address."""
+    return f"{host} does not resolve: {why}"
+
+
+@attrs.define(eq=False)
+class _Lookup:
+    """One lookup of a name."""
+
+    begun_at: float
+    is_over: trio.Event = attrs.field(factory=trio.Event)
+    ips: Sequence[str] = ()
+    """The answer; empty until there is one."""
+    error: OSError = attrs.field(factory=lambda: OSError("the DNS lookup was cancelled"))
+    """Why the lookup has ended without an answer."""
 
 
 class HostNames:
@@ -39,7 +80,9 @@ class HostNames:
         bound, _ = parse_address(port.local_address)
         self.is_ipv6: bool = ":" in bound
         """Whether the port sends to IPv6 addresses."""
-        self._known: BoundedDict[str, str] = BoundedDict(_MAX_NAMES)
+        self._known: BoundedDict[str, Sequence[str]] = BoundedDict(_MAX_NAMES)
+        self._lookups: dict[str, _Lookup] = {}
+        self._nursery: trio.Nursery | None = None
         self._stale_at: BoundedDict[str, float] = BoundedDict(_MAX_NAMES)
         self._wanted: dict[str, None] = {}
         self._want = trio.Event()
@@ -53,19 +96,79 @@ class HostNames:
             self._interface = interface
         return f"{bare}%{self._interface}" if self._interface else ip
 
-    async def resolve(self, host: str) -> str:
-        """Return the IP address of a host; an IP address is returned unchanged. A checkpoint.
+    def _usable(self, found: Sequence[str]) -> list[str]:
+        """Return the addresses of the port's family; all addresses if there is none, so that the error can name one."""
+        fitting = [ip for ip in found if (":" in ip) == self.is_ipv6] or found
+        return [self._on_this_link(ip) if is_link_local(ip) else ip for ip in fitting]
+
+    def remember(self, host: str, found: Sequence[str]) -> None:
+        """Record the answer of a lookup."""
+        self._known.renew(host, self._usable(found))
+
+    async def resolve(self, host: str, turn: int = 0) -> str:
+        """Return an IP address of a host; an IP address is returned unchanged. A checkpoint.
+
+        Args:
+            host: a name or an IP address.
+            turn: the number of earlier attempts. Each attempt gets the next address of the name.
 
         Raises:
-            OSError: the name is unknown or the resolver does not answer.
+            OSError: the name is unknown, or the resolver does not answer and no address is known.
         """
-        found = await self._environment.resolve(host)
-        ip = next((ip for ip in found if (":" in ip) == self.is_ipv6), found[0])
-        if is_link_local(ip):
-            ip = self._on_this_link(ip)
-        if ip != host:
-            self._known[host] = ip
-        return ip
+        if is_literal(host):
+            ips: Sequence[str] = self._usable(await self._environment.resolve(host))
+        else:
+            ips = await self._addresses_of(host)
+        return ips[turn % len(ips)]
+
+    async def _addresses_of(self, host: str) -> Sequence[str]:
+        known = self._known.get(host)
+        lookup = await self._begin_lookup(host)
+        with trio.move_on_at(lookup.begun_at + _LATE_AFTER):
+            await lookup.is_over.wait()
+        if known is None:
+            await lookup.is_over.wait()
+        if lookup.ips:
+            return lookup.ips
+        if known is None or lookup.error.errno in _NO_SUCH_NAME:
+            raise copy.copy(lookup.error)  # Each waiting task needs its own traceback.
+        return known
+
+    def is_looking_up(self, host: str) -> bool:
+        """Return whether a lookup of a name is in progress."""
+        return host in self._lookups
+
+    async def wait_moved(self, host: str, ip: str) -> str:
+        """Return a new address of a host if the lookup in progress no longer names ``ip``; otherwise wait forever."""
+        lookup = self._lookups.get(host)
+        if lookup is not None:
+            await lookup.is_over.wait()
+        while lookup is None or not lookup.ips or ip in lookup.ips:
+            await trio.sleep_forever()
+        return lookup.ips[0]
+
+    async def _begin_lookup(self, host: str) -> _Lookup:
+        """Return the lookup of a name that is in progress, or a new lookup."""
+        lookup = self._lookups.get(host)
+        if lookup is None:
+            lookup = _Lookup(trio.current_time())
+            self._lookups[host] = lookup
+            if self._nursery is None:  # The port is not served, so only the caller can run the lookup.
+                await self._run_lookup(host, lookup)
+            else:
+                Context().run(self._nursery.start_soon, self._run_lookup, host, lookup, name=f"rpcnet lookup of {host}")
+        return lookup
+
+    @enable_ki_protection
+    async def _run_lookup(self, host: str, lookup: _Lookup) -> None:
+        try:
+            self.remember(host, await look_up(host, self._environment))
+            lookup.ips = self._known[host]
+        except OSError as error:
+            lookup.error = error
+        finally:
+            del self._lookups[host]
+            lookup.is_over.set()
 
     def check_route(self, ip: str) -> None:
         """Check whether datagrams can leave the port for an IP address, if the port can tell. Sends nothing.
@@ -89,25 +192,27 @@ class HostNames:
             self._stale_at[host] = now + _FRESH_SECONDS
             self._wanted[host] = None
             self._want.set()
-        ip = self._known.get(host)
-        return None if ip is None else (ip, port)
+        ips = self._known.get(host)
+        return None if ips is None else (ips[0], port)
 
     @enable_ki_protection
     async def run(self) -> None:
-        """Look up requested names, a few at a time, until cancelled."""
+        """Run the lookups until cancelled; a few at a time for the names that datagrams need."""
         limiter = trio.CapacityLimiter(_MAX_LOOKUPS)
         async with trio.open_nursery() as nursery:
-            while True:
-                await self._want.wait()
-                self._want = trio.Event()
-                while self._wanted:
-                    host, _ = self._wanted.popitem()
-                    nursery.start_soon(self._look_up, host, limiter, name=f"rpcnet lookup of {host}")
+            self._nursery = nursery
+            try:
+                while True:
+                    await self._want.wait()
+                    self._want = trio.Event()
+                    while self._wanted:
+                        host, _ = self._wanted.popitem()
+                        nursery.start_soon(self._refresh, host, limiter, name=f"rpcnet refresh of {host}")
+            finally:
+                self._nursery = None
 
     @enable_ki_protection
-    async def _look_up(self, host: str, limiter: trio.CapacityLimiter) -> None:
+    async def _refresh(self, host: str, limiter: trio.CapacityLimiter) -> None:
         async with limiter:
-            try:
-                await self.resolve(host)
-            except OSError:
-                return
+            lookup = await self._begin_lookup(host)
+            await lookup.is_over.wait()

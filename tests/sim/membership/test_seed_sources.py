@@ -422,6 +422,6 @@ def test_if_no_node_answers_a_client_the_error_names_every_source() -> None:
                 assert "10.9.9.1" in answers["10.9.9.1:7946"]
                 assert "unknown.example" in answers["dns://unknown.example:1"]
             else:
-                assert answers in ({"<the registry>": "names no address"}, {"<silence>": "no answer"})
+                assert answers in ({"<the registry>": "names no address"}, {"<silence>": "no answer within 15 s"})
 
     run(scenario)

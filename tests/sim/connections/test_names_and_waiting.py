@@ -1,0 +1,372 @@
+"""Connections while DNS is slow or down, and calls that wait long for their server."""
+
+from __future__ import annotations
+
+import math
+import socket
+from collections.abc import Awaitable, Callable
+
+import attrs
+import pytest
+import trio
+from _servers import serve
+from _world import Work, World, stub
+
+import rpcnet
+from rpcnet._net.addresses import is_literal
+from rpcnet._simulator.net.memory import SimulatedEnvironment
+from rpcnet.testing import SimulatedCluster, run
+
+Scenario = Callable[[SimulatedCluster, trio.Nursery], Awaitable[None]]
+IP, OTHER_IP = "10.9.9.9", "10.9.9.10"
+ADDRESS, OTHER_ADDRESS, NAMED = f"{IP}:7000", f"{OTHER_IP}:7000", "shop.test:7000"
+DEAD_FIRST_SERVER = 5.2
+"""Seconds that glibc needs if its first name server is down."""
+PATIENT = rpcnet.RpcConfig(connect_timeout=25)
+UNTIL_IDLE = 90.0
+SOON_IDLE = rpcnet.RpcConfig(idle_timeout=3)
+
+
+def play(scenario: Scenario) -> None:
+    async def main(cluster: SimulatedCluster) -> None:
+        cluster.set_name("shop.test", [IP])
+        async with trio.open_nursery() as nursery:
+            await scenario(cluster, nursery)
+            nursery.cancel_scope.cancel()
+
+    run(main)
+
+
+@attrs.define
+class Dns:
+    """The state of the name servers."""
+
+    delay: float = 0.0
+    is_down: bool = False
+    n_lookups: int = 0
+
+
+@pytest.fixture
+def dns(monkeypatch: pytest.MonkeyPatch) -> Dns:
+    state = Dns()
+
+    def slowed(method: Callable[[SimulatedEnvironment, str], Awaitable[list[str]]]) -> object:
+        async def resolve(self: SimulatedEnvironment, host: str) -> list[str]:
+            if not is_literal(host):
+                state.n_lookups += 1
+                await trio.sleep(state.delay)
+                if state.is_down:
+                    raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+            return await method(self, host)
+
+        return resolve
+
+    monkeypatch.setattr(SimulatedEnvironment, "resolve", slowed(SimulatedEnvironment.resolve))
+    monkeypatch.setattr(SimulatedEnvironment, "lookup", slowed(SimulatedEnvironment.lookup))
+    return state
+
+
+async def start_node(cluster: SimulatedCluster) -> str:
+    """Start a node that ``shop.test`` names, and return its address by that name."""
+    (node,) = await World(cluster).start(1)
+    ip, port = node.address.split(":")
+    cluster.set_name("shop.test", [ip])
+    return f"shop.test:{port}"
+
+
+# --- slow lookups
+
+
+def test_a_slow_lookup_does_not_count_towards_the_connect_timeout(dns: Dns) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        await serve(nursery, cluster, bind=ADDRESS)
+        dns.delay = DEAD_FIRST_SERVER
+        async with rpcnet.connect(NAMED, security=cluster.security) as connection:
+            assert await connection.stub(Work).who() == "server"
+
+    play(scenario)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("seeds", [["{}"], ["dns://{}"], [OTHER_ADDRESS, "{}"]], ids=str)
+def test_a_client_of_a_cluster_waits_for_a_slow_lookup(dns: Dns, seeds: list[str]) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        named = await start_node(cluster)
+        dns.delay = DEAD_FIRST_SERVER
+        async with rpcnet.connect_cluster([seed.format(named) for seed in seeds], security=cluster.security) as client:
+            assert await client.stub(Work).who() == "n0"
+
+    play(scenario)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("silent", ["silent.test:7000", "dns://silent.test:7000"])
+def test_a_silent_lookup_delays_another_seed_only_for_the_connect_timeout(dns: Dns, silent: str) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        (node,) = await World(cluster).start(1)
+        dns.delay = math.inf
+        begun = trio.current_time()
+        async with rpcnet.connect_cluster([silent, node.address], security=cluster.security):
+            assert trio.current_time() - begun < 5.1
+
+    play(scenario)
+
+
+@pytest.mark.medium
+def test_a_client_that_joins_in_the_background_opens_before_a_slow_lookup_ends(dns: Dns) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        named = await start_node(cluster)
+        dns.delay = 10.2
+        begun = trio.current_time()
+        async with rpcnet.connect_cluster([named], join="background", security=cluster.security) as client:
+            assert trio.current_time() - begun < 5.1
+            assert await client.stub(Work, wait_for_worker=12).who() == "n0"
+
+    play(scenario)
+
+
+@pytest.mark.medium
+def test_a_node_joins_through_a_name_with_a_slow_lookup(dns: Dns) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        named = await start_node(cluster)
+        dns.delay = DEAD_FIRST_SERVER
+        async with rpcnet.Node("late", seeds=[named], security=cluster.security, bind=OTHER_ADDRESS) as node:
+            assert len(node.registry.nodes()) == 2
+
+    play(scenario)
+
+
+@pytest.mark.medium
+def test_a_member_that_advertises_a_name_is_called_after_a_slow_lookup(dns: Dns) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        (seed,) = await World(cluster).start(1)
+        options = {"security": cluster.security, "seeds": [seed.address], "services": [Work("named")]}
+        async with rpcnet.Node("named", bind=ADDRESS, advertise=NAMED, **options):
+            await trio.sleep(2)
+            dns.delay = DEAD_FIRST_SERVER
+            async with rpcnet.connect_cluster([seed.address], security=cluster.security) as client:
+                with pytest.raises(rpcnet.DeadlineExceeded):
+                    await client.stub(Work, node="named", timeout=3).who()
+                # The lookup has outlived the first call.
+                assert await client.stub(Work, node="named", timeout=3).who() == "named"
+
+    play(scenario)
+
+
+def test_the_error_names_a_lookup_without_an_answer(dns: Dns) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        dns.delay = math.inf
+        with pytest.raises(rpcnet.Unavailable) as failed:
+            async with rpcnet.connect(NAMED, security=cluster.security):
+                pass
+        assert failed.value.message == "shop.test does not resolve: the DNS lookup got no answer within 15 s"
+        assert trio.current_time() == pytest.approx(15)
+
+    play(scenario)
+
+
+# --- DNS is down
+
+
+@pytest.mark.parametrize(("delay", "seconds"), [(0.0, 0.1), (math.inf, 1.1)])
+def test_an_idle_client_uses_the_last_address_while_dns_is_down(dns: Dns, delay: float, seconds: float) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        await serve(nursery, cluster, bind=ADDRESS)
+        async with rpcnet.connect(NAMED, security=cluster.security, config=SOON_IDLE) as connection:
+            dns.delay = delay
+            dns.is_down = True
+            await trio.sleep(10)
+            assert not connection.is_connected
+            before = dns.n_lookups
+            with trio.fail_after(seconds):
+                async with trio.open_nursery() as calls:
+                    for number in range(10):
+                        calls.start_soon(connection.stub(Work).once, str(number), 0.0)
+            assert dns.n_lookups == before + 1
+
+    play(scenario)
+
+
+@pytest.mark.medium
+def test_the_last_address_is_not_used_for_a_name_that_no_longer_exists() -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        await serve(nursery, cluster, bind=ADDRESS)
+        async with rpcnet.connect(NAMED, security=cluster.security, config=SOON_IDLE) as connection:
+            cluster.set_name("shop.test", [])
+            await trio.sleep(10)
+            with pytest.raises(rpcnet.Unavailable, match=r"shop\.test does not resolve"):
+                await connection.stub(Work).who()
+
+    play(scenario)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("method", ["once", "again"])
+@pytest.mark.parametrize("delay", [1.5, DEAD_FIRST_SERVER])
+def test_a_late_answer_leads_a_waiting_call_to_the_moved_server(dns: Dns, delay: float, method: str) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        old = await serve(nursery, cluster, bind=ADDRESS)
+        async with rpcnet.connect(NAMED, security=cluster.security) as connection:
+            await old.stop()
+            await serve(nursery, cluster, bind=OTHER_ADDRESS, name="moved")
+            cluster.set_name("shop.test", [OTHER_IP])
+            dns.delay = delay
+            await trio.sleep(1)
+            with trio.fail_after(delay + 0.1):
+                assert await getattr(connection.stub(Work), method)("key", 0.0) == "moved"
+
+    play(scenario)
+
+
+# --- a long connect_timeout
+
+
+@pytest.mark.parametrize("method", ["once", pytest.param("again", marks=pytest.mark.medium)])
+@pytest.mark.parametrize("outage", [18, *[pytest.param(each, marks=pytest.mark.medium) for each in (5, 13.1, 22.5)]])
+def test_waiting_calls_notice_their_server_within_two_seconds(method: str, outage: float) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        served = await serve(nursery, cluster, bind=ADDRESS)
+        once = rpcnet.RetryPolicy(max_attempts=1)
+        async with rpcnet.connect(ADDRESS, security=cluster.security, config=PATIENT, retry=once) as connection:
+            await trio.sleep(UNTIL_IDLE)
+            cluster._network.change(None, IP, is_blocked=True)
+            with trio.fail_after(outage + 2.1):
+                async with trio.open_nursery() as calls:
+                    for number in range(20):
+                        calls.start_soon(getattr(connection.stub(Work), method), str(number), 0.0)
+                    await trio.sleep(outage)
+                    cluster.repair()
+            await trio.sleep(1)
+            assert len(served.work.runs) == 20
+            assert set(served.work.runs.values()) == {1} or method == "again"
+            assert connection.statistics().quic.early == 1
+            assert connection.statistics().quic.links == 1
+
+    play(scenario)
+
+
+@pytest.mark.medium
+def test_only_idempotent_calls_run_twice_if_the_answers_to_a_handshake_are_lost() -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        served = await serve(nursery, cluster, bind=ADDRESS)
+        async with rpcnet.connect(ADDRESS, security=cluster.security, config=PATIENT) as connection:
+            await trio.sleep(UNTIL_IDLE)
+            cluster._network.change(IP, None, is_blocked=True)
+            async with trio.open_nursery() as calls:
+                calls.start_soon(connection.stub(Work).again, "again", 0.0)
+                calls.start_soon(connection.stub(Work).once, "once", 0.0)
+                await trio.sleep(18)
+                assert served.work.runs == {"again": 1}
+                cluster.repair()
+            await trio.sleep(30)
+            assert served.work.runs["once"] == 1
+
+    play(scenario)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("is_named", [True, False])
+def test_entering_waits_for_a_server_that_starts_late(is_named: bool) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        await (await serve(nursery, cluster, bind=ADDRESS)).stop()  # so its host reports a closed port
+        cluster.set_name("shop.test", [IP] if is_named else [])
+
+        async def start() -> None:
+            await trio.sleep(18.5)
+            await serve(nursery, cluster, bind=ADDRESS)
+            cluster.set_name("shop.test", [IP])
+
+        nursery.start_soon(start)
+        async with rpcnet.connect(NAMED, security=cluster.security, config=PATIENT):
+            assert trio.current_time() < 20.6
+
+    play(scenario)
+
+
+@pytest.mark.medium
+def test_entering_waits_longer_than_the_idle_timeout() -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        async def start() -> None:
+            await trio.sleep(100)
+            await serve(nursery, cluster, bind=ADDRESS)
+
+        nursery.start_soon(start)
+        async with rpcnet.connect(ADDRESS, security=cluster.security, config=rpcnet.RpcConfig(connect_timeout=120)):
+            assert trio.current_time() < 102.1
+
+    play(scenario)
+
+
+def test_entering_waits_for_a_name_only_for_the_connect_timeout() -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        with pytest.raises(rpcnet.JoinError, match=r"typo\.test does not resolve"):
+            async with rpcnet.connect_cluster(["typo.test:7000"], security=cluster.security, config=PATIENT):
+                pass
+        assert 24 <= trio.current_time() <= 25
+
+    play(scenario)
+
+
+@pytest.mark.medium
+def test_a_long_dial_tries_the_next_address_of_a_name() -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        await serve(nursery, cluster, bind=ADDRESS)
+        cluster.set_name("shop.test", [OTHER_IP, IP])
+        async with rpcnet.connect(NAMED, security=cluster.security, config=PATIENT):
+            assert trio.current_time() < 5.1
+
+    play(scenario)
+
+
+@pytest.mark.medium
+def test_a_long_dial_ends_when_a_late_server_refuses_it() -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        async def start() -> None:
+            await trio.sleep(14)
+            await serve(nursery, cluster, bind=ADDRESS, name="squatter")
+
+        nursery.start_soon(start)
+        with pytest.raises(rpcnet.Unauthenticated, match="is node 'squatter'"):
+            async with rpcnet.connect(ADDRESS, server="server", security=cluster.security, config=PATIENT):
+                pass
+        assert trio.current_time() < 16.1
+
+    play(scenario)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("latency", [2.0, 2.5, 3.0, 6.0])
+def test_a_slow_link_keeps_its_first_handshake(latency: float) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        config = rpcnet.RpcConfig(connect_timeout=30, silence_timeout=60)
+        await serve(nursery, cluster, bind=ADDRESS, config=config)
+        cluster.set_latency(None, None, latency, latency)
+        async with rpcnet.connect(ADDRESS, security=cluster.security, config=config) as connection:
+            assert trio.current_time() < 4 * latency + 0.5
+            assert await connection.stub(Work).once("key", 0.0) == "server"
+            assert connection.statistics().quic.links == 1
+
+    play(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("outage", [4.9, 6.1, 12.5, 18.0])
+def test_nodes_that_dial_each_other_through_an_outage_run_each_call_once(outage: float) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        world = World(cluster)
+        one, other, third = await world.start(3, config=rpcnet.NodeConfig(rpc=PATIENT))
+        await stub(one, other).who()
+        cluster.set_latency(None, None, 0.01, 0.06)
+        cluster.partition(one, other)  # Both stay members through the third node.
+        await trio.sleep(UNTIL_IDLE)
+        async with trio.open_nursery() as calls:
+            calls.start_soon(stub(one, other).once, "there", 1.0)
+            calls.start_soon(stub(other, one).once, "back", 1.0)
+            calls.start_soon(stub(one, third).once, "beside", outage + 1)
+            await trio.sleep(outage)
+            cluster.repair()
+            repaired_at = trio.current_time()
+        assert trio.current_time() - repaired_at < 4
+        assert [world.ran(key) for key in ("there", "back", "beside")] == [1, 1, 1]
+
+    play(scenario)
