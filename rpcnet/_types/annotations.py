@@ -42,7 +42,7 @@ from rpcnet.errors import ConfigError
 from .aliases import MAX_NESTING, QUALIFIERS, filled, is_alias, nesting, unspecified, without_alias
 from .arrays import TypedArray, data_advice, read_array_type
 from .constraints import Constraint, with_constraints
-from .custom_types import CUSTOM_TYPES, is_library_scalar, is_library_type, sent_as
+from .custom_types import CUSTOM_TYPES, is_library_scalar, is_library_type, is_message_type, protobuf_advice, sent_as
 from .delegation import (
     OPAQUE,
     delegated,
@@ -271,7 +271,7 @@ def describe(annotation: Any) -> Annotation:  # noqa: PLR0912 - a table
         raise Unsupported("a type variable is not a type; use a type, also for inherited fields")
     if isinstance(annotation, (str, typing.ForwardRef)):
         raise Unsupported("an alias that contains itself must be declared with `type` or TypeAliasType")
-    raise Unsupported("its values cannot be sent")
+    raise Unsupported(f"its values cannot be sent{protobuf_advice(annotation)}")
 
 
 def _describe_class(cls: type) -> Annotation:
@@ -291,8 +291,8 @@ def _describe_class(cls: type) -> Annotation:
         return Annotation(Form.CLASS, cls)
     raise Unsupported(
         "the only classes that can be sent are attrs classes, dataclasses, enums, named tuples, typed dicts, "
-        "msgspec structs, pydantic models, paths, IP addresses, URLs, arrays, frames and those of register_type"
-        f"{_instead(cls)}{data_advice(cls)}"
+        "msgspec structs, pydantic models, protobuf messages, paths, IP addresses, URLs, arrays, frames and those of "
+        f"register_type{_instead(cls)}{data_advice(cls)}{protobuf_advice(cls)}"
     )
 
 
@@ -482,6 +482,8 @@ def _long_tag(annotation: Any) -> str:
         return _long_tag(arguments[0])
     if origin in (typing.Union, types.UnionType, typing.Literal):
         return " | ".join(sorted(map(repr if origin is typing.Literal else _long_tag, arguments)))
+    if is_message_type(annotation):
+        return str(annotation.DESCRIPTOR.full_name)
     cls = origin or annotation
     name = "..." if cls is Ellipsis else getattr(cls, "__name__", "NoneType")
     if origin is None and isinstance(cls, type) and _is_class(cls):
@@ -639,7 +641,7 @@ def _partial_if_recent(field: Field) -> Field:
 
 
 def older_annotation(owner: Annotation, field: Field) -> Any:
-    """Return how 0.4.0 sends a field with frames or arrays of text; None for other fields, and if it cannot."""
+    """Return how 0.4.0 sends a field with frames, messages or arrays of text; None for others, and if it cannot."""
     rest = _without_recent(field.annotation)
     if rest is OPAQUE:
         if field.is_optional and is_typed_dict(owner.type):
@@ -667,16 +669,16 @@ def _has_own_conversion(owner: Annotation, field: Field) -> bool:
 
 
 def _with_released_unions(field: Field) -> Field:
-    """Return a field without the frames in its unions, as up to 0.4.0, if they change how other members are sent."""
+    """Return a field without the frames and messages in its unions, if they change how released members are sent."""
 
     def tagged(annotation: Any) -> int:
         found = (part for _, _, part in _walk("", annotation, {}, lambda _: False) if part.form is Form.UNION)
         return sum(not is_library_type(member) for part in found for member in union_tags(part.arguments))
 
     with contextlib.suppress(ConfigError, Unsupported):
-        rest = without_opaque(field.annotation, is_library_scalar)
+        rest = without_opaque(field.annotation, lambda one: is_library_scalar(one) or is_message_type(one))
         if rest is not field.annotation and rest is not OPAQUE and _without_recent(rest) is not rest:
-            # 0.5.0 sends the frames of such a field, but not its scalars.
+            # 0.5.0 sends the frames of such a field, but not its scalars or protobuf messages.
             field = attrs.evolve(field, annotation=rest, declared=field.declared or field.annotation)
         rest = without_opaque(field.annotation, is_library_type)
         if rest not in (field.annotation, OPAQUE, type(None)) and tagged(rest) < tagged(field.annotation):
@@ -955,14 +957,17 @@ def _walk(
         yield from _walk(place, inner, seen, enters, with_extra=with_extra)
 
 
+def _is_hashable(cls: Any) -> bool:
+    # In protobuf's Python backend, messages have a __hash__ that raises an error.
+    return getattr(cls, "__hash__", None) is not None and not is_message_type(cls)
+
+
 def _check_key(where: str, key: Any) -> None:
     try:
         described = describe(key)
     except Unsupported:
         return  # the walk reaches it next and reports the reason
-    while (
-        described.form is Form.CUSTOM and described.type.__hash__ is not None and strip(root_of(described)) is not Any
-    ):
+    while described.form is Form.CUSTOM and _is_hashable(described.type) and strip(root_of(described)) is not Any:
         described = describe(root_of(described))
     if described.form not in _KEY_FORMS or described.type is type(None):
         raise ConfigError(f"{where}: {show(key)} is not supported: a dict's key must be a scalar")
@@ -976,9 +981,5 @@ def _check_hashable(where: str, element: Any, above: tuple[Annotation, ...]) -> 
     if described.form in (Form.TUPLE, Form.RUN, Form.UNION):
         for argument in () if described in above else described.arguments:
             _check_hashable(where, argument, (*above, described))
-    elif (
-        described.form is Form.BUFFER
-        or (described.form is Form.ANY and above)
-        or getattr(described.type, "__hash__", None) is None
-    ):
+    elif described.form is Form.BUFFER or (described.form is Form.ANY and above) or not _is_hashable(described.type):
         raise ConfigError(f"{where}: {show(element)} is not supported: the elements of a set must be hashable")

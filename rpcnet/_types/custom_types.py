@@ -2,7 +2,7 @@
 
 ``register_type`` in ``registration.py`` adds those of the application. Frames, tables, sparse matrices and the scalars
 of numpy and pandas have conversions in ``_frames``, each of which is imported when an annotation first names its
-class.
+class. So is the conversion of protobuf messages, in ``protobuf_messages.py``.
 """
 
 from __future__ import annotations
@@ -36,10 +36,27 @@ WITH_JSON_FORM = ("pandas.DataFrame", "pandas.Series", "polars.DataFrame", "pola
 
 @attrs.frozen
 class JsonForm:
-    """How JSON shows the objects of a class whose encoding is not readable. ``decode`` accepts this form too."""
+    """How JSON shows the objects of a class whose encoding is not readable.
+
+    ``decode`` accepts this form too, except for protobuf messages.
+    """
 
     annotation: Any
     write: Callable[[Any], Any]
+
+
+@attrs.frozen
+class MessageType:
+    """What a class of protobuf messages has in addition to other converted classes."""
+
+    full_name: str
+    """The name in its ``.proto`` file, with the package."""
+    json_to_bytes: Callable[[Any], bytes]
+    """Serializes the message that JSON data stands for, or raises ``ValueError``."""
+    json_schemas: Callable[..., tuple[dict[str, Any], dict[str, dict[str, Any]]]]
+    """See ``protobuf_descriptors.json_schemas``."""
+    content: Callable[[Any], bytes]
+    """Returns bytes that are equal for equal messages, even if they have maps, NaN or missing fields."""
 
 
 @attrs.frozen
@@ -64,7 +81,9 @@ class CustomType:
     has_public_errors: bool = False
     """Whether a caller may read why ``encode`` rejects a result. The application's own messages stay in its log."""
     library_name: str = ""
-    """The full name of the class, such as ``pandas.Series``, if the conversion is one of ``_frames``."""
+    """The full name of the class, such as ``pandas.Series``, if the conversion is rpcnet's own."""
+    message: MessageType | None = None
+    """Only for rpcnet's own conversion of a class of protobuf messages."""
 
 
 CUSTOM_TYPES: dict[Any, CustomType] = {}
@@ -94,16 +113,43 @@ def _library_name(cls: type) -> str:
     return ""
 
 
-def is_library_type(annotation: Any) -> bool:
-    """Return whether an annotation is a class that ``_frames`` converts, because the application does not."""
+def _is_generated_message(cls: type) -> bool:
+    module = sys.modules.get("google.protobuf.message")  # Without it, no such class exists.
+    return issubclass(cls, getattr(module, "Message", ())) and getattr(cls, "DESCRIPTOR", None) is not None
+
+
+def is_message_type(annotation: Any) -> bool:
+    """Return whether an annotation is a class of protobuf messages that the application has not registered."""
     if not isinstance(annotation, type):
         return False
-    return bool(CUSTOM_TYPES[annotation].library_name if annotation in CUSTOM_TYPES else _library_name(annotation))
+    if annotation in CUSTOM_TYPES:
+        return CUSTOM_TYPES[annotation].message is not None
+    return _is_generated_message(annotation)
+
+
+def protobuf_advice(annotation: Any) -> str:
+    """Return what to do about protobuf's enums and the base class of its messages; empty for anything else."""
+    if type(annotation).__name__ == "EnumTypeWrapper":
+        return "; the values of a protobuf enum are numbers, so write int"
+    if not isinstance(annotation, type):
+        return ""
+    if (annotation.__module__, annotation.__name__) == ("google.protobuf.message", "Message"):
+        return "; write the class that protoc has generated, or a union of such classes"
+    return ""
+
+
+def is_library_type(annotation: Any) -> bool:
+    """Return whether an annotation is a class of another library that rpcnet converts, and the application does not."""
+    if not isinstance(annotation, type):
+        return False
+    if annotation in CUSTOM_TYPES:
+        return bool(CUSTOM_TYPES[annotation].library_name)
+    return bool(_library_name(annotation)) or _is_generated_message(annotation)
 
 
 def is_library_scalar(annotation: Any) -> bool:
     """Return whether an annotation is a scalar of numpy or pandas that ``_frames`` converts."""
-    if not is_library_type(annotation):
+    if not is_library_type(annotation) or is_message_type(annotation):
         return False
     library, _, short = _library_name(annotation).rpartition(".")
     return _LIBRARIES[library][short] == "scalars"
@@ -120,6 +166,10 @@ def sent_as(annotation: Any) -> Any | None:
         return next(iter(typing.get_args(annotation)), CUSTOM_TYPES[cls].sent_as)
     if cls not in CUSTOM_TYPES and (name := _library_name(cls)):
         CUSTOM_TYPES.setdefault(cls, library_type(name))
+    if cls not in CUSTOM_TYPES and _is_generated_message(cls):
+        from .protobuf_messages import message_type  # noqa: PLC0415 - it imports protobuf
+
+        CUSTOM_TYPES.setdefault(cls, message_type(cls))
     custom = CUSTOM_TYPES.get(cls)
     return None if custom is None else custom.sent_as or type(None)
 

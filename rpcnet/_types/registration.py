@@ -5,7 +5,8 @@ The rules of this file:
 * Only an annotation selects a conversion. The name of the class is not sent, except as the tag of a union's member, and
   ``Any`` never uses a conversion.
 * A class that rpcnet converts completely cannot be registered. Others must be registered before a service uses them.
-* A registration replaces a conversion of ``_frames``, and one with the same contract from the same module.
+* A registration replaces rpcnet's conversion of a frame or a protobuf message, and a registration with the same
+  contract from the same module.
 """
 
 from __future__ import annotations

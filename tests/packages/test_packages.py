@@ -45,6 +45,7 @@ EXTRAS = {
     "pandas": "import rpcnet._frames.pandas_frames",
     "polars": "import rpcnet._frames.polars_frames",
     "scipy": "import rpcnet._frames.sparse_matrices",
+    "protobuf": "import rpcnet._types.protobuf_messages",
     "gateway": "import rpcnet.ext.gateway._server",
     "testing": "from rpcnet.testing import strategies, run\nasync def main(cluster): await cluster.start(2)\nrun(main)",
     "dashboard": "import rpcnet._dashboard.server",

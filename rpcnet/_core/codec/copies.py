@@ -169,6 +169,8 @@ def copied(value: Any, originals: dict[int, Any]) -> Any:
     if (layout := layout_of(type(value))) is not None:  # type: ignore[arg-type]
         made = layout.copy(value, lambda inner: copied(inner, originals))
     elif (custom := custom_type_of(value)) is not None:
+        if custom.message is not None and custom.copy is not None:
+            return custom.copy(value)
         return custom.decode(copied(custom.encode(value), {}))
     elif isinstance(value, _SEQUENCES):
         made = list(value) if are_immutable(value) else [copied(inner, originals) for inner in value]
@@ -229,7 +231,8 @@ def difference(one: Any, other: Any) -> str | None:
         if layout is not None and type(one) is type(other):
             return _field_difference(layout, one, other)
         if (custom := custom_type_of(one)) is not None and custom is custom_type_of(other):
-            return None if difference(custom.encode(one), custom.encode(other)) is None else ""
+            content = custom.encode if custom.message is None else custom.message.content
+            return None if difference(content(one), content(other)) is None else ""
         if isinstance(one, _SEQUENCES) and isinstance(other, _SEQUENCES):
             return _sequence_difference(one, other)
         if isinstance(one, Mapping) and isinstance(other, Mapping):

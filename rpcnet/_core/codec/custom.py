@@ -1,4 +1,4 @@
-"""Conversion of the classes that the application has registered, by way of the type that they are sent as."""
+"""Conversion of registered classes, frames and protobuf messages, by way of the type that they are sent as."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ from .scalars import Conversion, Mismatch
 
 
 class UnsupportedValue(Mismatch):
-    """A conversion of ``_frames`` rejects a value. Unlike the application's messages, the caller may read this."""
+    """One of rpcnet's conversions rejects a value. Unlike the application's messages, the caller may read this."""
 
 
 def custom_conversion(cls: type, sent_as: Conversion, sizer: MessageSizer) -> Conversion:
     """Return the conversion of a registered class. ``decode`` only gets values that ``sent_as`` has checked."""
     custom, name = CUSTOM_TYPES[cls], cls.__name__
+    if custom.message is not None:
+        return _message_conversion(cls, custom.message.full_name, sent_as)
     accepted, refusal = (cls, *custom.stands_for), UnsupportedValue if custom.has_public_errors else Mismatch
     if custom.is_secret:
         sent_as = concealed(sent_as, f"the content of a {name}")
@@ -48,6 +50,43 @@ def custom_conversion(cls: type, sent_as: Conversion, sizer: MessageSizer) -> Co
         return decoded
 
     return Conversion(frozenset(), pack, unpack)
+
+
+def _message_conversion(cls: type, name: str, of_bytes: Conversion) -> Conversion:
+    """Return the conversion of a class of protobuf messages. It leaves out the checks that they cannot fail."""
+    serialize = CUSTOM_TYPES[cls].encode
+    parse = CUSTOM_TYPES[cls].decode
+
+    def pack(value: Any) -> Any:
+        if not isinstance(value, cls):
+            raise _other_class(name, value)
+        try:
+            return serialize(value)
+        except MemoryError:
+            raise
+        except Exception as error:  # noqa: BLE001 - the kinds depend on protobuf's backend
+            raise UnsupportedValue(f"the {name} cannot be sent: {explain(error)[1]}") from None
+
+    def unpack(value: Any, _: Any) -> Any:
+        data = value if type(value) is bytes else of_bytes.unpack(value, None)
+        try:
+            return parse(data)
+        except MemoryError:
+            raise
+        except Exception as error:  # noqa: BLE001 - as above
+            raise Mismatch(f"not a valid {name}: {explain(error)[1]}") from None
+
+    return Conversion(frozenset(), pack, unpack)
+
+
+def _other_class(name: str, value: object) -> Mismatch:
+    """Describe a value that is not a message of the expected class."""
+    other_name = getattr(getattr(type(value), "DESCRIPTOR", None), "full_name", None)
+    if other_name is None:
+        return Mismatch.of(name, value)
+    if other_name == name:
+        return Mismatch(f"expected {name}, got a message of that name from another descriptor pool")
+    return Mismatch(f"expected {name}, got {other_name}")
 
 
 def concealed(conversion: Conversion, name: str) -> Conversion:

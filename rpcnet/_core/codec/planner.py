@@ -41,7 +41,7 @@ from rpcnet._types.annotations import (
 )
 from rpcnet._types.arrays import TypedArray
 from rpcnet._types.constraints import Constraint, constraints_of
-from rpcnet._types.custom_types import CUSTOM_TYPES
+from rpcnet._types.custom_types import CUSTOM_TYPES, is_message_type
 from rpcnet._types.fields import Field, Model, caches_hash, is_default, read_fields
 from rpcnet._types.flags import has_own_missing
 from rpcnet._types.forms import Form
@@ -140,6 +140,9 @@ class Planner:
                 return union_plan(described, lambda member, _: self.of(member))
             case Form.CLASS if not is_root_model(kind):
                 return self._class(described)
+            case Form.CUSTOM if is_message_type(kind):
+                # The native codec only reads messages. It would decline a long message after serializing it.
+                return plans.Leaf((), bytes, CUSTOM_TYPES[kind].encode, CUSTOM_TYPES[kind].decode)
         return plans.Unsupported()
 
     def _leaf(self, kind: type) -> plans.Leaf:

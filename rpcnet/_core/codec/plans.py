@@ -69,6 +69,7 @@ class Leaf(Plan):
     """A value that functions convert to a scalar and back, such as a date."""
 
     classes: tuple[type, ...]
+    """The values that it sends; empty if it only reads."""
     wire: type
     write: Function
     read: Function
@@ -269,6 +270,8 @@ _PARTS = (Plan, Member, Field, Attributes)
 
 def stops_encoding(part: object) -> bool:
     """Return whether the codec cannot send the values of a part of a plan."""
+    if isinstance(part, Leaf):
+        return not part.classes
     return isinstance(part, Unsupported) or (isinstance(part, Attributes) and not part.can_read)
 
 

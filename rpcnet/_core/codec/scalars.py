@@ -43,6 +43,7 @@ from rpcnet._types.arrays import (
     python_number,
 )
 from rpcnet._types.constraints import Constraint
+from rpcnet._types.custom_types import is_message_type
 from rpcnet._types.fields import UNSET_KEY
 from rpcnet._types.flags import bound_combinations
 from rpcnet._types.models import explain
@@ -108,9 +109,9 @@ def _full_name(kind: type) -> str:
 def _advice(expected: str, value: object) -> str:
     """Suggest how to convert a buffer, or a number or an array from another library, such as NumPy."""
     if expected in ("bytes", "bytearray", "memoryview"):
-        return f"; pass {expected}(value)" if _is_buffer(value) else ""
+        return f"; pass {expected}(value)" if _is_buffer(value) else _message_advice(type(value))
     kind = type(value)
-    if advice := data_advice(kind):
+    if advice := _message_advice(kind) or data_advice(kind):
         return advice
     if kind.__module__ != "builtins" and kind is not ZonedText:
         for name, method in (("int", "__index__"), ("float", "__float__"), ("bool", "__bool__")):
@@ -119,6 +120,12 @@ def _advice(expected: str, value: object) -> str:
         if hasattr(kind, "tolist"):
             return "; pass value.tolist()"
     return ""
+
+
+def _message_advice(kind: type) -> str:
+    if not is_message_type(kind):
+        return ""
+    return "; a protobuf message needs its class in the annotation, and not every union in a field can have one"
 
 
 def _is_buffer(value: Any) -> bool:

@@ -131,6 +131,14 @@ class _Writer:
                 self._named.append(f"{rule}.elements = {elements}")
         return self._names[meaning]
 
+    def message(self, full_name: str) -> str:
+        """Return the name of the rule for a protobuf message, and write the rule if it is new."""
+        meaning = f"message {full_name}"
+        if meaning not in self._names:
+            self._names[meaning] = self.fresh(full_name)
+            self._named.append(f"{self._names[meaning]} = bstr  ; a serialized protobuf message")
+        return self._names[meaning]
+
     def word(self, kind: str) -> str:
         """Return the word for a scalar type, and record the rules that it needs."""
         word = SCALARS[kind].cddl
@@ -193,6 +201,8 @@ class _MethodTypes:
                 return " / ".join(f"[{_value(tag)}, {item}]" if tag else item for tag, item in pairs)
             case "union":
                 return " / ".join(items)
+            case "bytes" if found.message:
+                return self._writer.message(found.message)
             case _ if found.exact_type == "array":
                 return self._writer.array(found)
         return self._writer.word(found.exact_type)

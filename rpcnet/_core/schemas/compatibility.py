@@ -10,6 +10,8 @@ The rules of this file:
   it. A field that only the reader knows must be optional; one that only the writer knows is ignored.
 * The reader may accept more than the writer sends. Types are compared by their encoding: a date or an enum can be read
   as ``str``, and an int as a float. A union whose members are sent with names does not match a single member.
+* Two protobuf messages must have the same full name. Their fields are not compared, because field numbers govern their
+  changes. A message matches ``bytes``, as which the other side may have registered its class.
 * An enum member is sent as its value, so one that both sides know must have the same value on both.
 * Some changes are allowed, but may change what a value means: a renamed parameter or enum member, a field that the
   reader ignores, another default, another type with the same encoding. Each gives a warning.
@@ -102,7 +104,7 @@ def _compare(client: Side, server: Side) -> Changes:
 
 
 def _is_plain_data(found: TypeSchema) -> bool:
-    return all(not one.tags and one.exact_type in _PLAIN_DATA for one in flatten(found))
+    return all(not one.tags and not one.message and one.exact_type in _PLAIN_DATA for one in flatten(found))
 
 
 def _types_of(written: FieldSchema, read: FieldSchema) -> tuple[TypeSchema, TypeSchema]:
@@ -211,6 +213,8 @@ class _Comparison:
             return self._maps(path, written, read)
         if kind == "array":
             return _is_array_compatible(written, read)
+        if written.message and read.message:
+            return written.message == read.message
         if self._reader.is_flag(read):
             fits = self._reader.named(read).open or (
                 self._writer.is_flag(written) and self._is_flag_compatible(written, read)
@@ -231,7 +235,9 @@ class _Comparison:
         """Compare two types of single values, if the reader accepts the encoding of the writer."""
         if written.type == read.type == "enum":
             self._members(path, written, read)
-        elif written.exact_type != read.exact_type and not (_is_plain_data(written) and _is_plain_data(read)):
+            return
+        is_same_type = written.exact_type == read.exact_type and written.message == read.message
+        if not is_same_type and not (_is_plain_data(written) and _is_plain_data(read)):
             self._retyped(path, written, read)
 
     def _members(self, path: str, written: TypeSchema, read: TypeSchema) -> None:

@@ -7,7 +7,7 @@ The rules of this file:
 * Hashes are equal if the wire formats are the same, and the values mean the same. The names of methods, services and
   classes are left out. The names of parameters and enum members are not sent either, but are included, so that swapped
   ones are noticed; so are defaults. Anything without an order on the wire is sorted. Classes are numbered in order of
-  appearance, so a class may contain itself.
+  appearance, so a class may contain itself. A protobuf message counts by its full name alone.
 * Equal hashes only save the comparison of the descriptions. Released versions hash neither the names of members nor
   defaults, so they compare the descriptions of such methods.
 * A contract that a server has described uses the server's descriptions unchanged, so it matches that server without
@@ -119,6 +119,8 @@ class _Canonicalizer:
                 return ["union", list(map(self._type, members_by_kind))]
             case "str" if found.exact_type == "array":
                 return ["array", sorted(found.elements), found.shape]
+            case "bytes" if found.message:
+                return ["message", found.message]
         return [found.exact_type, *map(self._type, found.items)]
 
 

@@ -9,8 +9,10 @@ The rules of this file:
 * Descriptions are self-contained: that of a service has one for each method, with its own definitions.
 * Where an alias contains itself, the repetition is described as ``any``. The conversion still checks its values.
 * Types that released versions do not know are described as ``str`` with a format, which those ignore.
-* 0.4.0 sends some fields without their frames and arrays of text. In plain data, the ``type`` of such a field is what
-  that release expects, and ``full_type`` is the real one.
+* A protobuf message is described as ``bytes`` with its full name. Released versions ignore the name, so they can call
+  the method with a class that they have registered as ``bytes``.
+* 0.4.0 sends some fields without their frames, messages and arrays of text. In plain data, the ``type`` of such a field
+  is what that release expects, and ``full_type`` is the real one.
 * The same classes write and read descriptions, including those from peers. Invalid ones are rejected with the place of
   the error.
 """
@@ -106,6 +108,8 @@ class TypeSchema:
     """For arrays: the size of each dimension, None for any size; None if the dimensions are not specified."""
     secret: bool = False
     """Whether error messages must not show its values. It is not part of the hash."""
+    message: str = ""
+    """For ``bytes`` that are a serialized protobuf message: its full name."""
 
     def __attrs_post_init__(self) -> None:
         """Reject incomplete or contradictory descriptions."""
@@ -115,9 +119,16 @@ class TypeSchema:
             raise ValueError(f"{self.type} with {len(self.items)} items")
         if self.tags and len(self.tags) != len(self.items):
             raise ValueError(f"{len(self.items)} items with {len(self.tags)} tags")
+        if self.message and self.type != "bytes":
+            raise ValueError(f"{self.type} with the name of a message")
         for element in self.elements:
             if element not in ALL_ELEMENTS:
                 raise ValueError(f"no element of arrays is called {element!r:.60}")
+
+    @property
+    def is_raw_bytes(self) -> bool:
+        """Whether its values are bytes for the application too, so that a stream of them is like a file."""
+        return self.type == "bytes" and not self.message
 
     @property
     def exact_type(self) -> str:
@@ -396,10 +407,7 @@ class _Describer:
             case Form.ARRAY:
                 return _describe_array(described.arguments[0])
             case Form.CLASS | Form.CUSTOM if described.form is Form.CUSTOM or is_root_model(described.type):
-                root = inner(root_of(described))
-                if described.form is Form.CUSTOM and (custom := CUSTOM_TYPES[described.type]).json is not None:
-                    return attrs.evolve(root, format=custom.library_name)
-                return attrs.evolve(root, secret=True) if is_secret(described) else root
+                return _with_details(inner(root_of(described)), described)
             case Form.ENUM | Form.CLASS:
                 return TypeSchema(described.form.value, name=self._named(described))
             case Form.LITERAL:
@@ -462,6 +470,18 @@ class _Describer:
             )
             for field in fields.values()
         )
+
+
+def _with_details(sent_as: TypeSchema, described: Annotation) -> TypeSchema:
+    """Return the description of a class, given the description of the type that it is sent as."""
+    if described.form is not Form.CUSTOM:
+        return sent_as
+    custom = CUSTOM_TYPES[described.type]
+    if custom.message is not None:
+        return attrs.evolve(sent_as, message=custom.message.full_name)
+    if custom.json is not None:
+        return attrs.evolve(sent_as, format=custom.library_name)
+    return attrs.evolve(sent_as, secret=True) if custom.is_secret else sent_as
 
 
 def _union(described: Annotation, items: tuple[TypeSchema, ...]) -> TypeSchema:

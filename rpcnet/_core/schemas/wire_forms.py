@@ -191,6 +191,8 @@ def show(found: TypeSchema, *, as_sent: bool = False) -> str:
             return found.name
         case "array":
             return _show_array(found)
+        case "bytes" if found.message:
+            return found.message
         case word if word in SCALARS:
             return SCALARS[word].python_name
     return f"{found.type}[{', '.join(items)}]"

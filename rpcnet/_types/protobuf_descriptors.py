@@ -1,0 +1,147 @@
+"""What the descriptor of a protobuf message says about its required fields and its JSON.
+
+The rules of this file:
+
+* A JSON Schema describes protobuf's canonical mapping: https://protobuf.dev/programming-guides/json/.
+* A message has one schema for results and arguments. It shows the canonical spelling of names and values, and allows
+  other properties, because arguments may also use the names in the ``.proto`` file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from google.protobuf.descriptor import FieldDescriptor
+
+_Schema = dict[str, Any]
+
+_FLOAT: _Schema = {"anyOf": [{"type": "number"}, {"type": "string", "enum": ["NaN", "Infinity", "-Infinity"]}]}
+_BYTES: _Schema = {"type": "string", "format": "byte", "contentEncoding": "base64"}
+_SCALARS: dict[int, _Schema] = {
+    FieldDescriptor.CPPTYPE_BOOL: {"type": "boolean"},
+    FieldDescriptor.CPPTYPE_STRING: {"type": "string"},
+    FieldDescriptor.CPPTYPE_FLOAT: _FLOAT,
+    FieldDescriptor.CPPTYPE_DOUBLE: _FLOAT,
+    FieldDescriptor.CPPTYPE_INT32: {"type": "integer", "minimum": -(1 << 31), "maximum": (1 << 31) - 1},
+    FieldDescriptor.CPPTYPE_UINT32: {"type": "integer", "minimum": 0, "maximum": (1 << 32) - 1},
+    FieldDescriptor.CPPTYPE_INT64: {"type": "string", "pattern": "^-?[0-9]+$", "examples": ["0"]},
+    FieldDescriptor.CPPTYPE_UINT64: {"type": "string", "pattern": "^[0-9]+$", "examples": ["0"]},
+}
+_WELL_KNOWN: dict[str, _Schema] = {
+    "google.protobuf.Any": {"type": "object", "properties": {"@type": {"type": "string"}}},
+    "google.protobuf.Duration": {"type": "string", "pattern": r"^-?[0-9]+(\.[0-9]{1,9})?s$", "examples": ["1.5s"]},
+    "google.protobuf.FieldMask": {"type": "string", "examples": ["name,price.units"]},
+    "google.protobuf.ListValue": {"type": "array", "items": {}},
+    "google.protobuf.Struct": {"type": "object", "additionalProperties": True},
+    "google.protobuf.Timestamp": {"type": "string", "format": "date-time"},
+    "google.protobuf.Value": {},
+}
+"""The messages whose JSON is not an object with their fields, except the wrappers."""
+_WRAPPERS = "google/protobuf/wrappers.proto"
+"""The file of the messages whose JSON is the JSON of their only field."""
+
+
+def has_own_json(descriptor: Any) -> bool:
+    """Return whether the JSON of a message is something other than an object with its fields."""
+    return descriptor.full_name in _WELL_KNOWN or descriptor.file.name == _WRAPPERS
+
+
+def may_lack_fields(descriptor: Any) -> bool:
+    """Return whether a message, or a message inside it, may have required fields."""
+    waiting = [descriptor]
+    seen = {descriptor.full_name}
+    while waiting:
+        message = waiting.pop()
+        if message.extension_ranges:
+            return True  # A module that is imported later may add an extension with required fields.
+        for field in message.fields:
+            if _is_required(field):
+                return True
+            inner = field.message_type
+            if inner is not None and inner.full_name not in seen:
+                seen.add(inner.full_name)
+                waiting.append(inner)
+    return False
+
+
+def _is_required(field: Any) -> bool:
+    # protobuf 6 has replaced `label` with properties.
+    return bool(field.is_required if hasattr(field, "is_required") else field.label == field.LABEL_REQUIRED)
+
+
+def _is_repeated(field: Any) -> bool:
+    return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
+
+
+def json_schemas(descriptor: Any, reference: Callable[[str], _Schema]) -> tuple[_Schema, dict[str, _Schema]]:
+    """Return the JSON Schema of a message, and the schemas that it refers to, by their full names.
+
+    Args:
+        descriptor: describes the message.
+        reference: takes a full name, and returns a schema that refers to it.
+    """
+    describer = _Describer(reference)
+    root = describer.message(descriptor)
+    describer.define_messages()
+    return root, describer.named
+
+
+class _Describer:
+    """Collects the schemas of messages and enums."""
+
+    def __init__(self, reference: Callable[[str], _Schema]) -> None:
+        self._reference = reference
+        self._undefined: list[Any] = []
+        self.named: dict[str, _Schema] = {}
+
+    def message(self, descriptor: Any) -> _Schema:
+        name = descriptor.full_name
+        if name in _WELL_KNOWN:
+            return dict(_WELL_KNOWN[name])
+        if descriptor.file.name == _WRAPPERS:
+            return self._value(descriptor.fields_by_name["value"])
+        if name not in self.named:
+            self.named[name] = {}  # a placeholder, for a message that contains itself
+            self._undefined.append(descriptor)
+        return self._reference(name)
+
+    def define_messages(self) -> None:
+        """Replace the placeholders. Recursion would overflow on a long chain of messages."""
+        while self._undefined:
+            descriptor = self._undefined.pop()
+            self.named[descriptor.full_name] = {
+                "type": "object",
+                "properties": {field.json_name: self._field(field) for field in descriptor.fields},
+                "required": [field.json_name for field in descriptor.fields if _is_required(field)],
+            }
+
+    def _field(self, field: Any) -> _Schema:
+        inner = field.message_type
+        if inner is not None and inner.GetOptions().map_entry:
+            return {"type": "object", "additionalProperties": self._value(inner.fields_by_name["value"]) or True}
+        schema = self._value(field)
+        if _is_repeated(field):
+            return {"type": "array", "items": schema}
+        oneof = field.containing_oneof
+        if oneof is not None and len(oneof.fields) > 1:
+            names = ", ".join(member.json_name for member in oneof.fields)
+            return schema | {"description": f"At most one of these fields may be set: {names}"}
+        return schema
+
+    def _value(self, field: Any) -> _Schema:
+        """Return the schema of a field's value, or of one of its values if the field is repeated."""
+        if field.message_type is not None:
+            return self.message(field.message_type)
+        if field.enum_type is not None:
+            return self._enum(field.enum_type)
+        return dict(_BYTES if field.type == FieldDescriptor.TYPE_BYTES else _SCALARS[field.cpp_type])
+
+    def _enum(self, descriptor: Any) -> _Schema:
+        if descriptor.full_name == "google.protobuf.NullValue":
+            return {"type": "null"}
+        schema: _Schema = {"type": "string", "enum": [value.name for value in descriptor.values]}
+        if not descriptor.is_closed:
+            schema = {"anyOf": [schema, {"type": "integer"}]}  # A value without a name is written as its number.
+        self.named[descriptor.full_name] = schema
+        return self._reference(descriptor.full_name)
