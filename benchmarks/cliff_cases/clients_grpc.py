@@ -17,7 +17,7 @@ import grpc
 from google.protobuf.wrappers_pb2 import BoolValue, BytesValue, Int64Value
 from harness.ordinary_calls import HOST, TIMEOUT, Arguments, announce, call_in_tasks
 from harness.peering import AsyncioLoop
-from peers.ordinary_grpc import MESSAGES, pb
+from harness.protobuf_messages import MESSAGES, pb
 
 from cliff_cases.clients_calls import FILE_BYTES, SOURCE, answered_with, are_right, items_of
 

@@ -25,6 +25,10 @@ class Candidate:
     reference: str = "grpc.aio"
     """The candidate that it is compared with."""
 
+    @property
+    def is_rpcnet(self) -> bool:
+        return self.program.startswith("peers/ordinary_rpcnet")
+
 
 _RPCNET, _GRPC = "peers/ordinary_rpcnet.py", ("grpc", "google.protobuf")
 CANDIDATES = {
@@ -35,6 +39,9 @@ CANDIDATES = {
     ),
     "trio": Candidate("rpcnet: Trio, Trio, dataclasses", _RPCNET, "trio,trio,dataclasses"),
     "grpc.aio": Candidate("grpc.aio, protobuf", "peers/ordinary_grpc.py", "aio", _GRPC),
+    "asyncio-protobuf": Candidate(
+        "rpcnet: asyncio, asyncio, protobuf", "peers/ordinary_rpcnet_protobuf.py", "-", ("google.protobuf",)
+    ),
     "trio-pydantic": Candidate("rpcnet: Trio, Trio, pydantic", _RPCNET, "trio,trio,pydantic"),
     "trio-def": Candidate("rpcnet: Trio, plain `def`, dataclasses", _RPCNET, "trio,def,dataclasses"),
     "blocking": Candidate(
@@ -98,7 +105,7 @@ def rounded(number: float, digits: int = 2) -> str:
 def _names(found: Rates) -> list[str]:
     """Return the candidates that were measured, those with rpcnet first, without the rivals."""
     names = [name for name in CANDIDATES if name not in RIVALS and any(key[0] == name for key in found)]
-    return sorted(names, key=lambda name: CANDIDATES[name].program != _RPCNET)
+    return sorted(names, key=lambda name: not CANDIDATES[name].is_rpcnet)
 
 
 def _ratio(found: Rates, name: str, cell: tuple[str, int]) -> float | None:
@@ -162,7 +169,6 @@ def conditions(session: dict[str, Any]) -> str:
     return textwrap.fill(paragraph, 120)
 
 
-_COLOURS = {_RPCNET: "#2a7f45", "peers/ordinary_grpc.py": "#b5532a"}
 _LEFT, _PANEL, _BAR, _TOP, _STEP = 280.0, 135.0, 85.0, 62.0, 22.0
 
 
@@ -177,12 +183,20 @@ def picture(found: Rates) -> str:
     return document(_LEFT + len(CELLS) * _PANEL + 5, _TOP + len(names) * _STEP + 10, parts)
 
 
+def _colour(candidate: Candidate) -> str:
+    if candidate.is_rpcnet:
+        return "#2a7f45"
+    if candidate.program == "peers/ordinary_grpc.py":
+        return "#b5532a"
+    return "#888"
+
+
 def _panel(found: Rates, names: Sequence[str], cell: tuple[str, int], left: float) -> Iterator[str]:
     most = max(found[name, *cell] for name in names)
     yield text(left, _TOP - 12, f"{cell[0]}, {cell[1]} in flight")
     for row, name in enumerate(names):
         rate, top = found[name, *cell], _TOP + row * _STEP
         width = round(_BAR * rate / most, 1)
-        yield rectangle(left, top, width, 16, _COLOURS.get(CANDIDATES[name].program, "#888"))
+        yield rectangle(left, top, width, 16, _colour(CANDIDATES[name]))
         yield text(left + width + 4, top + 12, rounded(rate), size=11, fill=PALE)
     yield line((left, _TOP - 4), (left, _TOP + len(names) * _STEP - 2), stroke=PALE)

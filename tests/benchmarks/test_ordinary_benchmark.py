@@ -37,7 +37,7 @@ def turn(name, count, cell=CELLS[0], clients=1):
 @pytest.mark.parametrize(
     "name",
     [
-        *("asyncio", "trio", "blocking"),
+        *("asyncio", "asyncio-protobuf", "trio", "blocking"),
         *(pytest.param(name, marks=pytest.mark.release) for name in ("grpc.aio", "grpc", "fastapi", "limit", *RIVALS)),
     ],
 )
