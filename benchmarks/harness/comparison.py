@@ -1,4 +1,4 @@
-"""The command line and the report that ``application.py``, ``echo.py`` and ``worker_processes.py`` share."""
+"""The command line and the report of the benchmarks that compare checkouts, such as ``application.py``."""
 
 from __future__ import annotations
 

@@ -205,6 +205,13 @@ def family_cpu_seconds(pid: int) -> float:
     return process_cpu_seconds(pid) + _descendants_cpu_seconds(pid)
 
 
+def proportional_set_bytes(pid: int) -> int:
+    """Return the resident memory of a process on Linux. A shared page is divided among the processes that share it."""
+    lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
+    [kibibytes] = [line.split()[1] for line in lines if line.startswith("Pss:")]
+    return int(kibibytes) * 1024
+
+
 def quantile(ordered: Sequence[float], fraction: float) -> float | None:
     """Return the nearest-rank quantile of sorted values; None if there are none."""
     return ordered[min(int(len(ordered) * fraction), len(ordered) - 1)] if ordered else None
