@@ -47,6 +47,8 @@ DialKey = tuple[str, int, str | None]
 """Host, port and expected name of a peer; a ticket is valid for one such key."""
 
 _WINDOW_BYTES = 8 << 20
+_CLOCK_STEP = 60.0
+"""Seconds. A smaller correction of the clock is not worth a new certificate."""
 C_co = TypeVar("C_co", covariant=True)
 
 
@@ -479,6 +481,10 @@ class EndpointIdentity(Generic[C_co]):
             self._given.clear()
             self._processes.clear()
         credentials = self.credentials
+        if credentials is not None and wall_now < credentials.issued_at - _CLOCK_STEP:
+            # The clock was set back. Peers may find the certificate not valid yet, also behind a ticket.
+            credentials = None
+            self._obtained.clear()
         if credentials is None or wall_now >= credentials.renew_after:
             credentials = self.credentials = self.security.issue(self._name, wall_now)
             self._configurations.clear()

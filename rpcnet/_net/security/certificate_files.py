@@ -182,6 +182,9 @@ class CertificateFiles:
 
     def _warn_of_expiry(self, now: float) -> None:
         begins, expires = validity_of(self._expiring)
+        was_clock_set_back = self._warn_at > now + _DAY
+        if was_clock_set_back:
+            self._warn_at = now + _DAY
         if now < max(self._warn_at, expires - min(_WARN_PART * (expires - begins), _MAX_WARN_SECONDS)):
             return
         what, when = self._what, f"{self._expiring.not_valid_after_utc:%Y-%m-%d %H:%M:%S} UTC"

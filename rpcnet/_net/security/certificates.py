@@ -19,6 +19,7 @@ The rules of this file:
 from __future__ import annotations
 
 import datetime as dt
+import math
 import os
 from collections import OrderedDict
 from collections.abc import Sequence
@@ -73,6 +74,8 @@ class Credentials:
     """Seconds since 1970 after which new connections should use a new certificate."""
     chain: tuple[x509.Certificate, ...] = ()
     """The authorities between the leaf and one that the peers know, from the leaf's issuer on; then any name claim."""
+    issued_at: float = -math.inf
+    """Seconds since 1970 at which this process made the certificate; minus infinity if it comes from a file."""
 
     def key_bytes(self) -> bytes:
         """Return the private key as PKCS #8, not encrypted; the same bytes whatever the form of its file."""

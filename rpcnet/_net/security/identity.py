@@ -414,7 +414,7 @@ class _SharedSecret(Security):
             begins=moment - _SKEW_SECONDS,
             expires=moment + _VALID_SECONDS,
         )
-        return Credentials(certificate, key, moment + _RENEW_AFTER_SECONDS)
+        return Credentials(certificate, key, moment + _RENEW_AFTER_SECONDS, issued_at=moment)
 
     def verify(
         self, certificate: x509.Certificate | None, chain: Sequence[x509.Certificate] = (), now: float | None = None

@@ -395,6 +395,33 @@ def test_a_renewed_certificate_is_used_for_new_connections_and_old_ones_stay_ope
     assert first.closed is None
 
 
+@pytest.mark.parametrize("fast_sides", [("client", "server"), ("client",), ("server",)])
+def test_certificates_from_a_fast_clock_are_replaced_when_the_clock_is_corrected(fast_sides: tuple[str, ...]) -> None:
+    pair = Pair()
+    identities = {"client": pair.client._identity, "server": pair.server._identity}
+    for side, identity in identities.items():
+        if side not in fast_sides:  # its certificate is from before the clocks went wrong
+            identity.configuration(is_client=side == "client", max_datagram_bytes=1200)
+        identity.wall_clock = lambda: time.time() + 3 * 3600
+    pair.connect()
+    pair.run(1)  # for the ticket
+    for identity in identities.values():
+        identity.wall_clock = time.time
+    link, recorder = pair.dial()
+    pair.run(1)
+    assert recorder.closed is None
+    assert link.is_ready
+
+
+def test_a_small_correction_of_the_clock_keeps_the_certificate() -> None:
+    pair = Pair()
+    pair.connect()
+    before = pair.client._identity.credentials
+    pair.client._identity.wall_clock = lambda: time.time() - 5
+    pair.connect()
+    assert pair.client._identity.credentials is before
+
+
 def test_handshakes_always_have_the_same_sizes() -> None:
     traces = set()
     for _ in range(5):

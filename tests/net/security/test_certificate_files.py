@@ -649,6 +649,13 @@ def test_expiry_is_announced_daily_and_reported_when_it_happens(files: Files, da
     assert all(str(files.cert) in message for message in caplog.messages)
 
 
+def test_a_report_from_a_fast_clock_does_not_suppress_the_warning_of_expiry(files: Files, caplog) -> None:
+    security = good(files, begins=0, expires=90 * DAY).security()
+    for step, days in enumerate((365, -60, -1)):
+        security.refresh(step, security.expires_at + days * DAY)
+    assert [record.levelname for record in caplog.records] == ["ERROR", "WARNING"]
+
+
 @pytest.mark.parametrize("is_trusted", [False, True])
 def test_an_issuer_that_expires_first_counts_and_other_authorities_do_not(files: Files, is_trusted, caplog) -> None:
     top = root()
