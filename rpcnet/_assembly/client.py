@@ -302,6 +302,9 @@ class ClientAssembly:
         hello = attrs.evolve(
             hello_of(self.config), node_id=self._node[0], boot_id=self._node[1], knows_notes=follows_cluster
         )
+        if self._relay is not None:
+            # While the client replaces a broken tunnel, its servers hear nothing, and find its former port closed.
+            hello = attrs.evolve(hello, max_silence=self.config.silence_timeout)
         return Endpoint(
             port,
             environment=environment,

@@ -131,7 +131,8 @@ class RpcServerTask:
     async def _observe(self, dispatcher: Dispatcher) -> None:
         """Report, once per probe interval, the peers on connections, and this node's load after changes.
 
-        The load is measured more often while there is work, and not at all without connections.
+        The load is measured more often while there is work, and not at all without connections. The check for
+        lost callers shares these wake-ups.
         """
         calls = self._endpoint.calls
         last = self._bus.latest(LoadChanged)  # published by the previous task, if that failed
@@ -143,6 +144,8 @@ class RpcServerTask:
             await trio.sleep_until(due)
             now = trio.current_time()
             dispatcher.calls.watch.on_late_timer(due)
+            if calls.active:
+                self._endpoint.lost_callers.check(now)
             was_called, calls.was_called = calls.was_called, False
             if meter.observe(calls.in_progress, now - due, now, is_full=dispatcher.is_full, was_called=was_called):
                 last = LoadChanged(meter.load, at=now)

@@ -354,33 +354,36 @@ class Hello:
     """Whether the sender accepts SHARE, SPLICED_CALL and KEEP."""
     services: tuple[ServiceEntry, ...] = ()
     """The services that the sender offers."""
+    max_silence: float | None = None
+    """The seconds for which the sender may be silent while it runs and waits for calls; None if it does not say."""
 
 
 @lru_cache(maxsize=_TABLES_KEPT)
 def encode_hello(hello: Hello) -> bytes:
     """Encode the body of a HELLO frame."""
     services = [[each.name, each.version, list(map(_encode_method, each.methods))] for each in hello.services]
-    return cbor2.dumps(
-        {
-            "min": hello.protocol_min,
-            "max": hello.protocol_max,
-            "lib": hello.library,
-            "node": hello.node_id,
-            "boot": hello.boot_id,
-            "calls": hello.max_calls,
-            "bytes": hello.max_message_bytes,
-            "room": hello.max_request_bytes,
-            "window": hello.stream_window_bytes,
-            "tb": hello.tracebacks,
-            "two_way": hello.two_way,
-            "holds": hello.holds_calls,
-            "unset": hello.knows_unset,
-            "slots": hello.knows_slots,
-            "notes": hello.knows_notes,
-            "parts": hello.keeps_parts,
-            "services": services,
-        }
-    )
+    fields = {
+        "min": hello.protocol_min,
+        "max": hello.protocol_max,
+        "lib": hello.library,
+        "node": hello.node_id,
+        "boot": hello.boot_id,
+        "calls": hello.max_calls,
+        "bytes": hello.max_message_bytes,
+        "room": hello.max_request_bytes,
+        "window": hello.stream_window_bytes,
+        "tb": hello.tracebacks,
+        "two_way": hello.two_way,
+        "holds": hello.holds_calls,
+        "unset": hello.knows_unset,
+        "slots": hello.knows_slots,
+        "notes": hello.knows_notes,
+        "parts": hello.keeps_parts,
+        "services": services,
+    }
+    if hello.max_silence is not None:
+        fields["silence"] = timeout_to_wire(hello.max_silence)
+    return cbor2.dumps(fields)
 
 
 def _encode_method(method: MethodEntry) -> list[object]:
@@ -443,8 +446,15 @@ def _decode_hello(body: bytes) -> Hello:
                 knows_notes=more.get("notes") is True,
                 keeps_parts=more.get("parts") is True,
                 services=_shared(tuple(_decode_service(entry) for entry in services)),
+                max_silence=_decode_silence(more.get("silence")),
             )
     raise ProtocolError("HELLO frame: a field is missing, of the wrong type or out of range")
+
+
+def _decode_silence(milliseconds: object) -> float | None:
+    if isinstance(milliseconds, int) and 0 < milliseconds < MAX_TIMEOUT_MS:
+        return milliseconds / 1000
+    return None
 
 
 _decode_short_hello = lru_cache(maxsize=_TABLES_KEPT)(_decode_hello)

@@ -96,7 +96,9 @@ UDP_HINT = (
     "a client can use TCP through 'rpcnet relay')"
 )
 """Follows the message that an address has not answered at all."""
-_REFUSED_FOR = 0.3
+LIVENESS_CHECKS = 4
+"""How often a caller pings within ``silence_timeout``."""
+REFUSED_FOR = 0.3
 """Seconds after which a closed port counts; QUIC tries several times meanwhile."""
 
 
@@ -869,4 +871,4 @@ class LivenessCheck:
             self._refused = (now, state)
             session.link.ping()
             return False
-        return now - self._refused[0] >= _REFUSED_FOR
+        return now - self._refused[0] >= REFUSED_FOR

@@ -117,6 +117,16 @@ def test_a_long_table_of_services_is_decoded() -> None:
     assert methods_of(heard.services)["S", "method_999"].number == 999
 
 
+@pytest.mark.parametrize(
+    ("field", "seconds"), [(2500, 2.5), (0, None), (-1, None), ((1 << 64) - 1, None), ("long", None)]
+)
+def test_a_hello_announces_its_silence_in_milliseconds_or_not_at_all(field: object, seconds: float | None) -> None:
+    hello = Hello(protocol_min=1, protocol_max=1, library="1", node_id="", boot_id=0, max_calls=1, max_message_bytes=1)
+    announced = decode_hello(cbor2.dumps({**cbor2.loads(encode_hello(hello)), "silence": field}))
+    assert announced.max_silence == seconds
+    assert decode_hello(encode_hello(announced)) == announced
+
+
 def test_unknown_fields_of_a_newer_hello_are_ignored() -> None:
     hello = Hello(protocol_min=1, protocol_max=9, library="9", node_id="n", boot_id=1, max_calls=1, max_message_bytes=1)
     later = {**cbor2.loads(encode_hello(hello)), "colour": "blue"}

@@ -107,6 +107,28 @@ async def test_a_stream_goes_on_when_tcp_is_cut_and_when_another_relay_takes_ove
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports closed ports")
+async def test_a_stream_outlives_the_closed_port_of_its_tunnel_within_the_silence_timeout():
+    config = rpcnet.RpcConfig(connect_timeout=PATIENCE, silence_timeout=16)  # a direct client is overdue after 5 s
+    async with (
+        node("a") as a,
+        relay_of(a) as (_, url),
+        forwarding(url) as forwarder,
+        connect_cluster(forwarder.url, config=config) as client,
+        client.stub(Echo).count() as numbers,
+    ):
+        with trio.fail_after(PATIENCE):
+            assert (await anext(numbers))[0] == 0
+            forwarder.target = None
+            forwarder.cut()
+            await trio.sleep(7)
+            assert a.statistics().port.refusals > 0
+            forwarder.target = url
+            for expected in range(1, 120):  # a window has 50
+                assert (await anext(numbers))[0] == expected
+
+
+@pytest.mark.slow
 async def test_a_silent_member_behind_a_working_tunnel_is_avoided_until_it_answers(monkeypatch):
     async def call_until(condition):
         while not condition((await client.stub(Echo).echo(b""))[0]):
