@@ -1,5 +1,6 @@
 """The rules that hold for every call, checked against the ledger when a case has ended."""
 
+import math
 import re
 from collections import Counter
 from itertools import pairwise
@@ -10,6 +11,8 @@ from .work import SECRET
 
 STATUS_OF = {"declared": "FAILED_PRECONDITION", "other": "INTERNAL", "exit": "INTERNAL", "nested": "NOT_FOUND"}
 """What a caller gets for each value of `Plan.raises`."""
+LONGEST_WAIT = 600
+"""The seconds after which a test has failed, so no call has waited longer for its handler."""
 
 
 class Record:
@@ -86,6 +89,21 @@ def context_is_the_same_everywhere(scene, call):
         assert start.has_deadline == (has_timeout or CALLERS[scene.case.caller].is_http), "wrong deadline"
 
 
+def a_handler_knows_the_time_that_is_left(scene, call):
+    plan = call.plan
+    own_limit = None if plan.method == "probe" else scene.stage.setup.timeout
+    limit = min(plan.timeout or math.inf, own_limit or math.inf)
+    for start in call.starts:
+        if start.is_batched:
+            continue
+        assert (start.time_remaining is not None) == start.has_deadline, "the time remaining contradicts the deadline"
+        if start.has_deadline:
+            # The wire rounds up to milliseconds.
+            assert 0 <= start.time_remaining <= limit + 0.01, "more time remains than the call was given"
+        if limit < math.inf and not CALLERS[scene.case.caller].is_http:  # The gateway has a limit of its own.
+            assert start.time_remaining > limit - LONGEST_WAIT, "too little time remains"
+
+
 def a_token_follows_only_its_own_call(scene, call):
     follows = scene.stage.setup.propagates and not any(start.is_batched for start in call.starts)
     nested = [entry.metadata for entry in scene.ledger.find("nested", call.plan.group, call=call.number)]
@@ -121,6 +139,7 @@ RULES_FOR_EACH_CALL = [
     calls_run_at_most_once,
     attempts_run_one_at_a_time,
     context_is_the_same_everywhere,
+    a_handler_knows_the_time_that_is_left,
     a_token_follows_only_its_own_call,
     errors_keep_their_cause_and_hide_their_traceback,
 ]

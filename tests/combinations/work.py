@@ -44,7 +44,7 @@ class Work:
             seen = rpcnet.current_call()
             watch(seen._incoming)  # which has the encoded arguments
             context |= {"metadata": seen.metadata.get(METADATA), "peer": seen.peer.name}
-            context |= {"has_deadline": seen.deadline < math.inf}
+            context |= {"has_deadline": seen.deadline < math.inf, "time_remaining": seen.time_remaining()}
         self._note("start", is_batched=self._slot is not None, thread=threading.current_thread().name, **context)
         _earlier_call.set(self.call)
         return self
