@@ -35,6 +35,7 @@ from rpcnet.errors import ConfigError, StatusError
 from rpcnet.service import MethodDefinition, definition_of, rpc, service
 
 from .invalid import InvalidInput
+from .libraries import message_readers
 from .values import Values
 
 log = logging.getLogger("rpcnet.node")
@@ -162,7 +163,8 @@ def _method_for(spec: str, name: str, annotation: Any) -> MethodDefinition:
 def _convert(text: str, method: MethodDefinition) -> object:
     description, config = describe_method(method), RpcConfig()
     described = read_description(description)
-    sent = Values(described).from_text(text, described.parameters[0].type)
+    values = Values(described, messages=message_readers(method.parameters[0].annotation))
+    sent = values.from_text(text, described.parameters[0].type)
     caller, handler = (
         compile_method(each, max_depth=config.max_depth, max_bytes=config.max_message_bytes)
         for each in (definition_of(described_service(description)).methods[method.name], method)

@@ -44,11 +44,12 @@ from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet.service import MethodDefinition, Parameter, ServiceDefinition
 
 from .keywords import constrained, notes_of
-from .layouts import JsonField, Layout, layout_of, may_hide, own_doc
+from .layouts import JsonField, Layout, json_classes, layout_of, may_hide, own_doc
 from .libraries import (
     comes_from,
     customising_adapter,
     input_names,
+    message_readers,
     outermost,
     setting_of,
     whole_adapter,
@@ -69,7 +70,7 @@ from .schemas import (
     tuple_schema,
     union_schema,
 )
-from .services import JsonClass, JsonMethod, JsonService, write_json_service
+from .services import JsonMethod, JsonService, write_json_service
 from .styles import Style
 from .text import json_data
 from .writers import Writers
@@ -83,22 +84,8 @@ def describe_json(definition: ServiceDefinition, style: Style) -> dict[str, Any]
     """Describe the JSON of a service as plain data; see :class:`JsonService`."""
     describer = _Describer(style)
     methods = {name: describer.method(method) for name, method in definition.methods.items()}
-    named = class_names(definition).items()
-    classes = {name: found for one, name in named if (found := _class_of(one, style)) != JsonClass()}
+    classes = json_classes(class_names(definition), style)
     return write_json_service(JsonService(methods, classes, describer.schemas, own_doc(definition.contract)))
-
-
-def _class_of(described: Annotation, style: Style) -> JsonClass:
-    try:
-        layout = layout_of(described, Style.FASTAPI) if described.form is Form.CLASS else Layout({})
-    except Exception:  # noqa: BLE001 - the description of its schema has logged it
-        return JsonClass()
-    fields = layout.fields
-    aliases = {alias: name for name, one in fields.items() for alias in one.aliases if alias != name}
-    if style is Style.RPCNET:  # where the name of a field has always meant that field
-        aliases = {alias: name for alias, name in aliases.items() if alias not in fields}
-    ignored = tuple(dict.fromkeys((*layout.computed, *layout.computed.values())))
-    return JsonClass(aliases, ignored, layout.tag, layout.is_array)
 
 
 class _Describer:
@@ -119,12 +106,13 @@ class _Describer:
             for alias in input_names(setting_of(method.written(name), "validation_alias"))
             if alias not in inputs
         }
-        if method.requests is not None and describe_type(method.requests).type != "bytes":
+        if method.requests is not None and not describe_type(method.requests).is_raw_bytes:
             inputs[method.requests_name] = method.requests
         schemas, as_json = {}, []
         for name, annotation in inputs.items():
             schemas[name], is_pydantic = self._whole(method, annotation, method.written(name), is_input=True)
-            as_json += [name] if is_pydantic else []
+            if is_pydantic or message_readers(annotation):
+                as_json.append(name)
         return JsonMethod(
             {one.name: schemas[one.name] | self._parameter_default(one, method) for one in method.parameters},
             schemas.get(method.requests_name, {}),
@@ -224,8 +212,11 @@ class _Describer:
             return {"type": "string", "format": "password"}
         match described.form:
             case Form.CUSTOM:
-                form = CUSTOM_TYPES[described.type].json
-                return inner(root_of(described) if form is None else form.annotation)
+                custom = CUSTOM_TYPES[described.type]
+                if custom.message is not None:
+                    schema, named = custom.message.json_schemas(reference)
+                    return adopt(self.schemas, named, schema, key_of)
+                return inner(root_of(described) if custom.json is None else custom.json.annotation)
             case Form.CLASS | Form.ENUM:
                 return self._named(described, is_input=is_input and described.form is Form.CLASS)
             case Form.LITERAL:

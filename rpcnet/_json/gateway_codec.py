@@ -1,7 +1,8 @@
-"""The contract and the codec with which a gateway makes JSON calls; see ``bodies.py``."""
+"""The contract and the codec with which a gateway and ``rpcnet call`` make JSON calls; see ``bodies.py``."""
 
 from __future__ import annotations
 
+import decimal
 import enum
 import functools
 import json
@@ -16,6 +17,7 @@ from rpcnet._core.codec.shared_parts import unshared
 from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet._core.schemas.contracts import Contract, contract_of, described_service, use_contract
 from rpcnet._core.schemas.schema import MethodSchema, read_description
+from rpcnet._core.schemas.wire_forms import Side
 from rpcnet._services.keys import KeyRule
 from rpcnet._types.annotations import class_fields
 from rpcnet.errors import ApplicationError, Internal, InvalidArgument, Status
@@ -66,6 +68,15 @@ def json_contract(
     return service
 
 
+def inputs_with_messages(method: MethodSchema) -> frozenset[str]:
+    """Return the names of the parameters, including the stream, whose values may contain protobuf messages."""
+    inputs = {parameter.name: parameter.type for parameter in method.parameters}
+    if method.requests is not None:
+        inputs[method.requests_name] = method.requests
+    server = Side("server", method)
+    return frozenset(name for name, kind in inputs.items() if server.has_messages(kind))
+
+
 @attrs.define(eq=False)
 class _JsonContract(Contract):
     asks_for_json = True
@@ -95,10 +106,11 @@ class GatewayCodec(VariantCodec):
         super().__init__(definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
         self._method, self._style, self._values, self._parses = method, style, values, parses
         self._as_json = frozenset(as_json)
+        self._with_messages = inputs_with_messages(method)
         self._is_separate = any(one.name in as_json for one in definition.parameters)
         self._compile = functools.partial(compile_method, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
         self._heads = head_of(style, is_separate=False), head_of(style, is_separate=True)
-        self._streams_bytes = definition.shape.streams_results and method.result.type == "bytes"
+        self._streams_bytes = definition.shape.streams_results and method.result.is_raw_bytes
         self._single: dict[str, MethodCodec] = {}
         self._error_classes = {error.__name__: error for error in definition.raises}
 
@@ -135,17 +147,21 @@ class GatewayCodec(VariantCodec):
         if value is Omitted.OMITTED:
             return None
         if parameter.name in self._as_json:
-            return _ENCODER.encode(value)
+            return self._json_text(parameter.name, value)
         if parameter.name not in self._single:
             self._single[parameter.name] = self._compile(attrs.evolve(self.definition, parameters=(parameter,)))
         return bytes(self._single[parameter.name].encode_arguments((value,), {}, may_block))
+
+    def _json_text(self, name: str, value: object) -> str:
+        # pydantic reads floats. Beside a message, a number may be meant for a Decimal, which keeps all its digits.
+        return _with_all_digits(value) if name in self._with_messages else _ENCODER.encode(value)
 
     def encode_request(self, item: object, *, may_block: bool = True) -> bytes:
         """Encode one item of the request stream."""
         if self.definition.requests_name not in self._as_json:
             return super().encode_request(item, may_block=may_block)
         try:
-            return embed(_ENCODER.encode(item).encode())
+            return embed(self._json_text(self.definition.requests_name, item).encode())
         except UnicodeEncodeError:
             problem = f"{self.definition.requests_name}: cannot be sent: its text has a lone surrogate"
             raise InvalidArgument(f"{self.definition.full_name}: {problem}") from None
@@ -173,6 +189,18 @@ class GatewayCodec(VariantCodec):
         vars(error).update({"message": message or name, JSON_FIELDS: data})
         error.args = (error.message,)
         return error
+
+
+def _with_all_digits(data: object) -> str:
+    """Return the text of JSON data. Unlike the module ``json``, it does not round a Decimal to a float."""
+    if isinstance(data, decimal.Decimal):
+        return str(data)
+    if isinstance(data, list):
+        return f"[{','.join(map(_with_all_digits, data))}]"
+    if isinstance(data, dict):
+        pairs = (f"{_ENCODER.encode(key)}:{_with_all_digits(value)}" for key, value in data.items())
+        return f"{{{','.join(pairs)}}}"
+    return _ENCODER.encode(data)
 
 
 _ENCODER = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, check_circular=False, default=float)

@@ -26,6 +26,7 @@ from .libraries import (
     written_extra,
     written_fields,
 )
+from .services import JsonClass
 from .styles import Style
 
 
@@ -178,3 +179,21 @@ def own_doc(cls: type) -> str:
     if not isinstance(doc, str):  # from Python 3.15 on, a dataclass generates it with a descriptor
         return ""
     return "" if doc.startswith(f"{cls.__name__}(") or doc == "An enumeration." else inspect.cleandoc(doc)
+
+
+def json_classes(names: Mapping[Annotation, str], style: Style) -> dict[str, JsonClass]:
+    """Return the other ways in which requests may write some classes, by their names, if they have any."""
+    return {name: found for one, name in names.items() if (found := _class_of(one, style)) != JsonClass()}
+
+
+def _class_of(described: Annotation, style: Style) -> JsonClass:
+    try:
+        layout = layout_of(described, Style.FASTAPI) if described.form is Form.CLASS else Layout({})
+    except Exception:  # noqa: BLE001 - the description of its schema has logged it
+        return JsonClass()
+    fields = layout.fields
+    aliases = {alias: name for name, one in fields.items() for alias in one.aliases if alias != name}
+    if style is Style.RPCNET:  # where the name of a field has always meant that field
+        aliases = {alias: name for alias, name in aliases.items() if alias not in fields}
+    ignored = tuple(dict.fromkeys((*layout.computed, *layout.computed.values())))
+    return JsonClass(aliases, ignored, layout.tag, layout.is_array)

@@ -1,4 +1,4 @@
-"""What pydantic and msgspec know about the JSON of an annotation.
+"""What pydantic, msgspec and protobuf know about the JSON of an annotation.
 
 The rules of this file:
 
@@ -23,7 +23,7 @@ from rpcnet._types.annotations import CACHE_CLEARERS, Annotation, fields_of, par
 from rpcnet._types.arrays import is_array, nested_lists, python_number
 from rpcnet._types.constraints import is_field_info
 from rpcnet._types.core_schemas import CoreSchema, is_foreign_hook, schema_parts
-from rpcnet._types.custom_types import custom_type_of
+from rpcnet._types.custom_types import CUSTOM_TYPES, custom_type_of
 from rpcnet._types.forms import Form
 from rpcnet._types.models import read_model
 from rpcnet._types.pydantic_classes import HIDES_NOTHING, validates_by_name
@@ -249,6 +249,12 @@ def dumping(adapter: Any, *, by_alias: bool) -> Callable[..., Any]:
     """Return a function with which pydantic converts a value to JSON data."""
     dump = serializer_of(adapter).to_python
     return functools.partial(dump, mode="json", by_alias=by_alias, warnings=False, fallback=unknown_value)
+
+
+def message_readers(annotation: Any) -> dict[str, Callable[[Any], bytes]]:
+    """Return what serializes the JSON data of each protobuf message in an annotation, by the message's full name."""
+    messages = (CUSTOM_TYPES[part.type].message for part in parts(annotation) if part.form is Form.CUSTOM)
+    return {message.full_name: message.json_to_bytes for message in messages if message is not None}
 
 
 def unknown_value(value: Any) -> Any:

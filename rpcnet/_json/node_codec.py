@@ -6,6 +6,8 @@ The rules of this file:
   the same ones are bulky.
 * Arrays and bytes are several times as long in JSON, so a long result that may have them is sent as plain data.
 * The items of a stream of bytes are sent as they are, unless they are secret or customised.
+* Callers do not have the classes of protobuf messages, so an argument with messages arrives as JSON. It is converted
+  here as a gateway converts other arguments, and then decoded like them.
 * Writers and readers are created when they are first used, which is inside a call, so an error only ends that call.
 """
 
@@ -28,7 +30,7 @@ from rpcnet._core.codec.method_codec import MethodCodec, compile_method
 from rpcnet._core.codec.native import Engine, NativeCodecs
 from rpcnet._core.codec.scalars import Mismatch
 from rpcnet._core.codec.typed_arrays import Parts
-from rpcnet._core.schemas.schema import describe_type
+from rpcnet._core.schemas.schema import describe_type, method_with_names
 from rpcnet._types.annotations import Forwarded, class_fields, describe
 from rpcnet._util.json_budget import JsonBudget
 from rpcnet.errors import ApplicationError, InvalidArgument, ResourceExhausted
@@ -36,13 +38,14 @@ from rpcnet.service import MethodDefinition, Parameter
 
 from .bodies import DATA, HEAD_BYTES, embed, embedded, read_head
 from .codecs import VariantCodec
-from .layouts import hidden_fields, may_hide
-from .libraries import serializer_of, unknown_value, whole_adapter
+from .invalid import InvalidInput
+from .layouts import hidden_fields, json_classes, may_hide
+from .libraries import message_readers, serializer_of, unknown_value, whole_adapter
 from .model_inputs import InputConversions, OnceConversions, is_seen_as_input
 from .readers import PydanticReader
 from .styles import Style
 from .text import json_text, json_text_with_vectors
-from .values import is_deeper
+from .values import Values, is_deeper, read_json
 from .writers import Write, Writers
 
 _LONG_BYTES = 64 << 10
@@ -72,7 +75,7 @@ class NodeCodec(VariantCodec):
         super().__init__(definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine, usual=usual)
         self._style, self._limit, self._depth, self._once = style, max_bytes, max_depth, validate_once
         self._compile = functools.partial(compile_method, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
-        self._readers: dict[str, Callable[[Any], Any]] = {}
+        self._readers: dict[str, Callable[[str | bytes], Any]] = {}
         self._single: dict[str, MethodCodec] = {}
         self._error_writers: dict[type, Write] = {}
         self._hidden: dict[type, frozenset[str]] = {}
@@ -105,14 +108,17 @@ class NodeCodec(VariantCodec):
         if isinstance(sent, str):
             return self._from_json(parameter.name, parameter.annotation, sent, never_ran=True)
         if isinstance(sent, bytes):
-            if parameter.name not in self._single:
-                only = (Parameter(parameter.name, parameter.annotation),)
-                single = attrs.evolve(self.definition, parameters=only)
-                self._single[parameter.name] = self._for_validators(single) or self._compile(single)
-            return self._single[parameter.name].decode_arguments(sent)[0]
+            return self._codec_for_one(parameter.name, parameter.annotation).decode_arguments(sent)[0]
         if sent is not None or parameter.is_required:
             raise self._refusal(f"parameter {parameter.name!r} is missing")
         return parameter.make_default()
+
+    def _codec_for_one(self, name: str, annotation: Any) -> MethodCodec:
+        """Return the codec for one converted argument, or for one converted item of the stream."""
+        if name not in self._single:
+            single = attrs.evolve(self.definition, parameters=(Parameter(name, annotation),))
+            self._single[name] = self._for_validators(single) or self._compile(single)
+        return self._single[name]
 
     def decode_request(self, body: bytes) -> object:
         """Decode one item of the request stream, which may be JSON."""
@@ -138,18 +144,46 @@ class NodeCodec(VariantCodec):
         try:
             if name not in self._readers:
                 self._readers[name] = self._reader(name, annotation)
-            return self._readers[name](_parsed(text, self._depth))
+            return self._readers[name](text)
         except Mismatch as mismatch:
             problem = f"{self.definition.full_name}: {name}{mismatch.path}: {mismatch.problem}"
             raise InvalidArgument(problem, never_ran=never_ran) from None
+        except (InvalidArgument, ResourceExhausted) as error:
+            error.never_ran = never_ran  # An item of the stream is decoded like an argument, but its handler runs.
+            raise
 
-    def _reader(self, name: str, annotation: Any) -> Callable[[Any], Any]:
+    def _reader(self, name: str, annotation: Any) -> Callable[[str | bytes], Any]:
+        """Return a function that takes the JSON text of a parameter, and returns its value."""
+        if message_readers(annotation):
+            return self._reader_with_messages(name, annotation)
         adapter = whole_adapter(annotation, self.definition.written(name))
+        depth = self._depth
         if adapter is not None:
-            return PydanticReader(annotation, adapter, once=self._once).read
+            read = PydanticReader(annotation, adapter, once=self._once).read
+            return lambda text: read(_parsed(text, depth))
         if annotation is Forwarded:  # a node shows its middleware what it passes on to a worker process
-            return lambda data: data
-        raise Mismatch("is JSON for pydantic, which this version of the method does not use")
+            return lambda text: _parsed(text, depth)
+        raise Mismatch("is JSON for pydantic or protobuf, which this version of the method does not use")
+
+    def _reader_with_messages(self, name: str, annotation: Any) -> Callable[[str | bytes], Any]:
+        receiver = self._codec_for_one(name, annotation)
+        sender = self._compile(attrs.evolve(self._untyped.definition, parameters=(Parameter(name, Any),)))
+        method, names = method_with_names(receiver.definition)
+        classes = json_classes(names, self._style)
+        values = Values(method, for_programs=True, classes=classes, messages=message_readers(annotation))
+        depth = self._depth
+
+        def read(text: str | bytes) -> Any:
+            try:
+                data = read_json(text if isinstance(text, str) else text.decode(), depth)
+                converted = values.from_json(data, method.parameters[0].type)
+            except InvalidInput as invalid:
+                raise Mismatch(invalid.problem, invalid.path) from None
+            except UnicodeDecodeError:
+                raise Mismatch("is not valid JSON") from None
+            return receiver.decode_arguments(bytes(sender.encode_arguments((converted,), {})))[0]
+
+        return read
 
     def _refusal(self, problem: str) -> InvalidArgument:
         return InvalidArgument(f"{self.definition.full_name}: {problem}", never_ran=True)
@@ -187,7 +221,7 @@ class NodeCodec(VariantCodec):
 
     @functools.cached_property
     def _streams_bytes(self) -> bool:
-        return self.definition.shape.streams_results and describe_type(self.definition.result).type == "bytes"
+        return self.definition.shape.streams_results and describe_type(self.definition.result).is_raw_bytes
 
     @functools.cached_property
     def _is_plain_bytes(self) -> bool:

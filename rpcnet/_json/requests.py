@@ -122,7 +122,7 @@ def is_json_in_query(kind: TypeSchema) -> bool:
     """Return whether the values of a type are JSON in a query, rather than plain text."""
     if kind.type == "union":
         return any(map(is_json_in_query, kind.items))
-    return bool(kind.items) or kind.exact_type in ("any", "class", "tuple", "array")
+    return bool(kind.items or kind.message) or kind.exact_type in ("any", "class", "tuple", "array")
 
 
 def _is_text(text: str, kind: TypeSchema) -> bool:

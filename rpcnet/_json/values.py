@@ -13,6 +13,7 @@ The rules of this file:
   string, whichever is expected.
 * Outgoing values must match their type; errors name the path, the expected and the actual value. Incoming values are
   shown even if they do not fit: the node may be newer than its description.
+* A protobuf message has protobuf's canonical JSON. Only a process with its class can convert that.
 * Where a secret is expected, errors only name the type of the value.
 * JSON may come from the web, so the time and memory for a conversion are proportional to its size.
 """
@@ -150,6 +151,7 @@ class Values:
         classes: the other ways in which classes may be written, by their names.
         has_bare_unions: whether the members of unions are shown without their names.
         frames: converts an encoded frame to plain data, by the format of its class.
+        messages: serializes the JSON data of a protobuf message, by its full name; raises ``ValueError``.
     """
 
     def __init__(
@@ -160,8 +162,10 @@ class Values:
         classes: Mapping[str, JsonClass] | None = None,
         has_bare_unions: bool = False,
         frames: Mapping[str, Callable[[Any], Any]] | None = None,
+        messages: Mapping[str, Callable[[Any], bytes]] | None = None,
     ) -> None:
         self._frames = frames or {}
+        self._messages = messages or {}
         self._classes = classes or {}
         self._has_bare_unions = has_bare_unions
         self._side = Side("server", method)
@@ -233,7 +237,7 @@ class Values:
         inner = self._fields[kind.name][0][path[0]]
         return {path[0]: self.pruned(found[path[0]], inner, path[1:])} if path[0] in found else {}
 
-    def _from_json(self, value: Any, kind: TypeSchema) -> Any:
+    def _from_json(self, value: Any, kind: TypeSchema) -> Any:  # noqa: PLR0912 - a table
         try:
             match kind.type:
                 case "class":
@@ -256,6 +260,8 @@ class Values:
                     return int(value)
                 case "str" if kind.format == "array":
                     return _array(value, kind, rounds=self._for_programs)
+                case "bytes" if kind.message in self._messages:
+                    return self._message_from_json(value, kind)
                 case "enum" | "literal":
                     return self._choice(value, kind)
                 case _:
@@ -283,6 +289,12 @@ class Values:
                     waiting += filter(None, [self._side.named(one).extra])
             self._with_secret[id(kind)] = kind, bool(waiting)  # with the type, whose id must not be reused
         return self._with_secret[id(kind)][1]
+
+    def _message_from_json(self, value: Any, kind: TypeSchema) -> bytes:
+        try:
+            return self._messages[kind.message](_any(value, kind))
+        except ValueError as error:
+            raise InvalidInput(f"not a valid {kind.message}: {error}") from None
 
     def _tuple_from_json(self, items: list[Any], types: Sequence[TypeSchema]) -> list[Any]:
         if len(items) != len(types):
@@ -444,7 +456,7 @@ class Values:
         """Raise the error of the member for which a value was evidently meant, if there is one."""
         meant = [one for one in members if one.type != "none"]
         if len(meant) > 1:
-            meant = [one for one in meant if type(value) in _WIRE_TYPES.get(one.type, ())]
+            meant = [one for one in meant if _is_meant_for(one, value)]
         if len(meant) == 1:
             problem, path = self._outcome(value, meant[0])[2]
             if path or problem != _wrong_type(value, meant[0]).problem:  # otherwise the whole union says more
@@ -545,6 +557,13 @@ _WIRE_TYPES: dict[str, tuple[type, ...]] = {
     "class": (dict,),
 }
 """The types of transmitted values, for types that JSON represents differently."""
+
+
+def _is_meant_for(member: TypeSchema, value: Any) -> bool:
+    """Return whether a JSON value has the type of a member of a union."""
+    if member.message:
+        return type(value) is dict
+    return type(value) in _WIRE_TYPES.get(member.type, ())
 
 
 def _looseness(member: TypeSchema, value: Any) -> int:

@@ -56,7 +56,7 @@ def may_lack_fields(descriptor: Any) -> bool:
         if message.extension_ranges:
             return True  # A module that is imported later may add an extension with required fields.
         for field in message.fields:
-            if _is_required(field):
+            if is_required(field):
                 return True
             inner = field.message_type
             if inner is not None and inner.full_name not in seen:
@@ -65,12 +65,14 @@ def may_lack_fields(descriptor: Any) -> bool:
     return False
 
 
-def _is_required(field: Any) -> bool:
+def is_required(field: Any) -> bool:
+    """Return whether a field must be set."""
     # protobuf 6 has replaced `label` with properties.
     return bool(field.is_required if hasattr(field, "is_required") else field.label == field.LABEL_REQUIRED)
 
 
-def _is_repeated(field: Any) -> bool:
+def is_repeated(field: Any) -> bool:
+    """Return whether a field is a list or a map."""
     return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
 
 
@@ -113,7 +115,7 @@ class _Describer:
             self.named[descriptor.full_name] = {
                 "type": "object",
                 "properties": {field.json_name: self._field(field) for field in descriptor.fields},
-                "required": [field.json_name for field in descriptor.fields if _is_required(field)],
+                "required": [field.json_name for field in descriptor.fields if is_required(field)],
             }
 
     def _field(self, field: Any) -> _Schema:
@@ -121,7 +123,7 @@ class _Describer:
         if inner is not None and inner.GetOptions().map_entry:
             return {"type": "object", "additionalProperties": self._value(inner.fields_by_name["value"]) or True}
         schema = self._value(field)
-        if _is_repeated(field):
+        if is_repeated(field):
             return {"type": "array", "items": schema}
         oneof = field.containing_oneof
         if oneof is not None and len(oneof.fields) > 1:

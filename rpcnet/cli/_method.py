@@ -1,6 +1,9 @@
 """Call a method from a node's description, and print its results.
 
 An error names the method, the parameter, and the expected type.
+
+Only the node has the classes of protobuf messages. So a method with messages is called as a gateway would call it: the
+node reads the JSON of the arguments that have messages, and writes the JSON of results and errors.
 """
 
 from __future__ import annotations
@@ -18,9 +21,11 @@ import rpcnet
 from rpcnet._clients.remote_methods import remote_method
 from rpcnet._core.schemas.contracts import described_service
 from rpcnet._core.schemas.schema import MethodSchema, TypeSchema, every_type
+from rpcnet._core.schemas.wire_forms import Side
 from rpcnet._json.arguments import arguments
 from rpcnet._json.descriptions import Unreadable, read_method, read_service
-from rpcnet._json.values import InvalidInput, Values, read_json
+from rpcnet._json.styles import Style
+from rpcnet._json.values import InvalidInput, Values, plain, read_json
 from rpcnet._types.custom_types import WITH_JSON_FORM, library_type
 from rpcnet._types.fields import Unsupported
 from rpcnet._util.json_budget import JsonBudget
@@ -89,6 +94,30 @@ def _read_frame(custom: Any, sent: Any) -> Any:
         raise rpcnet.Internal(f"the node has sent a {custom.library_name} that cannot be read: {error}") from None
 
 
+class _ValuesWithMessages(Values):
+    """Leaves the values that may contain protobuf messages as JSON data, for the node to read."""
+
+    def __init__(self, method: MethodSchema) -> None:
+        super().__init__(method)
+        self._has_messages = Side("server", method).has_messages
+
+    def from_json(self, value: Any, kind: TypeSchema) -> Any:
+        return value if self._has_messages(kind) else super().from_json(value, kind)
+
+    def to_json(self, value: Any, kind: TypeSchema) -> Any:
+        return plain(value)  # The node has converted it, except for bytes and arrays.
+
+
+def _contract_and_values(description: Mapping[str, Any], method: MethodSchema) -> tuple[type, Values]:
+    """Return a service class with the method, and what converts its values."""
+    if not any(kind.message for kind in every_type(method)):
+        return described_service(description), Values(method, frames=_frame_readers(method))
+    from rpcnet._json.gateway_codec import inputs_with_messages, json_contract  # noqa: PLC0415 - rarely needed
+
+    values = _ValuesWithMessages(method)
+    return json_contract(description, Style.RPCNET, inputs_with_messages(method), values=values, parses=True), values
+
+
 @attrs.frozen(eq=False)
 class DescribedMethod:
     """A method of a node, ready to be called."""
@@ -129,11 +158,11 @@ class DescribedMethod:
             raise InvalidInput(f"{name} is a service; its methods are: {', '.join(service.methods)}")
         method = read_method(description, name)
         try:
-            contract = described_service(description)
+            contract, values = _contract_and_values(description, method)
         except ValueError as error:
             raise Unreadable(str(error)) from None
         stub = stub_of(contract, metadata=metadata)
-        return cls(method, Values(method, frames=_frame_readers(method)), vars(stub)[method.name])
+        return cls(method, values, vars(stub)[method.name])
 
     def arguments(self, words: Sequence[str], data: str | None) -> list[Any]:
         """Return the arguments of a call, ready to be sent.

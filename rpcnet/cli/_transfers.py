@@ -76,10 +76,10 @@ class Transfer:
             raise InvalidInput("--continue resumes the transfer of a file, not of standard input or output")
         if self.resumes and any(path and path.exists() and not path.is_file() for path in (self.source, self.target)):
             raise InvalidInput("--continue resumes the transfer of a regular file, not of a pipe or a device")
-        if self.source is not None and (method.requests is None or method.requests.type != "bytes"):
+        if self.source is not None and (method.requests is None or not method.requests.is_raw_bytes):
             takes = "no stream" if method.requests is None else f"a stream of {show(method.requests)}"
             raise InvalidInput(f"{method.full_name}: --input sends a stream of bytes, and the method takes {takes}")
-        if self.target is not None and not (Shape(method.shape).streams_results and method.result.type == "bytes"):
+        if self.target is not None and not (Shape(method.shape).streams_results and method.result.is_raw_bytes):
             stream = "a stream of " if Shape(method.shape).streams_results else ""
             gives = f"{stream}{show(method.result)}"
             raise InvalidInput(f"{method.full_name}: --output saves a stream of bytes, and the method returns {gives}")

@@ -10,9 +10,11 @@ from typing import Any
 
 import numpy as np
 import pydantic
+from google.protobuf import json_format
 from numpy.typing import NDArray
 
 import rpcnet
+from _protobuf import store
 from rpcnet._types.custom_types import library_type
 
 from . import memory
@@ -40,6 +42,12 @@ class Trial:
     number: int
     data: NDArray[np.int64]
     """The same for all calls of a group, so that it is sent once."""
+
+
+@dataclasses.dataclass
+class Parcel:
+    product: store.Product
+    label: str
 
 
 class Signal(pydantic.BaseModel, extra="allow"):
@@ -108,6 +116,10 @@ def _large(number):
     return np.arange(number, number + 132_000, dtype=np.int64).reshape(132, 1000)
 
 
+def _product(number):
+    return store.Product(id=number, price=store.Money(units=number), stock={"here": 1, "there": 2})
+
+
 class _Values(dict):
     """Adds "frame" on demand: pandas is optional, and importing it in every process would take too long."""
 
@@ -143,12 +155,18 @@ VALUES |= {
     "many_objects": Value(list[int], lambda number: list(range(number, number + 100_001)), is_heavy=True),
     "open_model": Value(Signal, lambda number: Signal(number=number, peaks={"a": number * 1j}, later={"a": [number]})),
     "registered": Value(Money, Money),
+    "message": Value(store.Product, _product),
+    "message_in_object": Value(Parcel, lambda number: Parcel(_product(number), str(number))),
 }
 
 
 def as_data(value):
     if isinstance(value, dict) and "pandas" in value:  # what the middleware of a node sees for a worker process
         value = library_type("pandas.DataFrame").decode(value)
+    if isinstance(value, bytes):  # as above
+        value = store.Product.FromString(value)
+    if isinstance(value, store.Product):
+        return json_format.MessageToDict(value)
     if _is_frame(value):
         value = value.to_dict("split")
     if isinstance(value, dict) and "columns" in value:
@@ -174,6 +192,8 @@ def _overwrite(old, new):
         old.iloc[:, 0], old.iloc[:, 1] = new.iloc[:, 0], new.iloc[:, 1]
     elif isinstance(old, dict):
         old.update({name: _overwrite(old[name], part) for name, part in new.items()})
+    elif isinstance(old, store.Product):
+        old.CopyFrom(new)
     elif isinstance(old, Signal):
         _overwrite(vars(old), vars(new))
         _overwrite(old.model_extra, new.model_extra)

@@ -238,6 +238,12 @@ def class_names(definition: ServiceDefinition) -> dict[Annotation, str]:
     return shared.names
 
 
+def method_with_names(definition: MethodDefinition) -> tuple[MethodSchema, dict[Annotation, str]]:
+    """Describe a method, and return the name that this description has for each class and enum."""
+    shared = _Shared()
+    return _Describer(shared).method(definition), shared.names
+
+
 def describe_type(annotation: Any) -> TypeSchema:
     """Describe an annotation, without the definitions of its classes and enums."""
     return _Describer(_Shared()).read(annotation)

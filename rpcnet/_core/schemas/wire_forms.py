@@ -94,6 +94,22 @@ class Side:
             return False
         return True
 
+    def has_messages(self, found: TypeSchema) -> bool:
+        """Return whether values of a type may contain protobuf messages, directly or in nested classes."""
+        waiting = [found]
+        seen: dict[str, None] = {}
+        while waiting:
+            part = waiting.pop()
+            if part.message:
+                return True
+            waiting += part.items
+            if part.type == "class" and part.name not in seen:
+                seen[part.name] = None
+                named = self.named(part)
+                waiting += [field.type for field in named.fields]
+                waiting += filter(None, [named.extra])
+        return False
+
     def reads_other_keys(self) -> bool:
         """Return whether this side reads dicts with keys other than text and bytes; see ``codec/method_codec.py``."""
         return any(

@@ -49,7 +49,7 @@ def request_type(method: MethodSchema) -> str:
     """Return the content type of the requests for a method."""
     if method.requests is None:
         return JSON
-    return BYTES if method.requests.type == "bytes" else JSON_LINES
+    return BYTES if method.requests.is_raw_bytes else JSON_LINES
 
 
 class IncomingRequest:

@@ -57,7 +57,7 @@ def response_type(method: MethodSchema) -> str:
     """Return the content type of the results of a method."""
     if not Shape(method.shape).streams_results:
         return JSON
-    return BYTES if method.result.type == "bytes" else EVENTS
+    return BYTES if method.result.is_raw_bytes else EVENTS
 
 
 class _Unsendable:

@@ -37,7 +37,7 @@ from rpcnet._types.annotations import (
 )
 from rpcnet._types.arrays import ELEMENTS, ArrayType, TypedArray, make_array, pack_array
 from rpcnet._types.constraints import Constraint, constraints_of
-from rpcnet._types.custom_types import CUSTOM_TYPES
+from rpcnet._types.custom_types import CUSTOM_TYPES, is_message_type
 from rpcnet._types.forms import Form
 from rpcnet._types.models import read_model
 from rpcnet._types.text_types import TextType, text_type
@@ -172,7 +172,7 @@ class Maker:
             case Form.CLASS:
                 return self.fields(described.type, depth, arguments)
             case Form.CUSTOM:
-                return self.of(arguments[0], depth).map(functools.partial(_decoded, described.type))
+                return self._converted(described, depth)
             case Form.TUPLE:
                 return st.tuples(*(self.of(argument, depth) for argument in arguments))
             case Form.UNION:
@@ -181,6 +181,14 @@ class Maker:
                 return st.one_of([self.of(member, depth) for member in chosen])
             case form:
                 return self._container(form, described, depth)
+
+    def _converted(self, described: Annotation, depth: int) -> Any:
+        """Return a strategy for a class that is sent as another type."""
+        if is_message_type(described.type):
+            from .protobuf_messages import messages  # noqa: PLC0415 - it imports protobuf
+
+            return messages(described.type.DESCRIPTOR, max(depth, 0))
+        return self.of(described.arguments[0], depth).map(functools.partial(_decoded, described.type))
 
     def _array(self, cls: type, wanted: ArrayType) -> Any:
         """Return a strategy for arrays; the bits of their elements are random."""
@@ -334,7 +342,8 @@ def difference(annotation: Any, sent: Any, read: Any, place: str = "") -> str:
         case Form.CLASS:
             return _class_difference(described, sent, read, place)
         case Form.CUSTOM if _are(sent, read, described.type):
-            encode = CUSTOM_TYPES[described.type].encode
+            custom = CUSTOM_TYPES[described.type]
+            encode = custom.encode if custom.message is None else custom.message.content
             return difference(arguments[0], encode(sent), encode(read), place)
         case Form.LIST | Form.RUN if _are(sent, read, list, tuple, deque):
             return _each_difference([arguments[0]] * len(sent), sent, read, place)
