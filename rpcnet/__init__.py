@@ -26,11 +26,8 @@ member of the cluster inside the block ``async with rpcnet.Node(...)`` in Trio, 
 asyncio.
 """
 
-import gc
 import importlib
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from types import ModuleType
 from typing import TYPE_CHECKING
 
@@ -323,21 +320,11 @@ def _publish(module: object, names: tuple[str, ...]) -> None:
             value.__module__ = __name__
 
 
-@contextmanager
-def _collector_paused() -> Iterator[None]:
-    """Pause the garbage collector, which takes a fifth of an import's time and finds nothing to free."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
-
-
 def _load(home: str) -> ModuleType:
     """Import a module of this package, and export the public names of all modules that are loaded now."""
-    with _collector_paused():
+    from ._util.collector import importing  # noqa: PLC0415 - `import rpcnet` loads no other module
+
+    with importing():
         module = importlib.import_module(f"{__name__}.{home}")
     for each, names in _HOMES.items():
         _publish(sys.modules.get(f"{__name__}.{each}"), names)

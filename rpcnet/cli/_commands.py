@@ -14,6 +14,8 @@ from typing import Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
+from rpcnet._util.collector import importing
+
 GROUPS = {
     "Serve and call": {
         "run": "Serve the services of a Python module.",
@@ -84,7 +86,9 @@ class Commands(MutableMapping[str, Any]):
 
 
 def _import(name: str) -> Any:
-    found = getattr(importlib.import_module(f".{name}", __package__), name)
+    with importing():
+        module = importlib.import_module(f".{name}", __package__)
+    found = getattr(module, name)
     alone = typer.Typer(rich_markup_mode=None)  # otherwise the help drops words in square brackets
     if isinstance(found, typer.Typer):
         alone.add_typer(found, name=name)
