@@ -204,6 +204,7 @@ with connect_cluster([{address!r}]) as cluster:
 NOT_FOR_CLIENTS = (
     *("node", "server", "views", "statistics", "_handlers", "_asyncio", "_json", "_simulator", "_dashboard"),
     *("_core.membership", "_core.detector", "_core.partition", "_core.broadcast", "_net.membership_port"),
+    *("_core.signals", "_assembly.local_pool", "_hosts", "processes"),
 )
 
 
@@ -214,6 +215,37 @@ async def test_a_process_that_makes_a_blocking_call_imports_no_part_of_a_node_an
     assert {f"rpcnet.{name}" for name in NOT_FOR_CLIENTS} & found == set()
     assert ("aioquic" in found) is (engine_name() == "aioquic")
     assert {"asyncio", "numpy", "pydantic", "msgspec"} & found == set()
+
+
+PLAIN_NODE = """
+import rpcnet, trio
+
+async def main():
+    async with rpcnet.Node(bind="127.0.0.1:0"):
+        pass
+
+trio.run(main)
+"""
+
+
+@pytest.mark.slow
+def test_a_node_imports_neither_the_dashboard_nor_openssl_unless_its_settings_need_them() -> None:
+    found = imported_by(PLAIN_NODE)
+    assert "rpcnet._assembly.node" in found
+    assert {"rpcnet._dashboard", "rpcnet._net.security.authorities"} & found == set()
+    assert ("OpenSSL" in found) is (engine_name() == "aioquic")
+
+
+@pytest.mark.slow
+def test_the_names_that_the_blocking_client_imports_late_behave_like_its_other_names() -> None:
+    imported_by(
+        "import pickle, rpcnet.ext.sync\n"
+        "assert {'Host', 'start_workers'} <= set(dir(rpcnet.ext.sync))\n"
+        "assert not hasattr(rpcnet.ext.sync, 'start_worker')\n"
+        "from rpcnet.ext.sync import *\n"
+        "assert Host.__module__ == start_workers.__module__ == 'rpcnet.ext.sync'\n"
+        "assert pickle.loads(pickle.dumps(Host('m1'))) == Host('m1')"
+    )
 
 
 @pytest.mark.slow
@@ -266,6 +298,33 @@ def test_importing_does_not_change_the_garbage_collector() -> None:
         "gc.disable()\n"
         "rpcnet.detached\n"
         "assert not gc.isenabled()"
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("program", ["import rpcnet.ext.sync", "import rpcnet; rpcnet.connect"])
+def test_an_import_collects_only_young_objects_and_restores_the_thresholds(program: str) -> None:
+    imported_by(
+        "import gc, rpcnet._util.collector\n"
+        "gc.collect()\n"
+        "gc.set_threshold(600, 9, 8)\n"
+        "thresholds = gc.get_threshold()\n"
+        "middle = []\n"
+        "gc.callbacks.append(lambda *_: middle.append(gc.get_threshold()[1]))\n"
+        f"{program}\n"
+        "assert middle.count(9) < len(middle) / 10, middle\n"
+        "assert gc.get_threshold() == thresholds"
+    )
+
+
+@pytest.mark.slow
+def test_an_import_leaves_frozen_objects_frozen() -> None:
+    imported_by(
+        "import gc\n"
+        "kept = []\n"
+        "gc.freeze()\n"
+        "import rpcnet.ext.sync\n"
+        "assert not any(found is kept for found in gc.get_objects())"
     )
 
 

@@ -6,8 +6,8 @@ import contextlib
 import functools
 import logging
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Unpack
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Unpack
 
 import attrs
 import trio
@@ -34,7 +34,6 @@ from rpcnet._core.registry.periodic_turns import RUNNING_TAG, chosen_node, is_fi
 from rpcnet._core.registry.readiness import is_ready, with_readiness
 from rpcnet._core.registry.snapshots import RegistrySnapshot
 from rpcnet._core.signals import Leave, UpdateRecord
-from rpcnet._dashboard import ClusterSource, dashboard_task
 from rpcnet._net.addresses import format_address, is_wildcard, parse_address
 from rpcnet._net.environment import current_environment
 from rpcnet._net.ports import Environment
@@ -68,6 +67,9 @@ from rpcnet.views import ClusterMembership, NodeRegistry
 from .common import check_seeds, hello_of
 from .failing import FailureAnnouncer
 from .server import ServerAssembly, ServerSettings
+
+if TYPE_CHECKING:
+    from rpcnet._dashboard import ClusterSource
 
 log = logging.getLogger("rpcnet.node")
 
@@ -138,7 +140,7 @@ class NodeAssembly(ServerAssembly):
         self.tags = dict(checked("tags", {} if tags is None else tags, Mapping))
         if self._given_name is not None:
             self._check_metadata(self._given_name, self.tags)
-        self._dashboard = None if dashboard is None else dashboard_task(dashboard)
+        self._dashboard = None if dashboard is None else _dashboard_task(dashboard)
         self.dashboard_url: str | None = None
         self._dashboard_error: ConfigError | None = None
         """Why the dashboard could not be served; raised outside the nursery, which would add a group."""
@@ -245,6 +247,8 @@ class NodeAssembly(ServerAssembly):
         return self._client
 
     def _dashboard_source(self) -> ClusterSource:
+        from rpcnet._dashboard import ClusterSource  # noqa: PLC0415 - already imported by `_dashboard_task`
+
         client = self.client
         here = client.stub(Admin, node=self.running.local.id)
         return ClusterSource(lambda: here, lambda node_id: client.stub(Admin, node=node_id))
@@ -528,3 +532,9 @@ class NodeAssembly(ServerAssembly):
             client=client if self._processes is None else self._processes.with_their_calls(client),
             **counters,
         )
+
+
+def _dashboard_task(bind: str) -> Callable[..., Awaitable[None]]:
+    from rpcnet._dashboard import dashboard_task  # noqa: PLC0415 - most nodes have no dashboard
+
+    return dashboard_task(bind)

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from rpcnet._handlers.processes import fork_server
 
 _EXECUTOR = "rpcnet.ext.futures"
-_START_WORKERS = "rpcnet.ext.sync"
+_START_WORKERS = "rpcnet.ext.sync._workers"
 
 
 def main(app: str, pickler: str, requests: int, node: int) -> int:

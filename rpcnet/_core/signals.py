@@ -1,26 +1,22 @@
 """Cluster events between the tasks of one node, which never reach the application's subscriptions.
 
-The table in ``docs/architecture.md`` lists senders and receivers; the bus routes by class.
+The table in ``docs/architecture.md`` lists senders and receivers; the bus routes by class. The base classes are in
+``common_signals.py``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Generic, TypeVar
+from collections.abc import Hashable, Mapping
+from typing import ClassVar
 
 import attrs
 
-from rpcnet.events import ClusterEvent, QueryReceived
+from rpcnet.events import QueryReceived
 
-T = TypeVar("T")
+from .common_signals import Command, Signal
 
 Coordinates = tuple[float, float, float, float]
 """A Vivaldi coordinate in seconds: x, y, height, and the relative error of the estimate (1 at first)."""
-
-
-@attrs.frozen
-class Signal(ClusterEvent):
-    """An event that stays inside the node."""
 
 
 # --- from the failure detector to membership
@@ -42,6 +38,10 @@ class ProbeDue(Signal):
     """Whether to probe over a QUIC connection too, which may be opened for that; an answer is a :class:`PeerHeard`."""
     is_first: bool = False
     """Whether this is the first attempt of a probe, which nearly always gets an answer."""
+
+    def subject(self) -> Hashable:
+        """Return the number of the probe."""
+        return self.seq
 
 
 @attrs.frozen
@@ -83,6 +83,8 @@ class IsolationEnded(Signal):
     since: float
     """When it found that this node is cut off."""
 
+    is_droppable: ClassVar[bool] = False
+
 
 @attrs.frozen
 class OwnVitals(Signal):
@@ -107,6 +109,10 @@ class ProbeAnswered(Signal):
     """The id of the helper that relayed it; None for a direct answer."""
     coordinates: Coordinates | None = None
     """The coordinates that the answering node reports; None if it has none or a helper relayed the answer."""
+
+    def subject(self) -> Hashable:
+        """Return the number of the probe."""
+        return self.seq
 
 
 @attrs.frozen
@@ -181,16 +187,9 @@ class Accused(Signal):
     refused: bool = False
     """Whether the accuser was informed that the port is closed."""
 
-
-@attrs.frozen
-class LoadReported(Signal):
-    """A node reported its load; for the registry, and for clients that follow the cluster through this node."""
-
-    node_id: str
-    load: int
-    """Calls in flight, in steps; see ``_core/membership/load_gossip.py``."""
-    until: float
-    """Trio time at which the report expires."""
+    def subject(self) -> Hashable:
+        """Return the suspect and the accuser, because each accusation counts."""
+        return (self.node_id, self.accuser)
 
 
 # --- from the RPC server
@@ -243,28 +242,12 @@ class QueryCancelled(Signal):
 
     number: int
 
+    def subject(self) -> Hashable:
+        """Return the number of the query."""
+        return self.number
+
 
 # --- commands from the node to membership, and their results; see ``_tasks/channels/commands.py``
-
-
-@attrs.frozen
-class Result(Signal, Generic[T]):
-    """The reply to a command: its value, or the error that the caller gets."""
-
-    value: T | None = None
-    error: Exception | None = None
-
-
-def _ignore(_: object) -> None:
-    """Drop the result of a command that nobody waits for."""
-
-
-@attrs.frozen
-class Command(Signal, Generic[T]):
-    """A request of the application, which gets exactly one :class:`Result`."""
-
-    reply: Callable[[Result[T]], None] = attrs.field(default=_ignore, kw_only=True, eq=False, repr=False)
-    """Takes the result; never blocks or fails."""
 
 
 @attrs.frozen

@@ -24,7 +24,7 @@ from typing import Any, ParamSpec, Protocol, TypeVar
 import attrs
 import trio
 
-from rpcnet._core.signals import Accused, IsolationEnded, ProbeAnswered, ProbeDue, QueryCancelled
+from rpcnet._core.common_signals import Signal
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.events import ClusterEvent, EventsDropped, NodeEvent, NodeReaped, QueryReceived, SelfIsolated, UserEvent
 
@@ -53,16 +53,25 @@ def _subject(event: ClusterEvent) -> Hashable:
     match event:
         case NodeEvent():
             return event.node.id
-        case ProbeDue() | ProbeAnswered():
-            return (type(event), event.seq)
-        case Accused():
-            return (type(event), event.node_id, event.accuser)
-        case QueryCancelled():
-            return (type(event), event.number)
+        case Signal():
+            return (type(event), event.subject())
         case UserEvent() | QueryReceived():
             return (type(event), event.sender, event.boot_id, event.number)
         case _:
             return (type(event), getattr(event, "node_id", None))
+
+
+def _is_droppable(event: ClusterEvent) -> bool:
+    """Return whether a full mailbox may drop the latest event of a subject."""
+    match event:
+        case Signal():
+            return event.is_droppable
+        case NodeReaped():
+            return True
+        case NodeEvent() | SelfIsolated():
+            return False
+        case _:
+            return True
 
 
 class Mailbox:
@@ -121,7 +130,7 @@ class Mailbox:
         subject = _subject(event)
         self._merged_nodes.pop(subject, None)
         self._merged_rest.pop(subject, None)
-        if isinstance(event, NodeEvent | SelfIsolated | IsolationEnded) and not isinstance(event, NodeReaped):
+        if not _is_droppable(event):
             self._merged_nodes[subject] = event
             return
         self._merged_rest[subject] = event

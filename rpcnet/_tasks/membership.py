@@ -28,6 +28,7 @@ from trio.lowlevel import enable_ki_protection
 
 from rpcnet._core.broadcast import user_messages as user
 from rpcnet._core.broadcast.user_events import UserEventMachine, UserState
+from rpcnet._core.common_signals import Command, Result
 from rpcnet._core.membership.exchanges import AskerExchange, clear_record_caches, encode_fetch
 from rpcnet._core.membership.load_gossip import LOADS
 from rpcnet._core.membership.members import MemberRecord
@@ -49,7 +50,6 @@ from rpcnet._core.partition.standings import STANDING_KINDS, AskStanding, Standi
 from rpcnet._core.signals import (
     AddressRefused,
     Ask,
-    Command,
     IsolationEnded,
     Leave,
     LoadChanged,
@@ -58,7 +58,6 @@ from rpcnet._core.signals import (
     Publish,
     QueryCancelled,
     Respond,
-    Result,
     SeedsResolved,
     UpdateRecord,
 )

@@ -12,8 +12,8 @@ import trio
 from trio.lowlevel import enable_ki_protection
 
 from rpcnet._core.balancing.load_estimator import NO_REPORTS, ReportedLoads
+from rpcnet._core.common_signals import LoadReported
 from rpcnet._core.registry.snapshots import RegistryMachine
-from rpcnet._core.signals import LoadReported
 from rpcnet.events import (
     ClusterEvent,
     EventsDropped,

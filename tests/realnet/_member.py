@@ -41,6 +41,7 @@ _CONNECTION_FILES = (
     *("/aioquic/", "/cryptography/", "/OpenSSL/", "/ssl.py", "/_net/quic/"),
     *("/_net/rpc/session", "/_net/rpc/client_session"),
     *("/_net/rpc/server_session", "/_net/rpc/dialling", "/_net/security/certificates"),
+    "/_net/security/authorities",
 )
 
 for _name in rpcnet.__all__:  # imported here so that forks of this process need not import it themselves

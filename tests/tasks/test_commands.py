@@ -6,7 +6,8 @@ import pytest
 import trio
 import trio.testing
 
-from rpcnet._core.signals import Command, Publish, Result
+from rpcnet._core.common_signals import Command, Result
+from rpcnet._core.signals import Publish
 from rpcnet._tasks.channels.commands import CommandChannel
 
 pytestmark = pytest.mark.quick

@@ -22,7 +22,7 @@ from types import MappingProxyType
 
 import attrs
 
-from rpcnet._core.signals import LoadReported
+from rpcnet._core.common_signals import LoadReported
 from rpcnet.events import ClusterEvent, NodeFailed, NodeJoined, NodeLeft, NodeReplaced
 
 _HALF_LIFE = 4.0

@@ -29,7 +29,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from rpcnet._core.signals import LoadReported
+from rpcnet._core.common_signals import LoadReported
 from rpcnet.events import NodeState
 
 from .gossip import MUCH_NEWS, RefreshQueue

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 import attrs
 
 from rpcnet._core.balancing.load_estimator import ReportedLoads
-from rpcnet._core.signals import LoadReported
+from rpcnet._core.common_signals import LoadReported
 from rpcnet.events import (
     ClusterEvent,
     NodeFailed,

@@ -20,7 +20,7 @@ import logging
 import os
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 import attrs
 from cryptography import x509
@@ -35,7 +35,6 @@ from .certificates import (
     Credentials,
     NodeIdentity,
     PrivateKey,
-    TrustedAuthorities,
     check_validity,
     identity_in,
     is_authority,
@@ -44,6 +43,9 @@ from .certificates import (
 )
 from .secrets_file import MAX_FILE_BYTES, read_key_lines, read_private, refuse_key_as_path, without_bom
 from .signatures import can_sign
+
+if TYPE_CHECKING:
+    from .authorities import TrustedAuthorities
 
 _CHECK_INTERVAL = 1.0
 _MAX_CHAIN_BYTES = 12 << 10
@@ -219,6 +221,8 @@ class CertificateFiles:
 
 
 def _read_authorities(path: Path) -> TrustedAuthorities:
+    from .authorities import TrustedAuthorities  # noqa: PLC0415 - a shared secret does not need pyOpenSSL
+
     certificates = read_certificates(path, "authorities' file")
     for certificate in certificates:
         if not is_authority(certificate):

@@ -1,4 +1,4 @@
-"""Certificates of nodes: their requirements, the verification of their chains, and issuing them.
+"""Certificates of nodes: their requirements, and issuing them. ``authorities.py`` verifies their chains.
 
 The rules of this file:
 
@@ -9,8 +9,6 @@ The rules of this file:
   chosen. TLS and the relay's proof sign the whole chain with the leaf's key, and tickets stand for the whole chain, so
   the claim's own key and signature mean nothing. It never takes part in the verification of the chain.
 * A leaf must be valid for signatures, servers and clients, because every node is both, and must not be an authority.
-* OpenSSL verifies chains (RFC 5280, section 6): signatures, validity, authorities, path lengths, name constraints and
-  critical extensions. It tolerates weak keys and broken hashes; those are rejected here.
 * Issued certificates contain only what these rules require.
 * Peers that reconnect show the same certificates, so the results for the last ones are kept. The dates are compared
   every time.
@@ -21,19 +19,16 @@ from __future__ import annotations
 import datetime as dt
 import math
 import os
-from collections import OrderedDict
 from collections.abc import Sequence
 from functools import lru_cache
 from urllib.parse import quote, unquote
 
 import attrs
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-from OpenSSL import crypto
 
 from rpcnet.errors import SecurityError
 
@@ -48,10 +43,8 @@ MAX_KNOWN = 1024
 
 _SCHEME = "rpcnet://"
 _CLAIM = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "rpcnet name claim")])
-_NO_TIME = (dt.datetime.max.replace(tzinfo=dt.UTC), dt.datetime.min.replace(tzinfo=dt.UTC))
 _LEAST_RSA_BITS = 2048
 _CURVES = (ec.SECP256R1, ec.SECP384R1)
-_BROKEN_HASHES = ("md5", "sha1")
 _NAMES = {
     x509.KeyUsage.oid: ", the key usage",
     x509.ExtendedKeyUsage.oid: ", the extended key usage",
@@ -210,88 +203,6 @@ def key_flaw(key: object) -> str | None:
         enough = key.key_size >= _LEAST_RSA_BITS
         return None if enough else f"an RSA key of {key.key_size} bits; it must have at least {_LEAST_RSA_BITS}"
     return "a key of an unknown kind; use Ed25519, ECDSA with P-256 or P-384, or RSA"
-
-
-class TrustedAuthorities:
-    """The authorities that a node trusts.
-
-    Args:
-        certificates: the authorities' certificates; a chain may end at any of them, even if that is not a root.
-    """
-
-    def __init__(self, certificates: Sequence[x509.Certificate]) -> None:
-        self._certificates = [_for_openssl(certificate) for certificate in certificates]
-        self._by_subject = _by_subject(certificates)
-        self._known: OrderedDict[tuple[x509.Certificate, ...], tuple[dt.datetime, dt.datetime]] = OrderedDict()
-
-    def verify(self, certificate: x509.Certificate, chain: Sequence[x509.Certificate], now: float, what: str) -> None:
-        """Check that a leaf was issued by one of the authorities, directly or not.
-
-        Args:
-            certificate: the leaf; the identity in it is not checked.
-            chain: certificates that may lie between.
-            now: seconds since 1970.
-            what: the leaf's description in errors.
-
-        Raises:
-            SecurityError: there is no such chain, or it is invalid; the message says why.
-        """
-        check_validity(certificate, now, what)
-        shown = (certificate, *chain)
-        begins, expires = self._known.get(shown, _NO_TIME)
-        if begins <= utc(now) <= expires:
-            return
-        leaf, between = _for_openssl(certificate), [_for_openssl(other) for other in chain]
-        try:
-            found = crypto.X509StoreContext(self._store_at(now), leaf, between).get_verified_chain()
-        except crypto.X509StoreContextError as error:
-            raise SecurityError(f"{what} was not issued by an authority that is trusted here: {error}") from None
-        links = [link.to_cryptography() for link in found]
-        for link in links[:-1]:
-            _check_strength(link, what)
-        self._known[shown] = (
-            max(link.not_valid_before_utc for link in links),
-            min(link.not_valid_after_utc for link in links),
-        )
-        if len(self._known) > MAX_KNOWN:
-            self._known.popitem(last=False)
-
-    def first_to_expire(self, certificate: x509.Certificate, chain: Sequence[x509.Certificate]) -> x509.Certificate:
-        """Return the certificate that ends a leaf's validity: the leaf, or one of its issuers, found by their names."""
-        path, between = [certificate], _by_subject(chain)
-        while (issuer := path[-1].issuer) in between and issuer not in self._by_subject:
-            path.append(between.pop(issuer))
-        return min(*path, self._by_subject.get(issuer, certificate), key=lambda one: one.not_valid_after_utc)
-
-    def _store_at(self, now: float) -> crypto.X509Store:
-        """Return a new store for each moment, because OpenSSL keeps the first time that is set on a store."""
-        store = crypto.X509Store()
-        store.set_flags(crypto.X509StoreFlags.PARTIAL_CHAIN)
-        store.set_time(utc(now))
-        for certificate in self._certificates:
-            store.add_cert(certificate)
-        return store
-
-
-def _by_subject(certificates: Sequence[x509.Certificate]) -> dict[x509.Name, x509.Certificate]:
-    """Return the certificate of each subject that expires last."""
-    return {one.subject: one for one in sorted(certificates, key=lambda one: one.not_valid_after_utc)}
-
-
-def _for_openssl(certificate: x509.Certificate) -> crypto.X509:
-    return crypto.X509.from_cryptography(certificate)
-
-
-def _check_strength(certificate: x509.Certificate, what: str) -> None:
-    try:
-        flaw = key_flaw(certificate.public_key())
-        hashed = certificate.signature_hash_algorithm
-    except (ValueError, UnsupportedAlgorithm):
-        flaw, hashed = key_flaw(None), None
-    if flaw is not None:
-        raise SecurityError(f"the chain of {what} has {flaw}")
-    if hashed is not None and hashed.name in _BROKEN_HASHES:
-        raise SecurityError(f"the chain of {what} has a signature with {hashed.name}; use SHA-256 or better")
 
 
 def key_usage(*, signing_certificates: bool) -> x509.KeyUsage:

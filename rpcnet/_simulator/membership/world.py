@@ -28,11 +28,12 @@ from zlib import crc32
 
 import attrs
 
+from rpcnet._core.common_signals import Signal
 from rpcnet._core.membership.antientropy import BucketHashes
 from rpcnet._core.membership.exchanges import AskerExchange, EmptyView, ReceivedRecord, encode_fetch
 from rpcnet._core.membership.members import FIRST_VITALS, MemberRecord
 from rpcnet._core.membership.swim import AskOverStream, Deliver, Emit, FetchMetadata, OpenSync, SendDatagram
-from rpcnet._core.signals import PeerHeard, ProbeDue, Signal
+from rpcnet._core.signals import PeerHeard, ProbeDue
 from rpcnet.config import NodeConfig
 from rpcnet.events import (
     ClusterEvent,

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import attrs
 import trio
 
-from rpcnet._core.signals import Command, Result
+from rpcnet._core.common_signals import Command, Result
 
 T = TypeVar("T")
 

@@ -7,7 +7,7 @@ from threading import get_ident
 
 import trio
 
-from rpcnet._core.signals import Signal
+from rpcnet._core.common_signals import Signal
 from rpcnet._tasks.bus import Mailbox
 from rpcnet._util.threads import check_run
 from rpcnet.events import ClusterEvent, EventsDropped, NodeEvent, NodeInfo, NodeJoined

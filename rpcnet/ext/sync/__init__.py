@@ -14,31 +14,37 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, nullcontext
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import rpcnet
-from rpcnet import (
-    CircuitBreaker,
-    ClientCall,
-    HedgePolicy,
-    LoadBalancingStrategy,
-    LoadLimit,
-    Middleware,
-    RetryPolicy,
-    RpcConfig,
-    Security,
-    SeedSource,
-)
-from rpcnet._clients.timeouts import CallTimeout
-from rpcnet._hosts.host import Host
-from rpcnet._util.context import own_node, serving_run
-from rpcnet._util.middleware import check_middleware
+from rpcnet._util.collector import importing
 
-from ._calls import CallerIterator
-from ._clients import ClusterClient, Connection, OwnConnection, ServingNode, serving_bridge
-from ._jobs import NEVER, BridgedTask
-from ._scatter import ScatterResults, scatter
-from ._workers import start_workers
+with importing():
+    from rpcnet import (
+        CircuitBreaker,
+        ClientCall,
+        HedgePolicy,
+        LoadBalancingStrategy,
+        LoadLimit,
+        Middleware,
+        RetryPolicy,
+        RpcConfig,
+        Security,
+        SeedSource,
+    )
+    from rpcnet._clients.timeouts import CallTimeout
+    from rpcnet._util.context import own_node, serving_run
+    from rpcnet._util.middleware import check_middleware
+
+    from ._calls import CallerIterator
+    from ._clients import ClusterClient, Connection, OwnConnection, ServingNode, serving_bridge
+    from ._jobs import NEVER, BridgedTask
+    from ._scatter import ScatterResults, scatter
+
+if TYPE_CHECKING:
+    from rpcnet._hosts.host import Host
+
+    from ._workers import start_workers
 
 __all__ = [
     "CallTimeout",
@@ -54,8 +60,21 @@ __all__ = [
     "start_workers",
 ]
 
-for _public in (CallTimeout, ClusterClient, Connection, Host, ScatterResults, scatter, start_workers):
+for _public in (CallTimeout, ClusterClient, Connection, ScatterResults, scatter):
     _public.__module__ = __name__
+
+if not TYPE_CHECKING:  # type checkers would otherwise accept any attribute
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})
+
+    def __getattr__(name: str) -> object:
+        """Import what starts workers on its first use, because most clients only make calls."""
+        if name not in ("Host", "start_workers"):
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        with importing():
+            from . import _workers  # noqa: PLC0415 - see the docstring
+        return getattr(_workers, name)
 
 
 def connect(

@@ -11,7 +11,7 @@ import pytest
 from rpcnet._core.balancing.balancing import LeastConnections, WorkerView
 from rpcnet._core.balancing.load_estimator import NO_REPORTS, LoadEstimator, Loads, ReportedLoads
 from rpcnet._core.balancing.strategies import LatencyAware, PowerOfTwoChoices, PreferZone
-from rpcnet._core.signals import LoadReported
+from rpcnet._core.common_signals import LoadReported
 from rpcnet.events import NodeFailed, NodeInfo, NodeJoined, NodeLeft, NodeReplaced, NodeState, NodeUpdated
 
 

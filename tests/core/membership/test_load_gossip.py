@@ -10,12 +10,12 @@ from _swim_bench import A, B, C, datagram, ping_from, quiet, record, sent, tell
 from _swim_bench import machine as make
 
 from rpcnet._core.broadcast.user_messages import decode_user
+from rpcnet._core.common_signals import LoadReported
 from rpcnet._core.membership.exchanges import ReceivedRecord
 from rpcnet._core.membership.load_gossip import FULL, LOADS, LoadMeter, step_of, value_of
 from rpcnet._core.membership.members import MemberRecord
 from rpcnet._core.membership.messages import MessageError
 from rpcnet._core.membership.swim import SwimMachine
-from rpcnet._core.signals import LoadReported
 from rpcnet.events import NodeState
 
 

@@ -9,6 +9,7 @@ import pytest
 
 import rpcnet
 from rpcnet._core.balancing.load_estimator import NO_REPORTS
+from rpcnet._core.common_signals import LoadReported
 from rpcnet._core.registry.following import (
     ClusterReport,
     FollowedCluster,
@@ -18,7 +19,6 @@ from rpcnet._core.registry.following import (
     full_report,
     load_reports,
 )
-from rpcnet._core.signals import LoadReported
 from rpcnet.events import NodeEvent, NodeInfo, NodeState
 
 ALIVE, SUSPECT, FAILED, LEFT = NodeState.ALIVE, NodeState.SUSPECT, NodeState.FAILED, NodeState.LEFT

@@ -12,10 +12,11 @@ import trio
 from _world import World, seen, stub
 
 import rpcnet
+from rpcnet._core.common_signals import Command
 from rpcnet._core.detector.detector import DetectorMachine
 from rpcnet._core.membership.exchanges import ReceivedRecord
 from rpcnet._core.membership.swim import SwimMachine
-from rpcnet._core.signals import Command, Leave, UpdateRecord
+from rpcnet._core.signals import Leave, UpdateRecord
 from rpcnet._tasks.membership import MembershipTask
 from rpcnet._tasks.registry import RegistryTask
 from rpcnet._tasks.rpc_server import RpcServerTask

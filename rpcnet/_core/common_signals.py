@@ -1,0 +1,59 @@
+"""The base classes of the events that stay inside a process, and the only such event that a client has too.
+
+They are separate from ``signals.py``, so that a client or a worker process does not create the thirty classes that only
+the tasks of a node exchange.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from typing import ClassVar, Generic, TypeVar
+
+import attrs
+
+from rpcnet.events import ClusterEvent
+
+T = TypeVar("T")
+
+
+@attrs.frozen
+class Signal(ClusterEvent):
+    """An event that stays inside the node."""
+
+    is_droppable: ClassVar[bool] = True
+    """Whether a full mailbox may drop the event, although no later event about its subject replaces it."""
+
+    def subject(self) -> Hashable:
+        """Return what the event is about. A full mailbox keeps the latest event of each class and subject."""
+        return getattr(self, "node_id", None)
+
+
+@attrs.frozen
+class LoadReported(Signal):
+    """A node reported its load; for the registry, and for clients that follow the cluster through this node."""
+
+    node_id: str
+    load: int
+    """Calls in flight, in steps; see ``_core/membership/load_gossip.py``."""
+    until: float
+    """Trio time at which the report expires."""
+
+
+@attrs.frozen
+class Result(Signal, Generic[T]):
+    """The reply to a command: its value, or the error that the caller gets."""
+
+    value: T | None = None
+    error: Exception | None = None
+
+
+def _ignore(_: object) -> None:
+    """Drop the result of a command that nobody waits for."""
+
+
+@attrs.frozen
+class Command(Signal, Generic[T]):
+    """A request of the application, which gets exactly one :class:`Result`."""
+
+    reply: Callable[[Result[T]], None] = attrs.field(default=_ignore, kw_only=True, eq=False, repr=False)
+    """Takes the result; never blocks or fails."""
