@@ -74,9 +74,10 @@ def connect_cluster(
 
     Args:
         seeds: where to find nodes: addresses, ``"host:port"``, and everything else that :class:`Node` accepts. Names,
-            files and other sources are queried while entering, for at most ``config.connect_timeout``, and every 30
-            seconds after that. All nodes must use the same address family, IPv4 or IPv6, which is detected while
-            entering. Or only relays: ``"ws://host:port"`` or ``"wss://host"``.
+            files and other sources are queried while entering, and every 30 seconds after that. Each may take 15
+            seconds, but delays the others for ``config.connect_timeout`` at most. All nodes must use the same address
+            family, IPv4 or IPv6, which is detected while entering. Or only relays:
+            ``"ws://host:port"`` or ``"wss://host"``.
         join: with ``"background"``, it opens even if no seed answers, and keeps trying; calls raise ``NoWorkers``.
         name: the name in the client's certificate; default ``"client-<6 random letters>"`` or, with
             :meth:`Security.files`, the one in the given certificate.

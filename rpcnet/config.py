@@ -357,7 +357,7 @@ class RpcConfig:
     tracebacks: bool = attrs.field(default=False, validator=_is_bool)
     """Whether to send handler tracebacks to callers, and to request them. Both sides must enable it."""
     connect_timeout: float = attrs.field(default=5.0, validator=_between(0.05, 300))
-    """Seconds for the handshake of a new connection, and for a call that waits for one."""
+    """Seconds for the handshake of a new connection, and for a call that waits for one. A DNS lookup has 15 more."""
     idle_timeout: float = attrs.field(default=60.0, validator=_between(1, 3600))
     """Seconds after which a connection without traffic is closed. Calls in flight keep it open."""
     silence_timeout: float = attrs.field(default=10.0, validator=_between(0.2, 3600))

@@ -158,6 +158,9 @@ def connect(
     ``config.connect_timeout`` seconds. If a host name has both IPv4 and IPv6 addresses, the first one that answers is
     used. Leaving closes the connection without waiting.
 
+    A DNS lookup has 15 seconds of its own. While DNS is slow or down, the client reconnects to the last known address.
+    To wait for a server that starts later, or whose name does not resolve yet, raise ``config.connect_timeout``.
+
     An idle connection is closed after ``config.idle_timeout``. A connection with waiting calls is abandoned if the
     server is silent for ``config.silence_timeout``. The next call reconnects immediately; after a failed attempt, it
     first waits, for a time that grows from ``config.reconnect_min`` to ``config.reconnect_max``. Without calls, the

@@ -16,7 +16,7 @@ from rpcnet._clients.middleware import ClientCall
 from rpcnet._clients.one_peer import OnePeer, OnePeerCaller
 from rpcnet._clients.registries import NodeRegistry
 from rpcnet._core.balancing.resilience import RetryPolicy
-from rpcnet._net.addresses import is_loopback
+from rpcnet._net.addresses import is_loopback, parse_address
 from rpcnet._net.client_ports import (
     ClientPorts,
     Route,
@@ -238,6 +238,10 @@ class ClientAssembly:
             for port in ports.values():
                 port.close()
             raise
+        for endpoint in endpoints.values():
+            for address, answer in found.items():
+                # The first dial then need not wait for a slow lookup again.
+                endpoint.names.remember(parse_address(address)[0], answer)
         routes = [
             Route(endpoints[is_ipv6], address)
             for address, ips in found.items()

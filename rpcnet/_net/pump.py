@@ -155,6 +155,7 @@ class PortPump(Corkable):
         self._expects_writers = self._waits_for_writers = False
         self._timer: DeadlineTimer | HostedPort = DeadlineTimer(quic.next_timer, self._on_timer)
         self._hosted: HostedPort | None = None
+        self._serving = trio.CancelScope()
         self.thread: int = get_ident()
         """The thread of the Trio run that the port belongs to."""
         self.expiries: Expiries = Expiries()
@@ -187,6 +188,19 @@ class PortPump(Corkable):
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve the port until cancelled."""
         _keep_freed_memory()
+        while True:
+            with trio.CancelScope() as self._serving:
+                await self._serve_socket(task_status)
+            task_status = trio.TASK_STATUS_IGNORED
+
+    def rebind(self) -> None:
+        """Move a real UDP port to a new port number, if the system has one; only for a port that accepts no calls."""
+        rebind: Callable[[], None] | None = getattr(self._port, "rebind", None)
+        if rebind is not None:
+            self._serving.cancel()  # First, so that no task waits for the old socket when it is closed.
+            rebind()
+
+    async def _serve_socket(self, task_status: trio.TaskStatus[None]) -> None:
         self._hosted = hosted = self._start_in_host()
         try:
             async with trio.open_nursery() as nursery:

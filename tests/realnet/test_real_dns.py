@@ -1,4 +1,4 @@
-"""Seeds from a real DNS server, whose answers change while the cluster runs."""
+"""Names from a real DNS server, whose answers change or stop, and addresses that the kernel translates."""
 
 from __future__ import annotations
 
@@ -11,18 +11,24 @@ from pathlib import Path
 
 import pytest
 
-PROGRAM = Path(__file__).with_name("_named.py")
 SETTING = "ip link set lo up && mount --bind resolv.conf /etc/resolv.conf && exec"
 MISSING = [name for name in ("dnsmasq", "unshare", "ip") if shutil.which(name) is None]
 
+pytestmark = [
+    pytest.mark.skipif(
+        bool(MISSING), reason=f"no DNS server to ask: needs {' and '.join(MISSING)} (Debian: dnsmasq-base)"
+    ),
+    pytest.mark.skipif(os.geteuid() != 0, reason="no DNS server to ask: needs root, for a network of its own"),
+]
 
-@pytest.mark.skipif(bool(MISSING), reason=f"no DNS server to ask: needs {' and '.join(MISSING)} (Debian: dnsmasq-base)")
-@pytest.mark.skipif(os.geteuid() != 0, reason="no DNS server to ask: needs root, for a network of its own")
-def test_nodes_follow_changes_in_dns(tmp_path: Path) -> None:
-    (tmp_path / "resolv.conf").write_text("nameserver 127.0.0.1\n", encoding="utf-8")
+
+def run_isolated(directory: Path, program: str, *words: str) -> list[str]:
+    """Run a program in a network of its own, and return the lines of its output."""
+    (directory / "resolv.conf").write_text("nameserver 127.0.0.1\n", encoding="utf-8")
+    path = Path(__file__).with_name(program)
     done = subprocess.run(
-        ["unshare", "--net", "--mount", "sh", "-c", f'{SETTING} "$@"', "sh", sys.executable, str(PROGRAM)],
-        cwd=tmp_path,
+        ["unshare", "--net", "--mount", "sh", "-c", f'{SETTING} "$@"', "sh", sys.executable, str(path), *words],
+        cwd=directory,
         env={**os.environ, "RPCNET_SECRET": secrets.token_urlsafe(32), "PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin"},
         capture_output=True,
         text=True,
@@ -30,8 +36,26 @@ def test_nodes_follow_changes_in_dns(tmp_path: Path) -> None:
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines() == [
+    return done.stdout.splitlines()
+
+
+def test_nodes_follow_changes_in_dns(tmp_path: Path) -> None:
+    assert run_isolated(tmp_path, "_named.py") == [
         "joined by name and by service: a b",
         "named only itself: c",
         "found after the answer changed: a b c",
     ]
+
+
+def test_every_kind_of_client_connects_by_name_while_the_first_name_server_is_dead(tmp_path: Path) -> None:
+    kinds = ("asyncio", "blocking", "cluster", "command", "connect", "node", "records")
+    assert sorted(run_isolated(tmp_path, "_dialling.py", "dead_first_name_server")) == [f"{kind} a" for kind in kinds]
+
+
+def test_an_idle_client_reconnects_while_its_name_server_is_closed_or_silent(tmp_path: Path) -> None:
+    assert run_isolated(tmp_path, "_dialling.py", "dns_outage") == ["closed a", "silent a"]
+
+
+@pytest.mark.skipif(shutil.which("iptables-restore") is None, reason="no address translation: needs iptables")
+def test_clients_reach_a_replaced_server_behind_address_translation(tmp_path: Path) -> None:
+    assert sorted(run_isolated(tmp_path, "_dialling.py", "replaced_server")) == ["cluster new", "connect new"]

@@ -14,6 +14,7 @@ import contextlib
 import ipaddress
 import re
 import ssl
+from collections.abc import Sequence
 from urllib.parse import unquote_to_bytes, urlsplit
 from urllib.request import getproxies_environment, proxy_bypass_environment  # type: ignore[attr-defined]
 
@@ -25,6 +26,7 @@ from wsproto.utilities import ProtocolError
 
 from rpcnet._net.addresses import Address, format_address, is_loopback
 from rpcnet._net.security.identity import Security
+from rpcnet._net.udp.host_names import is_temporary, look_up, unresolved
 from rpcnet._net.udp.udp import RealEnvironment
 from rpcnet._util.hidden import Hidden, hides_variables
 
@@ -33,6 +35,8 @@ from .proof import TunnelKeys, challenge_of
 from .tunnel import Tunnel
 from .urls import RelayUrl
 
+_HEAD_START = 0.25
+"""Seconds before the next address of a host is tried as well (RFC 8305)."""
 _STATUS = re.compile(rb"HTTP/1\.[01] (\d{3})")
 _MEANINGS = {
     **dict.fromkeys(range(300, 400), "it redirects, which a client does not follow; use the final address, or wss://"),
@@ -52,14 +56,40 @@ class NotReadyError(TunnelError):
     """The relay has answered with status 503, as it does until it has reached its cluster."""
 
 
-async def open_tunnel(url: RelayUrl, security: Security, name: str, environment: RealEnvironment) -> Tunnel:
-    """Return a tunnel on which both sides have proved their credentials.
+class FirstHops:
+    """Looks up the hosts that tunnels connect to: relays, or the proxy in front of them."""
+
+    def __init__(self, environment: RealEnvironment) -> None:
+        self._environment = environment
+        self._known: dict[str, list[str]] = {}
+
+    async def ips(self, url: RelayUrl) -> list[str]:
+        """Return the IP addresses of the first hop to a relay; the last known addresses while DNS is down.
+
+        Raises:
+            TunnelError: the name does not resolve.
+        """
+        proxy, _ = proxy_for(url.address)
+        host, _ = proxy or url.address
+        try:
+            self._known[host] = await look_up(host, self._environment)
+        except OSError as error:
+            if host not in self._known or not is_temporary(error):
+                raise _no_connection(proxy, unresolved(host, error)) from None
+        return self._known[host]
+
+
+async def open_tunnel(
+    url: RelayUrl, security: Security, name: str, environment: RealEnvironment, ips: Sequence[str] = ()
+) -> Tunnel:
+    """Return a tunnel on which both sides have proved their credentials; ``ips`` are from :class:`FirstHops`.
 
     Raises:
         TunnelError: any step has failed.
     """
     proxy, authorization = proxy_for(url.address)
-    tunnel = Tunnel(await _connect(proxy, url), is_client=True)
+    ips = ips or await FirstHops(environment).ips(url)
+    tunnel = Tunnel(await _connect(proxy, url, ips), is_client=True)
     environment.note_connection(tunnel)
     with contextlib.ExitStack() as on_failure:
         on_failure.callback(tunnel.close)
@@ -109,13 +139,41 @@ def _is_exempt(relay: Address, no_proxy: str) -> bool:
     return "*" in entries or bool(proxy_bypass_environment(format_address(relay), {"no": ",".join(entries)}))
 
 
-async def _connect(proxy: Address | None, url: RelayUrl) -> trio.SocketStream:
+def _no_connection(proxy: Address | None, cause: object) -> TunnelError:
+    whom = "" if proxy is None else f" with the proxy {format_address(proxy)}"
+    return TunnelError(f"no TCP connection{whom}: {cause}")
+
+
+async def _connect(proxy: Address | None, url: RelayUrl, ips: Sequence[str]) -> trio.SocketStream:
+    """Return the first connection that one of the addresses accepts. Trio's own race would repeat the lookup."""
+    _, port = proxy or url.address
+    streams: list[trio.SocketStream] = []
+    causes: list[BaseException] = []
+
+    async def attempt(ip: str, has_failed: trio.Event) -> None:
+        try:
+            streams.append(await trio.open_tcp_stream(ip, port))
+        except OSError as error:
+            causes.append(error.__cause__.exceptions[0] if isinstance(error.__cause__, ExceptionGroup) else error)
+            has_failed.set()
+        else:
+            nursery.cancel_scope.cancel()
+
+    # The other family comes second, because a broken route affects all addresses of its family.
+    other_family = [ip for ip in ips if (":" in ip) != (":" in ips[0])]
     try:
-        return await trio.open_tcp_stream(*(proxy or url.address))
-    except (OSError, UnicodeError) as error:
-        cause = error.__cause__.exceptions[0] if isinstance(error.__cause__, ExceptionGroup) else error
-        whom = "" if proxy is None else f" with the proxy {format_address(proxy)}"
-        raise TunnelError(f"no TCP connection{whom}: {cause}") from None
+        async with trio.open_nursery() as nursery:
+            for ip in dict.fromkeys([ips[0], *other_family[:1], *ips]):
+                has_failed = trio.Event()
+                nursery.start_soon(attempt, ip, has_failed)
+                with trio.move_on_after(_HEAD_START):
+                    await has_failed.wait()
+        if not streams:
+            raise _no_connection(proxy, causes[0])
+        return streams.pop(0)
+    finally:
+        for stream in streams:
+            stream.socket.close()
 
 
 async def _pass_proxy(tunnel: Tunnel, proxy: Address, authorization: Hidden[str], relay: str) -> None:

@@ -32,7 +32,7 @@ from rpcnet._net.security.identity import Security
 from rpcnet._net.udp.udp import RealEnvironment
 from rpcnet._util.bounded_dict import BoundedDict
 
-from .dialling import NotReadyError, open_tunnel
+from .dialling import FirstHops, NotReadyError, open_tunnel
 from .frames import (
     CLOSE_NORMAL,
     CLOSE_UNAUTHENTICATED,
@@ -88,7 +88,7 @@ class RelayPort:
         security: the credentials.
         name: the name in the client's certificate.
         environment: learns of the sockets.
-        timeout: seconds for opening one tunnel.
+        timeout: seconds for opening one tunnel, after the lookup of its host.
         wanted: the name of the only member to ask for; empty for any.
     """
 
@@ -106,6 +106,7 @@ class RelayPort:
     ) -> None:
         self._urls, self._timeout = list(dict.fromkeys(urls)), timeout
         self._open_tunnel = partial(open_tunnel, security=security, name=name, environment=environment)
+        self._first_hops = FirstHops(environment)
         self._question = encode_frame(FIND, data=wanted.encode()[:1024])
         self._tunnel: Tunnel | None = None
         self._tunnel_scope = trio.CancelScope()
@@ -155,8 +156,9 @@ class RelayPort:
 
         async def attempt(url: RelayUrl, is_over: trio.Event) -> None:
             try:
+                ips = await self._first_hops.ips(url)  # The lookup has its own timeout.
                 with trio.fail_after(self._timeout):
-                    await self._open(url)
+                    await self._open(url, ips)
                 nursery.cancel_scope.cancel()
             except TunnelError as error:
                 self.failures[url.text] = error
@@ -186,8 +188,8 @@ class RelayPort:
                     return True
         return False
 
-    async def _open(self, url: RelayUrl) -> None:
-        tunnel = await self._open_tunnel(url)
+    async def _open(self, url: RelayUrl, ips: Sequence[str]) -> None:
+        tunnel = await self._open_tunnel(url, ips=ips)
         try:
             tunnel.send([self._question])
             frames: list[Frame] = []

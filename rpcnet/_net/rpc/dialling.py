@@ -19,6 +19,10 @@ The rules of this file:
 * QUIC repeats an unanswered first packet after doubling pauses, so a long dial would notice its server late. Such a
   dial starts a spare handshake every few seconds, which replaces the previous spare. The first handshake continues,
   because its link may just be slow. The handshake that opens first is kept. A spare carries no early calls.
+* A NAT or a load balancer chooses a target once for each source port, and keeps it while datagrams flow, even if the
+  target is gone. So a client binds a new port after repeated unanswered handshakes, unless that could break a
+  connection or a dial. A dial needs two round trips, so on any link that is fast enough, its first answer arrives
+  within half of ``connect_timeout``.
 """
 
 from __future__ import annotations
@@ -58,6 +62,7 @@ STARTING = "it is starting, and takes calls when its services have started"
 
 SPARE_INTERVAL = 5.0
 """Seconds between two handshakes of one dial. A handshake sends its first packet five times in three seconds."""
+_UNANSWERED_PER_PORT = 2
 _ROUTE_SECONDS = 1.0
 """A route that was found is not looked up again for this long."""
 _MAX_ROUTES = 1024
@@ -156,7 +161,9 @@ class DialledSession(EarlyClientSession):
 
     @property
     def is_answered(self) -> bool:
-        """Whether the server has acknowledged anything."""
+        """Whether the server has acknowledged anything, or has refused the connection."""
+        if self._closed is not None:
+            return self.was_open or self._closed.by_peer
         return self.was_open or self.round_trip > 0
 
     @property
@@ -234,6 +241,7 @@ class Dialler:
         hello: returns the HELLO of a new connection.
         rng: for the jitter.
         owner: the kind of the port's owner, for messages.
+        may_rebind: whether the port may change its number, because nobody dials it.
         knows_members: whether the names that are dialled, and their addresses, come from membership.
         shared: finds a node's existing connections with other nodes; None if the owner is not a node.
         on_two_way: called with each dialled connection on which the other node may call back, and that node's HELLO.
@@ -250,6 +258,7 @@ class Dialler:
         hello: Callable[[], Hello],
         rng: Random,
         owner: str,
+        may_rebind: bool = False,
         knows_members: bool = False,
         shared: SharedLinks | None = None,
         on_two_way: Callable[[DialledSession, Hello], object] = lambda *_: None,
@@ -264,6 +273,9 @@ class Dialler:
         self._config = config
         self._hello = hello
         self._owner = owner
+        self._may_rebind = may_rebind
+        self._n_handshakes = 0
+        """How many handshakes have started since the port was bound, or since an answered connection ended."""
         self._knows_members = knows_members
         self._current: dict[DialKey, ClientSession] = {}
         self._sessions: dict[ClientSession, None] = {}
@@ -513,6 +525,10 @@ class Dialler:
         return dialled
 
     def _start_handshake(self, dialled: DialledSession, resolved: Address) -> None:
+        if self._may_rebind and self._is_port_stale():
+            self._n_handshakes = 0
+            self._pump.rebind()
+        self._n_handshakes += 1
         self._sessions[dialled] = None
         early = dialled if dialled.may_assume else None
         expected = dialled.key[1] or None
@@ -531,6 +547,19 @@ class Dialler:
             else:
                 self._pump.flush()
 
+    def _is_port_stale(self) -> bool:
+        """Return whether repeated handshakes from this port were unanswered, and nothing else needs the port."""
+        if self._n_handshakes < _UNANSWERED_PER_PORT:
+            return False
+        hopeless_until = trio.current_time() - self._config.connect_timeout / 2
+        for session in self._sessions:
+            if not isinstance(session, DialledSession) or session.is_answered or session.is_to_starting_server:
+                return False
+            is_spare = session.first is not None
+            if not is_spare and session.dialled_at > hopeless_until:
+                return False  # Its answer may be on a slow link.
+        return True
+
     def _allow_reverse_calls(self, dialled: DialledSession, hello: Hello) -> None:
         if self._shared is not None and self._shared.is_with_other(dialled.link, hello):
             dialled.send_two_way()
@@ -547,6 +576,8 @@ class Dialler:
 
     def _ended(self, dialled: DialledSession) -> None:
         self._forget(dialled)
+        if dialled.is_answered:
+            self._n_handshakes = 0
         if dialled.spares is not None:
             dialled.spares.cancel()
         key = dialled.key

@@ -54,6 +54,11 @@ async def look_up(host: str, environment: Environment) -> list[str]:
     raise TimeoutError(f"the DNS lookup got no answer within {LOOKUP_TIMEOUT:g} s")
 
 
+def is_temporary(error: OSError) -> bool:
+    """Return whether a lookup has failed for another reason than that the name does not exist."""
+    return error.errno not in _NO_SUCH_NAME
+
+
 def unresolved(host: str, why: object = "the DNS lookup has no answer yet") -> str:
     """Return the message for a host name without an address."""
     return f"{host} does not resolve: {why}"
@@ -130,13 +135,17 @@ class HostNames:
             await lookup.is_over.wait()
         if lookup.ips:
             return lookup.ips
-        if known is None or lookup.error.errno in _NO_SUCH_NAME:
+        if known is None or not is_temporary(lookup.error):
             raise copy.copy(lookup.error)  # Each waiting task needs its own traceback.
         return known
 
     def is_looking_up(self, host: str) -> bool:
         """Return whether a lookup of a name is in progress."""
         return host in self._lookups
+
+    def awaits_first_answer(self, host: str) -> bool:
+        """Return whether a lookup of a name is in progress, and no earlier address is known."""
+        return host in self._lookups and host not in self._known
 
     async def wait_moved(self, host: str, ip: str) -> str:
         """Return a new address of a host if the lookup in progress no longer names ``ip``; otherwise wait forever."""
@@ -156,7 +165,7 @@ class HostNames:
             if self._nursery is None:  # The port is not served, so only the caller can run the lookup.
                 await self._run_lookup(host, lookup)
             else:
-                Context().run(self._nursery.start_soon, self._run_lookup, host, lookup, name=f"rpcnet lookup of {host}")
+                Context().run(self._nursery.start_soon, self._run_lookup, host, lookup)
         return lookup
 
     @enable_ki_protection

@@ -97,17 +97,14 @@ class UdpPort:
     """
 
     def __init__(self, sock: socket.socket) -> None:
-        self._socket = sock
+        self._take_socket(sock)
         self._is_ipv4 = sock.family == socket.AF_INET
-        self._local_addresses = LocalAddresses.of(sock)
-        self._local_address = format_address(from_socket(sock.getsockname()))
         self._loopback_bytes = _loopback_datagram_bytes()
         self._closed = False
         self._received = self._received_bytes = self._sent = self._sent_bytes = self._refused = 0
         self._refusals = self._network_errors = self._overflowed = 0
         self._refused_at: dict[Address, None] = {}
-        self._has_error_queue = _enable_error_queue(sock)
-        self._received_when_woken = -1
+        self._overflowed_before = 0
         is_ipv4 = self._is_ipv4
         self._fragmentation = (
             (socket.IPPROTO_IP, _IP_MTU_DISCOVER) if is_ipv4 else (socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER)
@@ -116,6 +113,40 @@ class UdpPort:
         self._lent_traffic: SocketTraffic | None = None
         self.on_close: Callable[[], object] = bool
         """Called before the socket is closed."""
+
+    def _take_socket(self, sock: socket.socket) -> None:
+        self._socket = sock
+        self._local_addresses = LocalAddresses.of(sock)
+        self._local_address = format_address(from_socket(sock.getsockname()))
+        self._has_error_queue = _enable_error_queue(sock)
+        self._received_when_woken = -1
+
+    def rebind(self) -> None:
+        """Replace the socket with a socket on another port number; keep the old socket if that is impossible.
+
+        No task may wait for the port meanwhile. The counters continue.
+        """
+        if self._closed:
+            return
+        ip, _ = parse_address(self._local_address)
+        with contextlib.ExitStack() as on_failure:
+            try:
+                sock = on_failure.enter_context(_open_socket(ip))
+                sock.bind(to_socket((ip, 0)))  # The old socket is still open, so the number differs.
+            except OSError:  # There are no free descriptors or ports.
+                return
+            on_failure.pop_all()
+        total = self.statistics()
+        self._close_socket()
+        self._received = total.datagrams_received
+        self._received_bytes = total.bytes_received
+        self._sent = total.datagrams_sent
+        self._sent_bytes = total.bytes_sent
+        self._refused = total.datagrams_refused
+        self._overflowed_before = total.datagrams_overflowed
+        self._take_socket(sock)
+        if self._user is not None:
+            self.lend_socket(self._user)
 
     @property
     def local_address(self) -> str:
@@ -256,13 +287,16 @@ class UdpPort:
 
     def close(self) -> None:
         if not self._closed:
-            self.on_close()
             self._count_overflowed()  # for statistics that are read later
             self._closed = True
-            if self._user is not None:
-                self._user.leave_socket()
-            trio.lowlevel.notify_closing(self._socket)
-            self._socket.close()
+            self._close_socket()
+
+    def _close_socket(self) -> None:
+        self.on_close()
+        if self._user is not None:
+            self._user.leave_socket()
+        trio.lowlevel.notify_closing(self._socket)
+        self._socket.close()
 
     def statistics(self) -> PortStatistics:
         own = PortStatistics(
@@ -296,7 +330,7 @@ class UdpPort:
         if not self._closed and sys.platform.startswith("linux"):
             with contextlib.suppress(OSError, struct.error):  # kernels before 4.12 do not report this
                 info = self._socket.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMORY_INFO.size)
-                self._overflowed = _MEMORY_INFO.unpack(info)[-1]
+                self._overflowed = self._overflowed_before + _MEMORY_INFO.unpack(info)[-1]
         return self._overflowed
 
     def _read_errors(self) -> None:

@@ -37,6 +37,7 @@ from rpcnet._net.membership_port import ReceivedRecords
 from rpcnet._net.rpc.client_session import UDP_HINT
 from rpcnet._net.rpc.dialling import STARTING
 from rpcnet._net.seeds.seeds import SeedBook, SeedResult
+from rpcnet._net.udp.host_names import unresolved
 from rpcnet._net.udp.routes import NoRouteError, source_towards
 from rpcnet._net.udp.udp import RealEnvironment
 from rpcnet._tasks.bus import Bus
@@ -113,6 +114,7 @@ class Joiner:
         if attempt.is_joined:
             return
         attempt.asked |= dict.fromkeys(filter(self._endpoint.is_starting, attempt.asked), STARTING)
+        self._note_slow_lookups(attempt)
         attempt.awaits_seed |= any(STARTING in answer for answer in attempt.asked.values())
         attempt.awaits_seed |= any(seeds.is_in_dns(label) and label not in attempt.found for label in seeds.labels)
         answers = attempt.answers()
@@ -124,6 +126,14 @@ class Joiner:
         if limit.cancelled_caught and self._config.join == "required" and not attempt.was_refused:
             hint += _WAIT_HINT
         raise JoinError(f"no seed could be joined{within}: {listed}{hint}", answers)
+
+    def _note_slow_lookups(self, attempt: _Attempt) -> None:
+        """Record the seeds that are silent because their names have no address yet."""
+        for seed, answer in attempt.asked.items():
+            host, _ = parse_address(seed)
+            if answer == _NO_ANSWER and self._endpoint.names.awaits_first_answer(host):
+                attempt.asked[seed] = unresolved(host)
+                attempt.awaits_seed = True
 
     async def keep_joining(self, seeds: SeedBook) -> None:
         """Join through the seeds, and retry until it succeeds."""

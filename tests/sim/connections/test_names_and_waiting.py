@@ -83,6 +83,7 @@ def test_a_slow_lookup_does_not_count_towards_the_connect_timeout(dns: Dns) -> N
         dns.delay = DEAD_FIRST_SERVER
         async with rpcnet.connect(NAMED, security=cluster.security) as connection:
             assert await connection.stub(Work).who() == "server"
+        assert trio.current_time() < DEAD_FIRST_SERVER + 1.1
 
     play(scenario)
 
@@ -161,6 +162,17 @@ def test_the_error_names_a_lookup_without_an_answer(dns: Dns) -> None:
                 pass
         assert failed.value.message == "shop.test does not resolve: the DNS lookup got no answer within 15 s"
         assert trio.current_time() == pytest.approx(15)
+
+    play(scenario)
+
+
+def test_a_node_that_cannot_join_names_the_lookup_instead_of_a_firewall(dns: Dns) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        dns.delay = math.inf
+        with pytest.raises(rpcnet.JoinError, match=r"shop\.test does not resolve: the DNS lookup") as failed:
+            async with rpcnet.Node("late", seeds=[NAMED], security=cluster.security, bind=OTHER_ADDRESS):
+                pass
+        assert "firewall" not in str(failed.value)
 
     play(scenario)
 

@@ -1,0 +1,69 @@
+"""Relays whose host names resolve slowly, or not at all."""
+
+from __future__ import annotations
+
+import socket
+
+import pytest
+import trio
+from _relayed import PATIENCE, SECURITY, Echo, connect_cluster, forwarding, node, relay_of
+
+import rpcnet
+from rpcnet._net.udp.udp import RealEnvironment
+
+
+def resolve_relay_with(monkeypatch, answer):
+    usual = RealEnvironment.resolve
+
+    async def resolve(self, host):
+        return await (answer() if host == "relay.test" else usual(self, host))
+
+    monkeypatch.setattr(RealEnvironment, "resolve", resolve)
+    monkeypatch.setenv("no_proxy", "relay.test")
+
+
+def by_name(url):
+    return url.replace("127.0.0.1", "relay.test")
+
+
+@pytest.mark.slow
+async def test_the_lookup_of_a_relay_does_not_count_towards_the_connect_timeout(monkeypatch):
+    async def answer():
+        await trio.sleep(3.1)
+        return ["127.0.0.1"]
+
+    resolve_relay_with(monkeypatch, answer)
+    config = rpcnet.RpcConfig(connect_timeout=3)
+    async with node("a") as a, relay_of(a) as (_, url), connect_cluster(by_name(url), config=config) as client:
+        assert await client.stub(Echo).echo(b"x") == ("a", b"x")
+
+
+@pytest.mark.medium
+async def test_a_tunnel_is_restored_to_the_last_addresses_while_dns_is_down(monkeypatch):
+    answers = [["127.0.0.2", "127.0.0.1"]]  # Nothing listens at the first address.
+
+    async def answer():
+        await trio.lowlevel.checkpoint()
+        if not answers:
+            raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+        return answers.pop()
+
+    resolve_relay_with(monkeypatch, answer)
+    async with (
+        node("a") as a,
+        relay_of(a) as (_, url),
+        forwarding(url) as path,
+        connect_cluster(by_name(path.url)) as client,
+    ):
+        path.cut()
+        with trio.fail_after(PATIENCE):
+            assert await client.stub(Echo).echo(b"x") == ("a", b"x")
+
+
+async def test_the_error_names_the_lookup_of_a_relay(monkeypatch, autojump_clock):
+    resolve_relay_with(monkeypatch, trio.sleep_forever)
+    with pytest.raises(
+        rpcnet.Unavailable, match=r"relay\.test does not resolve: the DNS lookup got no answer within 15"
+    ):
+        async with rpcnet.connect("ws://relay.test:7000", security=SECURITY):
+            pass
