@@ -21,6 +21,7 @@ import attrs
 
 from rpcnet._types.annotations import class_fields, describe, fields_of, show, union_members, union_tags, wire_types
 from rpcnet._types.arrays import python_number
+from rpcnet._types.custom_types import is_message_type
 from rpcnet._types.fields import Unsupported
 from rpcnet._types.forms import Form
 from rpcnet._types.pydantic_kinds import is_root_model
@@ -177,6 +178,8 @@ def _members(annotation: Any) -> list[Any]:
 def _fields_in(annotation: Any, where: str) -> dict[str, tuple[Any, Any]]:
     """Return the annotation and the default of each field of a class, which may be optional."""
     first, *others = [one for one in map(describe, _members(annotation)) if one.type is not _NONE] or [describe(Any)]
+    if is_message_type(first.type):
+        raise ConfigError(f"{where} is a protobuf message, whose fields cannot be keys; add a parameter for the key")
     if others or first.form is not Form.CLASS or is_root_model(first.type):
         raise ConfigError(f"{where} is {show(annotation)}, which is not one class with fields")
     return {name: (field.annotation, field.default) for name, field in fields_of(first).items()}

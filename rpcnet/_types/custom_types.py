@@ -11,12 +11,15 @@ import importlib
 import sys
 import typing
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import attrs
 
 from .constraints import with_constraints
 from .fields import Unsupported
+
+if TYPE_CHECKING:
+    from .protobuf_messages import MessageType
 
 _SPARSE = [f"{form}_{kind}" for form in ("csr", "csc", "coo") for kind in ("array", "matrix")]
 NUMPY_SCALARS = (
@@ -43,20 +46,6 @@ class JsonForm:
 
     annotation: Any
     write: Callable[[Any], Any]
-
-
-@attrs.frozen
-class MessageType:
-    """What a class of protobuf messages has in addition to other converted classes."""
-
-    full_name: str
-    """The name in its ``.proto`` file, with the package."""
-    json_to_bytes: Callable[[Any], bytes]
-    """Serializes the message that JSON data stands for, or raises ``ValueError``."""
-    json_schemas: Callable[..., tuple[dict[str, Any], dict[str, dict[str, Any]]]]
-    """See ``protobuf_descriptors.json_schemas``."""
-    content: Callable[[Any], bytes]
-    """Returns bytes that are equal for equal messages, even if they have maps, NaN or missing fields."""
 
 
 @attrs.frozen
@@ -167,11 +156,24 @@ def sent_as(annotation: Any) -> Any | None:
     if cls not in CUSTOM_TYPES and (name := _library_name(cls)):
         CUSTOM_TYPES.setdefault(cls, library_type(name))
     if cls not in CUSTOM_TYPES and _is_generated_message(cls):
-        from .protobuf_messages import message_type  # noqa: PLC0415 - it imports protobuf
-
-        CUSTOM_TYPES.setdefault(cls, message_type(cls))
+        CUSTOM_TYPES.setdefault(cls, _message(cls))
     custom = CUSTOM_TYPES.get(cls)
     return None if custom is None else custom.sent_as or type(None)
+
+
+def _message(cls: type) -> CustomType:
+    from .protobuf_messages import MessageType  # noqa: PLC0415 - it imports protobuf
+
+    message = MessageType(cls)
+    return CustomType(
+        bytes,
+        message.serialize,
+        message.parse,
+        json=JsonForm(Any, message.to_json),
+        copy=message.copy,
+        library_name=f"{cls.__module__}.{cls.__name__}",
+        message=message,
+    )
 
 
 def _secret(cls: type) -> CustomType:

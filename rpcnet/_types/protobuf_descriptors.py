@@ -14,11 +14,11 @@ from typing import Any
 
 from google.protobuf.descriptor import FieldDescriptor
 
-_Schema = dict[str, Any]
+Schema = dict[str, Any]
 
-_FLOAT: _Schema = {"anyOf": [{"type": "number"}, {"type": "string", "enum": ["NaN", "Infinity", "-Infinity"]}]}
-_BYTES: _Schema = {"type": "string", "format": "byte", "contentEncoding": "base64"}
-_SCALARS: dict[int, _Schema] = {
+_FLOAT: Schema = {"anyOf": [{"type": "number"}, {"type": "string", "enum": ["NaN", "Infinity", "-Infinity"]}]}
+_BYTES: Schema = {"type": "string", "format": "byte", "contentEncoding": "base64"}
+_SCALARS: dict[int, Schema] = {
     FieldDescriptor.CPPTYPE_BOOL: {"type": "boolean"},
     FieldDescriptor.CPPTYPE_STRING: {"type": "string"},
     FieldDescriptor.CPPTYPE_FLOAT: _FLOAT,
@@ -28,7 +28,7 @@ _SCALARS: dict[int, _Schema] = {
     FieldDescriptor.CPPTYPE_INT64: {"type": "string", "pattern": "^-?[0-9]+$", "examples": ["0"]},
     FieldDescriptor.CPPTYPE_UINT64: {"type": "string", "pattern": "^[0-9]+$", "examples": ["0"]},
 }
-_WELL_KNOWN: dict[str, _Schema] = {
+_WELL_KNOWN: dict[str, Schema] = {
     "google.protobuf.Any": {"type": "object", "properties": {"@type": {"type": "string"}}},
     "google.protobuf.Duration": {"type": "string", "pattern": r"^-?[0-9]+(\.[0-9]{1,9})?s$", "examples": ["1.5s"]},
     "google.protobuf.FieldMask": {"type": "string", "examples": ["name,price.units"]},
@@ -76,7 +76,7 @@ def is_repeated(field: Any) -> bool:
     return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
 
 
-def json_schemas(descriptor: Any, reference: Callable[[str], _Schema]) -> tuple[_Schema, dict[str, _Schema]]:
+def json_schemas(descriptor: Any, reference: Callable[[str], Schema]) -> tuple[Schema, dict[str, Schema]]:
     """Return the JSON Schema of a message, and the schemas that it refers to, by their full names.
 
     Args:
@@ -92,12 +92,12 @@ def json_schemas(descriptor: Any, reference: Callable[[str], _Schema]) -> tuple[
 class _Describer:
     """Collects the schemas of messages and enums."""
 
-    def __init__(self, reference: Callable[[str], _Schema]) -> None:
+    def __init__(self, reference: Callable[[str], Schema]) -> None:
         self._reference = reference
         self._undefined: list[Any] = []
-        self.named: dict[str, _Schema] = {}
+        self.named: dict[str, Schema] = {}
 
-    def message(self, descriptor: Any) -> _Schema:
+    def message(self, descriptor: Any) -> Schema:
         name = descriptor.full_name
         if name in _WELL_KNOWN:
             return dict(_WELL_KNOWN[name])
@@ -118,7 +118,7 @@ class _Describer:
                 "required": [field.json_name for field in descriptor.fields if is_required(field)],
             }
 
-    def _field(self, field: Any) -> _Schema:
+    def _field(self, field: Any) -> Schema:
         inner = field.message_type
         if inner is not None and inner.GetOptions().map_entry:
             return {"type": "object", "additionalProperties": self._value(inner.fields_by_name["value"]) or True}
@@ -131,7 +131,7 @@ class _Describer:
             return schema | {"description": f"At most one of these fields may be set: {names}"}
         return schema
 
-    def _value(self, field: Any) -> _Schema:
+    def _value(self, field: Any) -> Schema:
         """Return the schema of a field's value, or of one of its values if the field is repeated."""
         if field.message_type is not None:
             return self.message(field.message_type)
@@ -139,10 +139,10 @@ class _Describer:
             return self._enum(field.enum_type)
         return dict(_BYTES if field.type == FieldDescriptor.TYPE_BYTES else _SCALARS[field.cpp_type])
 
-    def _enum(self, descriptor: Any) -> _Schema:
+    def _enum(self, descriptor: Any) -> Schema:
         if descriptor.full_name == "google.protobuf.NullValue":
             return {"type": "null"}
-        schema: _Schema = {"type": "string", "enum": [value.name for value in descriptor.values]}
+        schema: Schema = {"type": "string", "enum": [value.name for value in descriptor.values]}
         if not descriptor.is_closed:
             schema = {"anyOf": [schema, {"type": "integer"}]}  # A value without a name is written as its number.
         self.named[descriptor.full_name] = schema

@@ -9,44 +9,75 @@ The rules of this file:
 
 from __future__ import annotations
 
-import functools
+from collections.abc import Callable
 from typing import Any
 
 # protobuf would import descriptor_pb2 when its JSON code first meets a map.
 from google.protobuf import descriptor_pb2, json_format  # noqa: F401
 
-from .custom_types import CustomType, JsonForm, MessageType
-from .protobuf_descriptors import has_own_json, json_schemas, may_lack_fields
+from .protobuf_descriptors import Schema, has_own_json, json_schemas, may_lack_fields
 
 _MAX_PROBLEM = 1000
 """How many characters of protobuf's explanation are shown. It may quote the input."""
 
 
-def message_type(cls: Any) -> CustomType:
-    """Return the conversion of a class that ``protoc`` has generated."""
-    descriptor = cls.DESCRIPTOR
-    # The check for required fields visits the whole message, so only the classes that need it pay for it.
-    decode = functools.partial(_parse_and_check, cls) if may_lack_fields(descriptor) else cls.FromString
-    message = MessageType(
-        full_name=descriptor.full_name,
-        json_to_bytes=functools.partial(_json_to_bytes, cls),
-        json_schemas=functools.partial(json_schemas, descriptor),
-        content=_content,
-    )
-    return CustomType(
-        bytes,
-        cls.SerializeToString,
-        decode,
-        json=JsonForm(Any, _to_json),
-        copy=_copy,
-        has_public_errors=True,
-        library_name="google.protobuf.message.Message",
-        message=message,
-    )
+class MessageType:
+    """Converts the messages of a class that ``protoc`` has generated."""
 
+    def __init__(self, cls: Any) -> None:
+        self._cls = cls
+        self._descriptor = cls.DESCRIPTOR
+        self.full_name: str = cls.DESCRIPTOR.full_name
+        """The name in its ``.proto`` file, with the package."""
+        self.serialize: Callable[[Any], bytes] = cls.SerializeToString
+        self.parse: Callable[[bytes], Any] = cls.FromString
+        if may_lack_fields(self._descriptor):
+            # The check visits the whole message, so only the classes that need it pay for it.
+            self.parse = lambda data: _with_required_fields(cls.FromString(data))
 
-def _parse_and_check(cls: Any, data: bytes) -> Any:
-    return _with_required_fields(cls.FromString(data))
+    def copy(self, message: Any) -> Any:
+        """Return a message that shares nothing with its original."""
+        copied = self._cls()
+        copied.CopyFrom(message)
+        return copied
+
+    def content(self, message: Any) -> bytes:
+        """Return bytes that are equal for equal messages, even if they have maps, NaN or missing fields."""
+        content: bytes = message.SerializePartialToString(deterministic=True)
+        return content
+
+    def to_json(self, message: Any) -> Any:
+        """Return the JSON data of a message.
+
+        Raises:
+            TypeError: it has none, for example because it has an ``Any`` of an unknown type.
+        """
+        try:
+            return json_format.MessageToDict(message, descriptor_pool=self._descriptor.file.pool)
+        except MemoryError:
+            raise
+        except Exception as error:  # noqa: BLE001 - protobuf raises many kinds
+            raise TypeError(f"the {self.full_name} has no JSON: {_problem(error)}") from None
+
+    def json_to_bytes(self, data: Any) -> bytes:
+        """Serialize the message that JSON data stands for.
+
+        Raises:
+            ValueError: the data is not a valid message.
+        """
+        if type(data) is not dict and not has_own_json(self._descriptor):
+            raise ValueError("it must be a JSON object")  # protobuf would take "" and [] for an empty message
+        try:
+            message = json_format.ParseDict(data, self._cls(), descriptor_pool=self._descriptor.file.pool)
+        except MemoryError:
+            raise
+        except Exception as error:  # noqa: BLE001 - as above
+            raise ValueError(_problem(error)) from None
+        return self.serialize(_with_required_fields(message))
+
+    def json_schemas(self, reference: Callable[[str], Schema]) -> tuple[Schema, dict[str, Schema]]:
+        """See :func:`protobuf_descriptors.json_schemas`."""
+        return json_schemas(self._descriptor, reference)
 
 
 def _with_required_fields(message: Any) -> Any:
@@ -54,39 +85,6 @@ def _with_required_fields(message: Any) -> Any:
         missing = ", ".join(message.FindInitializationErrors())
         raise ValueError(f"it is missing required fields: {missing[:_MAX_PROBLEM]}")
     return message
-
-
-def _copy(message: Any) -> Any:
-    copied = type(message)()
-    copied.CopyFrom(message)
-    return copied
-
-
-def _content(message: Any) -> bytes:
-    content: bytes = message.SerializePartialToString(deterministic=True)
-    return content
-
-
-def _to_json(message: Any) -> Any:
-    descriptor = message.DESCRIPTOR
-    try:
-        return json_format.MessageToDict(message, descriptor_pool=descriptor.file.pool)
-    except Exception as error:  # noqa: BLE001 - protobuf raises many kinds
-        raise TypeError(f"the {descriptor.full_name} has no JSON: {_problem(error)}") from None
-
-
-def _json_to_bytes(cls: Any, data: Any) -> bytes:
-    descriptor = cls.DESCRIPTOR
-    if type(data) is not dict and not has_own_json(descriptor):
-        raise ValueError("it must be a JSON object")  # protobuf would take "" and [] for an empty message
-    try:
-        message = json_format.ParseDict(data, cls(), descriptor_pool=descriptor.file.pool)
-    except MemoryError:
-        raise
-    except Exception as error:  # noqa: BLE001 - protobuf raises many kinds
-        raise ValueError(_problem(error)) from None
-    serialized: bytes = _with_required_fields(message).SerializeToString()
-    return serialized
 
 
 def _problem(error: Exception) -> str:

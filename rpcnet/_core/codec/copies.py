@@ -169,8 +169,8 @@ def copied(value: Any, originals: dict[int, Any]) -> Any:
     if (layout := layout_of(type(value))) is not None:  # type: ignore[arg-type]
         made = layout.copy(value, lambda inner: copied(inner, originals))
     elif (custom := custom_type_of(value)) is not None:
-        if custom.message is not None and custom.copy is not None:
-            return custom.copy(value)
+        if custom.message is not None:
+            return custom.message.copy(value)
         return custom.decode(copied(custom.encode(value), {}))
     elif isinstance(value, _SEQUENCES):
         made = list(value) if are_immutable(value) else [copied(inner, originals) for inner in value]

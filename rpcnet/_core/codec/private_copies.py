@@ -119,8 +119,8 @@ class _DeepCopy:
 
     def _registered(self, value: Any, custom: CustomType) -> Any:
         """Copy an object through what it is sent as, if possible: ``deepcopy`` takes all of a tensor's storage."""
-        if custom.message is not None and custom.copy is not None:
-            return _copy_or_keep(custom.copy, value)
+        if custom.message is not None:
+            return _copy_or_keep(custom.message.copy, value)
         if custom.count_objects(value) > self._elements:
             raise Bulky
         if custom.least_bytes(value) > _MOST_TEXT_BYTES:

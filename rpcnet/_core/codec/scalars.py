@@ -125,7 +125,9 @@ def _advice(expected: str, value: object) -> str:
 def _message_advice(kind: type) -> str:
     if not is_message_type(kind):
         return ""
-    return "; a protobuf message needs its class in the annotation, and not every union in a field can have one"
+    return (
+        "; a protobuf message needs its class in the annotation, and in some unions of fields a NewType of that class"
+    )
 
 
 def _is_buffer(value: Any) -> bool:

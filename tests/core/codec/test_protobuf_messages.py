@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Sequence
-from typing import Any, NamedTuple, NotRequired, TypedDict
+from typing import Any, NamedTuple, NewType, NotRequired, TypedDict
 
 import attrs
 import cbor2
@@ -74,6 +74,11 @@ class Cart:
     owner: str
     items: list[Product]
     choice: Product | Query | None = None
+
+
+@dataclasses.dataclass
+class Attachment:
+    content: NewType("AttachedProduct", Product) | bytes
 
 
 @attrs.define
@@ -144,6 +149,8 @@ VALUES = [
     (Product | depot.Product, LAMP),
     (list[Product] | list[Query], [Query(id=1)]),
     (Cart, Cart("ann", [LAMP], Query(id=1))),
+    (Attachment, Attachment(LAMP)),
+    (Attachment, Attachment(b"a")),
     (Checked, Checked(LAMP)),
     (Offer, Offer(product=LAMP)),
     (Offer, Offer(product=LAMP, price=Money(), query=Query(id=2))),
@@ -152,6 +159,7 @@ VALUES = [
 ]
 
 
+@pytest.mark.filterwarnings("ignore:SymbolDatabase.GetPrototype")  # protobuf 5 warns itself when it compares an Any
 @pytest.mark.parametrize(("annotation", "value"), VALUES, ids=lambda part: type(part).__name__)
 def test_a_message_arrives_in_every_place(codec_of, annotation, value):
     codec = codec_of(annotation)
@@ -301,6 +309,15 @@ def test_the_size_limit_applies(codec_of):
 def test_an_unusable_annotation_is_refused_with_advice(annotation, problem):
     with pytest.raises(rpcnet.ConfigError, match=problem):
         check_annotation(annotation, "here")
+
+
+def test_a_field_of_a_message_cannot_be_a_key():
+    with pytest.raises(rpcnet.ConfigError, match="request is a protobuf message, whose fields cannot be keys"):
+
+        @rpcnet.service
+        class Keyed:
+            @rpcnet.rpc(key="request.id")
+            async def get(self, request: Query) -> None: ...
 
 
 # --- copies
