@@ -22,8 +22,8 @@ import attrs
 import rpcnet
 from rpcnet import NodeInfo, NodeState, WorkerView
 from rpcnet._core.balancing.load_estimator import NO_REPORTS, LoadEstimator
+from rpcnet._core.common_signals import LoadReported
 from rpcnet._core.membership.load_gossip import LoadMeter
-from rpcnet._core.signals import LoadReported
 from rpcnet._simulator.traces.drawing import PALE, document, rectangle, text
 
 JOBS = {

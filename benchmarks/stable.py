@@ -1,13 +1,14 @@
-"""Count the instructions of ordinary calls: figures that do not depend on what else the machine does.
+"""Count the instructions of calls and of starts: figures that do not depend on what else the machine does.
 
 An ordinary call has typed values, a deadline, and a choice of two workers. The client and both workers run in one
 process, on the simulated network, in virtual time and with a fixed seed. Only the calls after a warm-up are counted.
 One case has real sockets, an asyncio caller and plain handlers instead, to count what a simulation replaces.
+Three more cases count the start of a real process; see ``harness/starts.py``.
 
 ``valgrind`` counts, and the run switches it on and off. Without it, ``perf stat`` counts the difference between a run
-with the calls and one without. The figures are compared with those in ``baseline.json`` for the same counter, Python,
-libraries and QUIC engine; ``--update`` writes them there. Exit code 1 means that a figure is more than 10 % above its
-baseline. With ``CI=true``, a missing counter or baseline is an error too.
+with the calls and one without, and the starts are left out. The figures are compared with ``baseline.json``, for the
+same counter, Python, libraries and QUIC engine; ``--update`` writes them there. Exit code 1 means that a figure is more
+than 10 % above its baseline. With ``CI=true``, a missing counter or baseline is an error too.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ import attrs
 import trio
 from harness.measure import versions
 from harness.messages import Item, Order, Row
+from harness.starts import STARTS, count_start
 from harness.workloads import PEERS
 
 import rpcnet
@@ -71,7 +73,7 @@ class Case:
     name: str
     """Its name in the baseline."""
     load: str
-    """What is counted: a key of ``LOADS``, or ``REAL``."""
+    """What is counted: a key of ``LOADS`` or of ``STARTS``, or ``REAL``."""
     in_flight: int
     """Calls at a time."""
     warm_up: int
@@ -95,6 +97,7 @@ CASES = (
     Case("get that waits", "wait", 1, 50, 200),
     Case("nested get", "get", 1, 50, 200, is_nested=True),
     Case("nested get with a token", "get", 1, 50, 200, is_nested=True, has_token=True),
+    *(Case(f"start of a {kind}", kind, 0, 0, 1) for kind in STARTS),
 )
 Counter = Callable[[Case], int]
 """Returns the instructions of a case's calls."""
@@ -335,6 +338,8 @@ def _perf(command: list[str]) -> int:
 
 
 def _count_by_valgrind(case: Case) -> int:
+    if case.load in STARTS:
+        return count_start(case.load)
     with tempfile.TemporaryDirectory() as directory:
         options = ["--tool=callgrind", "--instr-atstart=no", f"--callgrind-out-file={directory}/out"]
         done = subprocess.run(
@@ -410,13 +415,13 @@ def compare(counter: str, found: dict[str, int], *, update: bool) -> bool:
     """
     key = key_of(counter)
     before = baseline_of(counter)
-    print(f"instructions per call or value, client and server together, counted by {counter}")
+    print(f"instructions per call or value, client and server together, or per start, counted by {counter}")
     for name, instructions in found.items():
         known = before.get(name)
         change = (
             f"{instructions / known - 1:+.1%} to the baseline's {known:,}" if known else "no baseline of these versions"
         )
-        print(f"  {name:<30}{instructions:>12,}   {change}")
+        print(f"  {name:<30}{instructions:>14,}   {change}")
     if update:
         entries = [entry for entry in _entries() if entry["key"] != key]
         entries.append({"key": key, "instructions": before | found})
@@ -451,6 +456,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         return
     name, count = counter
     cases = [case for case in CASES if case.name in options.only]
+    if name != "valgrind":
+        cases = [case for case in cases if case.load not in STARTS]
     if is_in_ci and not options.update:
         require_baseline(name, cases)
     if not compare(name, measure(count, cases), update=options.update):

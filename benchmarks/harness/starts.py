@@ -1,0 +1,78 @@
+"""Count the instructions that a node, a worker process and a blocking client need for their start.
+
+These are real processes, started as the manual teaches. Valgrind's tool cachegrind writes a file with the count when a
+process ends, even if a signal kills it, unless that signal is SIGKILL.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import sys
+import tempfile
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from harness.launcher import Child, Launcher
+from harness.session import PeerFailed
+
+_APPLICATION = "peers.starting_rpcnet"
+_NODE = (sys.executable, "-m", "rpcnet", "run", f"{_APPLICATION}:Greeter", "--bind", "127.0.0.1:0", "--json")
+_PATIENCE = 1200.0
+"""Seconds that no start takes, even under valgrind on a busy machine."""
+
+
+def _start(launcher: Launcher, command: Sequence[str]) -> Child:
+    return launcher.start(command, PYTHONHASHSEED="0", PYTHONDONTWRITEBYTECODE="")
+
+
+def _run_until_ready(command: Sequence[str]) -> None:
+    """Start a node, and end it abruptly when it is ready, so that its shutdown is not counted."""
+    with Launcher() as launcher:
+        node = _start(launcher, command)
+        node.line('"address"', timeout=_PATIENCE)
+        os.kill(node.process.pid, signal.SIGVTALRM)  # fatal, and no part of rpcnet handles it
+        node.process.wait()
+        # A worker process exits when its node is gone. It shares the node's output, whose end `kill` waits for.
+        node.kill()
+
+
+def _node(prefix: Sequence[str]) -> None:
+    _run_until_ready([*prefix, *_NODE])
+
+
+def _worker_process(prefix: Sequence[str]) -> None:
+    _run_until_ready([*prefix, *_NODE, "--workers", "1"])
+
+
+def _blocking_client(prefix: Sequence[str]) -> None:
+    with Launcher() as launcher:
+        seed = _start(launcher, _NODE).address()
+        client = _start(launcher, [*prefix, sys.executable, "-m", _APPLICATION, seed])
+        client.line("Hello, Ada!", timeout=_PATIENCE)
+        client.process.wait()
+
+
+STARTS: dict[str, tuple[Callable[[Sequence[str]], None], str]] = {
+    "node": (_node, "rpcnet"),
+    "worker process": (_worker_process, "rpcnet._assembly.run_worker"),
+    "blocking client": (_blocking_client, _APPLICATION),
+}
+"""For each kind of process: the function that runs it behind a prefix of its command, and the module that it runs."""
+
+
+def count_start(kind: str) -> int:
+    """Return the instructions that a kind of process needs for its start."""
+    run, module = STARTS[kind]
+    run([])  # This writes the bytecode of the modules, whose compilation must not be counted.
+    with tempfile.TemporaryDirectory() as directory:
+        output = f"--cachegrind-out-file={directory}/%p"
+        run(["valgrind", "--tool=cachegrind", "--cache-sim=no", "--trace-children=yes", output])
+        reports = [file.read_text(encoding="utf-8") for file in Path(directory).iterdir()]
+    for report in reports:
+        command = re.search(r"^cmd: (.*)", report, re.MULTILINE)
+        total = re.search(r"^summary: (\d+)", report, re.MULTILINE)
+        if command and total and f" -m {module} " in command[1]:
+            return int(total[1])
+    raise PeerFailed(f"valgrind has reported no count for the start of a {kind}")
