@@ -25,6 +25,7 @@ nav:
       - long-runs.md
   - Use cases:
       - pipelines.md
+      - grpc.md
       - job-farm.md
       - availability.md
       - autoscaling.md

@@ -16,14 +16,17 @@ The rules of this file, which authors of documents have to know:
 
 * A ``python`` block that begins with ``# name.py`` is a file of that name. ``python name.py`` in a shell runs it as a
   process, so use that for a Trio program that needs real sockets, threads or time.
-* A ``sh`` block runs in a shell. If it begins with ``rpcnet run``, ``agent`` or ``dashboard``, each of its commands
-  keeps running until the end of the section, unless the page kills it, and prints its first line before the next runs.
+  A ``protobuf`` block that begins with ``// name.proto`` is a file too.
+* A ``sh`` block runs in a shell. If it begins with ``rpcnet run``, ``agent`` or ``dashboard``, or with a program
+  ``python serve_name.py``, each of its commands keeps running until the end of the section, unless the page kills it,
+  and prints its first line before the next runs.
 * A ``text`` block directly after one of these is what it prints, all of it; ``...`` stands for anything within a line,
   and on a line of its own for any lines. Without such a block it prints nothing.
 * Processes and shells run in a directory that the section has for itself, with a secret in ``RPCNET_SECRET``. The port
   7946 of loopback, or 7000 where a section uses that, stands for one that is free. The first node that does not say
   where it listens does so there, and is asked by commands that do not say whom; by ``call`` and ``schema`` also for
-  the others. The TCP port 8080 of loopback also stands for a free one, and ``gateway`` and ``relay`` keep running too.
+  the others. The TCP ports 8080, 50051 and 50052 of loopback also stand for free ones, and ``gateway`` and ``relay``
+  keep running too.
 * Other blocks are for reading only.
 """
 
@@ -54,16 +57,16 @@ __all__ = ["Example", "Player", "Section", "read_sections", "tables_of"]
 ROOT = Path(__file__).resolve().parent.parent.parent
 _FENCE = re.compile(r"^```(\w*)$")
 _CELL_END = re.compile(r"(?<!\\)\|")
-_FILE = re.compile(r"# (\w+\.py)$")
+_FILE = re.compile(r"(?:#|//) (\w+\.(?:py|proto))$")
 _PROCESS = re.compile(
     r"\b(asyncio\.run\(|rpcnet\.ext\.(sync|futures)\b|local_cluster\(|ProcessPool\(|dashboard=|httpx\b)"
 )
 _TRIO_RUN = re.compile(r"^trio\.run\((\w+)\)\n\Z", re.MULTILINE)
-_SERVING = ("rpcnet run", "rpcnet agent", "rpcnet dashboard", "rpcnet gateway", "rpcnet relay")
+_SERVING = ("rpcnet run", "rpcnet agent", "rpcnet dashboard", "rpcnet gateway", "rpcnet relay", "python serve_")
 _OF_CLUSTERS = {"call", "schema"}
 """Commands that ask any node of a cluster."""
 _USUAL = "127.0.0.1:7946"
-_HTTP = "127.0.0.1:8080"
+_TCP_PORTS = ("127.0.0.1:8080", "127.0.0.1:50051", "127.0.0.1:50052")
 _PORTS = (_USUAL, "127.0.0.1:7000")
 _PATIENCE = 300
 """Seconds after which a process has failed; nothing takes that long, even on a busy machine."""
@@ -123,7 +126,7 @@ def read_sections(document: Path) -> list[Section]:
                 last = None
         elif line == "```":
             found = sections.setdefault(title, [])
-            if language in ("python", "sh"):
+            if language in ("python", "sh") or (language == "protobuf" and _FILE.match(block[0])):
                 found.append(Example(language, "\n".join(block) + "\n", start, ""))
                 last = number
             elif language == "text" and last is not None:
@@ -167,12 +170,14 @@ class Player:
         """The value of ``RPCNET_SECRET``."""
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         self._port = free_address()
-        self._http = free_address()
         text = "".join(example.text + example.output for example in section.examples)
+        self._tcp_ports = {shown: free_address() for shown in _TCP_PORTS if shown in text}
         self._shown = next((port for port in _PORTS if port in text), _USUAL)
         self._environment = {**os.environ, "PATH": path, "RPCNET_SECRET": self.secret}
         self._whom = "RPCNET_NODE"
         self._serving: list[subprocess.Popen[str] | Forked] = []
+        self._programs: list[subprocess.Popen[str] | Forked] = []
+        """The serving processes that are not commands of rpcnet, and need not handle SIGTERM."""
 
     async def play(self) -> None:
         """Run all examples and compare what they print."""
@@ -189,7 +194,10 @@ class Player:
             for process in self._serving:
                 process.send_signal(signal.SIGTERM)
             for process in self._serving:
-                self._finish(process, -signal.SIGKILL)
+                if process in self._programs:
+                    self._finish(process, -signal.SIGTERM)
+                else:
+                    self._finish(process, -signal.SIGKILL)
 
     def play_simulation(self) -> None:
         """Run the only example, which starts a simulation, and compare what it prints. No event loop is needed."""
@@ -223,7 +231,12 @@ class Player:
         return printed.getvalue()
 
     def _with_free_ports(self, text: str) -> str:
-        return text.replace(self._shown, self._port).replace(_HTTP, self._http)
+        ports = {self._shown: self._port, **self._tcp_ports}
+        return _replaced(text, ports)
+
+    def _with_shown_ports(self, text: str) -> str:
+        ports = {self._shown: self._port, **self._tcp_ports}
+        return _replaced(text, {free: shown for shown, free in ports.items()})
 
     def _shell(self, text: str) -> str:
         text = self._with_free_ports(text)
@@ -240,10 +253,12 @@ class Player:
         plain = plain_commands(command)
         process = self._fork(plain[0]) if plain else self._start("bash", "-c", f"exec {command}")
         self._serving.append(process)
+        if command.startswith("python "):
+            self._programs.append(process)
         assert process.stdout is not None
         while (line := process.stdout.readline()).startswith("starting:"):  # only on a slow machine
             pass
-        return line.replace(self._port, self._shown).replace(self._http, _HTTP)
+        return self._with_shown_ports(line)
 
     def _fork(self, words: list[str]) -> Forked:
         return Forked(words, self._directory, self._variables)
@@ -266,6 +281,11 @@ class Player:
             raise
         assert process.returncode in (0, *allowed), f"it ended with {process.returncode}: {said}{complaint}"
         return said.replace(self._port, self._shown)
+
+
+def _replaced(text: str, addresses: dict[str, str]) -> str:
+    """Replace addresses in one pass, because a free port may be one that the page shows."""
+    return re.sub("|".join(map(re.escape, addresses)), lambda found: addresses[found[0]], text)
 
 
 def _loggers() -> dict[str, tuple[bool, list[logging.Handler]]]:

@@ -50,6 +50,8 @@ def test_the_examples_of_a_page_run(section: Section, tmp_path: Path, monkeypatc
         pytest.skip("curl 7.82 or newer is not installed")
     if any("import pandas" in example.text for example in section.examples) and find_spec("pandas") is None:
         pytest.skip("pandas is not installed")
+    if any("grpc_tools" in example.text for example in section.examples) and find_spec("grpc_tools") is None:
+        pytest.skip("grpcio-tools is not installed")
     in_shell = any(example.language == "sh" and not plain_commands(example.text) for example in section.examples)
     if in_shell and shutil.which("bash") is None:
         pytest.skip("bash is not installed")
