@@ -1,8 +1,9 @@
 """How soon callers and handlers notice that a peer was killed, restarted or readdressed, in rpcnet and in gRPC.
 
-Run it with ``python benchmarks/lost_peers.py``; it takes about four minutes. Each case has its own processes, with one
-call of each shape in flight: unary, server streaming, client streaming and bidirectional. Both libraries have their
-default options. The cases wait concurrently, because timers decide the results.
+Run it with ``python benchmarks/lost_peers.py``; it takes about five minutes. Each case has its own processes, with one
+call of each shape in flight: unary, server streaming, client streaming and bidirectional. These calls share a
+connection, so ``--shape`` measures a shape alone. Both libraries have their default options. The cases wait
+concurrently, because timers decide the results.
 
 Each process gets a host of its own, in a network namespace. That needs root, iproute2 and iptables. Without them, the
 processes use loopback, and the cases that change the network are left out.
@@ -57,13 +58,17 @@ class Deployment:
         library: ``"rpcnet"`` or ``"gRPC"``.
         layout: ``"direct"``, ``"gateway"``, ``"relay"`` or ``"workers"``.
         hosts: the host of each role; empty for loopback.
+        shapes: the calls that the client makes.
     """
 
-    def __init__(self, launcher: Launcher, library: str, layout: str, hosts: dict[str, _lab.Host]) -> None:
+    def __init__(
+        self, launcher: Launcher, library: str, layout: str, hosts: dict[str, _lab.Host], shapes: list[str]
+    ) -> None:
         self._launcher = launcher
         self._library = library
         self._layout = layout
         self._hosts = hosts
+        self._shapes = shapes
         self._journal = Path(launcher.enter_context(tempfile.TemporaryDirectory())) / "journal"
         self._journal.touch()
         self._ports = {role: _free_port() for role in ROLES}
@@ -77,7 +82,7 @@ class Deployment:
             self.start("middle")
         self.start("client")
         deadline = time.monotonic() + _START_TIMEOUT
-        while len(self.events("handler", "started")) < len(SHAPES):
+        while len(self.events("handler", "started")) < len(self._shapes):
             if time.monotonic() > deadline or self.events("caller", "ended"):
                 raise PeerFailed(f"the calls of {self._library} have not started:\n{self._journal.read_text()}")
             time.sleep(0.1)
@@ -86,6 +91,8 @@ class Deployment:
     def start(self, role: str) -> None:
         prefix = self._hosts[role].prefix if self._hosts else ()
         command = [*prefix, sys.executable, "-m", *self._arguments(role)]
+        if role == "client":
+            command += self._shapes
         child = self._launcher.start(command, HTTPS_PROXY="", https_proxy="", **{VARIABLE: str(self._journal)})
         self._children[role] = child
         if role != "client":
@@ -194,10 +201,10 @@ CASES = (
 )
 
 
-def measure(case: Case, library: str, hosts: dict[str, _lab.Host]) -> dict[str, str]:
+def measure(case: Case, library: str, hosts: dict[str, _lab.Host], shapes: list[str]) -> dict[str, str]:
     """Cause the fault of a case, and return what each side has noticed."""
     with Launcher() as launcher:
-        deployment = Deployment(launcher, library, case.layout, hosts)
+        deployment = Deployment(launcher, library, case.layout, hosts, shapes)
         with _starting:
             deployment.start_all()
         time.sleep(2)
@@ -209,17 +216,19 @@ def measure(case: Case, library: str, hosts: dict[str, _lab.Host]) -> dict[str, 
             has_late_value = any(entry["at"] > recovered_by for entry in deployment.events("caller", "value"))
             if has_late_value and not any(ends.values()):
                 return dict.fromkeys(case.sides, "calls continue")
-            have_all_ended = all(len(entries) == len(SHAPES) for entries in ends.values())
+            have_all_ended = all(len(entries) == len(shapes) for entries in ends.values())
             if have_all_ended or time.monotonic() > began + PATIENCE:
-                return {side: _describe([entry["at"] - began for entry in ends[side]]) for side in case.sides}
+                return {side: _describe(ends[side], began, len(shapes)) for side in case.sides}
             time.sleep(0.5)
 
 
-def _describe(seconds: list[float]) -> str:
+def _describe(ends: list[dict[str, Any]], began: float, n_calls: int) -> str:
+    seconds = [entry["at"] - began for entry in ends]
     if not seconds:
         return f"over {PATIENCE:g} s"
-    first, last = f"{min(seconds):.1f}", f"{max(seconds):.1f}"
-    if len(seconds) < len(SHAPES):
+    first = f"{min(seconds):.1f}"
+    last = f"{max(seconds):.1f}"
+    if len(seconds) < n_calls:
         last = f"over {PATIENCE:g}"
     return f"{first} s" if first == last else f"{first} to {last} s"
 
@@ -245,8 +254,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     titles = [case.title for case in CASES]
     parser.add_argument("--case", action="append", choices=titles, metavar="TITLE", help="only this row; repeatable")
+    parser.add_argument("--shape", choices=SHAPES, help="only a call of this shape")
     parser.add_argument("--loopback", action="store_true", help="use no network namespaces")
     options = parser.parse_args()
+    shapes = [options.shape] if options.shape else list(SHAPES)
     obstacle = "--loopback was given" if options.loopback else _lab.why_not()
     cases = [case for case in CASES if case.title in (options.case or titles)]
     if obstacle is not None:
@@ -258,7 +269,7 @@ def main() -> None:
         _hosts_for(len(runs), is_loopback=obstacle is not None) as hosts,
         ThreadPoolExecutor(_CONCURRENT_CASES) as pool,
     ):
-        results = {run: pool.submit(measure, *run, own) for run, own in zip(runs, hosts, strict=True)}
+        results = {run: pool.submit(measure, *run, own, shapes) for run, own in zip(runs, hosts, strict=True)}
     print("| event | rpcnet: caller | rpcnet: handler | gRPC: caller | gRPC: handler |")
     print("| --- | --- | --- | --- | --- |")
     for case in cases:

@@ -1,4 +1,4 @@
-"""The calls of ``lost_rpcnet.py`` with grpc.aio and its default options: ``serve ADDRESS`` or ``call ADDRESS``."""
+"""The calls of ``lost_rpcnet.py`` with the defaults of grpc.aio: ``serve ADDRESS`` or ``call ADDRESS SHAPE...``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 import grpc
 
-from peers.lost_journal import INTERVAL, SHAPES, record, recorded
+from peers.lost_journal import INTERVAL, record, recorded
 
 
 async def ticks() -> AsyncIterator[bytes]:
@@ -71,12 +71,12 @@ async def call(channel: grpc.aio.Channel, shape: str) -> None:
                 record("caller", shape, "value")
 
 
-async def call_all(address: str) -> None:
+async def call_all(address: str, shapes: list[str]) -> None:
     async with grpc.aio.insecure_channel(address, options=[("grpc.enable_http_proxy", 0)]) as channel:
-        await asyncio.gather(*(call(channel, shape) for shape in SHAPES), return_exceptions=True)
+        await asyncio.gather(*(call(channel, shape) for shape in shapes), return_exceptions=True)
         await asyncio.Event().wait()  # An exit would tell the server.
 
 
 if __name__ == "__main__":
-    role, address = sys.argv[1:]
-    asyncio.run(serve(address) if role == "serve" else call_all(address))
+    role, address, *shapes = sys.argv[1:]
+    asyncio.run(serve(address) if role == "serve" else call_all(address, shapes))

@@ -1,4 +1,4 @@
-"""Calls the service of ``lost_rpcnet.py`` in every shape, through the gateway at an address."""
+"""Calls the service of ``lost_rpcnet.py`` through a gateway: ``ADDRESS SHAPE...``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 
-from peers.lost_journal import INTERVAL, SHAPES, record, recorded
+from peers.lost_journal import INTERVAL, record, recorded
 
 _LAST_CHUNK = b"0\r\n\r\n"
 
@@ -40,5 +40,5 @@ def call(address: str, shape: str) -> None:
 
 
 if __name__ == "__main__":
-    for each_shape in SHAPES:
+    for each_shape in sys.argv[2:]:
         threading.Thread(target=call, args=(sys.argv[1], each_shape)).start()

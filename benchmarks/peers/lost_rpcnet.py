@@ -1,4 +1,4 @@
-"""The service of ``lost_peers.py``, for ``rpcnet run``. As a program, it calls an address in every shape."""
+"""The service of ``lost_peers.py``, for ``rpcnet run``. As a program, it calls: ``ADDRESS SHAPE...``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 import trio
 
 import rpcnet
-from peers.lost_journal import INTERVAL, SHAPES, record, recorded
+from peers.lost_journal import INTERVAL, record, recorded
 
 
 async def ticks() -> AsyncIterator[int]:
@@ -59,13 +59,13 @@ async def call(stub: Endless, shape: str) -> None:
                 record("caller", shape, "value")
 
 
-async def main(address: str) -> None:
+async def main(address: str, *shapes: str) -> None:
     async with rpcnet.connect(address) as connection:
         async with trio.open_nursery() as nursery:
-            for shape in SHAPES:
+            for shape in shapes:
                 nursery.start_soon(call, connection.stub(Endless, timeout=3600), shape)
         await trio.sleep_forever()  # An exit would tell the server.
 
 
 if __name__ == "__main__":
-    trio.run(main, sys.argv[1])
+    trio.run(main, *sys.argv[1:])
