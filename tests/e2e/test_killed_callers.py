@@ -18,13 +18,14 @@ from pathlib import Path
 import pytest
 
 from _ports import free_port
-from test_released_api import RELEASES, unpack_release
+from test_released_api import unpack_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports closed ports")]
 
 ENGINES = ["aioquic", *["native"] * bool(find_spec("rpcnet._net.quic._native"))]
 PATIENCE = 40
 """Seconds; far above the time that it takes, and below the idle timeout, which would cancel the handlers too."""
+START_PATIENCE = 180
 PROGRAM = """
 import asyncio, sys
 from collections.abc import AsyncIterator
@@ -110,9 +111,9 @@ class Child:
         self.reader = threading.Thread(target=lambda: [self.lines.put(line) for line in process.stdout])
         self.reader.start()
 
-    def expect(self, word: str, times: int = 1) -> None:
+    def expect(self, word: str, times: int = 1, timeout: float = START_PATIENCE) -> None:
         for _ in range(times):
-            while word not in self.lines.get(timeout=PATIENCE):
+            while word not in self.lines.get(timeout=timeout):
                 pass
 
 
@@ -146,10 +147,11 @@ class Stage(contextlib.ExitStack):
         server.expect("started", 2)
         return caller
 
-    def relay(self, bind: str) -> Child:
+    def relay(self) -> tuple[Child, str]:
+        bind = f"127.0.0.1:{free_port()}"
         relay = self.start("-m", "rpcnet", "relay", "--seed", self.address, "--bind", bind)
         relay.expect(bind)
-        return relay
+        return relay, f"ws://{bind}"
 
     def assert_answered(self, caller: Child) -> None:
         self.start("held.py", "release", self.address)
@@ -168,10 +170,10 @@ def test_the_handlers_of_a_killed_caller_are_cancelled_beside_other_traffic(stag
     stage.variables["RPCNET_ENGINE"] = engine
     server = stage.serve(how)
     other = stage.start("held.py", "chat", stage.address)
-    caller = stage.call(server)
     other.expect("connected")
+    caller = stage.call(server)
     caller.process.kill()
-    server.expect("cancelled", 2)
+    server.expect("cancelled", 2, PATIENCE)
     assert other.process.poll() is None
 
 
@@ -186,18 +188,18 @@ def test_a_drain_does_not_wait_for_the_calls_of_a_killed_caller(stage):
 def test_the_handlers_of_a_killed_caller_of_version_0_9_are_cancelled(stage, tmp_path):
     release = tmp_path / "release"
     release.mkdir()
-    unpack_release(RELEASES[RELEASES.index("0bb7c212")], release)
+    unpack_release("0bb7c212", release)
     server = stage.serve()
     stage.call(server, PYTHONPATH=str(release)).process.kill()
-    server.expect("cancelled", 2)
+    server.expect("cancelled", 2, PATIENCE)
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("engine", ENGINES)
-def test_a_caller_that_is_paused_for_25_seconds_keeps_its_calls(stage, engine):
+@pytest.mark.parametrize(("engine", "path"), [*((engine, "direct") for engine in ENGINES), (ENGINES[-1], "relay")])
+def test_a_caller_that_is_paused_for_25_seconds_keeps_its_calls(stage, engine, path):
     stage.variables["RPCNET_ENGINE"] = engine
     server = stage.serve()
-    caller = stage.call(server)
+    caller = stage.call(server, stage.relay()[1] if path == "relay" else stage.address)
     caller.process.send_signal(signal.SIGSTOP)
     time.sleep(25)
     caller.process.send_signal(signal.SIGCONT)
@@ -208,7 +210,7 @@ def test_a_caller_that_is_paused_for_25_seconds_keeps_its_calls(stage, engine):
 @pytest.mark.parametrize("victim", ["caller", "relay"])
 def test_the_handlers_of_a_relayed_caller_are_cancelled_when_it_or_its_relay_is_killed(stage, victim):
     server = stage.serve()
-    bind = f"127.0.0.1:{free_port()}"
-    processes = {"relay": stage.relay(bind), "caller": stage.call(server, f"ws://{bind}")}
+    relay, url = stage.relay()
+    processes = {"relay": relay, "caller": stage.call(server, url)}
     processes[victim].process.kill()
-    server.expect("cancelled", 2)
+    server.expect("cancelled", 2, PATIENCE)
