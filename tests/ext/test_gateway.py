@@ -291,6 +291,12 @@ async def test_only_messages_about_the_request_reach_the_client(caplog):
     assert "secret-role" in caplog.text
 
 
+@pytest.mark.parametrize(("length", "kept"), [(8192, 8192), (9000, 8192)])
+def test_the_message_of_an_error_has_the_same_limit_as_in_a_call(length, kept):
+    error = _errors.public_error(rpcnet.InvalidArgument("x" * length), "/Store/fail")
+    assert json.loads(error.body)["message"] == "x" * kept
+
+
 @pytest.mark.medium
 @in_asyncio
 async def test_a_rejected_call_of_a_handler_does_not_reveal_its_method(caplog):

@@ -31,7 +31,7 @@ from rpcnet.service import Shape
 
 from .framing import MAX_TIMEOUT_MS, timeout_to_wire
 
-_MAX_MESSAGE_CHARS = 8192
+MAX_MESSAGE_CHARS = 8192
 _MAX_CHAR_BYTES = 4
 _ERROR_OVERHEAD = 64
 _MAX_HOPS = 32
@@ -88,7 +88,7 @@ def encode_error(error: StatusError, max_bytes: int = 1 << 20) -> bytes:
 
     If it exceeds ``max_bytes``, the traceback is left out first, then fields and hops; the message is truncated.
     """
-    most = max(0, min(_MAX_MESSAGE_CHARS, (max_bytes - _ERROR_OVERHEAD) // _MAX_CHAR_BYTES))
+    most = max(0, min(MAX_MESSAGE_CHARS, (max_bytes - _ERROR_OVERHEAD) // _MAX_CHAR_BYTES))
     short = [_text(error.message)[:most], _id(error.call_id)]
     more: dict[str, object] = {}
     if error.wire_fields is not None:
@@ -122,7 +122,7 @@ def decode_error(status: int, body: bytes, *, never_ran: bool) -> StatusError:
             pass
         case _:
             raise ProtocolError("ERROR frame: the body must be [message, call id] or [message, call id, details]")
-    error = error_for_status(status, message[:_MAX_MESSAGE_CHARS], call_id=_short(call_id), never_ran=never_ran)
+    error = error_for_status(status, message[:MAX_MESSAGE_CHARS], call_id=_short(call_id), never_ran=never_ran)
     match more:
         case {"hops": list() as hops}:
             error.hops = tuple(_decode_hop(hop) for hop in hops[:_MAX_HOPS])

@@ -21,6 +21,7 @@ from typing import Any
 from starlette.responses import Response
 from starlette.types import Message, Send
 
+from rpcnet._core.calls.bodies import MAX_MESSAGE_CHARS
 from rpcnet._json.invalid import InvalidInput
 from rpcnet._util.json_budget import TOO_REPETITIVE
 from rpcnet.errors import NodeCrashed, NoWorkers, ResourceExhausted, RpcNetError, Status, StatusError
@@ -57,7 +58,6 @@ _TEXTS = {
     Status.UNAVAILABLE: "the service is unavailable",
     Status.INTERNAL: "internal error",
 }
-_MAX_MESSAGE_CHARS = 2000
 WRITE_TIMEOUT = 10.0
 _RESULT = re.compile(r"\bresult (has|of)\b|\bin the result\b")
 
@@ -115,7 +115,7 @@ class HttpError(Exception):
         self.status = status
         self._http_status = http_status or HTTP_STATUS[status]
         self._headers = headers
-        data = {"code": code_of(status), "message": message[:_MAX_MESSAGE_CHARS]}
+        data = {"code": code_of(status), "message": message[:MAX_MESSAGE_CHARS]}
         self.body = to_json_bytes({**data, "details": details} if details else data)
 
     def response(self) -> Response:
