@@ -17,6 +17,7 @@ import typer
 import rpcnet
 from rpcnet._core.addresses import check_setting, is_loopback, parse_address
 from rpcnet._handlers.processes.exiting import flush_files_at_exit
+from rpcnet._handlers.processes.open_files import make_room
 from rpcnet._json.styles import Style
 from rpcnet._net.security.secrets_file import refuse_key_as_path
 from rpcnet._net.variables import ReadVariables, read_variable
@@ -186,6 +187,7 @@ def gateway(
         middleware = _middleware(options)
     read.warn_of_changes()
     _start_logs(options)
+    _make_room_for_connections(options.max_connections)
     connect = _connector(options, security, middleware)
     try:
         if options.processes > 1:
@@ -205,6 +207,17 @@ def gateway(
 def _check_system() -> None:
     if sys.platform != "linux":
         raise rpcnet.ConfigError("--processes needs Linux to share a port: run several gateways behind a load balancer")
+
+
+def _make_room_for_connections(max_connections: int) -> None:
+    """Raise the limit of open files, which the children of ``--processes`` inherit, or warn that it is too low."""
+    low_limit = make_room(max_connections)
+    if low_limit is not None:
+        typer.echo(
+            f"rpcnet: --max-connections is {max_connections}, but this process may only open {low_limit} files; "
+            "raise the hard limit (`ulimit -Hn`, or LimitNOFILE with systemd), or lower the option",
+            err=True,
+        )
 
 
 def _serve_as_parent(

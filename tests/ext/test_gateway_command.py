@@ -32,12 +32,15 @@ from _gateway_processes import (
     store_node,
     wait_for_history,
 )
+from _orders import Orders
 from _store import BLOCK
 from typer.testing import CliRunner
 
+import rpcnet
 from _stepping import PATIENCE
 from rpcnet.cli.app import app
 from rpcnet.cli.gateway import _Options
+from rpcnet.ext import sync
 from rpcnet.ext.gateway import GatewayLimits
 
 
@@ -300,6 +303,70 @@ def test_a_new_connection_replaces_an_idle_one_but_not_a_running_request(node):
             for running in (first, second):
                 running.sendall(b"{}")
                 assert running.recv(12) == b"HTTP/1.1 200"
+
+
+linux = pytest.mark.skipif(sys.platform != "linux", reason="needs --processes")
+
+
+@slow
+@linux
+@pytest.mark.parametrize("processes", [1, 2])
+def test_a_full_gateway_runs_only_the_calls_that_it_answers(processes):
+    def place(url, number):
+        body = json.dumps({"number": number})
+        head = f"POST /Orders/place HTTP/1.1\r\nHost: a\r\n{AUTHORIZATION}\r\nContent-Length: {len(body)}\r\n"
+        client = stack.enter_context(connect(url))
+        client.sendall(f"{head}Content-Type: application/json\r\n\r\n{body}".encode())
+        return client
+
+    with ExitStack() as stack:
+        _, line = stack.enter_context(started("run", "_orders:Orders", "--bind=127.0.0.1:0", "--json"))
+        node = json.loads(line)["address"]
+        options = (f"--seed={node}", "--bind=127.0.0.1:0", "--max-connections=4", f"--processes={processes}")
+        process, line = stack.enter_context(started("gateway", "--expose=Orders", *options, stderr=subprocess.PIPE))
+        security = rpcnet.Security.shared_secret(ENVIRONMENT["RPCNET_SECRET"])
+        orders = stack.enter_context(sync.connect(node, security=security)).stub(Orders, timeout=PATIENCE)
+
+        process.send_signal(signal.SIGSTOP)  # The clients arrive while the gateway is busy.
+        try:
+            clients = [place(line.split()[0], number) for number in range(40)]
+        finally:
+            process.send_signal(signal.SIGCONT)
+        assert is_closed(clients[-1])
+        orders.release()
+        answered = [number for number, client in enumerate(clients) if not is_closed(client)]
+        process.terminate()
+        assert "Traceback" not in process.stderr.read()
+        assert sorted(orders.placed()) == answered
+        assert len(answered) >= 4 * processes
+
+
+def with_open_files(soft: int, hard: int) -> str:
+    return f"import resource; resource.setrlimit(resource.RLIMIT_NOFILE, ({soft}, {hard}))"
+
+
+@slow
+@posix
+@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=linux)])
+def test_it_raises_its_limit_of_open_files_for_its_connections(node, processes):
+    options = ("--max-connections", "100", "--processes", str(processes))
+    prelude = with_open_files(50, 1000)
+    with gateway(node, *options, prelude=prelude, stderr=subprocess.PIPE) as (process, url):
+        with ExitStack() as stack:
+            clients = [stack.enter_context(connect(url)) for _ in range(90)]
+            for client in reversed(clients):
+                client.sendall(b"GET /livez HTTP/1.1\r\nHost: a\r\n\r\n")
+                assert client.recv(12) == b"HTTP/1.1 200"
+        process.terminate()
+        assert "may only open" not in process.stderr.read()
+
+
+@slow
+@posix
+def test_it_warns_if_the_hard_limit_of_open_files_is_too_low(node):
+    with gateway(node, prelude=with_open_files(50, 200), stderr=subprocess.PIPE) as (process, _):
+        process.terminate()
+        assert "--max-connections is 2048, but this process may only open 200 files" in process.stderr.read()
 
 
 REPORT_FULL_BUFFER = """

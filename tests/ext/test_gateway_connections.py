@@ -40,11 +40,15 @@ def tls(request, tmp_path_factory) -> dict[str, str]:
 
 
 @contextlib.asynccontextmanager
-async def serving(body: bytes, max_connections: int = 2048, **tls) -> AsyncIterator[tuple[dict, tuple[str, int]]]:
+async def serving(
+    body: bytes, max_connections: int = 2048, on_request=None, **tls
+) -> AsyncIterator[tuple[dict, tuple[str, int]]]:
     """Yield the open connections and the address of a server that has one response."""
 
     async def app(scope, receive, send) -> None:
         scope["state"][PERMITTED].set()
+        if on_request is not None:
+            await on_request(scope["path"])
         await Response(body)(scope, receive, send)
 
     listener = socket.create_server(("127.0.0.1", 0))
@@ -134,5 +138,74 @@ def test_waiting_connections_are_accepted_in_groups(new_loop, limit, most_iterat
                 assert last.recv(12) == b"HTTP/1.1 200"  # it blocks the loop
                 assert len(connections) == min(limit, 100)
                 assert limit > 100 or first.recv(1) == b""
+
+    run_program(main(), new_loop)
+
+
+def request(number: int) -> bytes:
+    return b"GET /%d HTTP/1.1\r\nHost: a\r\n\r\n" % number
+
+
+async def is_answered(client: socket.socket) -> bool:
+    client.setblocking(False)
+    with contextlib.suppress(ConnectionError):
+        return await asyncio.get_running_loop().sock_recv(client, 12) == b"HTTP/1.1 200"
+    return False
+
+
+def test_in_a_burst_the_first_clients_are_served_and_the_requests_of_the_others_do_not_run(new_loop):
+    async def main() -> None:
+        started, may_answer = [], asyncio.Event()
+
+        async def on_request(path: str) -> None:
+            started.append(path)
+            await may_answer.wait()
+
+        async with serving(b"", 4, on_request) as (_, address), asyncio.timeout(PATIENCE):
+            with contextlib.ExitStack() as stack:
+                clients = [stack.enter_context(socket.create_connection(address, PATIENCE)) for _ in range(20)]
+                for number, client in enumerate(clients):
+                    client.sendall(request(number))
+                assert not await is_answered(clients[-1])
+                may_answer.set()
+                assert [await is_answered(client) for client in clients] == [True] * 4 + [False] * 16
+        assert sorted(started) == ["/0", "/1", "/2", "/3"]
+
+    run_program(main(), new_loop)
+
+
+@pytest.mark.parametrize("is_kept_alive", [False, True], ids=["new", "kept alive"])
+def test_whenever_a_request_arrives_at_a_connection_that_is_replaced_it_runs_only_if_it_is_answered(
+    new_loop, is_kept_alive
+):
+    async def race(replaced_at: int, sent_at: int) -> bool:
+        """Start a second connection and a request on the first in given iterations; return whether it is answered."""
+        started = []
+
+        async def on_request(path: str) -> None:
+            started.append(path)
+            await asyncio.sleep(0)
+
+        async with serving(b"", 1, on_request) as (_, address), asyncio.timeout(PATIENCE):
+            with socket.create_connection(address, PATIENCE) as first, socket.socket() as second:
+                if is_kept_alive:
+                    first.sendall(request(0))
+                    assert await is_answered(first)
+                    first.recv(1000)  # the rest of the response
+                for iteration in range(max(replaced_at, sent_at) + 1):
+                    if iteration == replaced_at:
+                        second.connect(address)
+                    if iteration == sent_at:
+                        first.sendall(request(1))
+                    await asyncio.sleep(0)
+                was_answered = await is_answered(first)
+                second.sendall(request(2))
+                await is_answered(second)  # It has been accepted by then, and is either served or refused.
+        assert ("/1" in started) == was_answered, (replaced_at, sent_at)
+        return was_answered
+
+    async def main() -> None:
+        outcomes = {await race(replaced_at, sent_at) for replaced_at in range(6) for sent_at in range(8)}
+        assert outcomes == {True, False}
 
     run_program(main(), new_loop)

@@ -1,4 +1,4 @@
-"""The limit of open files, of which a node needs several for each worker process.
+"""The limit of open files. A node needs several for each worker process, and a gateway one for each connection.
 
 The usual soft limit is 1,024, and 256 on macOS. It is only raised as far as needed, because child processes inherit it,
 and ``select`` fails above 1,024.
@@ -22,14 +22,28 @@ _SPARE = 256
 
 def raise_limit(n_processes: int) -> None:
     """Raise the soft limit for worker processes that are about to start, as far as the hard limit allows."""
+    make_room(_WHILE_SPAWNED * n_processes)
+
+
+def make_room(n_files: int) -> int | None:
+    """Raise the soft limit for further files and some spare ones, as far as the hard limit allows.
+
+    Returns:
+        The limit, if it is still too low for the further files; otherwise None.
+    """
     if sys.platform != "win32":  # pragma: no branch: for mypy
         import resource  # noqa: PLC0415 - not on Windows
 
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        wanted = _count_open() + _WHILE_SPAWNED * n_processes + _SPARE
+        needed = _count_open() + n_files
+        wanted = needed + _SPARE
         if 0 <= soft < wanted:  # no limit is -1 on Linux
             with suppress(ValueError, OSError):
                 resource.setrlimit(resource.RLIMIT_NOFILE, (wanted if hard < 0 else min(wanted, hard), hard))
+        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        if 0 <= limit < needed:
+            return limit
+    return None
 
 
 def check_limit(n_processes: int, further: int = 0) -> None:

@@ -8,6 +8,9 @@ The rules of this file:
 * Waiting connections are accepted in groups, because an iteration of a busy loop takes long. A group is a small part of
   the limit, so that a new connection can send its request before it is the oldest.
 * A connection counts as idle until one of its requests has passed the guard, even if it leaves its refusals unread.
+  But a new connection whose first bytes have arrived is not idle until the guard has had its turn. Otherwise the
+  clients of a burst would replace each other before any of them is served.
+* A connection that is closed to make room starts no call, because its client gets no response and may try again.
 * A connection is closed if it has no request in progress and nothing moves, whether or not it has sent a token. Only
   after a response that it has read may it be silent for longer: for the keep-alive timeout.
 """
@@ -16,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import socket
 import ssl
 import sys
@@ -39,12 +43,23 @@ ACCEPT_PAUSE = 1.0
 """Seconds to wait if the system can open no further connection, as in asyncio."""
 
 
+class _Stage(enum.Enum):
+    """How far the gateway has come with a new connection."""
+
+    ACCEPTED = enum.auto()
+    """Its task has not begun. Cancelling that task would leave the socket open."""
+    UNREAD = enum.auto()
+    """No byte of a request has been read."""
+    ARRIVING = enum.auto()
+    """The first bytes have been read. If they are a request, its task reaches the guard in the next iteration."""
+    SEEN = enum.auto()
+
+
 class _Connection(HttpConnection):
     """Closes itself if the client sends its headers too slowly, stops reading, or sends no further request."""
 
     is_made = False
-    has_started = False
-    """Whether :meth:`run` has begun. Cancelling its task earlier would leave the socket open."""
+    _stage = _Stage.ACCEPTED
 
     def __init__(self, app: ASGIApp, tasks: set[asyncio.Task[None]], keep_alive: float) -> None:
         self._permitted, self._lost = asyncio.Event(), asyncio.Event()
@@ -53,22 +68,35 @@ class _Connection(HttpConnection):
 
     async def run(self, client: socket.socket, tls: ssl.SSLContext | None) -> None:
         """Serve a socket until it is closed. Cancelling closes it."""
-        self.has_started = True
+        self._stage = _Stage.UNREAD
         self._socket = client
         timeout = None if tls is None else _TLS_SHUTDOWN_TIMEOUT
-        with contextlib.suppress(OSError):  # the TLS handshake has failed
+        try:
             await self.loop.connect_accepted_socket(lambda: self, client, ssl=tls, ssl_shutdown_timeout=timeout)
-            try:
-                await self._lost.wait()
-            finally:
-                if not self._lost.is_set():
-                    self.abort()
+            await self._lost.wait()
+        except OSError:
+            pass  # The TLS handshake has failed.
+        finally:
+            if self.is_made:
+                self.abort()
+                # If the cancellation has interrupted connect_accepted_socket, uvloop never calls connection_lost.
+                self._stop_checks()
 
     @property
     def is_idle(self) -> bool:
-        """Whether it has neither a request in progress nor a response to send, or has never passed the guard."""
+        """Whether a new connection may replace this connection."""
+        if self._stage in (_Stage.ACCEPTED, _Stage.ARRIVING):
+            return False
+        if self._stage is _Stage.UNREAD:
+            return not _has_input(self._socket)
         is_permitted = self.is_made and self._permitted.is_set()
-        return not is_permitted or not (self.is_running or any(self._unsent()))
+        if not is_permitted:
+            return True
+        return not (self.is_running or any(self._unsent()) or self._has_next_request())
+
+    def _has_next_request(self) -> bool:
+        """Return whether the system has bytes that the next iteration of the loop will read."""
+        return not self.is_closing and _has_input(self._socket)
 
     def _unsent(self) -> tuple[int, int, int]:
         """Return how much of the responses each buffer has."""
@@ -83,10 +111,22 @@ class _Connection(HttpConnection):
     def connection_lost(self, exc: Exception | None) -> None:
         self._lost.set()
         if self.is_made:
-            self.is_made = False
-            self._progress_timer.cancel()
-            self._keep_alive_timer.cancel()
+            self._stop_checks()
         super().connection_lost(exc)
+
+    def data_received(self, data: bytes) -> None:
+        super().data_received(data)
+        if self._stage is _Stage.UNREAD:
+            self._stage = _Stage.ARRIVING
+            self.loop.call_soon(self._mark_seen)  # The request's task is scheduled already, so it runs first.
+
+    def _mark_seen(self) -> None:
+        self._stage = _Stage.SEEN
+
+    def _stop_checks(self) -> None:
+        self.is_made = False
+        self._progress_timer.cancel()
+        self._keep_alive_timer.cancel()
 
     def _check_progress(self, before: object) -> None:
         unsent = self._unsent()
@@ -102,6 +142,14 @@ class _Connection(HttpConnection):
             self._keep_alive_timer = self.loop.call_later(left, self._check_keep_alive)
         else:
             self.close()
+
+
+def _has_input(client: socket.socket) -> bool:
+    """Return whether bytes wait to be read from a non-blocking socket."""
+    try:
+        return bool(client.recv(1, socket.MSG_PEEK))
+    except OSError:  # No bytes wait, or the socket is closed.
+        return False
 
 
 def _unsent_by_system(client: socket.socket) -> int:
@@ -153,7 +201,7 @@ class LimitedServer:
             if connection.is_made:
                 connection.shutdown()
             else:
-                task.cancel()
+                _hang_up(connection, task)
         if tasks := [*self._requests, *self._open.values()]:
             await asyncio.wait(tasks)
 
@@ -192,7 +240,14 @@ class LimitedServer:
 
     def _close_idle(self) -> bool:
         """Close the oldest idle connection; return False if there is none."""
-        idle = next((connection for connection in self._open if connection.has_started and connection.is_idle), None)
+        idle = next((connection for connection in self._open if connection.is_idle), None)
         if idle is not None:
-            self._open.pop(idle).cancel()
+            _hang_up(idle, self._open.pop(idle))
         return idle is not None
+
+
+def _hang_up(connection: _Connection, task: asyncio.Task[None]) -> None:
+    """Close a connection, given the task that runs it."""
+    # The task only closes the socket in a later iteration of the loop. Until then, a request could start its call.
+    connection.end_requests()
+    task.cancel()

@@ -192,7 +192,7 @@ class HttpConnection(asyncio.Protocol):
             with self._resetting, contextlib.suppress(OSError):
                 if exc is None and not (self._unanswered or self._unwritten or self._is_aborted):
                     self._resetting.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _FLUSH_ON_CLOSE)
-        self._end_requests()
+        self.end_requests()
         self._unanswered.clear()
         self._unwritten.clear()
         self.resume_writing()
@@ -219,7 +219,7 @@ class HttpConnection(asyncio.Protocol):
 
     def close(self) -> None:
         """Close the connection when all that has been written is sent."""
-        self._end_requests()
+        self.end_requests()
         self._is_closed = True
         # After a second time, asyncio could not abort a connection with TLS.
         if not self._unwritten and not self.transport.is_closing():
@@ -227,11 +227,12 @@ class HttpConnection(asyncio.Protocol):
 
     def abort(self) -> None:
         """Close the connection at once."""
-        self._end_requests()
+        self.end_requests()
         self._is_aborted = True
         self.transport.abort()
 
-    def _end_requests(self) -> None:
+    def end_requests(self) -> None:
+        """Parse no further request, and tell the unanswered requests that their client has gone."""
         self._parser = self._incoming = None
         self._unparsed = b""
         for request in self._unanswered:
@@ -369,7 +370,8 @@ class HttpConnection(asyncio.Protocol):
 
     async def _answer(self, request: _Request) -> None:
         try:
-            await self._app(request.scope, request.receive, request.send)
+            if not request.is_over:  # Otherwise the connection was closed before this task began.
+                await self._app(request.scope, request.receive, request.send)
         except ResponseAborted:
             pass
         except Exception:  # noqa: BLE001 - it ends only this connection
