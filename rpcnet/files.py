@@ -34,6 +34,7 @@ from typing import IO, cast
 import trio
 
 from ._util import file_system
+from ._util.blocks import StreamClosed
 from ._util.threads import run_in_thread
 from .errors import Aborted, DataLoss, FailedPrecondition, InvalidArgument, OutOfRange, ResourceExhausted
 
@@ -295,9 +296,9 @@ class _Transfer:
                 await self._write_all(blocks)
             if self._scope.cancel_called:
                 raise Aborted(f"{output.name}: no data arrived, and another transfer has taken over")
-            if getattr(blocks, "was_cut_short", False):
-                raise Aborted(f"{output.name}: the stream was closed before its end; save it inside its block")
             await run_in_thread(output.finish)
+        except StreamClosed:
+            raise Aborted(f"{output.name}: the stream was closed before its end; save it inside its block") from None
         except DataLoss:
             output.is_damaged = True
             raise

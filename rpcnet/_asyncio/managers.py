@@ -44,7 +44,7 @@ class TrioReader:
         try:
             return await bridge.call(read)
         except Exception:
-            await self._block.raise_if_failed()  # A stream that its block has closed seems to end normally.
+            await self._block.raise_if_failed()  # The block's error says why the stream was closed.
             raise
 
 

@@ -21,7 +21,7 @@ import trio
 from rpcnet._core.codec.bulky import Bulky
 from rpcnet._net.rpc.call_stream import FLUSH_INTERVAL, CallStream
 from rpcnet._net.rpc.codec_threads import prepare_encoding
-from rpcnet._net.rpc.stream_values import CHUNK, SMALL_BYTES, Encode, check_complete, send_values
+from rpcnet._net.rpc.stream_values import CHUNK, SMALL_BYTES, Encode, send_values
 from rpcnet._services.direct import CLOSE_TIMEOUT, close_iterator
 from rpcnet._util.app_context import note_app_context
 from rpcnet._util.middleware import sole_error
@@ -54,7 +54,6 @@ async def send_results(stream: CallStream, values: AsyncIterable[object], encode
             if left <= 0:
                 left = CHUNK
                 await asyncio.sleep(0)
-        check_complete(values)
     finally:
         await _close(iterator)
 

@@ -6,11 +6,17 @@ from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
+from rpcnet.errors import Aborted
+
 from .threads import check_run, enter_run
 
 T_co = TypeVar("T_co", covariant=True)
 STREAM_USAGE = "async with stub.method(...) as values:"
 """The correct usage of a call whose results are a stream."""
+
+
+class StreamClosed(Aborted):
+    """The results of a call were read after its block, which was left before their end."""
 
 
 class AsyncOnly:

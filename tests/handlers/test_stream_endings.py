@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import AsyncIterator
 
 import pytest
 import trio
+import trio.testing
 
 import rpcnet
 import rpcnet.ext.asyncio
@@ -87,6 +89,95 @@ async def test_results_whose_block_was_left_cannot_be_passed_on_as_complete():
     assert [] not in store.endings
 
 
+@rpcnet.service
+class Rows:
+    @rpcnet.rpc
+    async def export(self, *, ends: bool) -> AsyncIterator[int]:
+        yield 1
+        yield 2
+        if not ends:
+            await trio.sleep_forever()
+
+    @rpcnet.rpc
+    async def echo(self, rows: AsyncIterator[int], *, ends: bool) -> AsyncIterator[int]:
+        async for row in rows:
+            yield row
+        if not ends:
+            await trio.sleep_forever()
+
+
+async def only_proceed(_call, proceed):
+    return await proceed()
+
+
+async def read_all(rows):
+    return [row async for row in rows]
+
+
+async def check_reads_after_the_block(connect, address, sleep):
+    """Check both shapes with results, alone and inside the layers of a timeout and of middleware."""
+    for middleware, timeout in [([], None), ([only_proceed], 3600)]:
+        async with connect(address, middleware=middleware) as connection:
+            stub = connection.stub(Rows, timeout=timeout)
+            for call in (stub.export, functools.partial(stub.echo, [1, 2])):
+                for ends in (True, False):
+                    async with call(ends=ends) as rows:
+                        assert await anext(rows) == 1
+                        await sleep(0.01)  # The end usually arrives meanwhile, behind a value that stays unread.
+                    for _ in range(2):
+                        with pytest.raises(rpcnet.Aborted, match=r"Rows\.\w+ was closed before its end"):
+                            await read_all(rows)
+                async with call(ends=True) as rows:
+                    assert await read_all(rows) == [1, 2]
+                assert await read_all(rows) == []
+
+
+async def test_a_read_after_the_block_fails_unless_the_stream_was_read_to_its_end():
+    async with rpcnet.Server([Rows()]) as server:
+        await check_reads_after_the_block(rpcnet.connect, server.address, trio.sleep)
+
+
+@pytest.mark.medium
+def test_in_asyncio_a_read_after_the_block_fails_unless_the_stream_was_read_to_its_end():
+    async def main():
+        async with rpcnet.ext.asyncio.Server([Rows()]) as server:
+            await check_reads_after_the_block(rpcnet.ext.asyncio.connect, server.address, asyncio.sleep)
+
+    run_in("asyncio", main)
+
+
+async def test_a_task_that_still_reads_when_the_block_is_left_gets_an_error():
+    async def read_on(rows):
+        with pytest.raises(rpcnet.Aborted, match="inside its block"):
+            await read_all(rows)
+
+    async with (
+        rpcnet.Server([Rows()]) as server,
+        rpcnet.connect(server.address) as connection,
+        trio.open_nursery() as nursery,
+        connection.stub(Rows).export(ends=False) as rows,
+    ):
+        nursery.start_soon(read_on, rows)
+        await trio.testing.wait_all_tasks_blocked()
+
+
+@pytest.mark.medium
+def test_an_asyncio_task_that_still_reads_when_the_block_is_left_gets_an_error():
+    async def main():
+        async with (
+            rpcnet.ext.asyncio.Server([Rows()]) as server,
+            rpcnet.ext.asyncio.connect(server.address) as connection,
+        ):
+            async with connection.stub(Rows).export(ends=False) as rows:
+                assert [await anext(rows), await anext(rows)] == [1, 2]
+                reading = asyncio.create_task(read_all(rows))
+                await asyncio.sleep(0)
+            with pytest.raises(rpcnet.Aborted, match="inside its block"):
+                await reading
+
+    run_in("asyncio", main)
+
+
 async def never_closing(values):
     try:
         for value in values:
@@ -161,7 +252,7 @@ def test_results_in_asyncio_do_not_end_normally_when_their_requests_have_failed(
         yield 1
         raise ValueError("no more numbers")
 
-    async def read_all(connection):
+    async def read_echoes(connection):
         async with connection.stub(Echo).repeat(failing()) as numbers:
             complete.append([number async for number in numbers])
 
@@ -172,7 +263,7 @@ def test_results_in_asyncio_do_not_end_normally_when_their_requests_have_failed(
         ):
             for _ in range(20):
                 with pytest.raises(ValueError, match="no more numbers"):
-                    await read_all(connection)
+                    await read_echoes(connection)
 
     complete = []
     run_in("asyncio", main)

@@ -38,7 +38,7 @@ from rpcnet._services.direct import close_iterator
 from rpcnet._services.thread_streams import CLOSE_TIMEOUT, is_in_memory, values_from_thread
 from rpcnet._util.threads import Portal, ThreadSource, check_thread
 from rpcnet._util.tracebacks import without_traceback
-from rpcnet.errors import Aborted, RpcNetError
+from rpcnet.errors import RpcNetError
 from rpcnet.files import FileBlocks, blocks_of, opened_file
 
 from .call_stream import FLUSH_INTERVAL, CallStream
@@ -72,7 +72,7 @@ class ReceivedValues(Generic[T]):
         explain: turns the error that ended the stream into the one that is raised.
     """
 
-    __slots__ = ("_bulky", "_decode", "_explain", "_failure", "_left", "_stream", "_thread", "was_cut_short")
+    __slots__ = ("_bulky", "_decode", "_explain", "_failure", "_left", "_stream", "_thread")
 
     def __init__(
         self,
@@ -87,8 +87,6 @@ class ReceivedValues(Generic[T]):
         self._bulky: bytes | None = None
         self._left = CHUNK
         self._thread = get_ident()
-        self.was_cut_short = False
-        """Whether the values ended because this side had closed the stream; there may have been more."""
 
     def __aiter__(self) -> Self:
         return self
@@ -171,7 +169,6 @@ class ReceivedValues(Generic[T]):
                 raise
             raise await self._explain(error) from None
         if body is None:
-            self.was_cut_short = self._stream.is_over
             raise StopAsyncIteration
         return await self._decode_bulky(body) if is_bulky(body) else self._decode(body)
 
@@ -250,7 +247,6 @@ async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Encode
             if left <= 0:
                 left = CHUNK
                 await trio.lowlevel.checkpoint()
-    check_complete(values)
 
 
 def _sender_without_waiting(stream: CallStream) -> Callable[[bytes], bool]:
@@ -266,16 +262,6 @@ def _sender_without_waiting(stream: CallStream) -> Callable[[bytes], bool]:
         return False
 
     return send
-
-
-def check_complete(values: object) -> None:
-    """Check that values that were passed on are not the results of another call whose block was left too early.
-
-    Raises:
-        Aborted: they are.
-    """
-    if getattr(values, "was_cut_short", False):
-        raise Aborted("a stream was closed before its end; pass it on inside its block")
 
 
 class _Converted(NamedTuple):
