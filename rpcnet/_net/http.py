@@ -3,8 +3,9 @@
 The rules of this file:
 
 * Both only answer requests without a body, so a connection ends after a request that has one. h11 does the protocol.
-* The number of connections is bounded. One is closed when the other end sends no request, or accepts no data, for a
-  while.
+* The number of connections is bounded. At the limit, a new connection replaces the oldest connection that waits for a
+  request, so that idle clients cannot make a liveness probe fail. If all are busy, the new connection is closed.
+* A connection is closed when the other end sends no request, or accepts no data, for a while.
 * When serving is cancelled, all connections are closed immediately, whatever they are sending.
 * An error in the application only causes a line in the log.
 """
@@ -75,13 +76,22 @@ class HttpListener:
 
     async def serve(self, app: ASGIApp) -> None:
         """Serve an application until cancelled."""
-        places = trio.Semaphore(_MOST_CONNECTIONS)
+        scopes: dict[_Connection, trio.CancelScope] = {}  # The oldest connection comes first.
 
         async def serve_one(stream: trio.SocketStream) -> None:
-            if places.value:
-                async with places:
-                    stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
-                    await _Connection(app, stream).run()
+            if len(scopes) >= _MOST_CONNECTIONS:
+                oldest_idle = next((connection for connection in scopes if connection.is_idle), None)
+                if oldest_idle is None:
+                    return
+                scopes.pop(oldest_idle).cancel()
+            stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
+            connection = _Connection(app, stream)
+            with trio.CancelScope() as scope:
+                scopes[connection] = scope
+                try:
+                    await connection.run()
+                finally:
+                    scopes.pop(connection, None)
 
         await self.accept(serve_one)
 
@@ -125,6 +135,11 @@ class _Connection:
     app: ASGIApp
     stream: trio.SocketStream
     http: h11.Connection = attrs.field(factory=lambda: h11.Connection(h11.SERVER))
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the connection waits for a request, or for the rest of its headers."""
+        return self.http.their_state is h11.IDLE
 
     async def run(self) -> None:
         """Answer requests until the connection ends."""

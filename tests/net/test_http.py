@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
 import pytest
@@ -99,6 +99,33 @@ async def test_a_connection_without_requests_is_closed(monkeypatch: pytest.Monke
     monkeypatch.setattr(_http, "_IDLE_SECONDS", 0.05)
     async with connected() as stream:
         assert await read_all(stream) == b""
+
+
+async def test_at_the_limit_a_new_connection_replaces_the_oldest_idle_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_http, "_MOST_CONNECTIONS", 3)
+    monkeypatch.setattr(_http, "_IDLE_SECONDS", 3600)
+    is_busy, may_answer = trio.Event(), trio.Event()
+
+    async def slow_application(scope: Any, receive: Any, send: Any) -> None:
+        if scope["path"] == "/slow":
+            is_busy.set()
+            await may_answer.wait()
+        await application(scope, receive, send)
+
+    async def answer_to(stream: trio.SocketStream, path: str) -> bytes:
+        await stream.send_all(request(path, "GET", "connection: close"))
+        return await read_all(stream)
+
+    async with connected(slow_application) as busy, AsyncExitStack() as stack:
+        await busy.send_all(request("/slow", "GET", "connection: close"))
+        await is_busy.wait()
+        address = busy.socket.getpeername()
+        older, newer, probe = [await stack.enter_async_context(await trio.open_tcp_stream(*address)) for _ in range(3)]
+        assert (await answer_to(probe, "/livez")).endswith(b"GET /livez")
+        assert await read_all(older) == b""
+        assert (await answer_to(newer, "/a")).endswith(b"GET /a")
+        may_answer.set()
+        assert (await read_all(busy)).endswith(b"GET /slow")
 
 
 async def test_a_lack_of_descriptors_is_logged_once_and_passes(monkeypatch, caplog) -> None:
