@@ -41,7 +41,7 @@ from ._options import (
     sharing,
     split_seeds,
 )
-from ._outcomes import BROKEN_PIPE_CODE, NO_NODE_HINT, Declared, keep_log_quiet, report_error
+from ._outcomes import BROKEN_PIPE_CODE, NO_NODE_HINT, Declared, keep_log_quiet, one_line, report_error
 from ._running import ending_signals, in_background
 from ._unused import is_on_command_line, source_of, warn_of_unused_secret, warn_unused
 from ._versions import Member, Members, StubMaker
@@ -264,7 +264,7 @@ class Question:
             yield Members(first, find)
 
     def _no_workers_error(self, nodes: Sequence[rpcnet.NodeInfo], where: str | None) -> rpcnet.NoWorkers:
-        there = ", ".join(node.name for node in nodes)
+        there = ", ".join(one_line(node.name) for node in nodes)
         if where is None:
             return rpcnet.NoWorkers(f"no node is called {self.node!r}; there is: {there}")
         named = "" if self.node is None else f" called {self.node!r}"

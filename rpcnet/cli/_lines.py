@@ -29,7 +29,7 @@ import trio
 from rpcnet._builtin.event_forms import plain
 from rpcnet._util.text import LineDecoder
 
-from ._outcomes import printable, to_line
+from ._outcomes import one_line, printable, to_line
 
 __all__ = [
     "InputLines",
@@ -78,7 +78,8 @@ class Output:
         self._send.send_nowait((self._line(text, data), True))
 
     def _line(self, text: str, data: Mapping[str, Any]) -> bytes:
-        return (json.dumps(data) if self._as_json else text).encode("utf-8", "backslashreplace") + b"\n"
+        line = json.dumps(data) if self._as_json else one_line(text)
+        return line.encode("utf-8", "backslashreplace") + b"\n"
 
     async def run(self) -> None:
         """Write until cancelled, or until everything queued before :meth:`finish` is written."""

@@ -63,6 +63,11 @@ def printable(text: str) -> str:
     )
 
 
+def one_line(text: str) -> str:
+    """Return text with all control characters escaped, line ends included. A node's name can contain any of them."""
+    return printable(text).replace("\n", "\\n")
+
+
 NO_NODE_HINT = "use --node HOST:PORT, or start a node with 'rpcnet agent'"
 _FIRST_STATUS = 64
 _PASSING = frozenset(

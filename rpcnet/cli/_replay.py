@@ -19,7 +19,7 @@ from rpcnet._simulator.traces.timeline import LOST_WORDS, Selection, Timeline
 from rpcnet._simulator.traces.timeline_drawing import draw_timeline
 from rpcnet._simulator.traces.trace import MAX_AT, TraceEntry, TraceHeader, read_trace
 
-from ._tables import one_line
+from ._outcomes import one_line
 
 _STYLES = {"event": "", "fault": "bold", "message": "dim", "gap": "reverse", "call": "cyan", "log": "italic"}
 _WORDS = {

@@ -22,7 +22,8 @@ from rich.table import Table
 from rich.text import Text
 
 from ._keyboard import read_keys, unbuffered_keys
-from ._lines import print_raw, printable
+from ._lines import print_raw
+from ._outcomes import one_line
 from ._running import in_background
 
 _WIDE = 10_000
@@ -40,11 +41,6 @@ def table(*columns: str, right: Iterable[str] = ()) -> Table:
     for column in columns:
         made.add_column(column, justify="right" if column in right else "left", no_wrap=column == "name")
     return made
-
-
-def one_line(text: str) -> str:
-    """Return text with all control characters escaped, line ends included."""
-    return printable(text).replace("\n", "\\n")
 
 
 def text_of(value: object) -> Text:

@@ -18,8 +18,8 @@ from rpcnet._handlers.call_listing import MAX_CALLS
 
 from ._asking import Question, asking
 from ._lines import data_of, print_json, print_text
-from ._outcomes import report_error
-from ._tables import duration, one_line, print_table, table, text_of
+from ._outcomes import one_line, report_error
+from ._tables import duration, print_table, table, text_of
 from ._versions import Member, Members
 
 __all__ = ["calls"]
@@ -96,6 +96,7 @@ class _Survey:
 
     async def _ask(self, member: Member, limiter: trio.CapacityLimiter) -> None:
         name = member.name
+        shown = one_line(name)
         try:
             async with limiter:  # some of --timeout must remain for printing the calls of the other nodes
                 with trio.fail_after(
@@ -103,12 +104,13 @@ class _Survey:
                 ):
                     listing = await self._listing_of(member)
         except (trio.TooSlowError, rpcnet.DeadlineExceeded):
-            self.errors[name] = rpcnet.DeadlineExceeded(f"{name} does not respond; a handler may block its event loop")
+            text = f"{shown} does not respond; a handler may block its event loop"
+            self.errors[name] = rpcnet.DeadlineExceeded(text)
         except rpcnet.Unimplemented:
-            text = f"{name} cannot list its calls: it has an older version of rpcnet, or is not a node of a cluster"
+            text = f"{shown} cannot list its calls: it has an older version of rpcnet, or is not a node of a cluster"
             self.errors[name] = rpcnet.Unimplemented(text)
         except rpcnet.RpcNetError as error:
-            self.errors[name] = rpcnet.Unavailable(f"the calls of {name} are missing: {error}")
+            self.errors[name] = rpcnet.Unavailable(f"the calls of {shown} are missing: {error}")
         else:
             found = [*self.oldest, *((name, call) for call in listing.calls)]
             self.oldest = sorted(found, key=lambda each: -each[1].age)[: self.limit]

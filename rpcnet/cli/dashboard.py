@@ -12,6 +12,7 @@ import rpcnet
 from rpcnet._dashboard import ClusterSource, dashboard_task
 
 from ._asking import Question, StubMaker, asking
+from ._outcomes import one_line
 from ._running import started_in_background
 from ._unused import warn_of_other_variables
 
@@ -53,7 +54,8 @@ def dashboard(
                 stopped.set()
 
             async with started_in_background(run) as url:
-                await question.show({"url": url, "node": seen.name}, f"{url} shows the cluster as {seen.name} sees it")
+                text = f"{url} shows the cluster as {one_line(seen.name)} sees it"
+                await question.show({"url": url, "node": seen.name}, text)
                 await stopped.wait()
 
     try:

@@ -11,6 +11,7 @@ import rpcnet
 
 from ._asking import Question, StubMaker, asking
 from ._lines import data_of, print_json
+from ._outcomes import one_line
 from ._tables import print_table, table, text_of
 
 __all__ = ["keys"]
@@ -72,7 +73,7 @@ def _report(question: Question, step: Callable[[rpcnet.Admin], Awaitable[rpcnet.
                 shown.add_row(*map(text_of, (key.key_id, key.fingerprint, key.have, key.use)))
             await print_table(shown)
         if rings.errors or not report.is_complete:
-            problems = [f"{name}: {error}" for name, error in rings.errors.items()]
+            problems = [f"{one_line(name)}: {error}" for name, error in rings.errors.items()]
             raise rpcnet.RpcNetError("; ".join(["not all nodes have the same keys", *problems]))
 
     question.ask(ask)

@@ -12,6 +12,7 @@ from rpcnet._builtin.event_forms import timed
 
 from ._asking import Question, StubMaker, asking
 from ._lines import print_json, print_text
+from ._outcomes import one_line
 
 __all__ = ["monitor"]
 
@@ -39,7 +40,7 @@ def monitor(
                     await print_json(timed(event.kind, event.fields, age=event.age, now=now))
                 else:
                     time = (now - dt.timedelta(seconds=event.age)).astimezone().strftime("%H:%M:%S")
-                    await print_text(f"{time} {event.text}")
+                    await print_text(f"{time} {one_line(event.text)}")
                 printed += 1
                 if printed == count:
                     return

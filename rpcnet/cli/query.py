@@ -10,6 +10,7 @@ import rpcnet
 
 from ._asking import Question, StubMaker, asking
 from ._lines import data_of, print_json, print_text
+from ._outcomes import one_line
 
 __all__ = ["query"]
 
@@ -42,9 +43,9 @@ def query(
             await print_json(data_of(report))
             return
         for node, answer in report.answers.items():
-            await print_text(f"{node}: {answer.decode(errors='backslashreplace')}")
+            await print_text(f"{one_line(node)}: {answer.decode(errors='backslashreplace')}")
         for problem, nodes in (("no answer from", report.silent), ("not reached:", report.unreached)):
             if nodes:
-                typer.echo(f"{problem} {', '.join(nodes)}", err=True)
+                typer.echo(f"{problem} {one_line(', '.join(nodes))}", err=True)
 
     question.ask(ask)

@@ -10,6 +10,7 @@ import rpcnet
 
 from ._asking import Question, StubMaker, asking
 from ._lines import data_of
+from ._outcomes import one_line
 from ._tables import milliseconds
 
 __all__ = ["rtt"]
@@ -31,7 +32,8 @@ def rtt(
     async def ask(stub_of: StubMaker) -> None:
         report = await stub_of(rpcnet.Admin).rtt(target, count)
         measured = ", ".join(milliseconds(seconds) for seconds in sorted(report.measured))
-        text = f"{report.node}: estimated {milliseconds(report.estimated) or 'unknown'}, measured {measured}"
+        estimated = milliseconds(report.estimated) or "unknown"
+        text = f"{one_line(report.node)}: estimated {estimated}, measured {measured}"
         await question.show(data_of(report), text)
 
     question.ask(ask)

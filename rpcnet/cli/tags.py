@@ -10,6 +10,7 @@ import rpcnet
 
 from ._asking import Question, StubMaker, asking
 from ._options import pairs, split_tags
+from ._outcomes import one_line
 from ._tables import listed
 
 __all__ = ["tags"]
@@ -40,6 +41,6 @@ def remove_tags(
 def _change(question: Question, changed: dict[str, str], removed: list[str]) -> None:
     async def ask(stub_of: StubMaker) -> None:
         now = await stub_of(rpcnet.Admin).change_tags(changed, removed)
-        await question.show(now, listed(now) or "no tags")
+        await question.show(now, one_line(listed(now)) or "no tags")
 
     question.ask(ask, changes_it=True)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
+import sys
 
 import pytest
 import typer
@@ -52,3 +55,26 @@ def test_the_table_has_only_the_latest_departures(address, options, count, monke
     printed = capfd.readouterr().out
     assert sorted(map(int, re.findall(r"\bw(\d+)", printed))) == [*range(count), 50]
     assert ("30 more have failed or left" in printed) == (not options)
+
+
+def test_no_command_prints_the_control_characters_of_a_name():
+    name, escaped = "a\nb\x1b[2J", "a\\nb\\x1b[2J"
+    options = {"env": os.environ | {"RPCNET_SECRET": SECRET}, "text": True, "stdout": subprocess.PIPE}
+    command = [sys.executable, "-m", "rpcnet"]
+    with subprocess.Popen([*command, "agent", "--name", name, "--bind", "127.0.0.1:0"], **options) as agent:
+        try:
+            ready = next(line for line in agent.stdout if line.startswith("ready"))
+            address = re.search(r"127\.0\.0\.1:\d+", ready)[0]
+            assert ready.startswith(f"ready: {escaped} at {address}")
+            for words in [
+                ["monitor", "--count", "1", "--node", address],
+                ["query", "load", "--wait", "0.1", "--node", address],
+                ["rtt", name, "--node", address],
+                ["calls", "--where", "zone=none", "--seed", address],
+            ]:
+                asking = [*command, *words]
+                printed = subprocess.run(asking, stderr=subprocess.STDOUT, check=False, **options).stdout
+                assert escaped in printed, words
+        finally:
+            agent.terminate()
+        assert "\x1b" not in agent.stdout.read()
