@@ -1,7 +1,7 @@
 # Every target works in a fresh clone with Python >= 3.11 and make: it creates .venv and installs what it needs.
 # `make help` lists the targets. ARGS passes arguments to the program that a target runs.
 
-PYTHON ?= $(shell for p in python3 python3.13 python3.12 python3.11 .venv/bin/python; do \
+PYTHON ?= $(shell for p in python3 python3.15 python3.14 python3.13 python3.12 python3.11 .venv/bin/python; do \
 	command -v $$p >/dev/null && $$p -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo $$p && break; done)
 VENV := .venv
 BIN := $(VENV)/bin
@@ -20,7 +20,7 @@ unexport PYTHONDONTWRITEBYTECODE
 ENGINE := rpcnet/_net/quic/_native.abi3.so
 
 .PHONY: help demo quick test test-medium test-all test-torch check format engine wheels docs site bench bench-stable campaign mutations fuzz \
-	test-net test-aioquic test-newest test-lowest test-windows test-pythons test-uncapped test-log-export \
+	test-net test-aioquic test-newest test-lowest test-windows test-macos test-pythons test-uncapped test-log-export \
 	clean prepare python cover-core cover-rest
 
 # --- Everyday targets
@@ -94,10 +94,10 @@ else
 endif
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/mypy rpcnet
+	$(BIN)/mypy --platform linux rpcnet
 	$(BIN)/mypy --platform darwin --no-warn-unreachable --cache-dir .mypy_cache/darwin rpcnet
 	$(BIN)/mypy --platform win32 --no-warn-unreachable --cache-dir .mypy_cache/win32 rpcnet
-	$(BIN)/mypy examples tests/campaign docs/_site hatch_build.py
+	$(BIN)/mypy --platform linux examples tests/campaign docs/_site hatch_build.py
 	$(BIN)/python -m pytest -q tests/test_architecture.py tests/test_exports.py tests/test_released_api.py
 
 format: $(VENV)/.installed ## Format the code, and update the tables in the documentation
@@ -189,6 +189,9 @@ test-lowest: prepare $(BIN)/uv ## Test Python 3.11 with the lowest allowed packa
 
 test-windows: $(BIN)/uv ## Test a Windows build of Python under Wine
 	.ci/wine $(ARGS)
+
+test-macos: $(VENV)/.installed $(BIN)/uv ## Link the engine for macOS, and test without the interfaces that only Linux has
+	.ci/macos $(ARGS)
 
 test-pythons: $(VENV)/.installed-release ## Test the wheel and the source distribution on the oldest and the newest Python
 	$(BIN)/python -m pytest tests/packages $(ARGS)

@@ -121,8 +121,10 @@ def _build(module: Path) -> None:
     _say(f"Building the native QUIC engine, about two minutes the first time. {VARIABLE}=off skips this.")
     with tempfile.TemporaryDirectory(prefix="rpcnet-engine-") as spare:
         library = _compile(cargo, host, spare)
-        _run("Python could not load it", [sys.executable, "-I", "-S", "-c", _LOAD, library])
-        shutil.copy(library, module)
+        # Python chooses a loader by the suffix, and knows neither the .dylib of macOS nor the .dll of Windows.
+        candidate = shutil.copy(library, Path(spare, module.name))
+        _run("Python could not load it", [sys.executable, "-I", "-S", "-c", _LOAD, str(candidate)])
+        shutil.copy(candidate, module)
 
 
 def _check_rust(cargo: str) -> str:

@@ -124,6 +124,32 @@ def test_a_wheel_is_built_even_if_the_notices_cannot_be_collected(project: Path)
     assert {ENGINE, NOTICES} & files.keys() == {ENGINE}
 
 
+RENAMING_CARGO = """#!/bin/sh
+# Runs cargo, and reports its library under the name that it has on another system.
+[ "$1" = rustc ] || exec "{cargo}" "$@"
+"{cargo}" "$@" >"$0.messages" || exit
+cd "$CARGO_TARGET_DIR/release" && mv "{own_name}" "{name}" && sed 's/{own_name}/{name}/g' "$0.messages"
+"""
+
+
+@needs_cargo
+@pytest.mark.parametrize(
+    "name", ["lib_native.so", "lib_native.dylib", "_native.dll"], ids=["Linux", "macOS", "Windows"]
+)
+def test_the_engine_is_installed_whatever_the_system_calls_its_library(project: Path, name: str) -> None:
+    own_name = "lib_native.dylib" if sys.platform == "darwin" else "lib_native.so"
+    path = os.environ["PATH"]
+    if name != own_name:
+        cargo = project / "bin" / "cargo"
+        cargo.parent.mkdir()
+        script = RENAMING_CARGO.format(cargo=shutil.which("cargo"), own_name=own_name, name=name)
+        cargo.write_text(script, encoding="utf-8")
+        cargo.chmod(0o755)
+        path = f"{cargo.parent}:{path}"
+    _, files = build_wheel(project, PATH=path, RPCNET_BUILD_ENGINE="required")
+    assert files[ENGINE] == (project / "engine" / "target" / "release" / name).read_bytes()
+
+
 def test_without_cargo_the_wheel_is_pure_and_says_why(project: Path) -> None:
     assert reason_in_wheel(project, PATH="") == "cargo was not on the PATH"
 
@@ -204,3 +230,18 @@ def test_the_script_changes_nothing_if_the_build_is_turned_off(project: Path) ->
 def test_a_python_without_the_stable_abi_gets_no_engine(project: Path, change: str) -> None:
     assert python(project, "-c", f"{change}; import hatch_build; hatch_build.build_in_place()").returncode == 0
     assert (project / REASON).read_text(encoding="utf-8") == "it needs CPython with the GIL\n"
+
+
+@pytest.mark.skipif(shutil.which("make") is None, reason="needs make")
+@pytest.mark.parametrize("version", ["3.11", "3.12", "3.13", "3.14", "3.15"])
+def test_make_builds_with_any_supported_python_beside_an_old_python3(project: Path, version: str) -> None:
+    shutil.copy(ROOT / "Makefile", project)
+    programs = project / "bin"
+    programs.mkdir()
+    (programs / "python3").symlink_to(shutil.which("false"))  # It fails the check of its version.
+    (programs / f"python{version}").symlink_to(sys.executable)
+    (project / ENGINE).unlink()
+    command = [shutil.which("make"), ENGINE]
+    done = subprocess.run(command, cwd=project, env={"PATH": str(programs)}, capture_output=True, check=False)
+    assert done.returncode == 0, done.stdout
+    assert (project / REASON).read_text(encoding="utf-8") == "cargo was not on the PATH\n"
