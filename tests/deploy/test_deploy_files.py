@@ -116,6 +116,13 @@ def test_systemd_leaves_the_workers_to_the_node_and_never_gives_up() -> None:
     assert (UNIT["KillMode"], UNIT["OOMPolicy"], UNIT["StartLimitIntervalSec"]) == ("mixed", "continue", "0")
 
 
+@pytest.mark.parametrize("name", ["rpcnet.service", "rpcnet@.service"])
+def test_under_systemd_libraries_can_load_code_from_the_home(name: str) -> None:
+    unit = (DEPLOY / "systemd" / name).read_text("utf-8")
+    home = re.search(r"\bHOME=(\S+)", unit)[1]
+    assert f"ExecPaths=-{home}" in unit.splitlines()
+
+
 def test_members_have_folders_for_models_and_temporary_files() -> None:
     assert f"HOME=%C/{UNIT['CacheDirectory']}" in UNIT["Environment"].split()
     for workload in WORKLOADS:
