@@ -410,6 +410,23 @@ def test_the_timeout_covers_a_whole_stream(client):
         list(numbers)
 
 
+def test_a_stream_that_was_read_to_its_end_stays_ended_after_its_block(stub):
+    with stub.count(3) as numbers:
+        assert list(numbers) == [0, 1, 2]
+    assert list(numbers) == []
+
+
+@pytest.mark.medium
+def test_a_thread_that_still_reads_when_the_block_is_left_gets_an_error(stub, shop):
+    with ThreadPoolExecutor(1) as pool:
+        with stub.count(3, "hang") as numbers:
+            total = pool.submit(sum, numbers)
+            assert shop.events.get(timeout=PATIENCE) == "hangs"
+        with pytest.raises(RuntimeError, match="inside their block"):
+            total.result(PATIENCE)
+    assert shop.events.get(timeout=PATIENCE) == "cancelled"
+
+
 def test_a_stream_explains_wrong_use(stub):
     call = stub.count(3)
     with pytest.raises(TypeError, match="with stub"):
