@@ -16,7 +16,6 @@ import typer
 
 import rpcnet
 from rpcnet._core.addresses import check_setting, is_loopback, parse_address
-from rpcnet._handlers.processes.exiting import flush_files_at_exit
 from rpcnet._handlers.processes.open_files import make_room
 from rpcnet._json.styles import Style
 from rpcnet._net.security.secrets_file import refuse_key_as_path
@@ -259,7 +258,6 @@ def serve_as_child(messages: int, connections: int) -> int:
 
         return plain_metrics(application, middleware, security)
 
-    flush_files_at_exit()
     with closing(GatewayChild(messages, connections)) as child:
         given, expose, is_debugging = child.settings
         options = _Options(**given)

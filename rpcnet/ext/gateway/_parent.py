@@ -31,6 +31,7 @@ import trio
 
 from rpcnet._core.calls.framing import Frame
 from rpcnet._handlers.processes.app_metrics import COLLECT_TIMEOUT, Family, Part, merged
+from rpcnet._handlers.processes.exit_limit import exit_limit
 from rpcnet._handlers.processes.launching import Launcher, spawn
 from rpcnet._handlers.processes.process import cause_of_exit
 from rpcnet._handlers.processes.process_socket import ProcessSocket
@@ -160,7 +161,8 @@ class GatewayParent:
 
     async def run(self, beside: AbstractAsyncContextManager[object]) -> int:
         """Serve until a signal arrives and the children have ended, inside a block, and return the exit code."""
-        with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+        numbers = (signal.SIGTERM, signal.SIGINT)
+        with trio.open_signal_receiver(*numbers) as signals, exit_limit.started_by(numbers, self._drain_timeout):
             async with beside, running_reaper() as reap, trio.open_nursery() as self._tasks:
                 self._tasks.start_soon(self._follow_signals, signals)
                 self._tasks.start_soon(self._serve_and_drain)

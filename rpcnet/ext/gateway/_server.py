@@ -31,6 +31,7 @@ from starlette.types import Receive, Scope, Send
 import rpcnet
 from rpcnet._asyncio.program import new_loop
 from rpcnet._core.addresses import format_address, parse_address
+from rpcnet._handlers.processes.exit_limit import exit_limit
 from rpcnet._net.security.identity import has_expired
 
 from ._app import Gateway
@@ -125,7 +126,7 @@ class GatewayServer:
                 self.stopping.set()
 
         async def serve() -> None:
-            with self._signals():
+            with self._signals(), exit_limit.started_by(_SIGNALS, self._drain_timeout):
                 following = asyncio.create_task(follow(self.url_of(listening)))
                 try:
                     await self._serve(listening)
