@@ -29,6 +29,7 @@ from typing import Any
 if __name__ == "__main__":
     gc.disable()  # it would slow down these imports, and find nothing to free
 
+import trio
 from outcome import Error, Outcome
 
 from rpcnet._assembly.worker_process import WorkerProcessAssembly, services_of_pool
@@ -44,7 +45,8 @@ from rpcnet._handlers.processes.process_socket import (
     ProcessSocket,
     message_of,
 )
-from rpcnet._handlers.serving_loop import needs_asyncio_loop, run_serving
+from rpcnet._handlers.serving_loop import is_executor, needs_asyncio_loop, run_serving
+from rpcnet._handlers.signal_exits import SignalExit
 from rpcnet._net.variables import ReadVariables
 from rpcnet._services.application import (
     ApplicationConfigError,
@@ -86,13 +88,21 @@ def main(arguments: Sequence[str]) -> int:
     send_log(log_socket, settings["log_levels"])
     sys.breakpointhook = _skip_breakpoint
     services: list[object] = []
-    code = _run_application(app, settings, sock, descriptors[2:], services)
+    signal_exit = SignalExit()
+    code = _run_application(app, settings, sock, descriptors[2:], services, signal_exit=signal_exit)
     release(services)
+    signal_exit.raise_if_requested()
     return code
 
 
 def _run_application(
-    app: str, settings: Mapping[str, Any], sock: ProcessSocket, descriptors: Sequence[int], services: list[object]
+    app: str,
+    settings: Mapping[str, Any],
+    sock: ProcessSocket,
+    descriptors: Sequence[int],
+    services: list[object],
+    *,
+    signal_exit: SignalExit,
 ) -> int:
     """Import and serve the application, add its objects to a list, and return the exit code."""
     homes = Homes()
@@ -104,7 +114,11 @@ def _run_application(
         start_default_log()
         if os.environ.get("RPCNET_WORKER_INDEX") == "0":  # One warning is enough for a pool.
             read.warn_of_changes()
-        await assembly.run(*descriptors[1:3])
+        with trio.CancelScope() as scope:
+            if not is_executor(found):  # An executor has no service to leave, and its running task gets the exception.
+                stop = partial(trio.lowlevel.current_trio_token().run_sync_soon, scope.cancel)
+                homes.in_main_thread(partial(signal_exit.defer, stop))
+            await assembly.run(*descriptors[1:3])
 
     try:
         with settings["inheritance"].applied():

@@ -26,7 +26,7 @@ def run_serving(main: Callable[[], Awaitable[T]], application: object, middlewar
         middleware: middleware, or lists of it, which may need asyncio too.
     """
     if not needs_asyncio_loop(application, middleware):
-        run = trio.run if _is_executor(application) else run_with_callbacks
+        run = trio.run if is_executor(application) else run_with_callbacks
         return run(partial(without_asyncio, main))
     from rpcnet._asyncio.program import run_as_guest  # noqa: PLC0415 - Trio programs do not import asyncio
 
@@ -38,10 +38,10 @@ def needs_asyncio_loop(application: object, middleware: Sequence[object]) -> boo
     return _needs_asyncio(application) or _is_for_asyncio(middleware)
 
 
-def _is_executor(application: object) -> bool:
+def is_executor(application: object) -> bool:
     """Return whether this is a worker of a ``ClusterExecutor``, whose tasks come in chunks that share a wake-up."""
     if isinstance(application, (list, tuple)):
-        return any(map(_is_executor, application))
+        return any(map(is_executor, application))
     return getattr(application, "__module__", None) == "rpcnet.ext.futures._service"
 
 

@@ -16,8 +16,6 @@ The rules of this file:
   the current task. So they pass for a system task, the *stand-in*, which does nothing else.
 * Callbacks are protected from Ctrl-C, which Trio delivers to the main task. An error of a callback ends the run, like
   one of ``TrioToken.run_sync_soon``.
-* A signal handler may raise while no task runs, as with ``sys.exit``. That cancels the main task, so that it leaves its
-  blocks, and the run raises the error afterwards. A second such error abandons the run.
 * Each step only runs what was ready when it began, so that no step starves the others.
 * The loop needs epoll, and some private names of Trio. Without them, it leaves the program to ``trio.run``.
 """
@@ -105,9 +103,6 @@ class CallbackLoop:
         self._ready: deque[_Callback] = deque()
         self._turn_at = -math.inf
         """When Trio needs its next turn, unless it gets an event before."""
-        self._main_scope = trio.CancelScope()
-        self._interruption: BaseException | None = None
-        """What a signal handler has raised while no task was running."""
         self._outcomes: list[Outcome[Any]] = []
         self._wakeup: EventWakeup | None = EventWakeup()
         self._wakeup_descriptor = self._wakeup.descriptor
@@ -124,7 +119,6 @@ class CallbackLoop:
         self._ready.clear()
         # An abandoned thread may keep this loop. It must not keep the services, whose files close when they are freed.
         self._context = Context()
-        self._interruption = None
         with suppress(AttributeError):  # the run has not started
             del self._guest
             self._from_threads.close()
@@ -175,7 +169,7 @@ class CallbackLoop:
         try:
             self._guest = SteppedGuest(first_tick)
         except AttributeError:
-            self._main_scope.cancel()
+            # The run has begun, so Trio's public way must take it to its end.
             first_tick()
             while not self._outcomes:
                 ticks.get()()
@@ -195,35 +189,15 @@ class CallbackLoop:
     @enable_ki_protection
     def run(self) -> object:
         """Run the function of :meth:`start`, and return its result."""
-        # If the run is abandoned, exit handlers must find no run.
+        # A signal handler may raise between two turns. Exit handlers must then find no run.
         with closing(self._guest), self._guest.as_current_library():
-            try:
-                self._iterate_until_end()
-            except BaseException as error:
-                if not trio.lowlevel.in_trio_run():  # It has interrupted Trio's own end.
-                    raise
-                self._interrupt(error)
-                # The error may have cut an iteration short, after Trio's turn or epoll's only report of a wake-up.
-                self._request_turn()
-                self._from_threads.run_waiting()
-                self._iterate_until_end()
-        result = self._outcomes.pop().unwrap()
-        if self._interruption is not None:
-            raise self._interruption
-        return result
+            while not self._outcomes:
+                self._iterate()
+        return self._outcomes.pop().unwrap()
 
     async def _run_main(self, main: Callable[[], Awaitable[object]]) -> object:
-        if not self._main_scope.cancel_called:
-            with self._main_scope:
-                return await main()
-        return None
-
-    def _interrupt(self, error: BaseException) -> None:
-        """Cancel the main task because a signal handler has raised an error; raise a second such error."""
-        if self._interruption is not None:
-            raise error
-        self._interruption = error
-        self._main_scope.cancel(reason="a signal handler has raised an error")
+        has_declined = host_loop.get() is not self
+        return None if has_declined else await main()
 
     async def _stand_in(self) -> None:
         """Be the current task of the callbacks. A cancel scope that one of them opens must not wake it."""
@@ -243,10 +217,6 @@ class CallbackLoop:
             self._guest.stand_in = None
         self._from_threads.close()
         self._from_threads.run_waiting()
-
-    def _iterate_until_end(self) -> None:
-        while not self._outcomes:
-            self._iterate()
 
     def _iterate(self) -> None:
         """Wait, and take the steps that the top of this file lists."""
@@ -282,8 +252,6 @@ class CallbackLoop:
         context, function, args = callback
         try:
             context.run(function, *args)
-        except SystemExit as error:
-            self._interrupt(error)
         except BaseException as error:  # noqa: BLE001 - Trio cancels all tasks, and then raises it
             self._token.run_sync_soon(Error(error).unwrap)
 

@@ -5,6 +5,7 @@ The rules of this file:
 * If the signal arrives while the server is still being entered, that is cancelled; nothing was served yet.
 * After that, only the server's own crash cancels it. The first signal drains: new calls are refused, so that callers
   try other nodes, and running calls get ``drain_timeout`` seconds. Then the block exits, and does not wait again.
+* ``sys.exit`` in a signal handler of the application drains too, and then exits with its own code.
 * A node that was asked to leave the cluster has already drained, so nothing more is done.
 * The metrics address is bound before the server is entered, so that a mistake there does not cause a member to join and
   leave again. It answers probes from then on, until the server has stopped.
@@ -40,8 +41,9 @@ import typer
 
 import rpcnet
 from rpcnet._builtin.event_forms import as_data, as_line, timed
-from rpcnet._handlers.processes.exit_limit import exit_limit
+from rpcnet._handlers.processes.exit_limit import exit_code_of, exit_limit
 from rpcnet._handlers.serving_loop import run_serving
+from rpcnet._handlers.signal_exits import SignalExit
 from rpcnet._net.addresses import is_loopback, parse_address
 from rpcnet._services.application import ApplicationConfigError, ApplicationFailure, Server, users_traceback
 from rpcnet._util.default_log import set_default_log, standard_error_handler, start_default_log
@@ -86,6 +88,7 @@ async def serve(
     Raises:
         ConfigError: metrics cannot be served at that address.
         RpcNetError: the server could not be entered, or crashed.
+        SystemExit: a signal handler of the application has raised it, and the server has stopped since.
     """
     start_default_log()
     if isinstance(server, (rpcnet.Node, rpcnet.Server)):
@@ -104,6 +107,7 @@ async def serve(
                     serving.notify_stopped()
                 finally:
                     await output.finish()
+    serving.signal_exit.raise_if_requested()
     return serving.exit_code
 
 
@@ -111,8 +115,7 @@ def _extra_leave_seconds(server: Server) -> float:
     """Return by how much ``leave_timeout`` exceeds its default, which is all that the exit limit allows for."""
     if not isinstance(server, rpcnet.Node):
         return 0.0
-    default: float = attrs.fields(rpcnet.NodeConfig).leave_timeout.default
-    return max(server.config.leave_timeout - default, 0.0)
+    return max(server.config.leave_timeout - rpcnet.NodeConfig().leave_timeout, 0.0)
 
 
 @attrs.define(eq=False)
@@ -124,6 +127,7 @@ class _Serving:
     output: Output
     shows_events: bool
     serve_metrics: Callable[..., Awaitable[None]] | None
+    signal_exit: SignalExit = attrs.field(factory=SignalExit, init=False)
     _scope: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
     _asked: trio.Event = attrs.field(factory=trio.Event, init=False)
     _signal: signal.Signals | None = attrs.field(default=None, init=False)
@@ -159,12 +163,18 @@ class _Serving:
                 await self._serve(url)
 
     async def _serve(self, metrics: str | None) -> None:
+        self.signal_exit.defer(partial(self._stop_from_signal_handler, trio.lowlevel.current_trio_token()))
         self._notify_ready(metrics)
         telling = partial(notify_service_manager, self._asked)
         async with in_background(self._print_events), in_background(self._notice_leaving), in_background(telling):
             await self._asked.wait()
             if self._signal is not None:
                 await self._drain(self._signal)
+
+    def _stop_from_signal_handler(self, token: trio.lowlevel.TrioToken) -> None:
+        """End the block of the server, which then drains by itself."""
+        exit_limit.start(self.drain_timeout + _extra_leave_seconds(self.server))
+        token.run_sync_soon(self._asked.set)
 
     async def _notice_leaving(self) -> None:
         """End when the node has left the cluster on request, as by ``rpcnet leave``."""
@@ -272,6 +282,9 @@ async def _serve_and_note_end(serve: Callable[[], Awaitable[int]]) -> int:
     code = 1
     try:
         code = await serve()
+    except SystemExit as end:
+        code = exit_code_of(end)
+        raise
     finally:
         exit_limit.note_stopped(code)
     return code

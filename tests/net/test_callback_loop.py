@@ -3,21 +3,26 @@
 import asyncio
 import contextvars
 import functools
+import itertools
 import signal
 import socket
 import subprocess
 import sys
 import threading
 import time
+from pathlib import Path
 
 import pytest
 import sniffio
 import trio
+from pyfakefs.fake_filesystem_unittest import Patcher
 
 import rpcnet
 import rpcnet.ext.sync
 from rpcnet._handlers.serving_loop import run_serving
 from rpcnet._net.callback_loop import current_callback_loop, run_with_callbacks
+from rpcnet._net.thread_calls import serve_threads_in_task
+from rpcnet._util.latch import Latch
 from rpcnet._util.threads import current_run_soon
 from rpcnet.ext.futures._service import Tasks
 
@@ -173,7 +178,15 @@ def test_an_error_in_a_callback_ends_the_run_after_the_other_callbacks(run):
     assert steps == ["next"]
 
 
-@in_both_loops
+def run_with_queue_in_task(main):
+    async def serve():
+        serve_threads_in_task()
+        return await main()
+
+    return trio.run(serve)
+
+
+@pytest.mark.parametrize("run", [trio.run, run_with_callbacks, run_with_queue_in_task])
 def test_each_function_of_a_thread_runs_in_order_or_is_refused_when_the_run_ends(run):
     accepted = []
     ran = []
@@ -305,3 +318,126 @@ run_with_callbacks(main)
 def test_an_exit_handler_can_run_trio_after_a_signal_handler_has_exited():
     ended = subprocess.run([sys.executable, "-c", _EXITING], capture_output=True, text=True, timeout=120, check=False)
     assert (ended.returncode, ended.stdout) == (7, "saved\n")
+
+
+def test_timers_fire_in_order_and_cancelled_ones_do_not_pile_up():
+    fired = []
+
+    async def main():
+        loop = current_callback_loop()
+        context = contextvars.Context()
+        due = trio.Event()
+        loop.call_later(0.003, due.set, context=context)
+        for delay in (-200, -100, -300):
+            loop.call_later(delay, fired.append, delay, context=context)
+        victim = loop.call_later(-50, fired.append, "cancelled by an earlier timer", context=context)
+        loop.call_later(-75, victim.cancel, context=context)
+        for _ in range(2000):
+            loop.call_later(600, fired.append, "cancelled", context=context).cancel()
+        assert len(loop._timer_heap) < 200
+        await due.wait()
+
+    run_with_callbacks(main)
+    assert fired == [-300, -200, -100]
+
+
+def test_an_iteration_does_not_look_at_the_timers_of_idle_connections():
+    comparisons = []
+
+    class Time(float):
+        def __radd__(self, other):
+            return Time(other + float(self))
+
+        def __lt__(self, other):
+            comparisons.append(other)
+            return float(self) < other
+
+    async def main():
+        for number in range(1000):
+            current_callback_loop().call_later(Time(600 + number), bool, context=contextvars.Context())
+        assert comparisons
+        comparisons.clear()
+        for _ in range(20):
+            await trio.lowlevel.checkpoint()
+
+    run_with_callbacks(main)
+    assert len(comparisons) < 1000
+
+
+def test_the_loop_closes_its_descriptors_under_pyfakefs():
+    before = len(list(Path("/proc/self/fd").iterdir()))
+    with Patcher():
+        run_with_callbacks(trio.lowlevel.checkpoint)
+    assert len(list(Path("/proc/self/fd").iterdir())) <= before
+
+
+@pytest.mark.parametrize("name", ["_force_wakeup_fd", "_epoll", "force_wakeup"])
+def test_the_program_runs_once_in_trio_itself_if_a_private_name_has_changed(name, monkeypatch):
+    manager = trio._core._run.TheIOManager
+    runs = []
+
+    def hide_from_rpcnet(self, wanted):
+        if wanted == name and sys._getframe(1).f_globals["__name__"].startswith("rpcnet"):
+            raise AttributeError(name)
+        return object.__getattribute__(self, wanted)
+
+    async def main():
+        runs.append(current_callback_loop())
+        return await trio.to_thread.run_sync(int, "7")
+
+    monkeypatch.setattr(manager, "__getattribute__", hide_from_rpcnet)
+    assert run_with_callbacks(main) == 7
+    assert runs == [None]
+
+
+class TimeLimit(Exception):
+    pass
+
+
+def call_with_interruption(function, step):
+    """Raise in the current thread after the given number of built-in calls, as a signal handler may."""
+    steps = itertools.count()
+
+    def interrupt(frame, event, argument):
+        if event == "c_return" and next(steps) == step:
+            raise TimeLimit
+
+    try:
+        sys.setprofile(interrupt)
+        function()
+    except TimeLimit:
+        return True
+    finally:
+        sys.setprofile(None)
+    return False
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("has_callbacks", [True, False])
+async def test_an_interrupted_call_never_blocks_other_threads(has_callbacks, monkeypatch):
+    if not has_callbacks:
+        monkeypatch.setattr(rpcnet.ext.sync._threads, "run_with_callbacks", trio.run)
+
+    def interrupt_each_step(stub):
+        stub.plain(0)
+        for step in itertools.count():
+            was_interrupted = call_with_interruption(lambda: stub.plain(1), step)
+            other = threading.Thread(target=stub.plain, args=[2], daemon=True)
+            other.start()
+            other.join(30)
+            assert not other.is_alive()
+            if not was_interrupted:
+                break
+        return step
+
+    assert await with_blocking_stub(interrupt_each_step) > 10
+
+
+@pytest.mark.parametrize("step", range(4))
+def test_an_interrupted_wait_for_a_latch_blocks_nobody(step):
+    latch = Latch()
+    assert call_with_interruption(lambda: latch.wait(0), step) or step > 1
+    setter = threading.Thread(target=latch.set, daemon=True)
+    setter.start()
+    assert latch.wait(30)
+    setter.join()

@@ -53,6 +53,8 @@ _DEADLINE_AFTER = 3.0
 _LEAST_THREAD_SECONDS = 1.0
 """Even after the slowest shutdown, the idle threads of an executor can end."""
 _REPORT_SECONDS = 0.2
+_ALARM_DELAY = 0.2
+"""The alarm comes last, because it leaves no exit code."""
 _TERMINATE_SECONDS = 0.3
 """The time of a child process between SIGTERM and SIGKILL."""
 _LONGEST_DRAIN = 30 * 86400.0
@@ -120,7 +122,7 @@ class ExitLimit:
         handlers: dict[int, Any] = {number: signal.getsignal(number) for number in signals}
 
         def on_signal(number: int, frame: FrameType | None) -> None:
-            self._start(drain_timeout)
+            self.start(drain_timeout)
             handlers[number](number, frame)
 
         for number in handlers:
@@ -135,16 +137,20 @@ class ExitLimit:
         """Note that step 1 is over, and with which code the process should exit."""
         self._code = code
         self._server_ends.put(None)
-        self._start(drain_timeout=0)
+        self.start(drain_timeout=0)
 
-    def _start(self, drain_timeout: float) -> None:
+    def start(self, drain_timeout: float) -> None:
+        """Start the time, unless it runs already. A signal handler may call this."""
         if self._pid != os.getpid() or self._limit is not None:
             return
         limit = monotonic() + min(drain_timeout, _LONGEST_DRAIN) + _THREAD_SECONDS
         self._limit = limit
         with suppress(RuntimeError, OSError):  # The process has run out of threads or descriptors.
-            functions = (self._report, _end_awaited_children, run_exit_handlers, flush_files)
-            _thread.start_new_thread(self._watch, (limit, *map(_Action, functions)))
+            report = _Action(self._report)
+            children = _Action(_end_awaited_children)
+            exit_handlers = _Action(run_exit_handlers)
+            flush = _Action(flush_files)
+            _thread.start_new_thread(self._watch, (limit, report, children, exit_handlers, flush))
             # The watcher cannot run while an extension holds the GIL, but this timer can. It exits with 1. Its stacks
             # are discarded, because writing them to a full pipe would block it.
             nowhere = os.open(os.devnull, os.O_WRONLY)
@@ -152,16 +158,18 @@ class ExitLimit:
 
     def _claim_exit_handlers(self) -> None:
         """Be the first exit handler. If the watcher has claimed the handlers, wait until it ends the process."""
-        is_main_thread = threading.get_ident() == threading.main_thread().ident
-        if is_main_thread and self._pid == os.getpid():
+        if self._is_main_thread():
             self._exit_handlers.acquire()
 
     def _set_alarm(self) -> None:
         """Be the last exit handler. Python stops all threads in step 5, so only the kernel can end a stuck library."""
-        is_main_thread = threading.get_ident() == threading.main_thread().ident
-        if sys.platform != "win32" and is_main_thread and self._limit is not None:
+        if sys.platform != "win32" and self._is_main_thread() and self._limit is not None:
             signal.signal(signal.SIGALRM, signal.SIG_DFL)
-            signal.setitimer(signal.ITIMER_REAL, _seconds_until(self._limit + _DEADLINE_AFTER) + _REPORT_SECONDS)
+            signal.setitimer(signal.ITIMER_REAL, _seconds_until(self._limit + _DEADLINE_AFTER) + _ALARM_DELAY)
+
+    def _is_main_thread(self) -> bool:
+        """Return whether exit handlers run in the usual way: neither for the watcher, nor in a fork."""
+        return threading.get_ident() == threading.main_thread().ident and self._pid == os.getpid()
 
     # --- in other threads
 

@@ -1,0 +1,64 @@
+"""Lets ``sys.exit`` in a signal handler of the application end a serving process properly.
+
+A signal handler runs between any two steps of the main thread. An exception from there abandons the event loop if the
+loop is waiting, and breaks its state or leaves a lock held if the loop is busy. Either way, no service is left. So the
+exception is caught in the signal handler, and raised again after the services have been left.
+
+The rules of this file:
+
+* Only the first ``SystemExit`` waits, and only while the event loop runs. A fork of the process exits immediately.
+* Other exceptions pass, because they are meant for the code that the signal interrupts, as with a time limit.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable
+from contextlib import suppress
+from types import FrameType
+
+import trio
+
+_Handler = Callable[[int, FrameType | None], object]
+_OWN_PACKAGES = ("rpcnet", "trio", "asyncio", "uvloop", "_signal")
+"""Their handlers never exit, and some of them must still be found in their place later."""
+
+
+class SignalExit:
+    """The exit that a signal handler has asked for, if any."""
+
+    def __init__(self) -> None:
+        self._pid = os.getpid()
+        self._exit: SystemExit | None = None
+
+    def defer(self, stop: Callable[[], object]) -> None:
+        """Wrap the signal handlers that the application has set so far. Only the main thread may call this.
+
+        Args:
+            stop: called in the signal handler in place of the exit. It may raise ``trio.RunFinishedError``.
+        """
+        for number in signal.valid_signals():
+            handler = signal.getsignal(number)
+            package = str(getattr(handler, "__module__", "")).partition(".")[0]
+            if callable(handler) and package not in _OWN_PACKAGES:
+                signal.signal(number, self._wrap(handler, stop))
+
+    def raise_if_requested(self) -> None:
+        """Raise the ``SystemExit`` that has been waiting."""
+        if self._exit is not None:
+            raise self._exit
+
+    def _wrap(self, handler: _Handler, stop: Callable[[], object]) -> _Handler:
+        def on_signal(number: int, frame: FrameType | None) -> None:
+            try:
+                handler(number, frame)
+            except SystemExit as request:
+                if self._exit is None and os.getpid() == self._pid:
+                    self._exit = SystemExit(request.code)  # The traceback would keep the interrupted frames.
+                    with suppress(trio.RunFinishedError):
+                        stop()
+                        return
+                raise
+
+        return on_signal

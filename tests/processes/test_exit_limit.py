@@ -1,0 +1,334 @@
+"""A command that serves ends in time, whatever is stuck, and loses nothing that the application has written."""
+
+from __future__ import annotations
+
+import gzip
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import suppress
+from typing import Protocol
+
+import pytest
+import trio
+from _pools import PATIENCE, command, connected, is_running, needs_workers, until
+
+import rpcnet
+
+pytestmark = [needs_workers, pytest.mark.slow]
+RUN = ("-m", "rpcnet", "run")
+LATE = "rpcnet: exiting although "
+SHOP = """
+import asyncio, atexit, concurrent.futures, csv, ctypes, gzip, io, logging, multiprocessing, os, signal, socket
+import subprocess, sys, threading, time
+import rpcnet
+
+audit = open("audit.txt", "w")
+audit.write("started")
+forever = threading.Event().wait
+
+def save():
+    audit.write(", ended")
+
+atexit.register(save)
+
+@rpcnet.service
+class Shop:
+    @rpcnet.rpc
+    def work(self) -> int:
+        work()
+        return os.getpid()
+
+def work():
+    pass
+"""
+SHORT_LIMIT = """
+import rpcnet._handlers.processes.exit_limit
+rpcnet._handlers.processes.exit_limit._THREAD_SECONDS = 2
+"""
+
+
+@rpcnet.service
+class Shop(Protocol):
+    @rpcnet.rpc
+    def work(self) -> int: ...
+
+
+async def work_and_stop(source, directory, *options):
+    """Serve the shop, call it once, send SIGTERM, and return the exit code and the output."""
+    (directory / "shop.py").write_text(SHOP + source, "utf-8")
+    async with command(*RUN, "shop:Shop", *options, directory=directory) as (process, output):
+        async with connected(process, output) as connection:
+            await connection.stub(Shop).work()
+        process.terminate()
+        return await process.wait(), output()
+
+
+EXECUTOR_OF_A_HANDLER = """
+pool = concurrent.futures.ThreadPoolExecutor(thread_name_prefix="mailer")
+def work():
+    pool.submit(forever)
+"""
+TO_THREAD = """
+@rpcnet.service(asyncio=True)
+class Shop:
+    @rpcnet.rpc
+    async def work(self) -> int:
+        self.task = asyncio.create_task(asyncio.to_thread(forever))
+        return 0
+"""
+EXIT_HANDLER = """
+def upload():
+    while True:
+        time.sleep(60)
+atexit.register(upload)
+atexit.register(save)
+"""
+BLOCKED_LOOP = """
+@rpcnet.service
+class Shop:
+    @rpcnet.rpc
+    async def work(self) -> int:
+        return 0
+
+    async def __aenter__(self):
+        return self
+
+    async def __aexit__(self, *error):
+        time.sleep(600)
+"""
+LOG_HANDLER = """
+class Shipper(logging.Handler):
+    def flush(self):
+        time.sleep(600)
+shipper = Shipper()
+"""
+STUCK_FLUSH = """
+class Upload(io.RawIOBase):
+    def writable(self):
+        return True
+    def write(self, data):
+        time.sleep(600)
+upload = io.BufferedWriter(Upload())
+upload.write(b"report")
+"""
+
+
+@pytest.mark.parametrize(
+    ("source", "code", "reason"),
+    [
+        pytest.param(EXECUTOR_OF_A_HANDLER, 0, "these threads still run: mailer_0.", id="executor"),
+        pytest.param(TO_THREAD, 0, "these threads still run: ", id="to_thread"),
+        pytest.param(EXIT_HANDLER, 0, "the main thread is still in upload (", id="exit handler"),
+        pytest.param(LOG_HANDLER, 0, "the main thread is still in flush (", id="log handler"),
+        pytest.param(STUCK_FLUSH, 0, "the main thread is still in write (", id="flush"),
+        pytest.param(BLOCKED_LOOP, 1, "the server has not stopped in time. The main thread is in __aexit__", id="loop"),
+    ],
+)
+async def test_a_stuck_step_is_named_and_the_files_are_still_saved(source, code, reason, tmp_path):
+    actual_code, output = await work_and_stop(SHORT_LIMIT + source, tmp_path, "--drain-timeout=1")
+    assert actual_code == code
+    assert output.count(LATE) == 1
+    assert LATE + reason in output
+    assert (tmp_path / "audit.txt").read_text("utf-8") == "started, ended"
+
+
+HOLDS_THE_GIL = "atexit.register(ctypes.PyDLL(None).sleep, 600)"
+STUCK_LIBRARY = """
+libc = ctypes.CDLL(None)
+libc["__cxa_atexit"](libc.pause, None, None)
+"""
+
+
+@pytest.mark.parametrize(
+    ("source", "code"), [(HOLDS_THE_GIL, 1), (STUCK_LIBRARY, -signal.SIGALRM)], ids=["gil", "exit"]
+)
+async def test_native_code_cannot_outlast_the_deadline(source, code, tmp_path):
+    assert (await work_and_stop(SHORT_LIMIT + source, tmp_path, "--drain-timeout=1"))[0] == code
+
+
+CHILDREN = """
+def ignore_sigterm():
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+
+context = multiprocessing.get_context("fork")
+pool = concurrent.futures.ProcessPoolExecutor(2, context, initializer=ignore_sigterm)
+
+def work():
+    pool.submit(time.sleep, 600)
+    context.Process(target=lambda: (ignore_sigterm(), time.sleep(600)), daemon=DAEMON).start()
+    print("children:", *(child.pid for child in multiprocessing.active_children()), flush=True)
+"""
+
+
+@pytest.mark.parametrize("daemon", [False, True])
+async def test_children_that_ignore_sigterm_do_not_keep_the_port(daemon, tmp_path):
+    source = SHORT_LIMIT + CHILDREN.replace("DAEMON", str(daemon))
+    code, output = await work_and_stop(source, tmp_path, "--drain-timeout=1")
+    children = [int(pid) for pid in re.search("children: (.*)", output)[1].split()]
+    try:
+        assert (code, len(children)) == (0, 3)
+        await until(lambda: not any(map(is_running, children)))
+    finally:
+        for pid in filter(is_running, children):
+            os.kill(pid, signal.SIGKILL)
+    with socket.socket(type=socket.SOCK_DGRAM) as successor:
+        successor.bind(("127.0.0.1", int(re.search(r"ready: \S+ at [\d.]+:(\d+)", output)[1])))
+    if not daemon:  # Otherwise the exit handler of multiprocessing waits for the daemon, before that of the shop.
+        assert (tmp_path / "audit.txt").read_text("utf-8") == "started, ended"
+
+
+OPEN_FILES = """
+unread, pipe = os.pipe()
+ours, theirs = socket.socketpair()
+for stuck in (open(pipe, "wb"), ours.makefile("wb")):
+    threading.Thread(target=stuck.write, args=[bytes(10_000_000)], daemon=True).start()
+
+compressed = gzip.open("log.gz", "wt")
+table = csv.writer(open("table.csv", "w", newline=""))
+copier = subprocess.Popen("cat > copy.txt", shell=True, stdin=subprocess.PIPE, text=True)
+
+def work():
+    compressed.write("line")
+    table.writerow([1, 2])
+    copier.stdin.write("copied")
+"""
+
+
+async def test_a_full_pipe_or_socket_keeps_neither_the_process_nor_the_other_files(tmp_path):
+    code, output = await work_and_stop(OPEN_FILES, tmp_path, "--drain-timeout=600")
+    assert (code, LATE in output) == (0, False)
+    assert (tmp_path / "audit.txt").read_text("utf-8") == "started, ended"
+    assert (tmp_path / "table.csv").read_text("utf-8") == "1,2\n"
+    with gzip.open(tmp_path / "log.gz") as compressed:
+        assert compressed.read1() == b"line"
+    await until(lambda: (tmp_path / "copy.txt").read_text("utf-8") == "copied")
+
+
+async def test_a_full_pipe_does_not_keep_a_worker_process(tmp_path):
+    code, output = await work_and_stop(OPEN_FILES, tmp_path, "--drain-timeout=600", "--workers=1")
+    assert (code, "killed" in output) == (0, False)
+    assert (tmp_path / "table.csv").read_text("utf-8") == "1,2\n"
+
+
+IN_TIME = """
+pool = concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
+
+def finish():
+    time.sleep(1)
+    print("finished in the main thread:", threading.current_thread() is threading.main_thread())
+
+def work():
+    atexit.register(finish)
+    pool.submit(os.system, "sleep 2; echo job done")
+"""
+
+
+async def test_a_program_that_ends_in_time_notices_nothing(tmp_path):
+    code, output = await work_and_stop(IN_TIME, tmp_path, "--drain-timeout=1")
+    assert code == 0
+    assert "job done" in output
+    assert output.splitlines()[-1] == "finished in the main thread: True"
+    assert LATE not in output
+
+
+FILLS_STANDARD_ERROR = f"""{SHORT_LIMIT}
+import logging, signal
+import rpcnet.__main__
+
+def fill(*_):
+    # This runs in the thread of the event loop, which the full pipe then blocks.
+    while True:
+        logging.error("x" * 1000)
+
+signal.signal(signal.SIGUSR1, fill)
+rpcnet.__main__.main()
+"""
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "agent --drain-timeout=1",
+        "relay --seed SEED",
+        "gateway --seed SEED --expose Shop --no-token --drain-timeout=1",
+        "gateway --seed SEED --expose Shop --no-token --drain-timeout=1 --processes=2",
+    ],
+)
+async def test_a_command_ends_although_nobody_reads_its_log(words):
+    async with rpcnet.Node("seed", bind="127.0.0.1:0") as seed:
+        arguments = [*words.replace("SEED", seed.address).split(), "--bind=127.0.0.1:0"]
+        pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        process = await trio.lowlevel.open_process([sys.executable, "-c", FILLS_STANDARD_ERROR, *arguments], **pipes)
+        async with process.stdout, process.stderr:
+            try:
+                with trio.fail_after(PATIENCE):
+                    assert await process.stdout.receive_some()
+                    process.send_signal(signal.SIGUSR1)
+                    await until(lambda: unread_bytes(process.stderr) > 10_000)
+                    process.terminate()
+                    assert await process.wait() == 1
+            finally:
+                process.kill()
+                with trio.CancelScope(shield=True):
+                    await process.wait()
+
+
+def unread_bytes(pipe):
+    import fcntl  # noqa: PLC0415 - not on Windows
+    import termios  # noqa: PLC0415
+
+    return int.from_bytes(fcntl.ioctl(pipe.fileno(), termios.FIONREAD, bytes(4)), sys.byteorder)
+
+
+EXITS_ON_SIGNAL = """
+signal.signal(signal.SIGUSR1, lambda *_: sys.exit(7))
+
+@rpcnet.service(OPTIONS)
+class Shop:
+    @rpcnet.rpc
+    KIND work(self) -> int:
+        return os.getpid()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *error):
+        print("left", flush=True)
+"""
+
+
+@pytest.mark.parametrize(
+    ("options", "kind", "workers"),
+    [
+        ("", "def", False),
+        ("asyncio=True", "async def", False),
+        ("", "async def", True),
+        ("concurrency=1", "def", True),
+    ],
+)
+async def test_sys_exit_in_a_signal_handler_leaves_a_busy_service(options, kind, workers, tmp_path):
+    async def keep_calling(stub):
+        with suppress(rpcnet.StatusError):
+            while True:
+                await stub.work()
+
+    source = EXITS_ON_SIGNAL.replace("OPTIONS", options).replace("KIND", kind)
+    (tmp_path / "shop.py").write_text(SHOP + source, "utf-8")
+    words = ["shop:Shop", "--workers=1"] if workers else ["shop:Shop"]
+    async with command(*RUN, *words, directory=tmp_path) as (process, output):
+        async with connected(process, output) as connection, trio.open_nursery() as nursery:
+            stub = connection.stub(Shop)
+            for _ in range(8):
+                nursery.start_soon(keep_calling, stub)
+            os.kill(await stub.work(), signal.SIGUSR1)
+            if workers:
+                await until(lambda: "exited with code 7" in output())
+            else:
+                assert await process.wait() == 7
+            nursery.cancel_scope.cancel()
+        assert output().splitlines().count("left") == 1
+        assert "Traceback" not in output()
