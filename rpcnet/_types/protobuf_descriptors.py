@@ -2,7 +2,7 @@
 
 The rules of this file:
 
-* A JSON Schema describes protobuf's canonical mapping: https://protobuf.dev/programming-guides/json/.
+* A JSON Schema describes protobuf's canonical mapping, as its module ``json_format`` writes it.
 * A message has one schema for results and arguments. It shows the canonical spelling of names and values, and allows
   other properties, because arguments may also use the names in the ``.proto`` file.
 """
