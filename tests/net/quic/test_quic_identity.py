@@ -407,7 +407,7 @@ def test_certificates_from_a_fast_clock_are_replaced_when_the_clock_is_corrected
     pair.run(1)  # for the ticket
     for identity in identities.values():
         identity.wall_clock = time.time
-    link, recorder = pair.dial()
+    link, recorder = pair.dial(expected_name="b")  # as before, so that the ticket fits
     pair.run(1)
     assert recorder.closed is None
     assert link.is_ready
