@@ -379,10 +379,9 @@ def encode_hello(hello: Hello) -> bytes:
         "slots": hello.knows_slots,
         "notes": hello.knows_notes,
         "parts": hello.keeps_parts,
+        "silence": 0 if hello.max_silence is None else timeout_to_wire(hello.max_silence),
         "services": services,
     }
-    if hello.max_silence is not None:
-        fields["silence"] = timeout_to_wire(hello.max_silence)
     return cbor2.dumps(fields)
 
 
