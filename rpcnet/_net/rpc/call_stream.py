@@ -4,7 +4,7 @@ The rules of this file:
 
 * Each direction has at most one waiting task, which is woken directly by rescheduling it. A reader that is not a Trio
   task gets a callback instead.
-* Values end normally only if their sender has ended them, or for a caller that has left its block without an error.
+* Values end normally only if their sender has ended them.
 * Values are read before the end that follows them: an error that ends a call never overtakes a value.
 * Credit is granted as the application reads. So one stream buffers at most its window and one value; see
   ``_core/calls/flow.py``.
