@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Annotated, Any
 
 import typer
@@ -16,6 +16,7 @@ from rpcnet._net.addresses import is_relay
 
 from ._asking import Question, asking
 from ._lines import print_json, print_text
+from ._outcomes import one_line
 from ._versions import Members, Version, described
 
 __all__ = ["schema"]
@@ -59,7 +60,7 @@ def schema(
         if not question.as_json and not as_cddl:
             for client, server in itertools.permutations(versions, 2):
                 if client.name == server.name and (lines := list(_changes(client, server))):
-                    sides = f"the version on {', '.join(client.nodes)} calls that on {', '.join(server.nodes)}"
+                    sides = f"the version on {_names(client.nodes)} calls that on {_names(server.nodes)}"
                     await print_text("\n".join([f"\nif a client with {sides}:", *lines]))
 
     question.ask_members(ask, where=where)
@@ -95,6 +96,10 @@ async def _text(version: Version, nodes: list[str], *, as_cddl: bool) -> str:
         return service_text(service, nodes)
     try:
         text = to_cddl(description).rstrip()
-        return f"{text}\n; on {', '.join(nodes)}" if nodes else text
+        return f"{text}\n; on {_names(nodes)}" if nodes else text
     except ValueError as error:
         raise Unreadable(str(error)) from None
+
+
+def _names(nodes: Iterable[str]) -> str:
+    return one_line(", ".join(nodes))
