@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from random import Random
@@ -50,6 +52,7 @@ from .lifetime import serving
 if TYPE_CHECKING:
     from rpcnet._net.relay.port import RelayPort
 
+log = logging.getLogger("rpcnet.client")
 _ANY_IPV4 = "127.0.0.1:1"
 """Stands for seeds without an address when a port is opened; it is never dialled."""
 _LOOKUP_INTERVAL = 1.0
@@ -194,6 +197,7 @@ class ClientAssembly:
         # A long timeout asks to wait for the server, and the name of a container only resolves once it runs. With the
         # default timeout, a mistyped name fails immediately.
         waits_for_names = is_required and timeout > SPARE_INTERVAL
+        has_warned = False
         while True:
             addresses = await book.addresses(within=timeout, needs_one=is_required)
             routes, failures = await self._open(
@@ -202,7 +206,11 @@ class ClientAssembly:
             if routes or not waits_for_names or trio.current_time() + _LOOKUP_INTERVAL > deadline:
                 _note_retry(environment, None)
                 return addresses, routes, failures
-            _note_retry(environment, "; ".join((book.answers() | failures).values()))
+            reasons = "; ".join((book.answers() | failures).values())
+            if not has_warned:
+                log.warning("there is no address to connect to yet: %s; the client waits up to %g s", reasons, timeout)
+                has_warned = True
+            _note_retry(environment, reasons)
             await trio.sleep(_LOOKUP_INTERVAL)
 
     async def _open(
@@ -248,7 +256,7 @@ class ClientAssembly:
             for is_ipv6 in dict.fromkeys(":" in ip for ip in ips)
             if is_ipv6 in endpoints
         ]
-        if routes:
+        if routes and is_required:
             # The other seeds may be down, so a name with a slow lookup is tried last. Its dial looks it up again.
             routes += [Route(routes[0].endpoint, address) for address in resolved.late]
         return routes, resolved.failures
@@ -280,7 +288,7 @@ class ClientAssembly:
         with ExitStack() as on_failure:
             on_failure.callback(port.close)
             deadline = trio.current_time() + timeout
-            is_open = await port.open()
+            is_open = await port.open(lookup_timeout=math.inf if is_required else timeout)
             if is_required and not is_open:
                 is_open = await port.wait_for_relay(deadline)
             failures = {url: str(error) for url, error in port.failures.items()}

@@ -12,6 +12,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import ipaddress
+import math
 import re
 import ssl
 from collections.abc import Sequence
@@ -26,7 +27,7 @@ from wsproto.utilities import ProtocolError
 
 from rpcnet._net.addresses import Address, format_address, is_loopback
 from rpcnet._net.security.identity import Security
-from rpcnet._net.udp.host_names import is_temporary, look_up, unresolved
+from rpcnet._net.udp.host_names import Lookups, unresolved
 from rpcnet._net.udp.udp import RealEnvironment
 from rpcnet._util.hidden import Hidden, hides_variables
 
@@ -60,23 +61,22 @@ class FirstHops:
     """Looks up the hosts that tunnels connect to: relays, or the proxy in front of them."""
 
     def __init__(self, environment: RealEnvironment) -> None:
-        self._environment = environment
-        self._known: dict[str, list[str]] = {}
+        self.lookups = Lookups(environment)
 
-    async def ips(self, url: RelayUrl) -> list[str]:
-        """Return the IP addresses of the first hop to a relay; the last known addresses while DNS is down.
+    async def ips(self, url: RelayUrl, *, within: float = math.inf) -> Sequence[str]:
+        """Return the IP addresses of the first hop to a relay; the last known addresses if DNS is slow or down.
 
         Raises:
-            TunnelError: the name does not resolve.
+            TunnelError: the name does not resolve, or not ``within`` so many seconds.
         """
         proxy, _ = proxy_for(url.address)
         host, _ = proxy or url.address
         try:
-            self._known[host] = await look_up(host, self._environment)
+            with trio.move_on_after(within):
+                return await self.lookups.addresses_of(host)
         except OSError as error:
-            if host not in self._known or not is_temporary(error):
-                raise _no_connection(proxy, unresolved(host, error)) from None
-        return self._known[host]
+            raise _no_connection(proxy, unresolved(host, error)) from None
+        raise _no_connection(proxy, unresolved(host))
 
 
 async def open_tunnel(

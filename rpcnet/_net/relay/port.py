@@ -151,12 +151,16 @@ class RelayPort:
 
     # --- tunnels
 
-    async def open(self) -> bool:
-        """Try each relay, with a head start for each, until there is a tunnel; return whether there is one."""
+    async def open(self, *, lookup_timeout: float = math.inf) -> bool:
+        """Try each relay, with a head start for each, until there is a tunnel; return whether there is one.
+
+        Args:
+            lookup_timeout: seconds after which a lookup is given up, if that is before its own timeout.
+        """
 
         async def attempt(url: RelayUrl, is_over: trio.Event) -> None:
             try:
-                ips = await self._first_hops.ips(url)  # The lookup has its own timeout.
+                ips = await self._first_hops.ips(url, within=lookup_timeout)
                 with trio.fail_after(self._timeout):
                     await self._open(url, ips)
                 nursery.cancel_scope.cancel()
@@ -208,6 +212,10 @@ class RelayPort:
     @enable_ki_protection
     async def run(self) -> None:
         """Keep a tunnel open, until cancelled."""
+        async with self._first_hops.lookups.in_background():
+            await self._keep_tunnel()
+
+    async def _keep_tunnel(self) -> None:
         rng, pause = Random(), 0.0
         while True:
             if (tunnel := self._tunnel) is not None:

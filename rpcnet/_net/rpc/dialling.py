@@ -445,9 +445,12 @@ class Dialler:
         return kind(_no_connection(key, self._config, why), never_ran=True)
 
     def is_dialling(self, key: DialKey) -> bool:
-        """Return whether a handshake with an address is in progress."""
+        """Return whether a handshake with an address, or the first lookup of its host, is in progress."""
         session = self._current.get(key)
-        return session is not None and not (session.was_open or session.is_closed)
+        if session is None:
+            # Later lookups do not count: they hold a dial up only briefly, and each new dial would look silent again.
+            return self._names.awaits_first_answer(parse_address(key[0])[0])
+        return not (session.was_open or session.is_closed)
 
     def is_starting(self, key: DialKey) -> bool:
         """Return whether a dial is waiting for a server that has said that it is starting."""
@@ -628,7 +631,8 @@ class Dialler:
             return  # The first handshake is complete too, and may carry calls of the other node. The spare idles out.
         self._supersede(first.key, first)
         self._current.setdefault(spare.key, spare)
-        first.link_early_lost(first.link)  # Early calls may run twice, so they are sent again on the spare.
+        # Early calls are idempotent, so they are sent again on the spare. Only their responses may have been lost.
+        first.drop_early_data("a later handshake has replaced the one that carried the call", never_ran=False)
         first.abandon("a later handshake has succeeded")
 
     # --- addresses

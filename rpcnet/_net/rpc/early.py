@@ -29,7 +29,7 @@ from .client_session import ClientSession, LargeCall
 
 
 class EarlyDataLost(Unavailable):
-    """The server did not process early data. Nothing ran; call again on the same connection."""
+    """An early call will get no response; call again. It may have run if a later handshake has replaced its own."""
 
 
 class EarlyClientSession(ClientSession):
@@ -70,6 +70,10 @@ class EarlyClientSession(ClientSession):
         self._assumed = hello
 
     def link_early_lost(self, link: QuicLink) -> None:
+        """Fail the early calls, which the server has rejected."""
+        self.drop_early_data("what was sent before the handshake was not looked at", never_ran=True)
+
+    def drop_early_data(self, why: str, *, never_ran: bool) -> None:
         """Forget all early output, and fail the waiting calls."""
         if self._assumed is None:
             return
@@ -80,7 +84,7 @@ class EarlyClientSession(ClientSession):
         self._cancelled.end_all()
         self._cancelled_streams.end_all()
         for waiter in self._calls.end_all():
-            waiter.fail(EarlyDataLost("what was sent before the handshake was not looked at", never_ran=True))
+            waiter.fail(EarlyDataLost(why, never_ran=never_ran))
 
     def on_ready(self) -> None:
         """Send HELLO, unless it was sent early, and allow early calls if the server is known."""

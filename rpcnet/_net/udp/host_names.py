@@ -19,7 +19,8 @@ from __future__ import annotations
 
 import copy
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import asynccontextmanager
 from contextvars import Context
 
 import attrs
@@ -54,11 +55,6 @@ async def look_up(host: str, environment: Environment) -> list[str]:
     raise TimeoutError(f"the DNS lookup got no answer within {LOOKUP_TIMEOUT:g} s")
 
 
-def is_temporary(error: OSError) -> bool:
-    """Return whether a lookup has failed for another reason than that the name does not exist."""
-    return error.errno not in _NO_SUCH_NAME
-
-
 def unresolved(host: str, why: object = "the DNS lookup has no answer yet") -> str:
     """Return the message for a host name without an address."""
     return f"{host} does not resolve: {why}"
@@ -76,57 +72,36 @@ class _Lookup:
     """Why the lookup has ended without an answer."""
 
 
-class HostNames:
-    """The IP addresses of the hosts that one port sends to; serve it with :meth:`run`."""
+class Lookups:
+    """Looks names up, and remembers their last addresses."""
 
-    def __init__(self, environment: Environment, port: DatagramPort) -> None:
+    def __init__(self, environment: Environment) -> None:
         self._environment = environment
-        self._route_problem: Callable[[str], str] | None = getattr(port, "route_problem", None)  # of real ports
-        bound, _ = parse_address(port.local_address)
-        self.is_ipv6: bool = ":" in bound
-        """Whether the port sends to IPv6 addresses."""
         self._known: BoundedDict[str, Sequence[str]] = BoundedDict(_MAX_NAMES)
         self._lookups: dict[str, _Lookup] = {}
         self._nursery: trio.Nursery | None = None
-        self._stale_at: BoundedDict[str, float] = BoundedDict(_MAX_NAMES)
-        self._wanted: dict[str, None] = {}
-        self._want = trio.Event()
-        self._is_on_one_link = is_link_local(bound)
-        self._interface = bound.partition("%")[2]
 
-    def _on_this_link(self, ip: str) -> str:
-        """Return a link-local address with this machine's interface to it, if that is known."""
-        bare, _, interface = ip.partition("%")
-        if not self._is_on_one_link and has_interface(interface):
-            self._interface = interface
-        return f"{bare}%{self._interface}" if self._interface else ip
-
-    def _usable(self, found: Sequence[str]) -> list[str]:
-        """Return the addresses of the port's family; all addresses if there is none, so that the error can name one."""
-        fitting = [ip for ip in found if (":" in ip) == self.is_ipv6] or found
-        return [self._on_this_link(ip) if is_link_local(ip) else ip for ip in fitting]
+    @asynccontextmanager
+    async def in_background(self) -> AsyncGenerator[trio.Nursery, None]:
+        """Let lookups outlive their callers during a block, and yield their nursery."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            try:
+                yield nursery
+            finally:
+                self._nursery = None
+            nursery.cancel_scope.cancel()
 
     def remember(self, host: str, found: Sequence[str]) -> None:
         """Record the answer of a lookup."""
-        self._known.renew(host, self._usable(found))
+        self._known.renew(host, found)
 
-    async def resolve(self, host: str, turn: int = 0) -> str:
-        """Return an IP address of a host; an IP address is returned unchanged. A checkpoint.
-
-        Args:
-            host: a name or an IP address.
-            turn: the number of earlier attempts. Each attempt gets the next address of the name.
+    async def addresses_of(self, host: str) -> Sequence[str]:
+        """Look a name up; return its last known addresses if DNS is slow or down.
 
         Raises:
             OSError: the name is unknown, or the resolver does not answer and no address is known.
         """
-        if is_literal(host):
-            ips: Sequence[str] = self._usable(await self._environment.resolve(host))
-        else:
-            ips = await self._addresses_of(host)
-        return ips[turn % len(ips)]
-
-    async def _addresses_of(self, host: str) -> Sequence[str]:
         known = self._known.get(host)
         lookup = await self._begin_lookup(host)
         with trio.move_on_at(lookup.begun_at + _LATE_AFTER):
@@ -135,7 +110,7 @@ class HostNames:
             await lookup.is_over.wait()
         if lookup.ips:
             return lookup.ips
-        if known is None or not is_temporary(lookup.error):
+        if known is None or lookup.error.errno in _NO_SUCH_NAME:
             raise copy.copy(lookup.error)  # Each waiting task needs its own traceback.
         return known
 
@@ -162,7 +137,7 @@ class HostNames:
         if lookup is None:
             lookup = _Lookup(trio.current_time())
             self._lookups[host] = lookup
-            if self._nursery is None:  # The port is not served, so only the caller can run the lookup.
+            if self._nursery is None:  # Outside in_background(), only the caller can run the lookup.
                 await self._run_lookup(host, lookup)
             else:
                 Context().run(self._nursery.start_soon, self._run_lookup, host, lookup)
@@ -178,6 +153,54 @@ class HostNames:
         finally:
             del self._lookups[host]
             lookup.is_over.set()
+
+
+class HostNames(Lookups):
+    """The IP addresses of the hosts that one port sends to; serve it with :meth:`run`."""
+
+    def __init__(self, environment: Environment, port: DatagramPort) -> None:
+        super().__init__(environment)
+        self._route_problem: Callable[[str], str] | None = getattr(port, "route_problem", None)  # of real ports
+        bound, _ = parse_address(port.local_address)
+        self.is_ipv6: bool = ":" in bound
+        """Whether the port sends to IPv6 addresses."""
+        self._stale_at: BoundedDict[str, float] = BoundedDict(_MAX_NAMES)
+        self._wanted: dict[str, None] = {}
+        self._want = trio.Event()
+        self._is_on_one_link = is_link_local(bound)
+        self._interface = bound.partition("%")[2]
+
+    def _on_this_link(self, ip: str) -> str:
+        """Return a link-local address with this machine's interface to it, if that is known."""
+        bare, _, interface = ip.partition("%")
+        if not self._is_on_one_link and has_interface(interface):
+            self._interface = interface
+        return f"{bare}%{self._interface}" if self._interface else ip
+
+    def _usable(self, found: Sequence[str]) -> list[str]:
+        """Return the addresses of the port's family; all addresses if there is none, so that the error can name one."""
+        fitting = [ip for ip in found if (":" in ip) == self.is_ipv6] or found
+        return [self._on_this_link(ip) if is_link_local(ip) else ip for ip in fitting]
+
+    def remember(self, host: str, found: Sequence[str]) -> None:
+        """Record the addresses of an answer that the port can use."""
+        super().remember(host, self._usable(found))
+
+    async def resolve(self, host: str, turn: int = 0) -> str:
+        """Return an IP address of a host; an IP address is returned unchanged. A checkpoint.
+
+        Args:
+            host: a name or an IP address.
+            turn: the number of earlier attempts. Each attempt gets the next address of the name.
+
+        Raises:
+            OSError: the name is unknown, or the resolver does not answer and no address is known.
+        """
+        if is_literal(host):
+            ips: Sequence[str] = self._usable(await self._environment.resolve(host))
+        else:
+            ips = await self.addresses_of(host)
+        return ips[turn % len(ips)]
 
     def check_route(self, ip: str) -> None:
         """Check whether datagrams can leave the port for an IP address, if the port can tell. Sends nothing.
@@ -208,17 +231,13 @@ class HostNames:
     async def run(self) -> None:
         """Run the lookups until cancelled; a few at a time for the names that datagrams need."""
         limiter = trio.CapacityLimiter(_MAX_LOOKUPS)
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
-            try:
-                while True:
-                    await self._want.wait()
-                    self._want = trio.Event()
-                    while self._wanted:
-                        host, _ = self._wanted.popitem()
-                        nursery.start_soon(self._refresh, host, limiter, name=f"rpcnet refresh of {host}")
-            finally:
-                self._nursery = None
+        async with self.in_background() as nursery:
+            while True:
+                await self._want.wait()
+                self._want = trio.Event()
+                while self._wanted:
+                    host, _ = self._wanted.popitem()
+                    nursery.start_soon(self._refresh, host, limiter, name=f"rpcnet refresh of {host}")
 
     @enable_ki_protection
     async def _refresh(self, host: str, limiter: trio.CapacityLimiter) -> None:

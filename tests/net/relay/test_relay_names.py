@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import socket
 
 import pytest
@@ -9,6 +10,8 @@ import trio
 from _relayed import PATIENCE, SECURITY, Echo, connect_cluster, forwarding, node, relay_of
 
 import rpcnet
+from rpcnet._net.relay.dialling import FirstHops
+from rpcnet._net.relay.urls import check_relay
 from rpcnet._net.udp.udp import RealEnvironment
 
 
@@ -58,6 +61,51 @@ async def test_a_tunnel_is_restored_to_the_last_addresses_while_dns_is_down(monk
         path.cut()
         with trio.fail_after(PATIENCE):
             assert await client.stub(Echo).echo(b"x") == ("a", b"x")
+
+
+@pytest.mark.slow
+async def test_a_tunnel_is_restored_before_a_silent_lookup_ends(monkeypatch):
+    answers = [["127.0.0.1"]]
+
+    async def answer():
+        await trio.sleep(0 if answers else math.inf)
+        return answers.pop()
+
+    resolve_relay_with(monkeypatch, answer)
+    monkeypatch.setattr("rpcnet._net.udp.host_names.LOOKUP_TIMEOUT", math.inf)
+    async with (
+        node("a") as a,
+        relay_of(a) as (_, url),
+        forwarding(url) as path,
+        connect_cluster(by_name(path.url)) as client,
+    ):
+        path.cut()
+        with trio.fail_after(PATIENCE):
+            assert await client.stub(Echo).echo(b"x") == ("a", b"x")
+
+
+async def test_a_late_answer_leads_the_next_tunnel_to_the_moved_relay(monkeypatch, autojump_clock):
+    answers = [["127.0.0.2"], ["127.0.0.1"]]
+
+    async def answer():
+        await trio.sleep(5.2)
+        return answers.pop() if answers else ["127.0.0.2"]
+
+    resolve_relay_with(monkeypatch, answer)
+    url = check_relay("url", "ws://relay.test:7000")
+    first_hops = FirstHops(RealEnvironment())
+    assert await first_hops.ips(url) == ["127.0.0.1"]
+    async with first_hops.lookups.in_background():
+        assert await first_hops.ips(url) == ["127.0.0.1"]
+        await trio.sleep(5)
+        assert await first_hops.ips(url) == ["127.0.0.2"]
+
+
+async def test_a_client_that_joins_in_the_background_opens_before_a_silent_lookup_ends(monkeypatch, autojump_clock):
+    resolve_relay_with(monkeypatch, trio.sleep_forever)
+    with trio.fail_after(5.1):
+        async with rpcnet.connect_cluster(["ws://relay.test:7000"], join="background", security=SECURITY):
+            pass
 
 
 async def test_the_error_names_the_lookup_of_a_relay(monkeypatch, autojump_clock):

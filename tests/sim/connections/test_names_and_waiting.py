@@ -37,6 +37,13 @@ def play(scenario: Scenario) -> None:
     run(main)
 
 
+@rpcnet.service
+class Other:
+    @rpcnet.rpc
+    async def rest(self) -> None:
+        pass
+
+
 @attrs.define
 class Dns:
     """The state of the name servers."""
@@ -127,6 +134,16 @@ def test_a_client_that_joins_in_the_background_opens_before_a_slow_lookup_ends(d
 
 
 @pytest.mark.medium
+def test_a_silent_lookup_beside_a_dead_seed_does_not_delay_joining_in_the_background(dns: Dns) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        dns.delay = math.inf
+        async with rpcnet.connect_cluster([OTHER_ADDRESS, NAMED], join="background", security=cluster.security):
+            assert trio.current_time() < 10.1  # The lookups and the dead seed each take one connect_timeout.
+
+    play(scenario)
+
+
+@pytest.mark.medium
 def test_a_node_joins_through_a_name_with_a_slow_lookup(dns: Dns) -> None:
     async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
         named = await start_node(cluster)
@@ -150,6 +167,26 @@ def test_a_member_that_advertises_a_name_is_called_after_a_slow_lookup(dns: Dns)
                     await client.stub(Work, node="named", timeout=3).who()
                 # The lookup has outlived the first call.
                 assert await client.stub(Work, node="named", timeout=3).who() == "named"
+
+    play(scenario)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("delay", [DEAD_FIRST_SERVER, math.inf])
+def test_calls_do_not_wait_for_the_lookup_of_one_member_if_another_member_is_connected(dns: Dns, delay: float) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        (seed,) = await World(cluster).start(1)
+        options = {"security": cluster.security, "seeds": [seed.address], "services": [Work("named")]}
+        async with rpcnet.Node("named", bind=ADDRESS, advertise=NAMED, **options):
+            await trio.sleep(2)
+            dns.delay = delay
+            async with rpcnet.connect_cluster([seed.address], security=cluster.security) as client:
+                await client.stub(Work, node="n0").who()
+                answers = set()
+                for number in range(100):
+                    with trio.fail_after(1.5):
+                        answers.add(await client.stub(Work).once(str(number), 0.2))
+                assert answers == ({"n0"} if delay == math.inf else {"n0", "named"})
 
     play(scenario)
 
@@ -277,6 +314,31 @@ def test_only_idempotent_calls_run_twice_if_the_answers_to_a_handshake_are_lost(
 
 
 @pytest.mark.medium
+def test_a_call_that_has_run_as_early_data_does_not_claim_that_it_never_ran() -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        served = await serve(nursery, cluster, bind=ADDRESS)
+        once = rpcnet.RetryPolicy(max_attempts=1)
+
+        async def replace_server() -> None:
+            await trio.sleep(14.5)  # The next packet is from a spare handshake.
+            await served.kill()
+            cluster.repair()
+            async with rpcnet.Server([Other()], name="other", bind=ADDRESS, security=cluster.security):
+                await trio.sleep_forever()
+
+        async with rpcnet.connect(ADDRESS, security=cluster.security, config=PATIENT, retry=once) as connection:
+            await trio.sleep(UNTIL_IDLE)
+            cluster._network.change(IP, None, is_blocked=True)
+            nursery.start_soon(replace_server)
+            with pytest.raises(rpcnet.Unimplemented) as failed:
+                await connection.stub(Work).again("key", 0.0)
+            assert served.work.runs == {"key": 1}
+            assert not failed.value.never_ran
+
+    play(scenario)
+
+
+@pytest.mark.medium
 @pytest.mark.parametrize("is_named", [True, False])
 def test_entering_waits_for_a_server_that_starts_late(is_named: bool) -> None:
     async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
@@ -309,12 +371,13 @@ def test_entering_waits_longer_than_the_idle_timeout() -> None:
     play(scenario)
 
 
-def test_entering_waits_for_a_name_only_for_the_connect_timeout() -> None:
+def test_entering_waits_for_a_name_only_for_the_connect_timeout(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
         with pytest.raises(rpcnet.JoinError, match=r"typo\.test does not resolve"):
             async with rpcnet.connect_cluster(["typo.test:7000"], security=cluster.security, config=PATIENT):
                 pass
         assert 24 <= trio.current_time() <= 25
+        assert caplog.text.count("typo.test does not resolve") == 1
 
     play(scenario)
 
