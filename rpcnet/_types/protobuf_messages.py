@@ -9,6 +9,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -19,6 +20,9 @@ from .protobuf_descriptors import Schema, has_own_json, json_schemas, may_lack_f
 
 _MAX_PROBLEM = 1000
 """How many characters of protobuf's explanation are shown. It may quote the input."""
+
+# protobuf reads the JSON of a Timestamp with strptime, which imports a module when it is first used.
+time.strptime("2030", "%Y")
 
 
 class MessageType:

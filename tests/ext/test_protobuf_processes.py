@@ -221,9 +221,6 @@ from rpcnet.ext.gateway import Gateway
 
 {service}
 
-def loaded():
-    return sorted(name for name in sys.modules if "protobuf" in name)
-
 async def main():
     gateway = Gateway(["Echo"])
     async with (
@@ -231,38 +228,46 @@ async def main():
         gateway.serving(node.client),
         httpx.AsyncClient(transport=httpx.ASGITransport(gateway), base_url="http://localhost") as http,
     ):
+        (await http.post("/Echo/ping", json=dict())).raise_for_status()  # httpx imports modules for its first request
+        before = set(sys.modules)
         (await http.post("/Echo/echo", json=dict(value={value}))).raise_for_status()
         (await http.get("/openapi.json")).raise_for_status()
+        return sorted(set(sys.modules) - before)
 
-before = loaded()
-asyncio.run(main())
-print(json.dumps([before, loaded()]))
+at_start = [name for name in sys.modules if "protobuf" in name]
+by_requests = asyncio.run(main())
+later = [name for name in sys.modules if "protobuf" in name and name not in at_start]
+print(json.dumps([at_start, by_requests + later]))
 """
 ECHO = """
 @rpcnet.service
 class Echo:
+    @rpcnet.rpc
+    async def ping(self) -> None: ...
+
     @rpcnet.rpc
     async def echo(self, value: Value) -> Value:
         return value
 """
 
 
-def protobuf_modules(annotation, value):
-    """Return the modules about protobuf before and after a program has served requests."""
+def imported_modules(annotation, value):
+    """Return the modules about protobuf that a program has at its start, and the modules that it imports later."""
     done = python(SERVING.format(service=annotation + ECHO, value=value))
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
 
 
 def test_a_program_without_messages_never_imports_protobuf():
-    assert protobuf_modules("Value = bytes | None", None) == [[], []]
+    assert imported_modules("Value = bytes | None", None) == [[], []]
 
 
-def test_a_request_imports_nothing_of_protobuf():
-    value = {"at": "2030-01-02T03:04:05Z", "sources": {"1": {}}, "labels": {"a": 1}}
-    before, after = protobuf_modules("from store_pb2 import Event as Value", value)
-    assert "rpcnet._types.protobuf_messages" in before
-    assert after == before
+def test_a_request_with_messages_imports_nothing():
+    detail = {"@type": "type.googleapis.com/store.Product", "picture": "/wA=", "color": "RED"}
+    value = {"at": "2030-01-02T03:04:05Z", "took": "1s", "detail": detail, "sources": {"1": {}}, "labels": {"a": 1}}
+    at_start, later = imported_modules("from store_pb2 import Event as Value", value)
+    assert "rpcnet._types.protobuf_messages" in at_start
+    assert later == []
 
 
 def test_rpcnet_run_takes_a_message_as_an_argument():
