@@ -603,7 +603,7 @@ def _adapted(owner: Annotation, field: Field) -> Field:
     if not is_dict and _has_converter(field.annotation):
         return delegated(owner.type, field) if _has_own_conversion(owner, field) else _with_released_unions(field)
     try:
-        rest = without_opaque(field.annotation, _or_unusable_scalar(field, _is_opaque))
+        rest = without_opaque(field.annotation, _or_unusable(field, _is_opaque))
     except Unsupported:
         return field
     if is_dict or not serializes_field(owner.type, field.name):
@@ -668,14 +668,29 @@ def _has_own_conversion(owner: Annotation, field: Field) -> bool:
     return bool(recent) and serializes_types(owner.type, field.name, recent, list(hints))
 
 
+def _has_message_beside_other_type(annotation: Any) -> bool:
+    """Return whether a union outside the classes of an annotation has protobuf messages and another type than None."""
+    unions = (part for _, _, part in _walk("", annotation, {}, lambda _: False) if part.form is Form.UNION)
+    for union in unions:
+        members = [member for member in union.arguments if member is not type(None)]
+        others = [member for member in members if without_opaque(member, is_message_type) is not OPAQUE]
+        if 0 < len(others) < len(members):
+            return True
+    return False
+
+
 def _with_released_unions(field: Field) -> Field:
-    """Return a field without the frames and messages in its unions, if they change how released members are sent."""
+    """Return a field without the frames and messages in its unions, where released versions leave them out."""
 
     def tagged(annotation: Any) -> int:
         found = (part for _, _, part in _walk("", annotation, {}, lambda _: False) if part.form is Form.UNION)
         return sum(not is_library_type(member) for part in found for member in union_tags(part.arguments))
 
     with contextlib.suppress(ConfigError, Unsupported):
+        rest = without_opaque(field.annotation, is_message_type)
+        if rest is not field.annotation and rest is not OPAQUE and _has_message_beside_other_type(field.annotation):
+            # 0.9.0 sends only the other types. Messages would change the contract, and how the field's JSON is read.
+            field = attrs.evolve(field, annotation=rest, declared=field.declared or field.annotation)
         rest = without_opaque(field.annotation, lambda one: is_library_scalar(one) or is_message_type(one))
         if rest is not field.annotation and rest is not OPAQUE and _without_recent(rest) is not rest:
             # 0.5.0 sends the frames of such a field, but not its scalars or protobuf messages.
@@ -689,7 +704,7 @@ def _with_released_unions(field: Field) -> Field:
 def _with_known_members(field: Field) -> Field:
     """Return a field without the members of its unions that rpcnet cannot send, if more than None is left."""
     try:
-        rest = without_opaque(field.annotation, _or_unusable_scalar(field, _is_unknown))
+        rest = without_opaque(field.annotation, _or_unusable(field, _is_unknown))
     except Unsupported:
         return field
     if rest is field.annotation or rest is OPAQUE or rest is type(None):
@@ -713,12 +728,12 @@ def _is_nominal(owner: Annotation, field: Field) -> bool:
     return has_text and not any(map(is_secret, found))
 
 
-def _or_unusable_scalar(field: Field, is_left_out: Callable[[Any], bool]) -> Callable[[Any], bool]:
-    """Also leave out the scalars of numpy and pandas, as 0.5.0 did, if a field cannot be sent with them."""
+def _or_unusable(field: Field, is_left_out: Callable[[Any], bool]) -> Callable[[Any], bool]:
+    """Also leave out library scalars and protobuf messages, as 0.5.0 did, if a field cannot be sent with them."""
 
     def is_unusable(annotation: Any) -> bool:
         try:
-            if is_library_scalar(annotation):
+            if is_library_scalar(annotation) or is_message_type(annotation):
                 collections.deque(_walk("", field.annotation, {}, lambda _: False), 0)
         except ConfigError:
             return True

@@ -171,6 +171,7 @@ rpcnet.register_type(Money, sent_as=bytes, encode=Money.SerializeToString, decod
 class Unions:
     blob: Product | bytes
     several: Product | Query | str
+    note: Product | str = ""
     cached: Product = dataclasses.field(init=False, default_factory=Product)
 
 class Written(pydantic.BaseModel, arbitrary_types_allowed=True):

@@ -125,8 +125,10 @@ def _advice(expected: str, value: object) -> str:
 def _message_advice(kind: type) -> str:
     if not is_message_type(kind):
         return ""
+    name = kind.__name__
     return (
-        "; a protobuf message needs its class in the annotation, and in some unions of fields a NewType of that class"
+        "; a protobuf message needs its class in the annotation. "
+        f"In a field whose union also has other types, write NewType('Sent{name}', {name})"
     )
 
 

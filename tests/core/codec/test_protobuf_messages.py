@@ -400,21 +400,56 @@ def test_a_registration_wins(codec_of, is_used_before):
     assert codec_of(cls).encode_result(cls(value=5)) == cbor2.dumps(5)
 
 
-@dataclasses.dataclass
-class Released:
-    """Earlier releases accept this class, and leave the messages out of it."""
-
-    blob: Product | bytes
-    note: Product | str
-    cached: Product = dataclasses.field(init=False, default_factory=Product)
+def class_with_field(annotation):
+    return dataclasses.make_dataclass("Holder", [("content", annotation)])
 
 
-def test_a_class_that_earlier_releases_accept_keeps_its_bytes(codec_of):
-    codec = codec_of(Released)
-    assert cbor2.loads(codec.encode_result(Released(b"a", "b"))) == {"blob": b"a", "note": "b"}
-    assert codec.decode_result(codec.encode_result(Released(b"a", LAMP))).note == LAMP
-    with pytest.raises(TypeError, match=r"result.blob: expected bytes, got Product; a protobuf message needs"):
-        codec.encode_result(Released(LAMP, "b"))
+def model_with_field(annotation):
+    config = pydantic.ConfigDict(arbitrary_types_allowed=True)
+    return pydantic.create_model("Holder", __config__=config, content=(annotation, ...))
+
+
+@pytest.mark.parametrize("holder", [class_with_field, model_with_field])
+@pytest.mark.parametrize(
+    ("annotation", "released"),
+    [
+        (Product | str, str),
+        (Product | bytes, bytes),
+        (Product | Query | str | None, str | None),
+        (list[Product | int], list[int]),
+        (list[Product] | str, str),
+        (set[Product | str], set[str]),
+        (dict[Product | str, int], dict[str, int]),
+    ],
+    ids=str,
+)
+def test_a_field_that_earlier_releases_send_without_its_messages_keeps_its_contract(holder, annotation, released):
+    assert described(holder(annotation)) == described(holder(released))
+
+
+@pytest.mark.parametrize("holder", [class_with_field, model_with_field])
+def test_such_a_field_needs_a_new_type_for_its_messages(codec_of, holder):
+    refusing = holder(Product | str)
+    with pytest.raises(TypeError, match=r"content: expected str, got Product; .*NewType\('SentProduct', Product\)"):
+        codec_of(refusing).encode_result(refusing(content=LAMP))
+    accepting = holder(NewType("SentProduct", Product) | str)
+    codec = codec_of(accepting)
+    assert codec.decode_result(codec.encode_result(accepting(content=LAMP))).content == LAMP
+
+
+def test_a_field_needs_no_new_type_for_messages_beside_none(codec_of):
+    holder = class_with_field(list[Product | Query | None] | None)
+    codec = codec_of(holder)
+    assert codec.decode_result(codec.encode_result(holder([LAMP, None]))).content == [LAMP, None]
+
+
+def test_a_message_that_the_constructor_does_not_take_is_left_out_as_in_earlier_releases(codec_of):
+    @dataclasses.dataclass
+    class Cached:
+        name: str
+        product: Product = dataclasses.field(init=False, default_factory=Product)
+
+    assert cbor2.loads(codec_of(Cached).encode_result(Cached("a"))) == {"name": "a"}
 
 
 @pytest.mark.slow
