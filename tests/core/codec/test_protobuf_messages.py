@@ -304,7 +304,7 @@ def test_the_size_limit_applies(codec_of):
         (set[Product], "must be hashable"),
         (dict[Product, int], "must be a scalar"),
     ],
-    ids=str,
+    ids=["enum", "list of enums", "base class", "set", "key"],
 )
 def test_an_unusable_annotation_is_refused_with_advice(annotation, problem):
     with pytest.raises(rpcnet.ConfigError, match=problem):
