@@ -209,3 +209,25 @@ def test_whenever_a_request_arrives_at_a_connection_that_is_replaced_it_runs_onl
         assert outcomes == {True, False}
 
     run_program(main(), new_loop)
+
+
+@needs_program("openssl")
+@pytest.mark.parametrize("tls", ["https"], indirect=True)
+def test_a_client_that_never_ends_its_handshake_is_replaced_although_it_keeps_sending(new_loop, tls):
+    async def main() -> None:
+        async with serving(b"", 1, **tls) as (connections, address), asyncio.timeout(PATIENCE):
+            with socket.create_connection(address, PATIENCE) as slow, socket.socket() as newer:
+                slow.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                slow.sendall(b"\x16\x03\x01\x10\x00")  # This header announces 4,096 bytes of a handshake.
+                while not connections:  # noqa: ASYNC110 - the server has no event for a new connection
+                    await asyncio.sleep(0)
+                (first,) = connections
+                newer.connect(address)
+                with contextlib.suppress(ConnectionError):
+                    for _ in range(100):
+                        slow.sendall(b"\x01")
+                        await asyncio.sleep(0)
+                assert len(connections) == 1
+                assert first not in connections
+
+    run_program(main(), new_loop)

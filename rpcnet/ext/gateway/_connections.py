@@ -9,7 +9,7 @@ The rules of this file:
   the limit, so that a new connection can send its request before it is the oldest.
 * A connection counts as idle until one of its requests has passed the guard, even if it leaves its refusals unread.
   But a new connection whose first bytes have arrived is not idle until the guard has had its turn. Otherwise the
-  clients of a burst would replace each other before any of them is served.
+  clients of a burst would replace each other before any of them is served. With TLS, only decrypted bytes count.
 * A connection that is closed to make room starts no call, because its client gets no response and may try again.
 * A connection is closed if it has no request in progress and nothing moves, whether or not it has sent a token. Only
   after a response that it has read may it be silent for longer: for the keep-alive timeout.
@@ -49,7 +49,9 @@ class _Stage(enum.Enum):
     ACCEPTED = enum.auto()
     """Its task has not begun. Cancelling that task would leave the socket open."""
     UNREAD = enum.auto()
-    """No byte of a request has been read."""
+    """It has no TLS, and no byte has been read."""
+    UNDECRYPTED = enum.auto()
+    """It has TLS, and no byte of a request has been decrypted."""
     ARRIVING = enum.auto()
     """The first bytes have been read. If they are a request, its task reaches the guard in the next iteration."""
     SEEN = enum.auto()
@@ -68,7 +70,7 @@ class _Connection(HttpConnection):
 
     async def run(self, client: socket.socket, tls: ssl.SSLContext | None) -> None:
         """Serve a socket until it is closed. Cancelling closes it."""
-        self._stage = _Stage.UNREAD
+        self._stage = _Stage.UNREAD if tls is None else _Stage.UNDECRYPTED
         self._socket = client
         timeout = None if tls is None else _TLS_SHUTDOWN_TIMEOUT
         try:
@@ -89,6 +91,8 @@ class _Connection(HttpConnection):
             return False
         if self._stage is _Stage.UNREAD:
             return not _has_input(self._socket)
+        if self._stage is _Stage.UNDECRYPTED:
+            return True  # Waiting bytes prove nothing: a client could keep sending parts of a record that never ends.
         is_permitted = self.is_made and self._permitted.is_set()
         if not is_permitted:
             return True
@@ -116,7 +120,7 @@ class _Connection(HttpConnection):
 
     def data_received(self, data: bytes) -> None:
         super().data_received(data)
-        if self._stage is _Stage.UNREAD:
+        if self._stage in (_Stage.UNREAD, _Stage.UNDECRYPTED):
             self._stage = _Stage.ARRIVING
             self.loop.call_soon(self._mark_seen)  # The request's task is scheduled already, so it runs first.
 
