@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from rpcnet._util.blocks import AsyncOnlyStream
+from rpcnet._util.blocks import AsyncOnlyStream, StreamClosed
 
 from .bridge import AsyncioBridge, BridgedTask
 from .guest import acquire_bridge
@@ -35,7 +35,7 @@ class TrioReader:
     """Reads the values of a Trio iterator for asyncio."""
 
     _block: BridgedBlock[Any] | None = None
-    """The block of the iterator, if reads must raise its error."""
+    """The block that has opened the iterator, if any."""
 
     async def _read_in_trio(self, bridge: AsyncioBridge, read: Callable[[], Awaitable[T]]) -> T:
         if self._block is None:
@@ -43,8 +43,11 @@ class TrioReader:
         await self._block.raise_if_failed()
         try:
             return await bridge.call(read)
-        except Exception:
+        except Exception as error:
             await self._block.raise_if_failed()  # The block's error says why the stream was closed.
+            if isinstance(error, StreamClosed):
+                # The task that leaves the block may cancel this reader in its next statement.
+                await self._block.wait_for_exit()
             raise
 
 
@@ -75,6 +78,7 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         self._is_ending = False  # whether the Trio block has been cancelled
         self._ended: asyncio.Event | None = None  # only for a stream in a generator
         self._has_read_error = False
+        self._exited: asyncio.Event | None = None  # It exists from the start of `__aexit__`.
 
     async def __aenter__(self) -> T:
         """Enter the block in Trio. If cancelled, wait until it has been exited again."""
@@ -91,11 +95,11 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
             raise
         shown = self._show(self._value, bridge)
         is_stream = hasattr(type(self._value), "__anext__")
+        if is_stream and isinstance(shown, TrioReader):
+            shown._block = self  # noqa: SLF001 - private only for users
         if is_stream and _is_entered_by_generator():
             self._ended = asyncio.Event()
             guest_task.on_done = self._ended.set
-            if isinstance(shown, TrioReader):
-                shown._block = self  # noqa: SLF001 - private only for users
         else:
             guest_task.on_done = self._interrupt
         return shown
@@ -106,13 +110,22 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         """Exit the block in Trio, and wait for that."""
         if self._guest_task is None or self._bridge is None:
             raise RuntimeError("the block was not entered")
+        self._exited = asyncio.Event()
         try:
             return await self._end(self._guest_task, error)
         finally:
             self._guest_task.forget()
             self._task = self._error = None  # each of these can lead back here, through a traceback
             del error, traceback
-            await self._bridge.release()
+            try:
+                await self._bridge.release()
+            finally:
+                self._exited.set()
+
+    async def wait_for_exit(self) -> None:
+        """If a task is exiting the block, wait until that task has gone on to the code after the block."""
+        if self._exited is not None:
+            await self._exited.wait()
 
     async def raise_if_failed(self) -> None:
         """If the Trio block is ending, wait for that, and raise its error."""

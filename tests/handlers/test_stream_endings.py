@@ -178,6 +178,66 @@ def test_an_asyncio_task_that_still_reads_when_the_block_is_left_gets_an_error()
     run_in("asyncio", main)
 
 
+async def check_endless_calls(connect, address, check):
+    """Pass both shapes with results to a check, alone and inside the layers of a timeout and of middleware."""
+    for middleware, timeout in [([], None), ([only_proceed], 3600)]:
+        async with connect(address, middleware=middleware) as connection:
+            stub = connection.stub(Rows, timeout=timeout)
+            await check(functools.partial(stub.export, ends=False))
+            await check(functools.partial(stub.echo, [1, 2], ends=False))
+
+
+async def test_a_reader_that_is_cancelled_with_the_block_gets_no_error():
+    async def check(call):
+        async with trio.open_nursery() as nursery:
+            async with call() as rows:
+                nursery.start_soon(read_all, rows)
+                await trio.testing.wait_all_tasks_blocked()
+            nursery.cancel_scope.cancel()
+        for steps in range(8):  # After one of these numbers of steps, a value has just woken the reader.
+            async with trio.open_nursery() as nursery, call() as rows:
+                nursery.start_soon(read_all, rows)
+                for _ in range(steps):
+                    await trio.lowlevel.checkpoint()
+                nursery.cancel_scope.cancel()
+
+    async with rpcnet.Server([Rows()]) as server:
+        await check_endless_calls(rpcnet.connect, server.address, check)
+
+
+@pytest.mark.medium
+def test_an_asyncio_reader_that_is_cancelled_after_the_block_gets_no_error():
+    async def check(call):
+        for _ in range(10):  # Trio runs its tasks in a random order.
+            async with call() as rows:
+                assert [await anext(rows), await anext(rows)] == [1, 2]
+                reading = asyncio.create_task(read_all(rows))
+                await asyncio.sleep(0)
+            reading.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await reading
+
+    async def main():
+        async with rpcnet.ext.asyncio.Server([Rows()]) as server:
+            await check_endless_calls(rpcnet.ext.asyncio.connect, server.address, check)
+
+    run_in("asyncio", main)
+
+
+async def test_a_generator_can_be_closed_inside_the_block_of_a_stream():
+    async def passed_on(call):
+        async with call() as rows:
+            async for row in rows:
+                yield row
+
+    async def check(call):
+        async with contextlib.aclosing(passed_on(call)) as rows:
+            assert await anext(rows) == 1
+
+    async with rpcnet.Server([Rows()]) as server:
+        await check_endless_calls(rpcnet.connect, server.address, check)
+
+
 async def never_closing(values):
     try:
         for value in values:
