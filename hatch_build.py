@@ -122,9 +122,11 @@ def _build(module: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="rpcnet-engine-") as spare:
         library = _compile(cargo, host, spare)
         # Python chooses a loader by the suffix, and knows neither the .dylib of macOS nor the .dll of Windows.
-        candidate = shutil.copy(library, Path(spare, module.name))
-        _run("Python could not load it", [sys.executable, "-I", "-S", "-c", _LOAD, str(candidate)])
-        shutil.copy(candidate, module)
+        # The renamed copy stays beside the library, because the system's temporary directory may be mounted noexec.
+        with tempfile.TemporaryDirectory(dir=Path(library).parent) as beside:
+            candidate = shutil.copy(library, Path(beside, module.name))
+            _run("Python could not load it", [sys.executable, "-I", "-S", "-c", _LOAD, str(candidate)])
+        shutil.copy(library, module)
 
 
 def _check_rust(cargo: str) -> str:

@@ -150,6 +150,27 @@ def test_the_engine_is_installed_whatever_the_system_calls_its_library(project: 
     assert files[ENGINE] == (project / "engine" / "target" / "release" / name).read_bytes()
 
 
+@needs_cargo
+@pytest.mark.skipif(shutil.which("unshare") is None, reason="needs unshare")
+def test_the_engine_is_kept_if_the_temporary_directory_is_mounted_noexec(project: Path) -> None:
+    temporary = project / "temporary"
+    temporary.mkdir()
+    mounting = 'mount -t tmpfs -o noexec tmpfs "$TMPDIR" && exec "$@"'
+    with_mount = ["unshare", "--map-root-user", "--mount", "sh", "-c", mounting, "sh"]
+    variables = {
+        "TMPDIR": str(temporary),
+        "CARGO_TARGET_DIR": str(project / "engine" / "target"),
+        "RPCNET_BUILD_ENGINE": "required",
+    }
+    environment = os.environ | variables
+    if subprocess.run([*with_mount, "true"], env=environment, capture_output=True, check=False).returncode != 0:
+        pytest.skip("needs a mount namespace")
+    command = [*with_mount, sys.executable, "hatch_build.py"]
+    done = subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert b"PyInit__native" in (project / ENGINE).read_bytes()
+
+
 def test_without_cargo_the_wheel_is_pure_and_says_why(project: Path) -> None:
     assert reason_in_wheel(project, PATH="") == "cargo was not on the PATH"
 
