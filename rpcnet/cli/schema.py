@@ -93,7 +93,7 @@ async def _text(version: Version, nodes: list[str], *, as_cddl: bool) -> str:
         description = {**description, "methods": {method: description["methods"].get(method)}}
     service = read_service(description)
     if not as_cddl:
-        return service_text(service, nodes)
+        return service_text(service, [one_line(node) for node in nodes])
     try:
         text = to_cddl(description).rstrip()
         return f"{text}\n; on {_names(nodes)}" if nodes else text

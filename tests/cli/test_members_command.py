@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
@@ -58,8 +59,8 @@ def test_the_table_has_only_the_latest_departures(address, options, count, monke
 
 
 def test_no_command_prints_the_control_characters_of_a_name():
-    name, escaped = "a\nb\x1b[2J", "a\\nb\\x1b[2J"
-    options = {"env": os.environ | {"RPCNET_SECRET": SECRET}, "text": True, "stdout": subprocess.PIPE}
+    name, escaped = "Köln\n東京\x1b[2J", "Köln\\n東京\\x1b[2J"
+    options = {"env": os.environ | {"RPCNET_SECRET": SECRET}, "encoding": "utf-8", "stdout": subprocess.PIPE}
     command = [sys.executable, "-m", "rpcnet"]
     with subprocess.Popen([*command, "agent", "--name", name, "--bind", "127.0.0.1:0"], **options) as agent:
         try:
@@ -71,10 +72,20 @@ def test_no_command_prints_the_control_characters_of_a_name():
                 ["query", "load", "--wait", "0.1", "--node", address],
                 ["rtt", name, "--node", address],
                 ["calls", "--where", "zone=none", "--seed", address],
+                ["schema", "rpcnet.Health", "--seed", address],
+                ["schema", "rpcnet.Health", "--cddl", "--seed", address],
             ]:
                 asking = [*command, *words]
                 printed = subprocess.run(asking, stderr=subprocess.STDOUT, check=False, **options).stdout
                 assert escaped in printed, words
+            as_json = subprocess.run([*command, "keys", "list", "--json", "--node", address], check=True, **options)
+            assert list(json.loads(as_json.stdout)["nodes"]) == [name]
+            with subprocess.Popen(
+                [*command, "dashboard", "--bind", "127.0.0.1:0", "--node", address], **options
+            ) as web:
+                announced = web.stdout.readline()
+                web.terminate()
+            assert escaped in announced
         finally:
             agent.terminate()
         assert "\x1b" not in agent.stdout.read()
