@@ -20,6 +20,8 @@ from types import FrameType
 
 import trio
 
+from rpcnet._util.fork_signals import has_own_handler
+
 _Handler = Callable[[int, FrameType | None], object]
 _OWN_PACKAGES = ("rpcnet", "trio", "asyncio", "uvloop", "_signal")
 """Their handlers never exit, and some of them must still be found in their place later."""
@@ -39,6 +41,8 @@ class SignalExit:
             stop: called in the signal handler in place of the exit. It may raise ``trio.RunFinishedError``.
         """
         for number in signal.valid_signals():
+            if has_own_handler(number):
+                continue  # A fork would take the wrapper for a handler of the application, and ignore SIGTERM.
             handler = signal.getsignal(number)
             package = str(getattr(handler, "__module__", "")).partition(".")[0]
             if callable(handler) and package not in _OWN_PACKAGES:

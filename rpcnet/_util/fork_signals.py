@@ -29,6 +29,11 @@ def handle_except_in_forks(number: int, handler: Callable[[int, Any], object], u
     return _handlers[number][1]
 
 
+def has_own_handler(number: int) -> bool:
+    """Return whether a signal still has the handler that :func:`handle_except_in_forks` has set."""
+    return number in _handlers and signal.getsignal(number) is _handlers[number][0]
+
+
 if sys.platform != "win32":  # pragma: no branch: for mypy
 
     def _block() -> None:
@@ -38,8 +43,8 @@ if sys.platform != "win32":  # pragma: no branch: for mypy
         signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
 
     def _restore() -> None:
-        for number, (ours, usual) in _handlers.items():
-            if signal.getsignal(number) is ours:
+        for number, (_, usual) in _handlers.items():
+            if has_own_handler(number):
                 signal.signal(number, usual)
                 signal.set_wakeup_fd(-1)  # it belongs to the event loop of the parent
         _unblock()
