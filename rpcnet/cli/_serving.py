@@ -182,11 +182,18 @@ class _Serving:
             async with self.server.events(rpcnet.NodeLeft) as departures:
                 async for event in departures:
                     if isinstance(event, rpcnet.NodeLeft) and event.node.id == self.server.id:
+                        self._start_exit_limit_after_leaving(self.server)
                         self._is_drained = False
                         with trio.move_on_after(self.server.config.leave_timeout):  # for callers that query its state
                             await self.server.drain()
                             self._is_drained = True
                         self._asked.set()
+
+    def _start_exit_limit_after_leaving(self, node: rpcnet.Node) -> None:
+        """Give the exit what is left of the drain timeout, as after a signal."""
+        began_at = node._assembly.begin_stop()  # noqa: SLF001 - the command is part of the package
+        seconds_left = max(began_at + self.drain_timeout - trio.current_time(), 0.0)
+        exit_limit.start(seconds_left + _extra_leave_seconds(node))
 
     async def _drain(self, reason: signal.Signals) -> None:
         name, timeout = reason.name, self.drain_timeout
@@ -262,35 +269,44 @@ def run_until_signal(
         logging.root.setLevel(log_level.name)
     try:
         code = run_serving(partial(_serve_and_note_end, serve), application(), middleware())
-    except (rpcnet.ConfigError, rpcnet.SecurityError, ApplicationConfigError) as error:
-        code = _say(f"rpcnet: {error}", 1 if may_pass(error) else 2)
-    except rpcnet.RpcNetError as error:
-        code = _say(f"rpcnet: {type(error).__name__}: {error}", 1)
-    except ApplicationFailure as failure:
-        code = _say(str(failure), 1)
     except KeyboardInterrupt:
         code = 128 + signal.SIGINT
-    except Exception as error:  # noqa: BLE001 - from a service that could not be entered or exited
-        code = _say(users_traceback(error), 1)
+    except Exception as error:  # noqa: BLE001 - from the import of the application
+        code = _report_failure(error)
     finally:
         undo_default_log()
     raise typer.Exit(code)
 
 
 async def _serve_and_note_end(serve: Callable[[], Awaitable[int]]) -> int:
-    """Tell the exit limit of the end from inside the event loop, because asyncio waits for threads before it closes."""
+    """Report the end from inside the event loop, because asyncio waits for threads before it closes."""
     code = 1
     try:
         code = await serve()
     except SystemExit as end:
         code = exit_code_of(end)
         raise
+    except Exception as error:  # noqa: BLE001 - the server has failed, or a service could not be entered or left
+        code = _report_failure(error)
     finally:
         exit_limit.note_stopped(code)
     return code
 
 
-def _say(text: str, code: int) -> int:
+def _report_failure(error: Exception) -> int:
+    """Print the error that ends the command, and return the exit code."""
+    code = 1
+    if isinstance(error, (rpcnet.ConfigError, rpcnet.SecurityError, ApplicationConfigError)):
+        text = f"rpcnet: {error}"
+        if not may_pass(error):
+            code = 2
+    elif isinstance(error, rpcnet.RpcNetError):
+        text = f"rpcnet: {type(error).__name__}: {error}"
+    elif isinstance(error, ApplicationFailure):
+        text = str(error)
+    else:
+        text = users_traceback(error)
+    exit_limit.note_stopped(code)  # Printing blocks if nobody reads the log.
     typer.echo(text, err=True)
     return code
 

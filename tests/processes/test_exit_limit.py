@@ -177,8 +177,120 @@ async def test_children_that_ignore_sigterm_do_not_keep_the_port(daemon, tmp_pat
             os.kill(pid, signal.SIGKILL)
     with socket.socket(type=socket.SOCK_DGRAM) as successor:
         successor.bind(("127.0.0.1", int(re.search(r"ready: \S+ at [\d.]+:(\d+)", output)[1])))
-    if not daemon:  # Otherwise the exit handler of multiprocessing waits for the daemon, before that of the shop.
-        assert (tmp_path / "audit.txt").read_text("utf-8") == "started, ended"
+    assert (tmp_path / "audit.txt").read_text("utf-8") == "started, ended"
+
+
+async def test_a_second_signal_kills_the_children(tmp_path):
+    blocks_the_loop = BLOCKED_LOOP.replace("return 0", "return work() or 0")
+    (tmp_path / "shop.py").write_text(SHOP + CHILDREN.replace("DAEMON", "False") + blocks_the_loop, "utf-8")
+    async with command(*RUN, "shop:Shop", "--drain-timeout=600", directory=tmp_path) as (process, output):
+        async with connected(process, output) as connection:
+            await connection.stub(Shop).work()
+        await until(lambda: "children:" in output())
+        children = [int(pid) for pid in re.search("children: (.*)", output())[1].split()]
+        try:
+            process.terminate()
+            await until(lambda: "draining" in output())
+            process.terminate()
+            assert (await process.wait(), len(children)) == (128 + signal.SIGTERM, 3)
+            await until(lambda: not any(map(is_running, children)))
+        finally:
+            for pid in filter(is_running, children):
+                os.kill(pid, signal.SIGKILL)
+
+
+USES_A_MANAGER = """
+counts = multiprocessing.get_context("fork").Manager().dict(orders=3)
+atexit.register(lambda: print("saved", dict(counts), flush=True))
+threading.Thread(target=forever).start()
+"""
+
+
+async def test_the_exit_handlers_of_a_late_exit_can_still_use_a_manager(tmp_path):
+    code, output = await work_and_stop(SHORT_LIMIT + USES_A_MANAGER, tmp_path, "--drain-timeout=1")
+    assert (code, LATE in output) == (0, True)
+    assert "saved {'orders': 3}" in output
+
+
+TERMINATES_A_FORK = """
+def work():
+    child = multiprocessing.get_context("fork").Process(target=time.sleep, args=[20])
+    child.start()
+    child.terminate()
+    child.join()
+    print("the fork has ended with", child.exitcode, flush=True)
+"""
+
+
+async def test_sigterm_ends_the_fork_of_a_worker_process(tmp_path):
+    _, output = await work_and_stop(TERMINATES_A_FORK, tmp_path, "--workers=1")
+    assert f"the fork has ended with {-signal.SIGTERM}" in output
+
+
+FAILS_BESIDE_A_THREAD = """
+@rpcnet.service(asyncio=True)
+class Shop:
+    @rpcnet.rpc
+    async def work(self) -> int:
+        return 0
+
+    async def __aenter__(self):
+        asyncio.get_running_loop().run_in_executor(None, forever)
+        raise rpcnet.ConfigError("the shop has no database")
+
+    async def __aexit__(self, *error):
+        pass
+"""
+
+
+async def test_an_error_is_printed_although_asyncio_waits_for_a_thread(tmp_path):
+    (tmp_path / "shop.py").write_text(SHOP + SHORT_LIMIT + FAILS_BESIDE_A_THREAD, "utf-8")
+    async with command(*RUN, "shop:Shop", directory=tmp_path) as (process, output):
+        assert await process.wait() == 2
+        assert output().count("rpcnet: the shop has no database") == 1
+        assert LATE in output()
+
+
+NO_TIME_AFTER_THE_DRAIN = SHORT_LIMIT.replace("= 2", "= 0")
+LEAVES_THE_CLUSTER = """
+@rpcnet.service
+class Shop:
+    @rpcnet.rpc
+    async def work(self) -> int:
+        trio.lowlevel.spawn_system_task(rpcnet.current_node().leave)
+        return 0
+
+import trio
+atexit.register(time.sleep, 4)
+"""
+
+
+async def test_the_exit_after_leaving_the_cluster_gets_the_rest_of_the_drain_timeout(tmp_path):
+    (tmp_path / "shop.py").write_text(SHOP + NO_TIME_AFTER_THE_DRAIN + LEAVES_THE_CLUSTER, "utf-8")
+    async with command(*RUN, "shop:Shop", "--drain-timeout=600", directory=tmp_path) as (process, output):
+        async with connected(process, output) as connection:
+            await connection.stub(Shop).work()
+        assert await process.wait() == 0
+    assert (tmp_path / "audit.txt").read_text("utf-8") == "started, ended"
+
+
+GOES_ON = f"""{NO_TIME_AFTER_THE_DRAIN}
+import contextlib, sys, time
+import rpcnet.__main__
+
+for _ in range(2):
+    with contextlib.suppress(SystemExit):
+        rpcnet.__main__.main()
+time.sleep(4)
+sys.exit(5)
+"""
+
+
+async def test_a_program_that_goes_on_after_the_command_is_not_ended():
+    with trio.fail_after(PATIENCE):
+        words = [sys.executable, "-c", GOES_ON, "run", "--help"]
+        ended = await trio.run_process(words, check=False, capture_stdout=True, capture_stderr=True)
+    assert (ended.returncode, ended.stderr) == (5, b"")
 
 
 OPEN_FILES = """

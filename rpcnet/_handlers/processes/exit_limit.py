@@ -10,13 +10,14 @@ full pipe. So each step has a limit, in seconds after the drain timeout::
     5. Python frees its objects, and libraries clean up          20
 
 The main thread takes these steps as in any program. If it misses a limit, the *watcher* takes the remaining ones: it
-says what is late, ends the children of ``multiprocessing``, takes steps 3 and 4, and exits without step 5.
+says what is late, takes steps 3 and 4, kills the children of ``multiprocessing``, and exits without step 5.
 
 The rules of this file:
 
-* The time runs from the signal handler, because the event loop may be blocked. Without a signal, it runs from the end
-  of step 1, and there is no drain timeout.
-* A process that ends in time notices nothing.
+* The time runs from the signal handler, because the event loop may be blocked, or from ``rpcnet leave``. After an
+  error, it runs from the end of step 1, and there is no drain timeout.
+* A process that ends in time notices nothing. Neither does a program that goes on after the command, such as a test
+  runner or a debugger.
 * The watcher does nothing that can block. It gives each such action to a thread, and goes on at the action's limit.
 * All threads start with the time, because Python refuses new threads while it shuts down. They are plain threads of
   ``_thread``, whose start takes no lock that the interrupted code may hold.
@@ -92,8 +93,9 @@ class ExitLimit:
         """The time from which the limits count; None until the end has begun."""
         self._code: int | None = None
         """The exit code; None during step 1."""
+        self._has_command_returned = False
         self._server_ends: SimpleQueue[None] = SimpleQueue()
-        self._exit_handlers = threading.Lock()
+        self._exit_handlers = threading.RLock()
         """Acquired for good by the thread that claims the exit handlers."""
 
     # --- in the main thread
@@ -115,6 +117,7 @@ class ExitLimit:
         finally:
             self.note_stopped(code)
             atexit.register(self._claim_exit_handlers)
+            self._has_command_returned = True
 
     @contextmanager
     def started_by(self, signals: Iterable[int], drain_timeout: float) -> Iterator[None]:
@@ -147,10 +150,9 @@ class ExitLimit:
         self._limit = limit
         with suppress(RuntimeError, OSError):  # The process has run out of threads or descriptors.
             report = _Action(self._report)
-            children = _Action(_end_awaited_children)
-            exit_handlers = _Action(run_exit_handlers)
+            exit_handlers = _Action(_run_late_exit_handlers)
             flush = _Action(flush_files)
-            _thread.start_new_thread(self._watch, (limit, report, children, exit_handlers, flush))
+            _thread.start_new_thread(self._watch, (limit, report, exit_handlers, flush))
             # The watcher cannot run while an extension holds the GIL, but this timer can. It exits with 1. Its stacks
             # are discarded, because writing them to a full pipe would block it.
             nowhere = os.open(os.devnull, os.O_WRONLY)
@@ -173,11 +175,14 @@ class ExitLimit:
 
     # --- in other threads
 
-    def _watch(self, limit: float, report: _Action, children: _Action, exit_handlers: _Action, flush: _Action) -> None:
+    def _watch(self, limit: float, report: _Action, exit_handlers: _Action, flush: _Action) -> None:
         self._wait_for_first_steps(limit)
+        if self._has_command_returned and _program_goes_on():
+            faulthandler.cancel_dump_traceback_later()
+            self._limit = None
+            return
         if self._exit_handlers.acquire(blocking=False):
             report.run(until=monotonic() + _REPORT_SECONDS)
-            children.run(until=limit + _EXIT_HANDLERS_AFTER)
             exit_handlers.run(until=limit + _EXIT_HANDLERS_AFTER)
         else:
             sleep(_seconds_until(limit + _EXIT_HANDLERS_AFTER))
@@ -228,9 +233,19 @@ def kill_children() -> None:
         child.kill()
 
 
-def _end_awaited_children() -> None:
-    """End the children for which the exit handler of ``multiprocessing`` would wait. It ends its daemons itself."""
-    children = [child for child in _children() if not child.daemon]
+def _run_late_exit_handlers() -> None:
+    """Run the exit handlers, and end the children just before the handler of ``multiprocessing`` waits for them.
+
+    Until then, the exit handlers of the application can still use a ``Manager``, or stop their children gently.
+    """
+    util = sys.modules.get("multiprocessing.util")
+    if util is not None:
+        util.Finalize(None, _end_children, exitpriority=0)
+    run_exit_handlers()
+
+
+def _end_children() -> None:
+    children = _children()
     for child in children:
         child.terminate()
     until = monotonic() + _TERMINATE_SECONDS
@@ -251,8 +266,18 @@ def _awaited_threads() -> list[str]:
     return [thread.name for thread in others if not thread.daemon or thread in of_executors]
 
 
+def _program_goes_on() -> bool:
+    """Return whether the main thread still runs its program. Without a frame, it is flushing the standard streams."""
+    is_shutting_down = getattr(threading, "_SHUTTING_DOWN", True)
+    return not is_shutting_down and _frame_of_main_thread() is not None
+
+
+def _frame_of_main_thread() -> FrameType | None:
+    return sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented
+
+
 def _place_of_main_thread() -> str:
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented
+    frame = _frame_of_main_thread()
     if frame is None:
         return "native code"
     return f"{frame.f_code.co_name} ({frame.f_code.co_filename}, line {frame.f_lineno})"
