@@ -303,7 +303,7 @@ class ServerAssembly:
                 self._start_access_log()
                 if self._security is not None and self._security.expires_at < math.inf:
                     nursery.start_soon(self._watch_expiry, self._security, name="rpcnet certificate expiry")
-                await nursery.start(self._run_endpoint, name="rpcnet endpoint")
+                await nursery.start(self.endpoint.run)
                 for name, make in self._tasks().items():
                     await nursery.start(self._supervise, name, make, on_crash, name=f"rpcnet {name}")
                 if self._processes is not None:
@@ -313,13 +313,6 @@ class ServerAssembly:
                 task_status.started()
         finally:
             self.close()
-
-    async def _run_endpoint(self, *, task_status: trio.TaskStatus[None]) -> None:
-        try:
-            await self.endpoint.run(task_status=task_status)
-        finally:
-            # The services are left after this task. A call from their `__exit__` would wait for an answer in vain.
-            self.endpoint.refuse_own_calls()
 
     async def _lifetimes(self) -> ServiceLifetimes:
         """Return what is entered before the first call; a simulation has no processes, so it loads their services."""

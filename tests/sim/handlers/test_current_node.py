@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 
 import pytest
 import trio
@@ -105,80 +105,3 @@ async def test_a_plain_service_gets_a_blocking_client_when_it_starts_and_when_it
         assert await node.stub(Till).ask() == ["a", "a"]
         with pytest.raises(RuntimeError, match="no node serves this code"):
             rpcnet.current_node()
-
-
-@pytest.mark.parametrize("is_plain", [False, True])
-def test_a_call_fails_immediately_while_the_services_are_left(is_plain):
-    errors = []
-
-    @rpcnet.service
-    class AsyncTill:
-        async def __aenter__(self):
-            pass
-
-        async def __aexit__(self, *error):
-            with pytest.raises(rpcnet.Unavailable, match="has stopped") as caught:
-                await rpcnet.current_node().stub(Prices, wait_for_worker=60).caller()
-            errors.append(caught.value)
-
-        @rpcnet.rpc
-        async def ask(self) -> None: ...
-
-    @rpcnet.service
-    class PlainTill:
-        def __enter__(self):
-            pass
-
-        def __exit__(self, *error):
-            with pytest.raises(rpcnet.Unavailable, match="has stopped") as caught:
-                rpcnet.ext.sync.current_node().stub(Prices).caller()
-            errors.append(caught.value)
-
-        @rpcnet.rpc
-        def ask(self) -> None: ...
-
-    async def scenario(cluster):
-        await cluster.start(services=lambda _: [Prices()])
-        [till] = await cluster.start(services=lambda _: [PlainTill() if is_plain else AsyncTill()])
-        await trio.sleep(1)
-        with trio.fail_after(3):
-            await cluster.stop(till)
-        assert [error.never_ran for error in errors] == [True]
-
-    run(scenario)
-
-
-def test_the_tasks_of_a_service_that_wait_for_a_worker_or_repeat_calls_can_still_be_cancelled():
-    ends = []
-
-    @rpcnet.service
-    class Till:
-        async def __aenter__(self):
-            self.stack = AsyncExitStack()
-            self.nursery = await self.stack.enter_async_context(trio.open_nursery())
-            self.nursery.start_soon(rpcnet.current_node().stub(Prices, wait_for_worker=600).caller)
-
-        async def __aexit__(self, *error):
-            await trio.sleep(0.1)
-            self.nursery.start_soon(self.repeat)
-            await trio.lowlevel.checkpoint()
-            self.nursery.cancel_scope.cancel()
-            await self.stack.aclose()
-            ends.append("left")
-
-        async def repeat(self):
-            for _ in range(100):
-                with suppress(rpcnet.Unavailable):
-                    await rpcnet.current_node().stub(Prices).caller()
-            ends.append("not cancelled")
-
-        @rpcnet.rpc
-        async def ask(self) -> None: ...
-
-    async def scenario(cluster):
-        [till] = await cluster.start(services=lambda _: [Till()])
-        await trio.sleep(1)
-        await cluster.stop(till)
-        assert ends == ["left"]
-
-    run(scenario)
