@@ -291,13 +291,13 @@ class PortPump(Corkable):
         self.after_reading = after
         if self._quic.read_open(now) or self._is_crowded:
             self._read_others(now)
-        if self._on_refused is not None:
-            for address in self._port.refused():
-                self._on_refused(address, now)
         self._quic.settle(now)
         self.after_reading = None
         for function in after:
             function()
+        if self._on_refused is not None:  # Last, so that the packets of this burst can contradict a report.
+            for address in self._port.refused():
+                self._on_refused(address, now)
 
     def _read_others(self, now: float) -> None:
         receive, quic_receive, held = self._quic.reader(now), self._quic.receive, self._quic.held

@@ -7,15 +7,19 @@ or a relay sends it for the former address of a caller that is alive.
 The rules of this file:
 
 * A caller pings while it waits for calls, and its HELLO says how long it may be silent. It is *overdue* when it has
-  been silent for longer. A running caller is never overdue, even if its address changes, so it costs no datagram here.
-* An overdue caller is pinged. Silence alone ends nothing here, because a paused process keeps its port and its calls.
-* Reports count only for an overdue caller, and only if they continue for a while, as at a client. Any packet of the
-  caller, from any address, cancels them.
+  been silent for longer. A caller that runs and reaches the server is never overdue, even if its address changes.
+* The port of an overdue caller is *probed* with an empty datagram. Silence alone ends nothing here, because a paused
+  process keeps its port and its calls.
+* Reports count only for an overdue caller. As at a client, the first report causes a ping, and the reports must
+  continue for a while. Any packet of the caller, from any address, cancels them.
+* Datagrams to a lost host of the same subnet wait for ARP, and occupy the send buffer that all connections share. So
+  the probes are limited, and a caller without a report gets no ping, which QUIC would repeat.
 * Nothing here runs for each call, and nothing has a timer: the task that measures the load calls ``check``.
 """
 
 from __future__ import annotations
 
+import heapq
 import math
 from collections.abc import Collection
 
@@ -30,6 +34,8 @@ from .server_session import ServerSession
 from .session import CLOSE_PEER_FAILED
 
 _CHECK_INTERVAL = 0.5
+_MAX_PROBES = 16
+"""Per check, for callers without a report. While ARP waits 3 s, they occupy a sixth of Linux's usual send buffer."""
 _MARGIN = 1.0
 """Seconds by which the ping of a running caller may be late."""
 _UNANNOUNCED_SILENCE = 10.0
@@ -41,12 +47,16 @@ _ROUNDING = 1e-5
 
 @attrs.define(eq=False)
 class _Overdue:
-    """A caller that has been pinged, and has not answered yet."""
+    """A caller that has been silent for longer than it announced."""
 
     silent_since: float
-    """The start of its idle timeout, after the ping. Only a packet of the caller moves it."""
+    """The start of its idle timeout. After the ping, only a packet of the caller moves it."""
+    probed_at: float = -math.inf
     reported_at: float = -math.inf
     """When the first of the recent reports arrived."""
+
+    def has_recent_report(self, now: float) -> bool:
+        return now - self.reported_at <= _REPORT_LIFETIME
 
 
 class LostCallers:
@@ -70,36 +80,45 @@ class LostCallers:
         if now < self._check_at:
             return
         self._check_at = now + _CHECK_INTERVAL
-        for session in list(self._sessions):
-            if not (session.calls_in_flight and session.link.is_ready):
-                self.forget(session)
-            elif self._is_still_overdue(session):
-                self._probe_port(session)
-            elif self._is_late(session, now):
-                self._ping(session)
-                self._probe_port(session)
+        self._find_overdue(now)
+        reported = [session for session, overdue in self._overdue.items() if overdue.has_recent_report(now)]
+        unreported = [session for session, overdue in self._overdue.items() if not overdue.has_recent_report(now)]
+        in_turn = heapq.nsmallest(_MAX_PROBES, unreported, key=lambda session: self._overdue[session].probed_at)
+        # A host limits its reports, and answers the first probes. A confirmation is worth more than a first report.
+        for session in reported + in_turn:
+            self._overdue[session].probed_at = now
+            self._port.send([(b"", session.link.address)])
 
     def on_refused(self, address: Address, at: float) -> None:
         """Take a report that the port at an address is closed."""
-        for session, overdue in list(self._overdue.items()):
-            if session.far_end != address or not self._is_still_overdue(session):
+        for session in [session for session in self._overdue if session.far_end == address]:
+            if not self._is_still_overdue(session):
                 continue
-            reported_for = at - overdue.reported_at
-            if reported_for > _REPORT_LIFETIME:
+            overdue = self._overdue[session]
+            if not overdue.has_recent_report(at):
                 overdue.reported_at = at
-            elif reported_for >= REFUSED_FOR:
+                self._ping(session, overdue)
+            elif at - overdue.reported_at >= REFUSED_FOR:
                 session.close(CLOSE_PEER_FAILED, "no process listens at its address any more")
 
     def forget(self, session: ServerSession) -> None:
         """Stop probing a caller."""
         self._overdue.pop(session, None)
 
+    def _find_overdue(self, now: float) -> None:
+        for session in self._sessions:
+            is_waiting = session.calls_in_flight and session.link.is_ready and not session.link.has_ended
+            if not is_waiting:
+                self.forget(session)
+            elif not self._is_still_overdue(session) and self._is_late(session, now):
+                self._overdue[session] = _Overdue(self._silent_since(session))
+
     def _is_late(self, session: ServerSession, now: float) -> bool:
         announced = None if session.peer_hello is None else session.peer_hello.max_silence
         return now - self._silent_since(session) > (announced or _UNANNOUNCED_SILENCE) + _MARGIN
 
     def _is_still_overdue(self, session: ServerSession) -> bool:
-        """Return whether a caller was pinged and has been silent since; forget the ping if it has answered."""
+        """Return whether a caller was overdue and has been silent since; forget the caller if it has answered."""
         overdue = self._overdue.get(session)
         if overdue is None:
             return False
@@ -108,18 +127,17 @@ class LostCallers:
             self.forget(session)
         return not has_answered
 
-    def _ping(self, session: ServerSession) -> None:
+    def _ping(self, session: ServerSession, overdue: _Overdue) -> None:
         session.link.ping()
-        # The first packet that needs an answer restarts the idle timeout (RFC 9000, 10.1), so send it before looking.
-        self._pump.flush()
-        if session.link.is_ready:
-            self._overdue[session] = _Overdue(self._silent_since(session))
-
-    def _probe_port(self, session: ServerSession) -> None:
-        """Give the caller's host a reason to report. QUIC repeats its ping only with exponential backoff."""
-        self._port.send([(b"", session.link.address)])
+        self._pump.flush()  # The ping may restart the idle timeout, which must not look like an answer.
+        overdue.silent_since = self._silent_since(session)
 
     def _silent_since(self, session: ServerSession) -> float:
+        """Return when the idle timeout began.
+
+        The caller's last packet restarts it, and so does the next packet that needs an answer (RFC 9000, 10.1). A
+        server that sends rarely therefore underestimates the silence once, which only delays the result.
+        """
         engine = session.link.engine
         now = self._pump.clock.current_time()
         return now + engine.idle_time_left(now) - engine.idle_timeout

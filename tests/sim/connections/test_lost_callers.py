@@ -49,6 +49,15 @@ class Held:
         await self._hold(shape)
 
     @rpcnet.rpc
+    async def trickle(self, interval: float) -> AsyncIterator[int]:
+        try:
+            while True:
+                yield 1
+                await trio.sleep(interval)
+        finally:
+            self.all_ended.set()
+
+    @rpcnet.rpc
     async def upload(self, items: AsyncIterator[int]) -> str:
         await anext(items)
         return await self._hold("upload")
@@ -161,6 +170,30 @@ def test_the_handlers_of_a_killed_caller_are_cancelled_while_other_calls_go_on(k
     run(scenario)
 
 
+@pytest.mark.parametrize("interval", [1, 3.3, 4, 7])
+def test_the_handler_of_a_slow_stream_is_cancelled_within_twice_the_usual_time(interval):
+    async def scenario(cluster):
+        async def read_one_value():
+            async with (
+                rpcnet.connect(node.address) as connection,
+                connection.stub(Held, timeout=1000).trickle(interval) as values,
+            ):
+                await anext(values)
+                has_value.set()
+                await trio.sleep_forever()
+
+        world = World(cluster)
+        has_value = trio.Event()
+        (node,) = await cluster.start(1, services=lambda _: [world.held])
+        caller = await cluster.spawn(read_one_value, name="caller")
+        await has_value.wait()
+        await trio.sleep(0.1)
+        await cluster.kill(caller)
+        assert await world.seconds_until_cancelled() < 10
+
+    run(scenario)
+
+
 def test_a_caller_is_found_dead_soon_after_a_pause_in_which_the_congestion_window_filled():
     async def scenario(cluster):
         world = World(cluster, flood_bytes=200_000)
@@ -235,7 +268,7 @@ def test_a_caller_on_a_lost_host_keeps_its_calls_until_the_idle_timeout():
         world = World(cluster)
         caller = await world.start()
         await cluster.crash(caller)
-        assert 59 < await world.seconds_until_cancelled() < 65
+        assert 59 < await world.seconds_until_cancelled() < 81
 
     run(scenario)
 
@@ -251,5 +284,41 @@ def test_a_server_sends_a_running_caller_only_acknowledgements():
         after = port.statistics()
         assert 0 < after.datagrams_sent - before.datagrams_sent <= after.datagrams_received - before.datagrams_received
         await cluster.kill(caller)
+
+    run(scenario)
+
+
+def test_lost_hosts_get_few_datagrams_and_do_not_hide_a_killed_caller():
+    async def scenario(cluster):
+        async def hold_many(are_connected):
+            async def hold(task_status):
+                async with (
+                    rpcnet.connect(world.address) as connection,
+                    connection.stub(Held, timeout=1000).trickle(1000) as values,
+                ):
+                    await anext(values)
+                    task_status.started()
+                    await trio.sleep_forever()
+
+            async with trio.open_nursery() as nursery:
+                for _ in range(40):
+                    await nursery.start(hold)
+                are_connected.set()
+
+        world = World(cluster)
+        caller = await world.start()
+        are_connected = trio.Event()
+        lost = await cluster.spawn(hold_many, are_connected, name="lost")
+        await are_connected.wait()
+        await trio.sleep(1)
+        await cluster.crash(lost)
+        port = world.port_of(world.address)
+        sent_before = port.statistics().datagrams_sent
+        await trio.sleep(8)
+        assert port.statistics().datagrams_sent - sent_before < 8 * 32
+        await cluster.kill(caller)
+        with trio.fail_after(5):
+            await world.held.all_ended.wait()
+        assert not world.held.running
 
     run(scenario)
