@@ -96,7 +96,10 @@ async def test_the_demo_survives_the_killed_worker_and_prints_json(tree: Path) -
     with trio.fail_after(PATIENCE):
         process = await trio.lowlevel.open_process(command(tree, "--json"), stdout=-1, env=environment)
         try:
-            assert len(processes_of(marker)) > 0
+            # The marker must be visible. Linux shows the environment a moment after the program has started.
+            while not processes_of(marker):
+                assert process.poll() is None
+                await trio.sleep(0.01)
             assert process.stdout is not None
             async for chunk in process.stdout:
                 output += chunk
