@@ -291,7 +291,7 @@ def tables(results: Results, rates: Sequence[int]) -> Iterator[str]:
 
 
 def selected_cases(options: argparse.Namespace) -> Iterator[Case]:
-    """Yield the cases that the options select, and report those that cannot run."""
+    """Yield the cases that the options select, and report the candidates that cannot run."""
     for name in dict.fromkeys(options.only):
         library = CANDIDATES[name].library
         if missing := [module for module in NEEDS[library] if not is_installed(module)]:

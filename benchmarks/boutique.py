@@ -225,7 +225,7 @@ def tables(results: Results) -> Iterator[str]:
 
 
 def selected_candidates(options: argparse.Namespace) -> Iterator[Candidate]:
-    """Yield the candidates that the options select, and report those that cannot run."""
+    """Yield the candidates that the options select, and report the candidates that cannot run."""
     for name in dict.fromkeys(options.only):
         candidate = CANDIDATES[name]
         if candidate.messages == "protobuf" and not is_installed("grpc_tools"):

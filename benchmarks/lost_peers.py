@@ -122,7 +122,7 @@ class Deployment:
         return f"{ip}:{self._ports[role]}"
 
     def events(self, side: str, event: str) -> list[dict[str, Any]]:
-        """Return the entries of the journal for a side and an event, without those of restarted processes."""
+        """Return the entries of the journal for a side and an event. Restarted processes are left out."""
         *lines, _incomplete = self._journal.read_text(encoding="ascii").split("\n")
         entries = [entry for entry in map(json.loads, lines) if (entry["side"], entry["event"]) == (side, event)]
         return [entry for entry in entries if not self._first_pids or entry["pid"] in self._first_pids]

@@ -22,7 +22,7 @@ _SCHEMA = {
     "Row": ["int64 number", "string name", "string email", "double score", "bool is_active", "int64 visits"],
     "Rows": ["Row rows"],
 }
-"""The fields of each message. Those that are messages are repeated."""
+"""The fields of each message. A field that holds messages is repeated."""
 
 
 def _add_fields(message: Any, fields: Sequence[str]) -> None:

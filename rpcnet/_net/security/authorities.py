@@ -56,7 +56,8 @@ class TrustedAuthorities:
         begins, expires = self._known.get(shown, _NO_TIME)
         if begins <= utc(now) <= expires:
             return
-        leaf, between = _for_openssl(certificate), [_for_openssl(other) for other in chain]
+        leaf = _for_openssl(certificate)
+        between = [_for_openssl(other) for other in chain]
         try:
             found = crypto.X509StoreContext(self._store_at(now), leaf, between).get_verified_chain()
         except crypto.X509StoreContextError as error:
@@ -73,7 +74,8 @@ class TrustedAuthorities:
 
     def first_to_expire(self, certificate: x509.Certificate, chain: Sequence[x509.Certificate]) -> x509.Certificate:
         """Return the certificate that ends a leaf's validity: the leaf, or one of its issuers, found by their names."""
-        path, between = [certificate], _by_subject(chain)
+        path = [certificate]
+        between = _by_subject(chain)
         while (issuer := path[-1].issuer) in between and issuer not in self._by_subject:
             path.append(between.pop(issuer))
         return min(*path, self._by_subject.get(issuer, certificate), key=lambda one: one.not_valid_after_utc)
@@ -102,7 +104,8 @@ def _check_strength(certificate: x509.Certificate, what: str) -> None:
         flaw = key_flaw(certificate.public_key())
         hashed = certificate.signature_hash_algorithm
     except (ValueError, UnsupportedAlgorithm):
-        flaw, hashed = key_flaw(None), None
+        flaw = key_flaw(None)
+        hashed = None
     if flaw is not None:
         raise SecurityError(f"the chain of {what} has {flaw}")
     if hashed is not None and hashed.name in _BROKEN_HASHES:
