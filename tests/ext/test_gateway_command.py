@@ -15,6 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 import attrs
 import httpx
 import pytest
+from _counted_orders import Orders
 from _gateway_processes import (
     AUTHORIZATION,
     ENVIRONMENT,
@@ -32,7 +33,6 @@ from _gateway_processes import (
     store_node,
     wait_for_history,
 )
-from _orders import Orders
 from _store import BLOCK
 from typer.testing import CliRunner
 
@@ -320,7 +320,7 @@ def test_a_full_gateway_runs_only_the_calls_that_it_answers(processes):
         return client
 
     with ExitStack() as stack:
-        _, line = stack.enter_context(started("run", "_orders:Orders", "--bind=127.0.0.1:0", "--json"))
+        _, line = stack.enter_context(started("run", "_counted_orders:Orders", "--bind=127.0.0.1:0", "--json"))
         node = json.loads(line)["address"]
         options = (f"--seed={node}", "--bind=127.0.0.1:0", "--max-connections=4", f"--processes={processes}")
         process, line = stack.enter_context(started("gateway", "--expose=Orders", *options, stderr=subprocess.PIPE))
