@@ -99,8 +99,11 @@ Results = Mapping[Candidate, Sequence[Turn]]
 
 
 def prepare(directory: Path, candidates: Sequence[Candidate]) -> None:
-    """Write the certificates and the generated code that the candidates need."""
+    """Write the certificates, the bytecode and the generated code that the candidates need."""
     make_certificates(directory, [HOST])
+    # An installed package has bytecode. A checkout may have none, which would double the time of its start.
+    for checkout in {candidate.checkout or CHECKOUT for candidate in candidates}:
+        compileall.compile_dir(checkout / "rpcnet", quiet=1)
     if any(candidate.messages == "protobuf" for candidate in candidates):
         outputs = [f"--python_out={directory}", f"--grpc_python_out={directory}"]
         command = [sys.executable, "-m", "grpc_tools.protoc", "-I.", *outputs, "boutique.proto"]
