@@ -1,7 +1,7 @@
 """The classes that are converted to a supported type and back.
 
 ``register_type`` in ``registration.py`` adds those of the application. Frames, tables, sparse matrices and the scalars
-of numpy and pandas have conversions in ``_frames``, each of which is imported when an annotation first names its
+of numpy and pandas have conversions in ``_dataframes``, each of which is imported when an annotation first names its
 class. So is the conversion of protobuf messages, in ``protobuf_messages.py``.
 """
 
@@ -33,7 +33,7 @@ _LIBRARIES = {
     "pyarrow": {"Table": "arrow_tables"},
     "scipy.sparse": dict.fromkeys(_SPARSE, "sparse_matrices"),
 }
-"""For each library: its classes, each with its module in ``_frames``."""
+"""For each library: its classes, each with its module in ``_dataframes``."""
 WITH_JSON_FORM = ("pandas.DataFrame", "pandas.Series", "polars.DataFrame", "polars.Series")
 
 
@@ -87,7 +87,7 @@ def library_type(name: str) -> CustomType:
     """
     library, _, short = name.rpartition(".")
     try:
-        found: CustomType = importlib.import_module(f"rpcnet._frames.{_LIBRARIES[library][short]}").TYPES[short]
+        found: CustomType = importlib.import_module(f"rpcnet._dataframes.{_LIBRARIES[library][short]}").TYPES[short]
     except (ImportError, AttributeError) as error:
         extra = library.partition(".")[0].removeprefix("py")
         raise Unsupported(f"it needs the packages of rpcnet's extra '{extra}' ({error})") from None
@@ -137,7 +137,7 @@ def is_library_type(annotation: Any) -> bool:
 
 
 def is_library_scalar(annotation: Any) -> bool:
-    """Return whether an annotation is a scalar of numpy or pandas that ``_frames`` converts."""
+    """Return whether an annotation is a scalar of numpy or pandas that ``_dataframes`` converts."""
     if not is_library_type(annotation) or is_message_type(annotation):
         return False
     library, _, short = _library_name(annotation).rpartition(".")

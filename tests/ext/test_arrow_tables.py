@@ -14,8 +14,8 @@ import rpcnet
 
 pa = pytest.importorskip("pyarrow", reason="pyarrow is not installed; it is in the extra 'arrow'")
 
-from rpcnet._frames import arrow_headers  # noqa: E402
-from rpcnet._frames.arrow_tables import decode_table, encode_table  # noqa: E402
+from rpcnet._dataframes import arrow_headers  # noqa: E402
+from rpcnet._dataframes.arrow_tables import decode_table, encode_table  # noqa: E402
 from rpcnet.ext.arrow import Table  # noqa: E402
 
 

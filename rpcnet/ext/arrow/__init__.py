@@ -6,7 +6,7 @@ import attrs
 from pyarrow import Table
 
 import rpcnet
-from rpcnet._frames.arrow_tables import decode_table, encode_table, viewed_bytes
+from rpcnet._dataframes.arrow_tables import decode_table, encode_table, viewed_bytes
 from rpcnet._types.custom_types import CUSTOM_TYPES
 
 __all__ = ["Table"]

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 import rpcnet
 import rpcnet.ext.asyncio
 from _stepping import PATIENCE, run_program
-from rpcnet._frames import pandas_columns, pandas_frames
+from rpcnet._dataframes import pandas_columns, pandas_frames
 from rpcnet._json.bodies import DATA, embedded
 from rpcnet._json.node_codec import NodeCodec
 from rpcnet._json.styles import Style

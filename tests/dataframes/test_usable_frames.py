@@ -19,8 +19,8 @@ import rpcnet
 import rpcnet.ext.arrow
 from rpcnet._core.codec.private_copies import copy_of_arguments
 from rpcnet._core.codec.typed_arrays import LongBody
-from rpcnet._frames import pandas_blocks, pandas_columns, polars_frames
-from rpcnet._frames.arrow_tables import encode_table
+from rpcnet._dataframes import pandas_blocks, pandas_columns, polars_frames
+from rpcnet._dataframes.arrow_tables import encode_table
 
 
 def in_long_message(value):
@@ -118,7 +118,7 @@ def test_frames_arrive_without_the_internals_of_pandas(monkeypatch):
         return lambda frame, *others: function(Public(frame), *others)
 
     for name in ("column_arrays", "column_dtypes", "block_numbers"):
-        monkeypatch.setattr(f"rpcnet._frames.pandas_frames.{name}", without_internals(getattr(pandas_blocks, name)))
+        monkeypatch.setattr(f"rpcnet._dataframes.pandas_frames.{name}", without_internals(getattr(pandas_blocks, name)))
     zoned = pd.DataFrame({"at": pd.date_range("2024", periods=2, tz="UTC"), "n": pd.array([1, None]), "text": "a"})
     for frame in (*layouts(3), zoned):
         assert_same(frame, arrived(frame))

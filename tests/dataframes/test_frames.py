@@ -23,7 +23,7 @@ import rpcnet
 from rpcnet._core.codec.private_copies import OuterCopy, copy_of_arguments
 from rpcnet._core.codec.typed_arrays import LongBody
 from rpcnet._core.schemas.schema import describe_method, read_description
-from rpcnet._frames.arrow_tables import encode_table
+from rpcnet._dataframes.arrow_tables import encode_table
 from rpcnet._json.values import InvalidInput
 from rpcnet.cli._method import _frame_readers
 from test_released_api import RELEASES, unpack_release
@@ -337,7 +337,7 @@ def test_classes_that_worked_without_their_frames_keep_their_encoding():
 def test_the_command_needs_no_pandas_for_a_field_that_works_without_frames(monkeypatch):
     job = dataclasses.make_dataclass("Job", [("source", str | pd.DataFrame)])
     optional, required = (read_description(describe_method(codec_of(one).definition)) for one in (job, pd.DataFrame))
-    monkeypatch.setitem(sys.modules, "rpcnet._frames.pandas_frames", None)
+    monkeypatch.setitem(sys.modules, "rpcnet._dataframes.pandas_frames", None)
     assert _frame_readers(optional) == {}
     with pytest.raises(InvalidInput, match="extra 'pandas'"):
         _frame_readers(required)

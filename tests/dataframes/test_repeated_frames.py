@@ -10,7 +10,7 @@ from _samples import pa, pd, pl
 
 import rpcnet
 import rpcnet.ext.arrow
-from rpcnet._frames.memory import stacked
+from rpcnet._dataframes.memory import stacked
 from rpcnet._net.rpc import sealed_parts
 from rpcnet._types.arrays import TypedArray, _from_memory
 from rpcnet.ext.sync import start_workers
