@@ -96,8 +96,8 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
     from ._types.registration import register_type as register_type
     from ._util.context import detached as detached
     from ._util.logs import LogFields as LogFields
-    from ._util.hooks import hook as hook
-    from ._util.middleware import Call as Call, Middleware as Middleware, Proceed as Proceed
+    from ._middleware.hooks import hook as hook
+    from ._middleware.middleware import Call as Call, Middleware as Middleware, Proceed as Proceed
     from .call import Peer as Peer, ServerCall as ServerCall, current_call as current_call, current_node as current_node
     from .client import ClusterClient as ClusterClient
     from .cluster_connection import connect_cluster as connect_cluster
@@ -229,8 +229,8 @@ _HOMES: dict[str, tuple[str, ...]] = {
     "_core.balancing.strategies": ("LatencyAware", "PowerOfTwoChoices", "PreferZone", "Weighted"),
     "_core.balancing.warm_policy": ("WarmPolicy",),
     "_util.logs": ("LogFields",),
-    "_util.hooks": ("hook",),
-    "_util.middleware": ("Call", "Middleware", "Proceed"),
+    "_middleware.hooks": ("hook",),
+    "_middleware.middleware": ("Call", "Middleware", "Proceed"),
     "_net.security.identity": ("Security",),
     "_net.seeds.seed_sources": ("SeedSource",),
     "call": ("Peer", "ServerCall", "current_call", "current_node"),

@@ -29,11 +29,11 @@ from ._core.balancing.hedging import HedgePolicy
 from ._core.balancing.resilience import RetryPolicy
 from ._core.balancing.warm_policy import WarmPolicy
 from ._core.scheduling.load_limit import LoadLimit
+from ._middleware.middleware import Middleware, check_middleware
 from ._net.endpoint import Endpoint
 from ._tasks.channels.subscriptions import EventStream, Listeners
 from ._util.blocks import Block
 from ._util.checks import policy_or_none
-from ._util.middleware import Middleware, check_middleware
 from ._util.threads import check_run
 from .config import RpcConfig
 from .errors import RpcNetError

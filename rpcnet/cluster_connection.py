@@ -14,12 +14,12 @@ from ._core.balancing.breaker import CircuitBreaker
 from ._core.balancing.hedging import HedgePolicy
 from ._core.balancing.resilience import RetryPolicy
 from ._core.scheduling.load_limit import LoadLimit
+from ._middleware.middleware import Middleware
 from ._net.relay.urls import RelayUrl
 from ._net.security.identity import Security
 from ._net.seeds.seeds import Seed, SeedSource
 from ._util.blocks import Block
 from ._util.checks import policy_or_none
-from ._util.middleware import Middleware
 from .client import ClusterClient
 from .config import RpcConfig
 from .errors import ConfigError

@@ -15,6 +15,7 @@ from ._clients.middleware import ClientCall
 from ._clients.one_peer import OnePeer, OnePeerCaller
 from ._clients.stubs import Stubs, caller_of
 from ._core.balancing.resilience import RetryPolicy
+from ._middleware.middleware import Middleware
 from ._net.addresses import check_setting, is_relay
 from ._net.client_ports import ClientPorts
 from ._net.ports import PortStatistics
@@ -23,7 +24,6 @@ from ._net.relay.urls import RelayUrl, check_relay
 from ._net.security.identity import Security
 from ._util.blocks import Block
 from ._util.checks import checked
-from ._util.middleware import Middleware
 from .config import RpcConfig
 
 __all__ = ["Connection", "ConnectionStatistics", "connect"]

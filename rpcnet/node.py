@@ -19,10 +19,10 @@ from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar
 
+from ._middleware.middleware import Middleware
 from ._util.blocks import AsyncOnly
 from ._util.checks import checked, flattened
 from ._util.late_imports import import_late, late_types
-from ._util.middleware import Middleware
 from ._util.observers import report_node
 from .config import NodeConfig
 from .errors import NotFound

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Self
 
 import attrs
 
+from ._middleware.middleware import Middleware
 from ._util.blocks import AsyncOnly
 from ._util.late_imports import import_late, late_types
-from ._util.middleware import Middleware
 from .config import NodeConfig, RpcConfig
 from .processes import ProcessStatistics
 

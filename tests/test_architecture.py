@@ -39,7 +39,10 @@ MAX_FUNCTION_LINES = 60
 LAYERS: tuple[tuple[str, ...], ...] = tuple(
     tuple(f"rpcnet.{name}".removesuffix(".__init__") for name in layer.split())
     for layer in (
-        "events errors files config service selectors quorum processes _version _util _types _dataframes _services",
+        (
+            "events errors files config service selectors quorum processes _version "
+            "_util _types _dataframes _middleware _services"
+        ),
         "_core",
         "_json",
         "_net",

@@ -18,6 +18,7 @@ from rpcnet._clients.middleware import ClientCall
 from rpcnet._clients.one_peer import OnePeer, OnePeerCaller
 from rpcnet._clients.registries import NodeRegistry
 from rpcnet._core.balancing.resilience import RetryPolicy
+from rpcnet._middleware.middleware import Middleware, check_middleware
 from rpcnet._net.addresses import is_loopback, parse_address
 from rpcnet._net.client_ports import (
     ClientPorts,
@@ -40,7 +41,6 @@ from rpcnet._net.udp.udp import RealEnvironment
 from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.channels.subscriptions import SubscriptionHub
 from rpcnet._util.checks import checked
-from rpcnet._util.middleware import Middleware, check_middleware
 from rpcnet._util.randomness import child
 from rpcnet.client import ClientHost, ClusterClient
 from rpcnet.config import RpcConfig, SupervisionConfig

@@ -19,9 +19,9 @@ from typing import Protocol
 
 import trio
 
+from rpcnet._middleware.middleware import sole_error
 from rpcnet._net.environment import clean_context, current_environment
 from rpcnet._util.context import logged_as
-from rpcnet._util.middleware import sole_error
 from rpcnet._util.trio_internals import protect_task_tree
 from rpcnet.errors import NodeCrashed
 

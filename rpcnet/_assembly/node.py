@@ -34,6 +34,7 @@ from rpcnet._core.registry.periodic_turns import RUNNING_TAG, chosen_node, is_fi
 from rpcnet._core.registry.readiness import is_ready, with_readiness
 from rpcnet._core.registry.snapshots import RegistrySnapshot
 from rpcnet._core.signals import Leave, UpdateRecord
+from rpcnet._middleware.middleware import Middleware, check_middleware
 from rpcnet._net.addresses import format_address, is_wildcard, parse_address
 from rpcnet._net.environment import current_environment
 from rpcnet._net.ports import Environment
@@ -52,7 +53,6 @@ from rpcnet._tasks.seeds.joining import Joiner, SeedTask
 from rpcnet._tasks.seeds.snapshot_writer import SnapshotWriter
 from rpcnet._tasks.supervisor import NodeTask
 from rpcnet._util.checks import checked
-from rpcnet._util.middleware import Middleware, check_middleware
 from rpcnet._util.randomness import child
 from rpcnet.client import ClientHost, ClientOwner, ClusterClient
 from rpcnet.config import NodeConfig

@@ -47,6 +47,7 @@ from rpcnet._handlers.processes.process_socket import (
 )
 from rpcnet._handlers.serving_loop import is_executor, needs_asyncio_loop, run_serving
 from rpcnet._handlers.signal_exits import SignalExit
+from rpcnet._middleware.middleware import sole_error
 from rpcnet._net.variables import ReadVariables
 from rpcnet._services.application import (
     ApplicationConfigError,
@@ -61,7 +62,6 @@ from rpcnet._util.default_log import start_default_log
 from rpcnet._util.fork_signals import handle_except_in_forks
 from rpcnet._util.hidden import Hidden
 from rpcnet._util.logs import configure_logs
-from rpcnet._util.middleware import sole_error
 from rpcnet._util.terminal import detach_closed_terminal
 from rpcnet._util.trio_internals import keep_forever
 from rpcnet.errors import ConfigError

@@ -30,6 +30,7 @@ from rpcnet._handlers.call_listing import CallListing, list_calls
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.periodic_calls import PeriodicCalls
 from rpcnet._handlers.service_lifetimes import ServiceLifetimes
+from rpcnet._middleware.middleware import Middleware
 from rpcnet._net.addresses import check_setting
 from rpcnet._net.endpoint import Endpoint, Role
 from rpcnet._net.environment import current_environment
@@ -44,7 +45,6 @@ from rpcnet._util.app_context import AppContext, app_context
 from rpcnet._util.checks import checked
 from rpcnet._util.context import own_node
 from rpcnet._util.logs import configure_logs
-from rpcnet._util.middleware import Middleware
 from rpcnet._util.randomness import child
 from rpcnet._util.threads import check_run, enter_run
 from rpcnet.call import CallHost, ServerCall

@@ -19,12 +19,12 @@ from typing import Any
 import trio
 
 from rpcnet._core.codec.bulky import Bulky
+from rpcnet._middleware.middleware import sole_error
 from rpcnet._net.rpc.call_stream import FLUSH_INTERVAL, CallStream
 from rpcnet._net.rpc.codec_threads import prepare_encoding
 from rpcnet._net.rpc.stream_values import CHUNK, SMALL_BYTES, Encode, send_values
 from rpcnet._services.direct import CLOSE_TIMEOUT, close_iterator
 from rpcnet._util.app_context import note_app_context
-from rpcnet._util.middleware import sole_error
 from rpcnet.files import FileBlocks
 
 from .guest import bridge_here

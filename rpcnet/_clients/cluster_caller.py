@@ -41,13 +41,13 @@ from rpcnet._core.registry.snapshots import RegistrySnapshot, best_of
 from rpcnet._core.scheduling.backlog import Reach, RemoteSlots
 from rpcnet._core.scheduling.job import JobState
 from rpcnet._core.scheduling.load_limit import LoadLimit
+from rpcnet._middleware.middleware import Middleware
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet._services.keys import NEVER, key_text
 from rpcnet._tasks.channels.subscriptions import Listeners
 from rpcnet._util.checks import policy_or_none
 from rpcnet._util.context import served_call
-from rpcnet._util.middleware import Middleware
 from rpcnet.errors import ConfigError, NoWorkers, ResourceExhausted, StatusError, Unavailable
 from rpcnet.events import NodeInfo
 

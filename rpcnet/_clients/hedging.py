@@ -28,12 +28,12 @@ from rpcnet._core.balancing.breaker import CircuitBreaker
 from rpcnet._core.balancing.ejections import Nodes, Tie
 from rpcnet._core.balancing.hedging import HedgePolicy, Hedging
 from rpcnet._core.balancing.resilience import Prospect, RetryPolicy, is_doubtful
+from rpcnet._middleware.middleware import Middleware
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet._net.rpc.expiries import Expiry, withdraw
 from rpcnet._services.keys import NEVER
 from rpcnet._util.checks import policy_or_none
-from rpcnet._util.middleware import Middleware
 from rpcnet.errors import Internal, StatusError, Unavailable
 from rpcnet.events import NodeInfo
 from rpcnet.service import Shape

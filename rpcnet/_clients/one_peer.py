@@ -15,8 +15,8 @@ from typing import Any
 import attrs
 
 from rpcnet._core.balancing.resilience import RetryPolicy, RetryState
+from rpcnet._middleware.middleware import Middleware
 from rpcnet._net.endpoint import Endpoint, Pause
-from rpcnet._util.middleware import Middleware
 from rpcnet.errors import StatusError
 
 from .caller import Caller

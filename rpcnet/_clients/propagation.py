@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
-from rpcnet._util.hooks import Hook
+from rpcnet._middleware.hooks import Hook
 from rpcnet.errors import StatusError
 from rpcnet.service import BUILTIN_PREFIX
 

@@ -34,6 +34,7 @@ import trio
 from rpcnet._core.calls.batch_meter import BatchMeter, BatchStatistics
 from rpcnet._core.calls.bodies import Affinity
 from rpcnet._core.calls.durations import Durations
+from rpcnet._middleware.instruments import BatchTracer, served_span
 from rpcnet._net.environment import clean_context
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.around import AroundCalls
@@ -43,7 +44,6 @@ from rpcnet._services.definitions import Kind, MethodDefinition
 from rpcnet._services.keys import key_text
 from rpcnet._util.context import call_depth, served_call, serving_run
 from rpcnet._util.error_copies import copy_of_error
-from rpcnet._util.instruments import BatchTracer, served_span
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, DeadlineExceeded, Internal
 

@@ -26,11 +26,11 @@ from typing import Any
 
 import trio
 
+from rpcnet._middleware.middleware import sole_error
 from rpcnet._services.loaded import LoadedStatistics, Loader, loaders_of, served_caches
 from rpcnet._util.app_context import app_context
 from rpcnet._util.context import inherited_deadline, own_node, served_call
 from rpcnet._util.error_copies import copy_of_error
-from rpcnet._util.middleware import sole_error
 from rpcnet._util.threads import (
     Portal,
     check_thread,

@@ -22,10 +22,10 @@ from typing import Any, cast
 import trio
 from trio.lowlevel import current_task, enable_ki_protection
 
+from rpcnet._middleware.middleware import sole_error
 from rpcnet._services.plain_lifetime import lifetime_of
 from rpcnet._util.app_context import note_app_context
 from rpcnet._util.context import serving_run
-from rpcnet._util.middleware import sole_error
 from rpcnet._util.threads import current_serving_run
 from rpcnet.service import definition_of
 

@@ -8,10 +8,10 @@ from typing import TypeVar
 
 import trio
 
+from rpcnet._middleware.middleware import NEEDS_ASYNCIO
 from rpcnet._net.callback_loop import run_with_callbacks
 from rpcnet._services.definitions import asyncio_services
 from rpcnet._services.late_asyncio import without_asyncio
-from rpcnet._util.middleware import NEEDS_ASYNCIO
 
 T = TypeVar("T")
 

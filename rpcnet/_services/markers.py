@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from types import CodeType, FunctionType, MethodType
 
-from rpcnet._util.middleware import HOOK_FUNCTION, NEEDS_ASYNCIO
+from rpcnet._middleware.middleware import HOOK_FUNCTION, NEEDS_ASYNCIO
 
 from .decorators import hidden_functions, referents
 from .definitions import ServiceDefinition, service_functions

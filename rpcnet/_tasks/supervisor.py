@@ -18,7 +18,7 @@ from typing import Protocol
 import attrs
 import trio
 
-from rpcnet._util.middleware import sole_error
+from rpcnet._middleware.middleware import sole_error
 from rpcnet.config import SupervisionConfig
 from rpcnet.errors import NameConflict
 

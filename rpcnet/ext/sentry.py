@@ -14,8 +14,8 @@ from sentry_sdk.integrations import logging as sentry_logging
 from sentry_sdk.scope import add_global_event_processor
 from sentry_sdk.utils import walk_exception_chain
 
+from rpcnet._middleware.instruments import instruments
 from rpcnet._util.context import call_maker, served_call
-from rpcnet._util.instruments import instruments
 from rpcnet._util.logs import LOGGERS
 
 if TYPE_CHECKING:

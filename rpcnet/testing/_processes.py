@@ -24,11 +24,11 @@ import trio
 from rpcnet._core.codec.shared_parts import parts_in_use
 from rpcnet._handlers.abandoning import CLEANUP_TIMEOUT
 from rpcnet._handlers.asyncio.hints import lacks_asyncio
+from rpcnet._middleware.middleware import sole_error
 from rpcnet._net.environment import set_environment_here
 from rpcnet._simulator.net.memory import MemoryNetwork
 from rpcnet._simulator.traces.recorder import Recorder
 from rpcnet._simulator.traces.trace import EntryKind
-from rpcnet._util.middleware import sole_error
 from rpcnet._util.observers import RunObserver, run_observer
 from rpcnet._util.tracebacks import keeping_frames
 from rpcnet._util.trio_internals import default_limiter_from

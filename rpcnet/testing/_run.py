@@ -26,6 +26,7 @@ import attrs
 import trio
 from trio.testing import MockClock
 
+from rpcnet._middleware.middleware import sole_error
 from rpcnet._net.environment import set_environment
 from rpcnet._net.variables import read_variable
 from rpcnet._simulator.net.memory import STARTS_AT, MemoryNetwork, SimulatedEnvironment, thread_seconds
@@ -34,7 +35,6 @@ from rpcnet._simulator.traces.recorder import MAX_ENTRIES, Recorder
 from rpcnet._simulator.traces.summary import summary
 from rpcnet._simulator.traces.trace import Trace
 from rpcnet._util.checks import check_number, check_whole
-from rpcnet._util.middleware import sole_error
 from rpcnet._util.threads import set_portal_runner
 from rpcnet._util.trio_internals import seeded_scheduler
 from rpcnet.errors import ConfigError, NodeCrashed, RpcNetError

@@ -17,7 +17,7 @@ import types
 from collections.abc import Iterator
 from itertools import pairwise
 
-from rpcnet._util.middleware import sole_error
+from rpcnet._middleware.middleware import sole_error
 from rpcnet.service import Kind, ServiceDefinition
 
 log = logging.getLogger("rpcnet.rpc")

@@ -24,7 +24,7 @@ from typing import Any
 import attrs
 import trio
 
-from rpcnet._util.instruments import auto_instrumentation_path
+from rpcnet._middleware.instruments import auto_instrumentation_path
 from rpcnet._util.processors import usable_processors
 from rpcnet.errors import ConfigError
 

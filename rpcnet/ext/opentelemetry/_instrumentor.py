@@ -16,9 +16,9 @@ from opentelemetry import trace
 from opentelemetry.trace import TracerProvider
 
 import rpcnet
+from rpcnet._middleware.instruments import Layers, auto_instrumentation_path, instruments
+from rpcnet._middleware.middleware import Middleware
 from rpcnet._services.definitions import BUILTIN_PREFIX
-from rpcnet._util.instruments import Layers, auto_instrumentation_path, instruments
-from rpcnet._util.middleware import Middleware
 
 from ._tracing import Tracing
 

@@ -33,8 +33,8 @@ with importing():
         SeedSource,
     )
     from rpcnet._clients.timeouts import CallTimeout
+    from rpcnet._middleware.middleware import check_middleware
     from rpcnet._util.context import own_node, serving_run
-    from rpcnet._util.middleware import check_middleware
 
     from ._calls import CallerIterator
     from ._clients import ClusterClient, Connection, OwnConnection, ServingNode, serving_bridge

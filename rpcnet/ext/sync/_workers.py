@@ -27,9 +27,9 @@ from rpcnet._assembly.common import checked_config
 from rpcnet._assembly.local_pool import LocalPool, check_may_start
 from rpcnet._hosts.host import Host
 from rpcnet._hosts.variables import Env, Variables
+from rpcnet._middleware.middleware import check_middleware
 from rpcnet._net.security.identity import import_security
 from rpcnet._util.hidden import hides_variables
-from rpcnet._util.middleware import check_middleware
 from rpcnet.config import HIGHEST_MESSAGE_BYTES
 
 from ._clients import ClusterClient, OwnConnection

@@ -22,10 +22,10 @@ from typing import Any, TypeAlias, TypeVar, overload
 
 import trio
 
+from rpcnet._util.trio_internals import innermost_scope
 from rpcnet.errors import CallCancelled, ConfigError, DeadlineExceeded, StatusError
 
 from .middleware import NEEDS_ASYNCIO, Call, Middleware, Proceed
-from .trio_internals import innermost_scope
 
 log = logging.getLogger("rpcnet.rpc")
 C = TypeVar("C", bound=Call)
