@@ -57,7 +57,7 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
     from ._clients.middleware import ClientAttempt as ClientAttempt, ClientCall as ClientCall
     from ._clients.nursery import ClusterNursery as ClusterNursery, RemoteTask as RemoteTask
     from ._clients.registries import NodeRegistry as NodeRegistry, WorkerRegistry as WorkerRegistry
-    from ._clients.scatter import ScatterResults as ScatterResults, scatter as scatter
+    from ._clients.scatter.scatter import ScatterResults as ScatterResults, scatter as scatter
     from ._core.balancing.affinity import ConsistentHash as ConsistentHash
     from ._core.balancing.balancing import (
         LeastConnections as LeastConnections,
@@ -212,7 +212,7 @@ _HOMES: dict[str, tuple[str, ...]] = {
     "_clients.middleware": ("ClientAttempt", "ClientCall"),
     "_clients.nursery": ("ClusterNursery", "RemoteTask"),
     "_clients.registries": ("NodeRegistry", "WorkerRegistry"),
-    "_clients.scatter": ("ScatterResults", "scatter"),
+    "_clients.scatter.scatter": ("ScatterResults", "scatter"),
     "_services.around": ("around_calls",),
     "_services.batched": ("batched",),
     "_services.loaded": ("LoadedValue", "loaded"),

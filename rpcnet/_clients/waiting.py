@@ -48,7 +48,7 @@ from rpcnet.events import NodeInfo
 
 from .attempt import Attempt
 from .demand import UnseenDemand
-from .scatter_farm import Stage
+from .scatter.farm import Stage
 from .targets import Target
 from .wait_reasons import LASTING, STALL, Explanation, WaitReason, explain, report_stall
 from .watch import Watch

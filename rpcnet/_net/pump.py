@@ -161,7 +161,7 @@ class PortPump(Corkable):
         self.expiries: Expiries = Expiries()
         """The timer for the calls and connections of the port."""
         self.code_watchers: dict[Callable[[Any, int], None], None] = {}
-        """Each takes a ``ClientSession``, and the digest of the code behind its results; see ``scatter_code.py``."""
+        """Each takes a ``ClientSession``, and the digest of the code behind its results; see ``scatter/code.py``."""
         self.known_code: BoundedDict[int, Code] = BoundedDict(_MAX_KNOWN_CODE)
         self.clock: trio.abc.Clock = trio.lowlevel.current_clock()
         """Tells the time as ``trio.current_time`` does, three times as fast."""

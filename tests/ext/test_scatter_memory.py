@@ -11,7 +11,7 @@ import trio
 import rpcnet
 import rpcnet.ext.asyncio
 from _stepping import run_program
-from rpcnet._clients import scatter_window
+from rpcnet._clients.scatter import window as scatter_window
 from rpcnet.ext import sync
 from rpcnet.testing import local_cluster
 

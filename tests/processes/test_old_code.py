@@ -19,7 +19,7 @@ import trio
 from _pools import command, config, connected, needs_workers, pids, states, until
 
 import rpcnet
-from rpcnet._clients import scatter_code
+from rpcnet._clients.scatter import code as scatter_code
 from rpcnet._services import code
 from rpcnet.ext import sync
 from test_released_api import last_release_and, unpack_release

@@ -31,8 +31,8 @@ from rpcnet._asyncio.managers import BridgedBlock
 from rpcnet._asyncio.middleware import middleware
 from rpcnet._asyncio.timeouts import timeout
 from rpcnet._asyncio.views import call, passed, shown
-from rpcnet._clients.scatter import awaitable_of
-from rpcnet._clients.scatter_function import is_function, name_of
+from rpcnet._clients.scatter.function import is_function, name_of
+from rpcnet._clients.scatter.scatter import awaitable_of
 from rpcnet._util.threads import in_asyncio_task
 
 __all__ = [

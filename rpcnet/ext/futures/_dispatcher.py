@@ -45,7 +45,7 @@ from typing import NamedTuple, cast
 
 import rpcnet
 from rpcnet._clients.captured import prepare_call
-from rpcnet._clients.scatter_farm import Farm
+from rpcnet._clients.scatter.farm import Farm
 from rpcnet._clients.stubs import RemoteMethod
 from rpcnet._clients.verdicts import Verdict
 from rpcnet._core.codec.shared_parts import SHARED_BYTES, expect_repeats

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypeVar, over
 import attrs
 
 from rpcnet._clients.captured import prepare_call
-from rpcnet._clients.scatter_function import ScatteredFunction, check_no_retry, is_function
-from rpcnet._clients.scatter_window import MIN_WINDOW, LatestResult, ScatterWindow, Slot
+from rpcnet._clients.scatter.function import ScatteredFunction, check_no_retry, is_function
+from rpcnet._clients.scatter.window import MIN_WINDOW, LatestResult, ScatterWindow, Slot
 from rpcnet._clients.stubs import RemoteMethod
 from rpcnet._core.balancing.resilience import RetryPolicy
 from rpcnet._core.codec.shared_parts import expect_repeats

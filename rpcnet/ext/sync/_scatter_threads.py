@@ -17,8 +17,8 @@ from functools import partial
 from itertools import count
 from queue import Empty
 
-from rpcnet._clients.scatter_farm import Farm, current_farm
-from rpcnet._clients.scatter_function import ScatteredFunction
+from rpcnet._clients.scatter.farm import Farm, current_farm
+from rpcnet._clients.scatter.function import ScatteredFunction
 from rpcnet._util.context import while_calling
 from rpcnet._util.garbage import watch_collections
 from rpcnet._util.threads import current_turn, run_with_portal

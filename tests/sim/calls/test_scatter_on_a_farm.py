@@ -8,8 +8,8 @@ import pytest
 import trio
 
 import rpcnet
-from rpcnet._clients import scatter_window
-from rpcnet._clients.scatter_farm import Supply
+from rpcnet._clients.scatter import window as scatter_window
+from rpcnet._clients.scatter.farm import Supply
 from rpcnet._util.sizes import estimated_bytes
 from rpcnet.ext import sync
 

@@ -21,13 +21,13 @@ from typing import NamedTuple, Protocol
 
 import attrs
 
+from rpcnet._clients.targets import Target
+from rpcnet._clients.wait_reasons import STALL, Explanation, WaitReason, report_stall
 from rpcnet._core.scheduling.backlog import RemoteSlots
 from rpcnet._net.pump import PortPump
 from rpcnet._net.rpc.client_session import ClientSession
 
-from .scatter_code import CodeCaller, CodeCheck
-from .targets import Target
-from .wait_reasons import STALL, Explanation, WaitReason, report_stall
+from .code import CodeCaller, CodeCheck
 
 _FIRST_INTERVAL, _LONGEST_INTERVAL = 0.01, 0.25
 _MAX_STAGES, _MAX_PROBES, _SHORT_BYTES = 16, 32, 32 << 10

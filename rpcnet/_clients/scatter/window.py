@@ -24,15 +24,15 @@ from typing import Any, Generic, TypeVar
 
 import attrs
 
+from rpcnet._clients.captured import CallInTask
+from rpcnet._clients.nursery import check_concurrency
+from rpcnet._clients.targets import Peer, Target
+from rpcnet._clients.wait_reasons import WaitReason
 from rpcnet._util.sizes import estimated_bytes
 from rpcnet._util.tracebacks import as_result
 from rpcnet.errors import RpcNetError
 
-from .captured import CallInTask
-from .nursery import check_concurrency
-from .scatter_farm import Farm, Supply
-from .targets import Peer, Target
-from .wait_reasons import WaitReason
+from .farm import Farm, Supply
 
 _T = TypeVar("_T")
 MIN_WINDOW, MAX_WINDOW = 64, 65_536

@@ -27,6 +27,7 @@ from typing import Any, Protocol
 
 import trio
 
+from rpcnet._clients.targets import Target
 from rpcnet._core.builtin_contracts import Reflection
 from rpcnet._core.calls.framing import FrameKind
 from rpcnet._core.schemas.contracts import contract_of
@@ -39,8 +40,6 @@ from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet._util.latch import Latch
 from rpcnet.errors import StatusError
 from rpcnet.service import definition_of
-
-from .targets import Target
 
 log = logging.getLogger("rpcnet.client")
 _ANSWER_TIMEOUT = 1.0

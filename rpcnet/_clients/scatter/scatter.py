@@ -41,6 +41,10 @@ from typing import Any, Generic, Literal, TypeVar, overload
 import trio
 from trio.lowlevel import ParkingLot
 
+from rpcnet._clients.attempt import ENCODED, UNFINISHED, Attempt
+from rpcnet._clients.captured import prepare_call
+from rpcnet._clients.remote_methods import remote_method
+from rpcnet._clients.stubs import RemoteMethod
 from rpcnet._core.balancing.resilience import RetryPolicy
 from rpcnet._core.codec.bulky import Bulky
 from rpcnet._core.codec.shared_parts import expect_repeats
@@ -53,13 +57,9 @@ from rpcnet._util.threads import check_run, has_real_threads
 from rpcnet.errors import ConfigError, RpcNetError
 from rpcnet.selectors import Selector
 
-from .attempt import ENCODED, UNFINISHED, Attempt
-from .captured import prepare_call
-from .remote_methods import remote_method
-from .scatter_farm import current_farm
-from .scatter_function import ScatteredFunction, check_no_retry, is_function, name_of, without_arguments
-from .scatter_window import LatestResult, ScatterWindow, Slot
-from .stubs import RemoteMethod
+from .farm import current_farm
+from .function import ScatteredFunction, check_no_retry, is_function, name_of, without_arguments
+from .window import LatestResult, ScatterWindow, Slot
 
 logger = logging.getLogger("rpcnet.client")
 _CALLS_PER_TURN = 32

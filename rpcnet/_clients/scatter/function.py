@@ -7,12 +7,11 @@ from functools import partial
 from random import Random
 from typing import Any
 
+from rpcnet._clients.stubs import RemoteMethod
 from rpcnet._core.balancing.resilience import RetryBudget, RetryPolicy, may_retry
 from rpcnet.errors import ConfigError, NoWorkers
 from rpcnet.selectors import Selector
 from rpcnet.service import is_rpc_method
-
-from .stubs import RemoteMethod
 
 
 def without_arguments(job: object) -> Any:
