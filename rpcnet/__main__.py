@@ -23,7 +23,7 @@ def main() -> None:
         _run_command()
         return
     _prepare_serving(command)
-    from ._handlers.processes.exit_limit import exit_limit  # noqa: PLC0415 - other commands do not need it
+    from ._processes.exit_limit import exit_limit  # noqa: PLC0415 - other commands do not need it
 
     with exit_limit.enforced():
         _run_command()

@@ -47,7 +47,7 @@ LAYERS: tuple[tuple[str, ...], ...] = tuple(
         "_json",
         "_net",
         "_asyncio",
-        "_handlers",
+        "_handlers _processes",
         "_tasks",
         "_clients",
         (
@@ -212,7 +212,7 @@ def engine_violations(path: str, nodes: Nodes) -> Iterator[str]:
             and found.value.id == "random"
             and found.attr not in ("Random", "SystemRandom")
             and path != "rpcnet/testing/_virtual.py"  # seeds the generator of simulated programs
-            and (path, found.attr) != ("rpcnet/_handlers/processes/random_states.py", "getstate")  # draws nothing
+            and (path, found.attr) != ("rpcnet/_processes/random_states.py", "getstate")  # draws nothing
         ):
             yield f"{path}:{found.lineno}: uses random.{found.attr}; randomness comes from an injected random.Random"
 

@@ -82,7 +82,7 @@ class LocalPool(ProcessPool):
             variables: returns further environment variables for the process with a number.
             processors: how many the processes share; by default all that may be used.
         """
-        from rpcnet._handlers.processes.launching import EagerLauncher  # noqa: PLC0415 - other clients do not need it
+        from rpcnet._processes.launching import EagerLauncher  # noqa: PLC0415 - other clients do not need it
 
         self._launcher = EagerLauncher(
             self.app,

@@ -15,14 +15,14 @@ from rpcnet._builtin.health import HealthState
 from rpcnet._clients.statistics import ClientStatistics, NodeCalls
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.handlers import Owner
-from rpcnet._handlers.processes.app_metrics import Part
-from rpcnet._handlers.processes.counters import total_client
-from rpcnet._handlers.processes.described import Described, definition_from
-from rpcnet._handlers.processes.forwarding import Forwarder
-from rpcnet._handlers.processes.launching import Launcher
-from rpcnet._handlers.processes.node_log import NodeLog
-from rpcnet._handlers.processes.process import WorkerProcess
-from rpcnet._handlers.processes.supervisor import PoolSupervisor
+from rpcnet._processes.app_metrics import Part
+from rpcnet._processes.counters import total_client
+from rpcnet._processes.described import Described, definition_from
+from rpcnet._processes.forwarding import Forwarder
+from rpcnet._processes.launching import Launcher
+from rpcnet._processes.node_log import NodeLog
+from rpcnet._processes.process import WorkerProcess
+from rpcnet._processes.supervisor import PoolSupervisor
 from rpcnet._services.application import (
     ApplicationConfigError,
     ApplicationFailure,

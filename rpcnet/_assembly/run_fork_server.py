@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Sequence
 
-from rpcnet._handlers.processes import fork_server
+from rpcnet._processes import fork_server
 
 _EXECUTOR = "rpcnet.ext.futures"
 _START_WORKERS = "rpcnet.ext.sync._workers"
@@ -39,7 +39,7 @@ def main(app: str, pickler: str, requests: int, node: int) -> int:
         os._exit(0)
     gc.disable()  # it would slow down these imports, and find nothing to free
     from rpcnet._assembly import run_worker, worker_process  # noqa: PLC0415 - after the check
-    from rpcnet._handlers.processes import journals  # noqa: PLC0415 - as above
+    from rpcnet._processes import journals  # noqa: PLC0415 - as above
     from rpcnet._services import code  # noqa: PLC0415 - as above
 
     worker_process.warm_up()

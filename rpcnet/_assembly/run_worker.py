@@ -33,11 +33,15 @@ import trio
 from outcome import Error, Outcome
 
 from rpcnet._assembly.worker_process import WorkerProcessAssembly, services_of_pool
-from rpcnet._handlers.processes.claims import ClaimHolder
-from rpcnet._handlers.processes.exiting import exit_without_main_thread, release
-from rpcnet._handlers.processes.homes import Homes, wants_main_thread
-from rpcnet._handlers.processes.logs import printable, send_log
-from rpcnet._handlers.processes.process_socket import (
+from rpcnet._handlers.serving_loop import is_executor, needs_asyncio_loop, run_serving
+from rpcnet._handlers.signal_exits import SignalExit
+from rpcnet._middleware.middleware import sole_error
+from rpcnet._net.variables import ReadVariables
+from rpcnet._processes.claims import ClaimHolder
+from rpcnet._processes.exiting import exit_without_main_thread, release
+from rpcnet._processes.homes import Homes, wants_main_thread
+from rpcnet._processes.logs import printable, send_log
+from rpcnet._processes.process_socket import (
     OLDEST_NODE_VERSION,
     OTHER_VERSION,
     SOCKET_VERSION,
@@ -45,10 +49,6 @@ from rpcnet._handlers.processes.process_socket import (
     ProcessSocket,
     message_of,
 )
-from rpcnet._handlers.serving_loop import is_executor, needs_asyncio_loop, run_serving
-from rpcnet._handlers.signal_exits import SignalExit
-from rpcnet._middleware.middleware import sole_error
-from rpcnet._net.variables import ReadVariables
 from rpcnet._services.application import (
     ApplicationConfigError,
     ApplicationFailure,

@@ -58,7 +58,7 @@ from .common import advertised, checked_config, checked_security, hello_of
 from .lifetime import serving
 
 if TYPE_CHECKING:
-    from rpcnet._handlers.processes.app_metrics import Part
+    from rpcnet._processes.app_metrics import Part
 
     from .pools import ProcessPools
 

@@ -19,22 +19,23 @@ from rpcnet._core.schemas.contracts import contract_of
 from rpcnet._handlers.arguments import home_of_validators
 from rpcnet._handlers.handler_table import HandlerTable, place_of
 from rpcnet._handlers.handlers import Handler
-from rpcnet._handlers.processes.app_metrics import AppMetrics, Family
-from rpcnet._handlers.processes.claims import ClaimHolder
-from rpcnet._handlers.processes.described import Described, describe
-from rpcnet._handlers.processes.homes import Homes
-from rpcnet._handlers.processes.json_descriptions import JsonDescriber
-from rpcnet._handlers.processes.logs import log_for_node, offer_own_log
-from rpcnet._handlers.processes.process_socket import Message, ProcessSocket
-from rpcnet._handlers.processes.random_states import random_states
-from rpcnet._handlers.processes.serving import ProcessServer, header_of, report_trace
-from rpcnet._handlers.processes.wear import Wear
+from rpcnet._handlers.processes.app_metrics import Family
 from rpcnet._handlers.service_lifetimes import ServiceLifetimes
 from rpcnet._json.app_arguments import converted_arguments
 from rpcnet._json.services import JsonService, write_json_service
 from rpcnet._net.quic.engines import native_codec
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.security.identity import import_security
+from rpcnet._processes.app_metrics import AppMetrics
+from rpcnet._processes.claims import ClaimHolder
+from rpcnet._processes.described import Described, describe
+from rpcnet._processes.homes import Homes
+from rpcnet._processes.json_descriptions import JsonDescriber
+from rpcnet._processes.logs import log_for_node, offer_own_log
+from rpcnet._processes.process_socket import Message, ProcessSocket
+from rpcnet._processes.random_states import random_states
+from rpcnet._processes.serving import ProcessServer, header_of, report_trace
+from rpcnet._processes.wear import Wear
 from rpcnet._services.application import Arguments, import_middleware, make_services
 from rpcnet._services.code import code_of, stamps
 from rpcnet._util.app_context import AppContext, app_context

@@ -28,7 +28,7 @@ from .handler_table import HandlerTable
 from .handlers import Handler
 
 if TYPE_CHECKING:
-    from .processes.process import WorkerProcess
+    from rpcnet._processes.process import WorkerProcess
 
 MAX_CALLS = 1000
 MAX_STACK_BYTES = 1 << 20

@@ -38,12 +38,12 @@ from rpcnet._clients.stubs import Stubs
 from rpcnet._clients.targets import Target
 from rpcnet._core.balancing.resilience import RetryPolicy
 from rpcnet._core.registry.following import ClusterReport, FollowedCluster, NodeEntry, ReportKind
-from rpcnet._handlers.processes import open_files
-from rpcnet._handlers.processes.logs import log_levels
 from rpcnet._net.addresses import format_address
 from rpcnet._net.client_ports import ClientPorts
 from rpcnet._net.environment import current_environment
 from rpcnet._net.security.identity import Security, export_security
+from rpcnet._processes import open_files
+from rpcnet._processes.logs import log_levels
 from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.channels.subscriptions import SubscriptionHub
 from rpcnet._util.log_text import on_one_line

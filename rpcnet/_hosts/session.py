@@ -29,9 +29,9 @@ from typing import NoReturn
 
 import trio
 
-from rpcnet._handlers.processes.launching import spawn
 from rpcnet._net.environment import current_environment
 from rpcnet._net.ports import Address
+from rpcnet._processes.launching import spawn
 from rpcnet._util.hidden import hides_variables
 from rpcnet._util.log_text import on_one_line
 from rpcnet._version import __version__

@@ -2,7 +2,7 @@
 
 import sys
 
-from rpcnet._handlers.processes.exit_limit import exit_limit
+from rpcnet._processes.exit_limit import exit_limit
 
 from .gateway import serve_as_child
 

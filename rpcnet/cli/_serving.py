@@ -41,10 +41,10 @@ import typer
 
 import rpcnet
 from rpcnet._builtin.event_forms import as_data, as_line, timed
-from rpcnet._handlers.processes.exit_limit import exit_code_of, exit_limit
 from rpcnet._handlers.serving_loop import run_serving
 from rpcnet._handlers.signal_exits import SignalExit
 from rpcnet._net.addresses import is_loopback, parse_address
+from rpcnet._processes.exit_limit import exit_code_of, exit_limit
 from rpcnet._services.application import ApplicationConfigError, ApplicationFailure, Server, users_traceback
 from rpcnet._util.default_log import set_default_log, standard_error_handler, start_default_log
 

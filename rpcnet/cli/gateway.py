@@ -16,10 +16,10 @@ import typer
 
 import rpcnet
 from rpcnet._core.addresses import check_setting, is_loopback, parse_address
-from rpcnet._handlers.processes.open_files import make_room
 from rpcnet._json.styles import Style
 from rpcnet._net.security.secrets_file import refuse_key_as_path
 from rpcnet._net.variables import ReadVariables, read_variable
+from rpcnet._processes.open_files import make_room
 from rpcnet._services.application import (
     ApplicationConfigError,
     ApplicationFailure,

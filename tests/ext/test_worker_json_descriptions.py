@@ -12,7 +12,7 @@ from _sites import call, in_asyncio, site
 
 import rpcnet
 from _stepping import PATIENCE
-from rpcnet._handlers.processes import json_descriptions
+from rpcnet._processes import json_descriptions
 from rpcnet.ext.gateway import _catalog
 
 pytestmark = [slow, posix]

@@ -4,8 +4,8 @@ from collections import Counter
 
 import pytest
 
-from rpcnet._handlers.processes.process import State
-from rpcnet._handlers.processes.takers import PoolTakers
+from rpcnet._processes.process import State
+from rpcnet._processes.takers import PoolTakers
 
 
 def jobs_in(processes, key):

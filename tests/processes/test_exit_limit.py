@@ -46,8 +46,8 @@ def work():
     pass
 """
 SHORT_LIMIT = """
-import rpcnet._handlers.processes.exit_limit
-rpcnet._handlers.processes.exit_limit._THREAD_SECONDS = 2
+import rpcnet._processes.exit_limit
+rpcnet._processes.exit_limit._THREAD_SECONDS = 2
 """
 
 

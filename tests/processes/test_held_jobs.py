@@ -8,7 +8,7 @@ from _worker_apps import folder
 
 import rpcnet
 from rpcnet._clients.waiting import WaitingCalls
-from rpcnet._handlers.processes.forwarding import Forwarder
+from rpcnet._processes.forwarding import Forwarder
 
 pytestmark = [needs_workers, pytest.mark.slow]
 

@@ -13,8 +13,8 @@ from _home_app import Database, Loading, Mixed, Other, Stuck, Ticking, Writer
 from _pools import needs_workers, until
 
 import rpcnet
-from rpcnet._handlers.processes.homes import wants_main_thread
-from rpcnet._handlers.processes.supervisor import PoolSupervisor
+from rpcnet._processes.homes import wants_main_thread
+from rpcnet._processes.supervisor import PoolSupervisor
 from rpcnet.ext.sync import start_workers
 
 pytestmark = [needs_workers, pytest.mark.slow, pytest.mark.untraced]

@@ -16,7 +16,7 @@ from _worker_apps import folder
 
 import rpcnet
 from rpcnet._core.codec.typed_arrays import ReceivedParts
-from rpcnet._handlers.processes import jobs, supervisor
+from rpcnet._processes import jobs, supervisor
 from rpcnet.service import Shape
 from test_released_api import last_release_and, unpack_release
 

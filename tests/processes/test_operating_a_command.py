@@ -281,9 +281,9 @@ async def test_only_the_variables_that_the_application_sets_in_vain_are_named(wo
 
 LEAVES_THREADS = """
 import atexit, concurrent.futures, threading, time
-import rpcnet._handlers.processes.exit_limit
+import rpcnet._processes.exit_limit
 
-rpcnet._handlers.processes.exit_limit._THREAD_SECONDS = 0
+rpcnet._processes.exit_limit._THREAD_SECONDS = 0
 
 def endless():
     threading.Thread(target=threading.Event().wait, name="refresher").start()

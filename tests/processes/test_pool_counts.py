@@ -15,8 +15,8 @@ from _pools import config, needs_workers, serving, sign, states, until
 from _worker_apps import folder
 
 import rpcnet
-from rpcnet._handlers.processes.process import WorkerProcess
-from rpcnet._handlers.processes.process_socket import Message
+from rpcnet._processes.process import WorkerProcess
+from rpcnet._processes.process_socket import Message
 
 pytestmark = [needs_workers, pytest.mark.slow]
 PACKAGE = Path(rpcnet.__file__).parent

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import pickle
 import shutil
 import signal
 from pathlib import Path
@@ -10,16 +12,19 @@ import pytest
 from _pools import command, connected, is_running, needs_workers, until
 
 import rpcnet
+from rpcnet._handlers.processes.app_metrics import Family
+from rpcnet._processes.logs import pickled
 from test_released_api import RELEASES, unpack_release
 
 pytestmark = [needs_workers, pytest.mark.slow]
 APP = """
-import os, rpcnet
+import logging, os, rpcnet
 
 @rpcnet.service
 class Echo:
     @rpcnet.rpc
     def echo(self, data: bytes) -> tuple[int, bytes]:
+        logging.getLogger("app").error("echoing", exc_info=KeyError(f"missing in {os.getpid()}"))
         return os.getpid(), data
 """
 
@@ -63,3 +68,10 @@ async def test_a_reload_into_another_version_works_or_asks_for_a_restart(node, p
         await until(lambda: not is_running(before) or "has stopped" in output())
         after, echoed = await connection.stub(Echo).echo(data)
         assert (echoed, after != before, "restart the node" in output()) == (data, works, not works)
+        await until(lambda: f"KeyError: 'missing in {after}'" in output())
+
+
+def test_the_pickles_of_a_child_name_only_modules_that_a_released_parent_has():
+    record = logging.makeLogRecord({"exc_info": (KeyError, KeyError("key"), None)})
+    assert b"rpcnet._handlers.processes.logs" in pickled(record)
+    assert b"rpcnet._handlers.processes.app_metrics" in pickle.dumps(Family("calls", "", "counter", "", []))

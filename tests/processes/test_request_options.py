@@ -19,8 +19,8 @@ from _wired_app import Shop
 
 import rpcnet
 import rpcnet.ext.sync
-from rpcnet._handlers.processes import node_log
-from rpcnet._handlers.processes.logs import log_received
+from rpcnet._processes import node_log
+from rpcnet._processes.logs import log_received
 from rpcnet._services.application import ApplicationConfigError, import_middleware
 
 pytestmark = needs_workers

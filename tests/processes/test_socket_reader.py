@@ -15,9 +15,9 @@ from _pools import PATIENCE, needs_workers
 
 from rpcnet._asyncio.program import run_as_guest
 from rpcnet._core.calls.framing import RESULT, encode_frame
-from rpcnet._handlers.processes.process_socket import ProcessSocket
-from rpcnet._handlers.processes.socket_reader import SocketReader
 from rpcnet._net.callback_loop import run_with_callbacks
+from rpcnet._processes.process_socket import ProcessSocket
+from rpcnet._processes.socket_reader import SocketReader
 from rpcnet.errors import ProtocolError
 
 pytestmark = [needs_workers, pytest.mark.parametrize("run", [trio.run, run_with_callbacks, run_as_guest])]

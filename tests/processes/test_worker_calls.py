@@ -15,7 +15,7 @@ from _worker_apps import Looping, OutOfPaper, Witness, Work
 from prometheus_client import CollectorRegistry
 
 import rpcnet
-from rpcnet._handlers.processes.process_socket import CallHeader
+from rpcnet._processes.process_socket import CallHeader
 from rpcnet.ext.prometheus import Exporter
 
 pytestmark = [needs_workers, pytest.mark.slow]

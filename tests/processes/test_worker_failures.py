@@ -12,9 +12,9 @@ from _pools import PATIENCE, config, gil_held, is_running, needs_workers, pids, 
 from _worker_apps import Limited, Work
 
 import rpcnet
-from rpcnet._handlers.processes import supervisor
-from rpcnet._handlers.processes.process import WorkerProcess
-from rpcnet._handlers.processes.process_socket import Message
+from rpcnet._processes import supervisor
+from rpcnet._processes.process import WorkerProcess
+from rpcnet._processes.process_socket import Message
 
 pytestmark = [needs_workers, pytest.mark.slow]
 

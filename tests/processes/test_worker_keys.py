@@ -18,7 +18,7 @@ import rpcnet
 import rpcnet.ext.asyncio
 import rpcnet.ext.sync
 from rpcnet._core.balancing.affinity import process_order, slot_of
-from rpcnet._handlers.processes import supervisor
+from rpcnet._processes import supervisor
 from rpcnet.ext.gateway import Gateway, GatewayLimits
 
 pytestmark = needs_workers

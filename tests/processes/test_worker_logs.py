@@ -12,8 +12,8 @@ from decimal import Decimal
 import pytest
 from _pools import needs_workers
 
-from rpcnet._handlers.processes import logs
-from rpcnet._handlers.processes.process_socket import ProcessSocket, message_of
+from rpcnet._processes import logs
+from rpcnet._processes.process_socket import ProcessSocket, message_of
 from rpcnet._util.default_log import set_default_log, start_default_log
 
 pytestmark = needs_workers

@@ -17,11 +17,11 @@ from _worker_apps import Work
 import rpcnet
 from _pki import Files, root
 from rpcnet._core.calls.framing import RESULT
-from rpcnet._handlers.processes import reaper
-from rpcnet._handlers.processes.claims import ClaimHolder, ClaimIssuer
-from rpcnet._handlers.processes.process_socket import ProcessSocket
-from rpcnet._handlers.processes.socket_reader import SocketReader
 from rpcnet._net.security.identity import export_security, import_security
+from rpcnet._processes import reaper
+from rpcnet._processes.claims import ClaimHolder, ClaimIssuer
+from rpcnet._processes.process_socket import ProcessSocket
+from rpcnet._processes.socket_reader import SocketReader
 from rpcnet.testing import run
 
 

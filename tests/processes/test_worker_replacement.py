@@ -17,8 +17,9 @@ from _pools import PATIENCE, config, gil_held, needs_workers, pids, pool_of, ser
 from _worker_apps import Work
 
 import rpcnet
-from rpcnet._handlers.processes import launching, supervisor, wear
-from rpcnet._handlers.processes.app_metrics import Family, merged
+from rpcnet._handlers.processes.app_metrics import Family
+from rpcnet._processes import launching, supervisor, wear
+from rpcnet._processes.app_metrics import merged
 from rpcnet.ext.prometheus import serve_metrics
 
 pytestmark = needs_workers

@@ -1,6 +1,6 @@
 """The results of a running chunk, in a file that outlives its worker. So a crash or a timeout fails only its own task.
 
-The node keeps the file, and returns it when the process has ended; see ``_handlers/processes/journals.py``.
+The node keeps the file, and returns it when the process has ended; see ``_processes/journals.py``.
 
 The rules of this file:
 
@@ -25,7 +25,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from rpcnet._handlers.processes.journals import NO_DEADLINE, TIMED_OUT, set_deadline
+from rpcnet._processes.journals import NO_DEADLINE, TIMED_OUT, set_deadline
 
 from ._pickles import Pickle
 

@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 import attrs
 
 import rpcnet
-from rpcnet._handlers.processes import journals
+from rpcnet._processes import journals
 from rpcnet._services import layout
 from rpcnet._util.hidden import Hidden
 

@@ -18,7 +18,7 @@ from typing import Any
 
 from rpcnet._core.calls.framing import Frame, FrameKind
 from rpcnet._handlers.processes.app_metrics import Family
-from rpcnet._handlers.processes.process_socket import ProcessSocket
+from rpcnet._processes.process_socket import ProcessSocket
 
 from ._server import Connect, GatewayServer
 

@@ -30,12 +30,13 @@ from contextlib import AbstractAsyncContextManager
 import trio
 
 from rpcnet._core.calls.framing import Frame
-from rpcnet._handlers.processes.app_metrics import COLLECT_TIMEOUT, Family, Part, merged
-from rpcnet._handlers.processes.exit_limit import exit_limit
-from rpcnet._handlers.processes.launching import Launcher, spawn
-from rpcnet._handlers.processes.process import cause_of_exit
-from rpcnet._handlers.processes.process_socket import ProcessSocket
-from rpcnet._handlers.processes.supervisor import pause_before_restart, running_reaper
+from rpcnet._handlers.processes.app_metrics import Family
+from rpcnet._processes.app_metrics import COLLECT_TIMEOUT, Part, merged
+from rpcnet._processes.exit_limit import exit_limit
+from rpcnet._processes.launching import Launcher, spawn
+from rpcnet._processes.process import cause_of_exit
+from rpcnet._processes.process_socket import ProcessSocket
+from rpcnet._processes.supervisor import pause_before_restart, running_reaper
 
 from ._child import Message, PassedConnections, argument_of, tell
 from ._connections import ACCEPT_PAUSE

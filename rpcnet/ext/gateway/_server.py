@@ -31,8 +31,8 @@ from starlette.types import Receive, Scope, Send
 import rpcnet
 from rpcnet._asyncio.program import new_loop
 from rpcnet._core.addresses import format_address, parse_address
-from rpcnet._handlers.processes.exit_limit import exit_limit
 from rpcnet._net.security.identity import has_expired
+from rpcnet._processes.exit_limit import exit_limit
 
 from ._app import Gateway
 from ._connections import LimitedServer

@@ -15,8 +15,8 @@ from starlette.applications import Starlette
 from starlette.routing import Route
 from starlette.types import ASGIApp
 
-from rpcnet._handlers.processes import app_metrics
 from rpcnet._net.http import HttpListener
+from rpcnet._processes import app_metrics
 
 from ._exporter import GatheredPage, MetricsPage, exported_family
 from ._metrics import CERTIFICATE, GATEWAY

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from _scripted_hosts import PATIENCE, eventually
-from rpcnet._handlers.processes.fork_server import is_customized
+from rpcnet._processes.fork_server import is_customized
 
 pytestmark = [
     pytest.mark.untraced,
@@ -335,7 +335,7 @@ if __name__ == "__main__":
 @slow
 def test_a_fork_of_the_script_during_an_adoption_can_adopt_too():
     program = """
-from rpcnet._handlers.processes.adoption import subreaper
+from rpcnet._processes.adoption import subreaper
 
 with subreaper.enabled():
     if os.fork() == 0:
@@ -351,7 +351,7 @@ os.wait()
 @slow
 def test_a_server_that_is_killed_during_an_adoption_leaves_no_zombie():
     program = """
-from rpcnet._handlers.processes import adoption, forking
+from rpcnet._processes import adoption, forking
 
 async def kill_and_adopt(pid, status, server, adopt=forking._adopt):
     forking._adopt = adopt
@@ -419,7 +419,7 @@ show(*children())
 @slow
 def test_adopted_subprocesses_of_a_worker_are_reaped_and_other_children_are_not():
     program = """
-from rpcnet._handlers.processes.adoption import subreaper
+from rpcnet._processes.adoption import subreaper
 
 own = os.posix_spawnp("false", ["false"], os.environ)
 with subreaper.enabled(), ClusterExecutor(1) as pool:  # as if the worker ended during another one's adoption
@@ -435,7 +435,7 @@ show(children() == [own], is_subreaper())
 @pytest.mark.parametrize("call", ["prctl(-1, 0)", "None"], ids=["refused", "without effect"])
 def test_workers_are_spawned_if_the_script_cannot_adopt(call):
     program = f"""
-from rpcnet._handlers.processes import adoption
+from rpcnet._processes import adoption
 
 adoption._prctl = lambda *_, prctl=adoption._prctl: {call}
 with ClusterExecutor(2) as pool:
@@ -449,7 +449,7 @@ with ClusterExecutor(2) as pool:
 def test_a_start_that_is_cancelled_during_an_adoption_leaves_nothing(report):
     program = f"""
 import trio
-from rpcnet._handlers.processes import forking, launching
+from rpcnet._processes import forking, launching
 
 async def cancel_and_receive(status, expected, server, receive=forking._receive):
     if expected == forking.{report}:

@@ -151,7 +151,7 @@ class Launcher:
         # glibc gives each thread an arena, and each arena keeps up to 16 MB of the messages that were decoded in it.
         environment.setdefault("MALLOC_ARENA_MAX", str(max(2, self._threads)))
         options = _interpreter_options()
-        root = Path(__file__).parents[3]
+        root = Path(__file__).parents[2]
         if root.name not in ("site-packages", "dist-packages"):  # the program may have found rpcnet by its own means
             environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(root), environment.get("PYTHONPATH"))))
             options = [option for option in options if option not in ("-E", "-I")]  # they would ignore that

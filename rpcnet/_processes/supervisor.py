@@ -50,6 +50,7 @@ from rpcnet._core.balancing.affinity import first_uncrowded, process_order
 from rpcnet._core.balancing.ejections import KEYS_STAY
 from rpcnet._core.scheduling.messages import PATIENT_AFTER
 from rpcnet._handlers.method_slots import Usage
+from rpcnet._handlers.processes.app_metrics import Family
 from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.code import Code
@@ -62,7 +63,7 @@ from rpcnet.processes import ProcessPool, ProcessStatistics
 from rpcnet.service import ServiceDefinition
 
 from . import reaper
-from .app_metrics import COLLECT_TIMEOUT, Family, Part, merged
+from .app_metrics import COLLECT_TIMEOUT, Part, merged
 from .counters import Batches, ClientCounts, Loaded, total_batches, total_client, total_loaded
 from .described import Described, changes, use_descriptions
 from .jobs import PoolJobs, Retry

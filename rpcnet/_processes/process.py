@@ -39,6 +39,7 @@ from rpcnet._core.calls.calls import status_error_of
 from rpcnet._core.calls.framing import CALL_WITH_METADATA, ITEM, RESULT, Frame, FrameKind
 from rpcnet._core.codec.spliced import Spliced
 from rpcnet._core.codec.typed_arrays import for_sending
+from rpcnet._handlers.processes.app_metrics import Family
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.code import Code, Stamps, has_changed
@@ -49,7 +50,6 @@ from rpcnet.service import MethodDefinition
 
 from . import journals, open_files
 from .adoption import AdoptedProcess, reap_group
-from .app_metrics import Family
 from .claims import ClaimIssuer
 from .counters import Batches, ClientCounts, Loaded, read_batches
 from .described import Described
