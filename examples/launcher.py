@@ -67,7 +67,8 @@ class Program:
 
     async def follow(self) -> int:
         """Show the output of the process until it ends; return its exit code."""
-        process, begun = self.process, b""
+        process = self.process
+        begun = b""
         assert process.stdout is not None
         async with trio.lowlevel.FdStream(os.dup(process.stdout.fileno())) as output:
             process.stdout.close()

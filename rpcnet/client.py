@@ -258,7 +258,8 @@ class ClusterClient:
         Raises:
             ConfigError: the class is not a service, the selector is malformed, or the policy has the wrong type.
         """
-        name, selector = definition_of(service).name, Selector.parse(where)
+        name = definition_of(service).name
+        selector = Selector.parse(where)
         block = WarmBlock(
             prewarmer=self._prewarmer,
             workers=lambda: self._registry.snapshot().workers(name, selector),

@@ -84,11 +84,13 @@ def blocks_of(file: IO[bytes]) -> Iterator[bytes]:
 def _blocks_of_one_version(file: IO[bytes], raw: io.FileIO) -> Iterator[bytes]:
     before = os.fstat(raw.fileno())
     is_recent = time.time() - max(before.st_mtime, before.st_ctime) < _TIMESTAMP_RESOLUTION
-    start, checksum = file.tell(), 0
+    start = file.tell()
+    checksum = 0
     while block := file.read(BLOCK_BYTES):
         checksum = zlib.crc32(block, checksum)
         yield block
-    end, after = file.tell(), os.fstat(raw.fileno())
+    end = file.tell()
+    after = os.fstat(raw.fileno())
     name = os.path.basename(str(file.name))  # noqa: PTH119 - it may also be a number
     if (size := min(end, after.st_size)) < before.st_size:
         raise DataLoss(f"{name}: became shorter while it was sent: {size} bytes instead of {before.st_size}")
@@ -103,7 +105,8 @@ def _version(status: os.stat_result) -> tuple[int, int, int]:
 
 
 def _checksum(raw: io.FileIO, start: int, end: int) -> int:
-    position, checksum = raw.tell(), 0
+    position = raw.tell()
+    checksum = 0
     try:
         for block in _read_range(raw, start, end):
             checksum = zlib.crc32(block, checksum)
@@ -120,7 +123,8 @@ def _read_range(raw: io.FileIO, start: int, end: int) -> Iterator[bytes]:
 
 
 def _blocks_of_pipe(file: IO[bytes]) -> Iterator[bytes]:
-    read, block = getattr(file, "read1", file.read), bytearray()
+    read = getattr(file, "read1", file.read)
+    block = bytearray()
     while True:
         file_system.wait_until_ready(file.fileno())
         if not (piece := read(BLOCK_BYTES - len(block))):
@@ -286,7 +290,8 @@ class _Transfer:
         self._ended = trio.Event()
 
     async def run(self, blocks: AsyncIterable[bytes]) -> None:
-        output, transfers = self._output, _transfers_of_run()
+        output = self._output
+        transfers = _transfers_of_run()
         await self._take_over(transfers.get(output.path))
         try:
             if isinstance(output, _PartialFile) and transfers.setdefault(output.path, self) is not self:
@@ -340,14 +345,16 @@ class _Transfer:
             size += len(waiting[-1])
             if size >= BLOCK_BYTES:
                 await self._write(waiting)
-                waiting, size = [], 0
+                waiting = []
+                size = 0
             self._waiting_since = trio.current_time()
         if waiting:
             await self._write(waiting)
         self._waiting_since = None
 
     async def _write(self, blocks: list[bytes]) -> None:
-        self._waiting_since, self._stalled_after = None, _STALLED_AFTER
+        self._waiting_since = None
+        self._stalled_after = _STALLED_AFTER
         await run_in_thread(self._output.write, blocks)
         if self._progress is not None:
             self._progress(self._output.size)
@@ -369,7 +376,8 @@ def _busy(name: str) -> Aborted:
 
 
 def _output_for(path: Path, start: int, sha256: str | None) -> _Output:
-    target, status = _followed(path), file_system.status_or_none(path)
+    target = _followed(path)
+    status = file_system.status_or_none(path)
     if file_system.is_foreign_link(path, target) or _followed(path) != target:
         raise FailedPrecondition(f"{path.name}: is a link of another user to a file that is not theirs; remove it")
     if status is None or (stat.S_ISREG(status.st_mode) and (status.st_nlink or target.exists())):
@@ -390,7 +398,8 @@ class _Output:
         """The position in the file."""
         self.is_damaged = False
         """Whether the data must not be used to resume."""
-        self._sha256, self._expected = sha256, expected
+        self._sha256 = sha256
+        self._expected = expected
         self._hash = hashlib.sha256()
         self._file: io.FileIO | None = None
 
@@ -457,7 +466,8 @@ class _PartialFile(_Output):
         return file
 
     def finish(self) -> None:
-        file, partial = cast("io.FileIO", self._file), _partial(self.path)
+        file = cast("io.FileIO", self._file)
+        partial = _partial(self.path)
         super().finish()
         os.fsync(file.fileno())
         if not file_system.has_name(file, partial) or os.fstat(file.fileno()).st_size != self.size:
@@ -469,7 +479,8 @@ class _PartialFile(_Output):
         file_system.sync_folder(self.path.parent)
 
     def close(self) -> None:
-        file, partial = self._file, _partial(self.path)
+        file = self._file
+        partial = _partial(self.path)
         if file is None or file.closed:
             return
         with suppress(OSError):  # only after another error, which says more

@@ -73,7 +73,8 @@ class Terminal:
             case [word, *_] if word.startswith("/"):
                 self.print(f"* {HELP}")
             case [_, *_]:
-                clock, boot = self.talk.history.clock + 1, node.membership.local.boot_id
+                clock = self.talk.history.clock + 1
+                boot = node.membership.local.boot_id
                 self.talk.hear(Message(clock, node.name, boot, self.room, line[:MAX_TEXT]))
             case _:
                 self.print("")

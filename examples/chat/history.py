@@ -10,7 +10,8 @@ from attrs.validators import max_len
 
 __all__ = ["MAX_ROOM", "MAX_TEXT", "History", "Message"]
 
-MAX_ROOM, MAX_TEXT = 50, 2000
+MAX_ROOM = 50
+MAX_TEXT = 2000
 """The maximum number of characters; longer messages are rejected by the other participants."""
 
 

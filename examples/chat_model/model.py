@@ -42,7 +42,8 @@ class Model:
         tokens = self._tokenize(messages, max_tokens)
         prompt = len(tokens)
         cached, cache = self._take_cache(conversation, tokens)
-        read, said = cached, ""
+        read = cached
+        said = ""
         try:
             for left in reversed(range(max_tokens)):
                 step = self._model(torch.tensor([tokens[read:]]), cache=cache, logits_to_keep=1)

@@ -61,7 +61,8 @@ async def complete(asked: Completion, chat: Stub) -> Response:
 
 async def events(asked: Completion, chat: Chat, head: dict[str, Any]) -> AsyncIterator[str]:
     """Yield server-sent events. The status has been sent already, so a failure is the last event."""
-    head, tokens = head | {"object": "chat.completion.chunk"}, list[Token]()
+    head = head | {"object": "chat.completion.chunk"}
+    tokens = list[Token]()
     try:
         async with chat.reply(asked.conversation(), asked.model, asked.messages, asked.max_tokens) as stream:
             async for token in stream:

@@ -16,7 +16,8 @@ embedder = cluster.stub(Embedder, timeout=30)
 
 @app.get("/similarity")
 def similarity() -> dict[str, float]:
-    first, second = embedder.embed(request.args["a"]), embedder.embed(request.args["b"])
+    first = embedder.embed(request.args["a"])
+    second = embedder.embed(request.args["b"])
     return {"similarity": round(float(first @ second), 4)}
 
 

@@ -61,7 +61,8 @@ class Election:
 
     async def run(self, node: rpcnet.Node) -> None:
         """Take part until cancelled."""
-        self._node, was_leader = node, False
+        self._node = node
+        was_leader = False
         while True:
             self._count(node)
             if node.membership.writable and first_of(node.registry.nodes()) == node.id:
@@ -73,7 +74,8 @@ class Election:
             await trio.sleep(RENEW_INTERVAL)
 
     async def _ask_for_votes(self, node: rpcnet.Node) -> None:
-        asked_at, electorate = trio.current_time(), self._electorate
+        asked_at = trio.current_time()
+        electorate = self._electorate
         votes = {node.id} if self._vote_for(node.id) else set()
 
         async def ask(voter: str) -> None:
@@ -102,7 +104,8 @@ class Election:
         is_given = now < self._given_until
         if candidate != self._favourite if is_given else now < self._settled_at:
             return False
-        self._favourite, self._given_until = candidate, now + LEASE
+        self._favourite = candidate
+        self._given_until = now + LEASE
         return True
 
     def _count(self, node: rpcnet.Node) -> None:

@@ -42,7 +42,8 @@ class Settings:
 
 async def serve(settings: Settings, *, task_status: trio.TaskStatus[rpcnet.Node] = trio.TASK_STATUS_IGNORED) -> None:
     """Run a node of a region until cancelled."""
-    election, router = Election(), Router(settings.region)
+    election = Election()
+    router = Router(settings.region)
     async with rpcnet.Node(
         settings.name,
         bind=settings.bind,

@@ -11,7 +11,9 @@ from pathlib import Path
 
 SETTINGS = Path(__file__).with_name("settings.toml")
 DATA = Path(__file__).with_name("data")
-RAW, COUNTS, KEYWORDS = DATA / "raw", DATA / "counts", DATA / "keywords"
+RAW = DATA / "raw"
+COUNTS = DATA / "counts"
+KEYWORDS = DATA / "keywords"
 
 
 def count_words(source: Path, target: Path) -> None:

@@ -42,7 +42,8 @@ async def save(
     previews: rpcnet.ScatterResults[Photo, Preview | rpcnet.RpcNetError], folder: Path, expected: int
 ) -> int:
     """Save previews as they arrive, and show how many each worker has made; return how many photos have none."""
-    made, failed = Counter[str](), 0
+    made = Counter[str]()
+    failed = 0
     async for preview in previews:
         if isinstance(preview, rpcnet.RpcNetError):
             print(f"{previews.item.name}: {preview}", flush=True)

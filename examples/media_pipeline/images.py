@@ -29,6 +29,8 @@ def draw_photos(folder: Path, count: int, size: tuple[int, int] = (2400, 1600)) 
         sky, horizon, *balloons = [(rng.randrange(256), rng.randrange(256), rng.randrange(256)) for _ in range(14)]
         photo = ImageOps.colorize(Image.linear_gradient("L"), sky, horizon).resize(size, Image.Resampling.NEAREST)
         for colour in balloons:
-            x, y, radius = rng.randrange(size[0]), rng.randrange(size[1]), rng.randrange(size[1] // 20, size[1] // 4)
+            x = rng.randrange(size[0])
+            y = rng.randrange(size[1])
+            radius = rng.randrange(size[1] // 20, size[1] // 4)
             ImageDraw.Draw(photo).ellipse((x - radius, y - radius, x + radius, y + radius), fill=colour)
         photo.save(folder / f"photo-{number:03}.jpg")

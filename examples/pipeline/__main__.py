@@ -18,7 +18,8 @@ from .tables import BadFile
 
 def generate(directory: Path, rows: int) -> Path:
     """Write random products and orders, the same ones each time, and return their directory."""
-    rng, n_products = np.random.default_rng(0), 20_000
+    rng = np.random.default_rng(0)
+    n_products = 20_000
     products = {
         "product": range(n_products),
         "category": rng.choice(["books", "food", "garden", "tools", "toys"], n_products),

@@ -40,7 +40,9 @@ def read_chunks(path: Path, columns: dict[str, tuple[str, str]], size: int) -> I
 
 def _rows(file: TextIO) -> Iterator[tuple[int, tuple[str, ...]]]:
     """Yield the line on which each row starts, and as many cells as the first row has."""
-    reader, line, width = csv.reader(file, strict=True, skipinitialspace=True), 1, 0
+    reader = csv.reader(file, strict=True, skipinitialspace=True)
+    line = 1
+    width = 0
     try:
         for cells in reader:
             if "".join(cells).strip():  # spreadsheets save empty rows as commas

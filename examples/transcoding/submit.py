@@ -55,7 +55,8 @@ def shown(path: Path) -> str:
 
 def find_clips(root: Path, results: Path) -> dict[Path, Path]:
     """Return the output of each video below a directory, and name the other files."""
-    outputs, earlier_results = {}, results.resolve()
+    outputs = {}
+    earlier_results = results.resolve()
     for path in sorted(root.rglob("*")):
         relative, name = path.relative_to(root), f"{path.name}.mp4"
         is_result = any(root.resolve() / parent == earlier_results for parent in relative.parents)

@@ -92,7 +92,9 @@ class ClientAssembly:
         services: Sequence[str] = (),
         hooks: tuple[Middleware[ClientCall], ...] = (),
     ) -> None:
-        self._node, self._services, self._hooks = node, services, hooks
+        self._node = node
+        self._services = services
+        self._hooks = hooks
         self._given_name = checked("name", name or "", str)
         self._security = checked_security(security)
         self.config = checked_config(config)
@@ -160,7 +162,8 @@ class ClientAssembly:
             listed = "; ".join(f"{seed}: {answer}" for seed, answer in answers.items())
             raise JoinError(f"no {'relay' if relays else 'node'} of the cluster could be reached: {listed}", answers)
         supervision = SupervisionConfig()
-        bus, self._hub = Bus(supervision.inbox_size), SubscriptionHub(supervision.subscription_size)
+        bus = Bus(supervision.inbox_size)
+        self._hub = SubscriptionHub(supervision.subscription_size)
         self._registry = NodeRegistry(bus, self._hub)
         self._demand = UnseenDemand()
         self.ports = follower = ClusterFollower(
@@ -298,7 +301,8 @@ class ClientAssembly:
                 return [], [], failures
             endpoint = self._endpoint(port, port.environment, security, follows_cluster=not wanted)
             on_failure.pop_all()
-        port.on_reconnect, self._keep_tunnel = endpoint.on_new_path, port.run
+        port.on_reconnect = endpoint.on_new_path
+        self._keep_tunnel = port.run
         return [endpoint], [Route(endpoint, address) for address in port.members], failures
 
     def _choose_name(self) -> Security:

@@ -81,7 +81,8 @@ async def advertised(bound: str, environment: Environment) -> str:
     host, port = parse_address(bound)
     if not is_wildcard(host):
         return bound
-    problem, found = "", list[str]()
+    problem = ""
+    found = list[str]()
     try:
         found = await environment.resolve(environment.hostname())
     except OSError as error:

@@ -60,7 +60,8 @@ async def serving(
     outcome: list[BaseException] = []
     async with _ungrouped_interrupt(), trio.open_nursery() as nursery:
         scope = trio.CancelScope(shield=True)
-        started, failure = trio.Event(), list[Exception]()
+        started = trio.Event()
+        failure = list[Exception]()
 
         def on_crash(error: Exception) -> None:
             crashes.append(error)

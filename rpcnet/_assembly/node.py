@@ -292,15 +292,18 @@ class NodeAssembly(ServerAssembly):
         return chosen is not None and chosen.id == self.local.id and not is_finishing(snapshot.nodes, method.full_name)
 
     def _hello(self) -> Hello:
-        local, said = self.record, self._said
+        local = self.record
+        said = self._said
         if said is None or (said.node_id, said.boot_id) != (local.id, local.boot_id):
-            rpc, services = self.config.rpc, self.table.entries
+            rpc = self.config.rpc
+            services = self.table.entries
             said = self._said = hello_of(rpc, node_id=local.id, boot_id=local.boot_id, services=services)
         return said
 
     def _find_caller(self, node_id: str) -> NodeInfo | None:
         """Return a member, unless its id is not that of its name: gossip can pair any two."""
-        member, security = self.registry.get(node_id), self._security
+        member = self.registry.get(node_id)
+        security = self._security
         return member if member and security and member.id == node_id_of(security.cluster, member.name) else None
 
     def _find_node(self, name: str) -> NodeInfo | None:
@@ -332,7 +335,8 @@ class NodeAssembly(ServerAssembly):
         )
 
     def _key_host(self) -> KeyHost:
-        name, client = self.running.name, ClusterClient(self._node)
+        name = self.running.name
+        client = ClusterClient(self._node)
         return KeyHost(
             name=name,
             endpoint=self.endpoint,

@@ -62,8 +62,11 @@ class ProcessPools:
     ) -> None:
         self.pools = tuple(pools)
         self.n_processes = sum(pool.workers for pool in self.pools)
-        self._table, self._owner, self._health = table, owner, health
-        self._on_complete, self._is_ready_elsewhere = on_complete, is_ready_elsewhere
+        self._table = table
+        self._owner = owner
+        self._health = health
+        self._on_complete = on_complete
+        self._is_ready_elsewhere = is_ready_elsewhere
         self._supervisors: list[PoolSupervisor] = []
 
     async def load_here(self) -> list[object]:
@@ -119,7 +122,8 @@ class ProcessPools:
     def _serve(self, supervisor: PoolSupervisor, services: Sequence[Described]) -> None:
         number = 0
         for described in services:
-            definition, forwarders = definition_from(described), {}
+            definition = definition_from(described)
+            forwarders = {}
             supervisor.definitions.append(definition)
             for name, method in {**definition.methods, **definition.periodic}.items():
                 place = described.get("places", {}).get(name, "task")

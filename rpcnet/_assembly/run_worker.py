@@ -75,7 +75,8 @@ def main(arguments: Sequence[str]) -> int:
     _disregard_signals()
     _prepare_for_crash()
     _widen_thread_stacks()
-    app, descriptors = arguments[0], list(map(int, arguments[1:]))
+    app = arguments[0]
+    descriptors = list(map(int, arguments[1:]))
     for descriptor in descriptors:
         os.set_inheritable(descriptor, False)  # noqa: FBT003 - positional only
     sock, log_socket = (ProcessSocket(socket.socket(fileno=each), waits=True) for each in descriptors[:2])

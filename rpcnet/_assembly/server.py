@@ -63,7 +63,8 @@ if TYPE_CHECKING:
     from .pools import ProcessPools
 
 log = logging.getLogger("rpcnet.node")
-_MIN_EXPIRY_INTERVAL, _MAX_EXPIRY_INTERVAL = 1.0, 10.0
+_MIN_EXPIRY_INTERVAL = 1.0
+_MAX_EXPIRY_INTERVAL = 10.0
 _HAND_BACK_INTERVAL = 0.5
 """A drain also waits that long at first, to learn which other nodes stop at the same moment."""
 _BACKLOG_TIME = 1.0

@@ -152,7 +152,9 @@ class WorkerProcessAssembly:
         claims: ClaimHolder,
         homes: Homes,
     ) -> None:
-        self._services, self._socket, self._homes = services, sock, homes
+        self._services = services
+        self._socket = sock
+        self._homes = homes
         self._name = settings["name"]
         self._node_compares_seeds = settings["version"] >= _COMPARES_SEEDS_SINCE
         self._exit_timeout: float = settings["drain_timeout"]
@@ -248,7 +250,8 @@ class WorkerProcessAssembly:
     @asynccontextmanager
     async def _open_client(self) -> AsyncGenerator[ClientAssembly | None, None]:
         """Give the node its client, so that services can make stubs while they start. It connects later."""
-        about, node = self._about_node, self._node
+        about = self._about_node
+        node = self._node
         node.name, node.address = self._name, about["address"]
         if about["security"].reveal() is None:  # a server, which makes no calls
             yield None

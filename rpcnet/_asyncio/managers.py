@@ -84,7 +84,8 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         """Enter the block in Trio. If cancelled, wait until it has been exited again."""
         if self._is_entered:
             raise RuntimeError("a block can be entered once; create a new one to start again")
-        self._task, self._is_entered = asyncio.current_task(), True
+        self._task = asyncio.current_task()
+        self._is_entered = True
         bridge = self._bridge = await acquire_bridge() if self._bridge is None else self._bridge.keep()
         try:
             self._guest_task = guest_task = bridge.start(self._hold_open, bridge.deadline())
@@ -177,7 +178,8 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
 
     def _explain(self, guest_task: BridgedTask[None], error: BaseException | None) -> bool:
         """End a block that was interrupted because the Trio block has ended. Its error replaces the cancellation."""
-        task, is_cancelled = asyncio.current_task(), isinstance(error, asyncio.CancelledError)
+        task = asyncio.current_task()
+        is_cancelled = isinstance(error, asyncio.CancelledError)
         if task is not None and task is self._task and task.uncancel() and is_cancelled:
             return False  # another cancellation was requested, too
         if guest_task.failure is not None:

@@ -37,7 +37,8 @@ async def send_results(stream: CallStream, values: AsyncIterable[object], encode
     if isinstance(values, FileBlocks):
         await bridge.call(send_values, stream, values, encode)
         return
-    iterator, left = aiter(values), CHUNK
+    iterator = aiter(values)
+    left = CHUNK
     clock = trio.lowlevel.current_clock().current_time
     flush_at = clock() + FLUSH_INTERVAL
     try:
@@ -73,7 +74,8 @@ async def _close(iterator: object) -> None:
 @asynccontextmanager
 async def entered_in_asyncio(service: AbstractAsyncContextManager[Any]) -> AsyncGenerator[None, None]:
     """Enter an asyncio context manager for the duration of a Trio block; if it fails meanwhile, so does the block."""
-    entered, leave = trio.Event(), asyncio.Event()
+    entered = trio.Event()
+    leave = asyncio.Event()
     failure: Exception | None = None
 
     async def stay() -> None:

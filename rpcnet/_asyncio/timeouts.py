@@ -106,7 +106,8 @@ class _Unarmed(threading.local):
 
     def begin(self, loop: asyncio.AbstractEventLoop) -> dict[_Timeout, asyncio.Task[Any]]:
         """Start a new group, and return it."""
-        self.loop, self.group = loop, {}
+        self.loop = loop
+        self.group = {}
         loop.call_later(_ARM_AFTER, self._arm, self.group, context=Context())  # not that of the first call
         return self.group
 

@@ -79,7 +79,8 @@ class View(TrioReader):
 
     async def __anext__(self) -> Any:
         """Return the next value of a stream. Yields to the loop at least every 64 values; cancelling loses none."""
-        values, bridge = self.__target, self.__bridge
+        values = self.__target
+        bridge = self.__bridge
         if isinstance(values, ReceivedValues):
             if self.__left:
                 for value in values.arrived():

@@ -55,7 +55,8 @@ from .keys import KeyReport
 
 _MOST_CALLS = 100
 _KEY_BYTES = 32
-_CODE_TIMEOUT, _MAX_ASKED = 2.0, 32
+_CODE_TIMEOUT = 2.0
+_MAX_ASKED = 32
 _ANYBODY = "*"
 _BUILTIN = "rpcnet."
 
@@ -170,7 +171,8 @@ class AdminService(Admin):
 
     @rpc(idempotent=True)
     async def events(self) -> AsyncIterator[EventReport]:
-        registry, now = current_call().node.registry, trio.current_time()
+        registry = current_call().node.registry
+        now = trio.current_time()
         since = registry.snapshot().since
         known = sorted(registry.nodes(), key=lambda node: since.get(node.id, now))
         earlier = {node.id: since.get(node.id, now) for node in known if node.is_usable}
@@ -230,7 +232,8 @@ class AdminService(Admin):
     async def code_digests(self, where: str = "") -> dict[str, list[str]]:
         with _refusals():
             selector = Selector.parse(where)
-        here, found = current_call().node, dict[str, list[str]]()
+        here = current_call().node
+        found = dict[str, list[str]]()
         alive = (node for node in here.registry.nodes() if node.state is NodeState.ALIVE and node.services)
         waiting = [node.id for node in alive if selector.matches(node.tags)]
 
@@ -352,7 +355,8 @@ def _refusals() -> Iterator[None]:
 
 def _counted(calls: MethodCalls) -> MethodReport:
     statuses = {int(status): count for status, count in calls.statuses.items()}
-    short, longer = calls.durations[: len(SHORT_DURATIONS)], list(calls.durations[len(SHORT_DURATIONS) :])
+    short = calls.durations[: len(SHORT_DURATIONS)]
+    longer = list(calls.durations[len(SHORT_DURATIONS) :])
     return MethodReport(statuses, [*short, sum(longer)], calls.seconds, longer, sum(calls.runs), calls.run_seconds)
 
 

@@ -52,7 +52,9 @@ _ROUNDS: DialKey = ("", None)
 _NONE_FOLLOWED = Unavailable("no node could be followed")
 _ASK_INTERVAL = 30.0
 """Seconds between two queries of the seed sources, plus or minus a fifth."""
-_LOST_ASKED, _FIRST_DOUBT, _LONGEST_DOUBT = 3, 1.0, 60.0
+_LOST_ASKED = 3
+_FIRST_DOUBT = 1.0
+_LONGEST_DOUBT = 60.0
 _ANSWER_TIMEOUT = 1.0
 """Seconds that a round waits for the seed sources after its pause. A later answer counts for the next one."""
 
@@ -129,7 +131,8 @@ class ClusterFollower(ClientPorts):
         while True:
             with trio.move_on_after(_ASK_INTERVAL * self.rng.uniform(0.8, 1.2)):
                 await self._needs_seeds.wait()
-            self._needs_seeds, has_seeds = trio.Event(), self._has_seeds
+            self._needs_seeds = trio.Event()
+            has_seeds = self._has_seeds
             routes = [Route(self.endpoint, address) for address in await self.book.addresses()]
             if routes and len(self.endpoints) == 1:
                 self.seeds = routes
@@ -158,7 +161,8 @@ class ClusterFollower(ClientPorts):
         told: dict[str, int] = {}
         while self._is_reporting:
             await trio.sleep(REPORT_INTERVAL)
-            before, told = told, self.demand.total(trio.current_time())
+            before = told
+            told = self.demand.total(trio.current_time())
             if self._node is not None and (told or before):
                 with trio.move_on_after(2 * REPORT_INTERVAL), suppress(RpcNetError):  # an older node lacks the method
                     await self._node.report_demand(told)
@@ -201,7 +205,8 @@ class ClusterFollower(ClientPorts):
         nodes = list(self._followed.snapshot().alive())
         self.rng.shuffle(nodes)
         known = [Route(self.endpoint, node.address, node.name) for node in nodes]
-        larger_side, self._larger_side = self._larger_side, ()
+        larger_side = self._larger_side
+        self._larger_side = ()
         return [*larger_side, *first, *known, *[seed for seed in self.seeds if seed not in first]]
 
     async def _round(self, routes: Sequence[Route]) -> bool:
@@ -248,7 +253,8 @@ class ClusterFollower(ClientPorts):
         pause = 0.0
         while not self._larger_side:
             await trio.sleep(pause)
-            snapshot, self._has_lost_node = self._followed.snapshot(), trio.Event()
+            snapshot = self._followed.snapshot()
+            self._has_lost_node = trio.Event()
             lost = [node for node in snapshot.nodes if node.state in (NodeState.SUSPECT, NodeState.FAILED)]
             if len(lost) <= len(snapshot.alive()):
                 pause = 0.0

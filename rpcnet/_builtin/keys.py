@@ -40,7 +40,8 @@ from rpcnet.service import rpc
 
 _AT_ONCE = 32
 _NODE_TIMEOUT = 5.0
-_TIMEOUT, _TIMEOUT_PER_NODE = 30.0, 0.1
+_TIMEOUT = 30.0
+_TIMEOUT_PER_NODE = 0.1
 _MAX_PASSES = 3
 _MAX_ATTEMPTS = 5
 _PAUSE = 0.2
@@ -276,7 +277,8 @@ class ClusterKeys:
         timeout: float | None,  # noqa: ASYNC109 - late ones are in the report
     ) -> KeyReport:
         """Apply a step on all nodes, and repeat it until no other change has replaced it."""
-        host, seconds = self._host, self._timeout(timeout)
+        host = self._host
+        seconds = self._timeout(timeout)
         ring_sync = host.exchange.ring_sync
         async with self._changing:
             deadline = trio.current_time() + seconds
@@ -351,7 +353,8 @@ class ClusterKeys:
                 nursery.start_soon(ask_some)
 
     async def _ask(self, node: NodeInfo, *, is_given: bool) -> NodeKeys:
-        host, error = self._host, None
+        host = self._host
+        error = None
         try:
             with trio.fail_after(_NODE_TIMEOUT):
                 if is_given:

@@ -32,7 +32,8 @@ class ReflectionService(Reflection):
     """
 
     def __init__(self, served: Callable[[], Iterable[ServiceDefinition]], code: CodeListing) -> None:
-        self._served, self._code = served, code
+        self._served = served
+        self._code = code
         self._describing = trio.Lock()
 
     @property

@@ -85,5 +85,6 @@ class MethodsByName:
     def _compile(self, service: str, method: str, annotations: tuple[Any, ...]) -> MethodCodec:
         parameters = tuple(Parameter(f"argument {i}", kind) for i, kind in enumerate(annotations, 1))
         definition = MethodDefinition(method, service, Shape.UNARY, parameters, Any, idempotent=False)
-        depth, size = self._config.max_depth, self._config.max_message_bytes
+        depth = self._config.max_depth
+        size = self._config.max_message_bytes
         return compile_method(definition, max_depth=depth, max_bytes=size, engine=native_codec())

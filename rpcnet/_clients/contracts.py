@@ -137,7 +137,8 @@ async def explain_refusal(
     """
     theirs = await _describe(session, target, timeout_ms)
     parameters = () if theirs is None else read_description(theirs).parameters
-    required, count = sum(parameter.required for parameter in parameters), count_arguments(body)
+    required = sum(parameter.required for parameter in parameters)
+    count = count_arguments(body)
     if theirs is None or required <= count <= len(parameters):
         return error
     reason = error.message.removeprefix(f"{target.full_name}: ")

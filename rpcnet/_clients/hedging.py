@@ -127,7 +127,8 @@ class HedgingCaller(Caller[NodeInfo]):
             attempt.wake()
 
     def _prospect(self, request: Request, peer: NodeInfo, error: StatusError) -> Prospect:
-        target, prospect = request.target, super()._prospect(request, peer, error)
+        target = request.target
+        prospect = super()._prospect(request, peer, error)
         if prospect is not Prospect.NONE or target.node is not None or not is_doubtful(error):
             return prospect
         return (
@@ -165,7 +166,8 @@ class HedgingCaller(Caller[NodeInfo]):
         self.watch.begin(attempt, peer)
         is_first = attempt.request is None or not (attempt.request.state.failures or attempt.request.state.hedges)
         if is_first and self._can_race(attempt.target):
-            delay, timer = hedging.begin(attempt.target.name), None
+            delay = hedging.begin(attempt.target.name)
+            timer = None
             if delay is not None:
                 attempt.hedge_delay, timer = delay, self._add_expiry(attempt.begun + delay, attempt.wake)
             attempt.judge = partial(self._end_hedged, hedging, timer)

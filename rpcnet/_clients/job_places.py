@@ -31,7 +31,8 @@ from .attempt import Attempt
 from .targets import Place, Request
 
 log = logging.getLogger("rpcnet.client")
-_LOG_INTERVAL, _LOG_AFTER = 45.0, 1.0
+_LOG_INTERVAL = 45.0
+_LOG_AFTER = 1.0
 _RESERVE_IN_JOBS = 1.5
 """The time that a job keeps before its deadline. More suits jobs that vary, and sends more to doubtful nodes."""
 
@@ -51,7 +52,9 @@ class JobPlaces:
     """
 
     def __init__(self, method: str, ejections: Ejections, running: dict[Attempt[NodeInfo], NodeInfo]) -> None:
-        self._method, self._ejections, self._running = method, ejections, running
+        self._method = method
+        self._ejections = ejections
+        self._running = running
         self.judge: Places[Place] = Places()
         self.workers: Callable[[], Nodes] = tuple
         """Returns those of the job that has failed last."""
@@ -84,10 +87,12 @@ class JobPlaces:
         if not self._failing:
             return inf
         jobs = [(place_of(node), each.begun) for each, node in self._running.items() if each.leave_dial is None]
-        places, table = dict.fromkeys(map(place_of, self.workers())), self._ejections
+        places = dict.fromkeys(map(place_of, self.workers()))
+        table = self._ejections
         due = self.judge.review(places, jobs, now)
         for place, (node, reason) in list(self._failing.items()):
-            ejection, trials = table.get(node, self._method), self.judge.paused.get(place)
+            ejection = table.get(node, self._method)
+            trials = self.judge.paused.get(place)
             if ejection is None and trials is not None:
                 table.add(Ejection(node, self._method, reason, now, inf, trials=trials))
             elif ejection is not None and not ejection.is_timed:
@@ -97,7 +102,8 @@ class JobPlaces:
         return min(due, self._review_cooldown(places, now))
 
     def _review_cooldown(self, places: Collection[Place], now: float) -> float:
-        cooldown, before = self._cooldown, self._cooldown.until
+        cooldown = self._cooldown
+        before = self._cooldown.until
         if before is not None:
             has_earlier_job = any(each.begun < cooldown.failing_since for each in self._running)
             if now >= before or not has_earlier_job or any(map(self.judge.works, places)):

@@ -41,7 +41,8 @@ class Silence:
     """Watches the acknowledgements of the nodes that one client calls."""
 
     def __init__(self, endpoint: Endpoint, ejections: Ejections) -> None:
-        self._endpoint, self._ejections = endpoint, ejections
+        self._endpoint = endpoint
+        self._ejections = ejections
         self._waits: dict[str, _Wait] = {}
         self._rtt = math.inf
         """The longest recent round trip, by which dials are judged."""

@@ -41,6 +41,7 @@ class Verdict:
 
     def give(self, *, has_failed: bool | None) -> None:
         """Judge the attempt, in the thread of its run; None if it says nothing about its place."""
-        judge, self._judge = self._judge, None
+        judge = self._judge
+        self._judge = None
         if judge is not None and has_failed is not None:
             judge(Internal("its result is a failure") if has_failed else None)

@@ -56,7 +56,9 @@ from .watch import Watch
 log = logging.getLogger("rpcnet.client")
 MAX_WAITING = 1_000_000
 OUTAGE_TIMEOUT = 120.0
-_MAX_METHODS, _MAX_ASKED, _MAX_POLICIES = 1024, 32, 64
+_MAX_METHODS = 1024
+_MAX_ASKED = 32
+_MAX_POLICIES = 64
 _TIME_TO_ASK = 0.5
 """A shorter limit on waiting could end a call before the offer of an idle worker has arrived."""
 _CONCURRENCY, _SHARED = SlotKind.CONCURRENCY, SlotKind.SHARED  # looking up the member of an enum is slow
@@ -184,7 +186,8 @@ class WaitingCalls:
         demand: UnseenDemand,
     ) -> None:
         self._client, self._endpoint, self._listeners, self.rng, self.limit = client, endpoint, listeners, rng, limit
-        self._active, self._demand = active, demand
+        self._active = active
+        self._demand = demand
         self.own_name = endpoint.name
         self._now = endpoint.pump.clock.current_time
         self.methods: BoundedDict[tuple[str, str], _Method] = BoundedDict(_MAX_METHODS)
@@ -215,9 +218,11 @@ class WaitingCalls:
 
     def unseen_calls(self) -> Mapping[str, int]:
         """Return the calls that neither a worker nor the client's own metrics count; see ``UnseenDemand``."""
-        found, seen = Counter[str](), dict[tuple[str, str], bool]()
+        found = Counter[str]()
+        seen = dict[tuple[str, str], bool]()
         for group in self.groups.values():
-            name, is_reported = group.target.name, group.backlog.reports_to is not None
+            name = group.target.name
+            is_reported = group.backlog.reports_to is not None
             found[name[0]] += 0 if is_reported or self.is_exported else len(group.backlog)
             seen[name] = is_reported or seen.get(name, False)
         for stage in self._client.stages:
@@ -346,7 +351,9 @@ class WaitingCalls:
         return waits and target.node is None and not target.keys.are_used
 
     def _warn_of_recursion(self, target: Target) -> None:
-        served, make, method = served_call.get(), call_maker.get(), self.methods.get(target.name)
+        served = served_call.get()
+        make = call_maker.get()
+        method = self.methods.get(target.name)
         if served is None or make is None or method is None or method.has_warned:
             return
         own = cast("Any", served.context or make(served))._handler.definition  # noqa: SLF001 - private only for users
@@ -434,14 +441,18 @@ class WaitingCalls:
         It is handed back without a peer if no worker can be reached, or its deadline has passed. It has an ``error``
         then if too many calls wait, or if it has waited too long or would be late.
         """
-        limit, timeout, setting = self.limit, self.methods[job.target.name].rule.queue_timeout, "queue_timeout"
+        limit = self.limit
+        timeout = self.methods[job.target.name].rule.queue_timeout
+        setting = "queue_timeout"
         if limit is not None and self.for_room >= max(limit.max_waiting, 1):
             if self.for_room >= limit.max_waiting + self._unused_room(job, limit):
                 job.error = self._no_slot(job, f", and {self.for_room} calls wait already; see LoadLimit")
                 return
-            timeout, setting = _TIME_TO_ASK, "LoadLimit"
+            timeout = _TIME_TO_ASK
+            setting = "LoadLimit"
         if limit is not None and limit.max_wait < timeout:
-            timeout, setting = limit.max_wait, "LoadLimit"
+            timeout = limit.max_wait
+            setting = "LoadLimit"
         self._queue(job, Need.SLOT, preferred)
         if (until := min(job.begun + max(timeout, _TIME_TO_ASK), job.deadline)) != inf and job in self._waits:
             self._waits[job].timer = self._endpoint.expiries.add(until, partial(self._time_out, job, timeout, setting))
@@ -462,7 +473,9 @@ class WaitingCalls:
         return self._refusal(f"no worker for {job.target.full_name} has a free slot{detail}")
 
     def _queue(self, job: Attempt[NodeInfo], need: Need, preferred: NodeInfo | None = None) -> None:
-        target, now, for_slot = job.target, self._now(), need is Need.SLOT
+        target = job.target
+        now = self._now()
+        for_slot = need is Need.SLOT
         avoided = () if job.request is None else tuple(sorted(job.request.state.avoided))
         flags = for_slot and job.deadline - now > PATIENT_AFTER, for_slot and served_call.get() is not None
         key = (target.contracted, target.where, target.node), need, count_arguments(job.body), avoided, *flags
@@ -475,7 +488,8 @@ class WaitingCalls:
             self._hand_back(job, self._refusal(why))
             return
         self._waits.setdefault(job, _Wait(group, copy_context())).group = group
-        job.is_in_flight, job.leave_queue = True, self._leave
+        job.is_in_flight = True
+        job.leave_queue = self._leave
         if preferred is not None:
             group.asked[preferred.id] = preferred
         group.backlog.add(job, now, preferred)
@@ -484,20 +498,23 @@ class WaitingCalls:
             self._release_if_stranded(group)
 
     def admits(self, job: Job, node: NodeInfo) -> bool:
-        session, now = self._endpoint.session(node.address, node.name), self._now()
+        session = self._endpoint.session(node.address, node.name)
+        now = self._now()
         return session is None or self._turns.admit(session, session.bytes_to_send(job.body), job.deadline - now, now)
 
     # --- the end of a wait
 
     def wake(self, job: Job, outcome: NodeInfo | float | None) -> None:
         """Act on what a backlog has decided, but only when that has finished its step."""
-        wait, attempt = self._waits[job], cast("Attempt[NodeInfo]", job)
+        wait = self._waits[job]
+        attempt = cast("Attempt[NodeInfo]", job)
         if isinstance(outcome, NodeInfo):
             wait.node, self._woken[outcome.id] = outcome, self._woken.get(outcome.id, 0) + 1
         if wait.group.need is not Need.SLOT:
             attempt.hand_back()
             return
-        settle, after = partial(self._settle_in_context, attempt, outcome), self._endpoint.pump.after_reading
+        settle = partial(self._settle_in_context, attempt, outcome)
+        after = self._endpoint.pump.after_reading
         if after is not None and job.slots is not None and 0 < job.slots.cost < REVIEW_INTERVAL:
             after.append(settle)
         else:  # the task of the job that had the slot may yet report a failure
@@ -565,14 +582,16 @@ class WaitingCalls:
 
     def _forget(self, job: Attempt[NodeInfo]) -> NodeInfo | None:
         """Drop what the queue has kept for a call, and return the worker that this has got."""
-        wait, job.leave_queue = self._waits.pop(job), None
+        wait = self._waits.pop(job)
+        job.leave_queue = None
         if wait.timer is not None:
             withdraw(wait.timer)
         self._close_if_empty(wait.group)
         return self._unclaim(wait)
 
     def _unclaim(self, wait: _Wait) -> NodeInfo | None:
-        node, wait.node = wait.node, None
+        node = wait.node
+        wait.node = None
         if node is not None and (count := self._woken.pop(node.id)) > 1:
             self._woken[node.id] = count - 1
         return node
@@ -601,7 +620,9 @@ class WaitingCalls:
             del self._endpoint.on_close[self.refresh]
 
     def _review(self, group: _Group) -> None:
-        name, now, first = group.target.name, self._now(), self._for_slots_of(group.target)[0]
+        name = group.target.name
+        now = self._now()
+        first = self._for_slots_of(group.target)[0]
         unsent = sum([each.unsent() for each in self._client.stages if each.target.name == name and group is first])
         if group.backlog and (oldest := group.backlog.oldest()).deadline != inf:
             self._client.watch.on_wait(group.target, now - (oldest.waits_since or now), oldest.deadline - now)

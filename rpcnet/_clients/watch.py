@@ -48,7 +48,9 @@ _LARGE_BYTES = 1 << 20
 _LOG_INTERVAL = 45.0
 _BRIEF = 2.0
 """A node that is slow, silent or pausing between jobs for fewer seconds is not logged."""
-_MAX_METHODS, _MAX_SETS, _MAX_SCANNED = 1024, 32, 256
+_MAX_METHODS = 1024
+_MAX_SETS = 32
+_MAX_SCANNED = 256
 _OF_A_PLACE = (Internal, Unavailable, DeadlineExceeded, ResourceExhausted, Unauthenticated)
 """The errors of a job that its node may have caused."""
 _EXPLANATIONS = {
@@ -96,7 +98,10 @@ class Watch:
         breaker: CircuitBreaker | None,
         on_change: Callable[[], None],
     ) -> None:
-        self._caller, self._endpoint, self._rng, self._on_change = caller, endpoint, rng, on_change
+        self._caller = caller
+        self._endpoint = endpoint
+        self._rng = rng
+        self._on_change = on_change
         self._now = endpoint.pump.clock.current_time
         self._detects_outliers = endpoint.config.outlier_detection
         policy = breaker or CircuitBreaker()
@@ -107,12 +112,14 @@ class Watch:
         self._capacities: Capacities | None = None
         self._methods: BoundedDict[tuple[str, str], _Method] = BoundedDict(_MAX_METHODS)
         self._timer: Expiry | None = None
-        self._due, self._resumed_at = inf, -inf
+        self._due = inf
+        self._resumed_at = -inf
         self._log_at: dict[tuple[str, int, str], float] = {}
 
     def _method(self, target: Target) -> _Method:
         if target.name not in self._methods:
-            name, table = target.full_name, self.ejections
+            name = target.full_name
+            table = self.ejections
             made = _Method(name, Outliers(name, table, self._pauses), Announcements(name, table, self._rng))
             self._methods[target.name] = made
         return self._methods[target.name]
@@ -194,10 +201,12 @@ class Watch:
         return max(due - self._now(), 0.0)
 
     def _judge_job(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, error: StatusError) -> None:
-        places, now = self.places_of(attempt.target), self._now()
+        places = self.places_of(attempt.target)
+        now = self._now()
         reason = Reason.ERRORS if isinstance(error, (Internal, Unavailable)) else Reason.REFUSALS
         if isinstance(error, DeadlineExceeded):
-            reason, had_time = Reason.TIMEOUTS, now - attempt.begun > 2 * (places.judge.job_seconds or 0.0)
+            reason = Reason.TIMEOUTS
+            had_time = now - attempt.begun > 2 * (places.judge.job_seconds or 0.0)
             if now >= attempt.deadline - _STALL and (self._has_stalled(attempt) or not had_time):
                 return
         if self._endpoint.session(node.address, node.name) is not None:
@@ -217,7 +226,8 @@ class Watch:
 
     def begin(self, attempt: Attempt[NodeInfo], node: NodeInfo) -> None:
         """Watch an attempt until it ends."""
-        target, now = attempt.target, attempt.begun
+        target = attempt.target
+        now = attempt.begun
         method = self._methods.get(target.name) or self._method(target)
         attempt.judge = self.end
         if target.node is None:
@@ -230,7 +240,8 @@ class Watch:
 
     def end(self, attempt: Attempt[NodeInfo], node: NodeInfo, error: StatusError | None) -> None:  # noqa: PLR0912 - for speed
         """Judge an attempt by its error, or None for a result."""
-        method, now = self._methods.get(attempt.target.name) or self._method(attempt.target), self._now()
+        method = self._methods.get(attempt.target.name) or self._method(attempt.target)
+        now = self._now()
         if method.running.pop(attempt, None) is None:
             if error is None and attempt.target.node is None:
                 method.outliers.succeeded_late(node, attempt.begun, now)

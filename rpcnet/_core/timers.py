@@ -72,7 +72,8 @@ class Timers(Generic[K]):
 
     def next(self) -> float | None:
         """Return the earliest due time, or None if no timer is set."""
-        heap, due = self._heap, self._due
+        heap = self._heap
+        due = self._due
         while heap:
             at, _, key = heap[0]
             if due.get(key) == at:

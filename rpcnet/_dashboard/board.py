@@ -176,7 +176,8 @@ class Reader:
         Args:
             now: the current time of day, by which the page sets its clock.
         """
-        board, seen = self.board, self._seen
+        board = self.board
+        seen = self._seen
         if not self.is_behind:
             return None
         members = board.members
@@ -189,5 +190,6 @@ class Reader:
             "cluster": board.cluster if board.cluster_changed > seen else None,
             "services": board.services if board.services_changed > seen else None,
         }
-        self._members, self._seen = frozenset(members), board.change
+        self._members = frozenset(members)
+        self._seen = board.change
         return {"now": round(now, 3), **{key: value for key, value in news.items() if value}}

@@ -138,7 +138,8 @@ class CallBook:
             self._errors.append((now, errors))
 
     def _take_runs(self, service: str, counted: MethodReport, last: MethodReport | None) -> None:
-        runs, seconds = counted.runs, counted.run_seconds
+        runs = counted.runs
+        seconds = counted.run_seconds
         if last is not None and last.runs <= runs and last.run_seconds <= seconds:
             runs, seconds = runs - last.runs, seconds - last.run_seconds
         if runs:

@@ -61,7 +61,8 @@ def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
     for worker in workers:
         for service in worker.services:
             by_service[service].append(worker)
-    rates, rows = calls.of_services(), []
+    rates = calls.of_services()
+    rows = []
     for service, nodes in sorted(by_service.items()):
         alive = [node for node in nodes if node.state is NodeState.ALIVE]
         (running, slots), run = _usage(calls, alive, service), calls.run_times.get(service, (0, None))[1]
@@ -86,7 +87,8 @@ def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
 
 def _usage(calls: CallBook, nodes: Sequence[MemberReport], service: str) -> tuple[int | None, int | None]:
     """Return the running calls and the slots: of the fullest method if several have their own, as a sum hides it."""
-    running, slots = Counter[str](), Counter[str]()
+    running = Counter[str]()
+    slots = Counter[str]()
     for node in nodes:
         for method, (n_running, n_slots) in calls.method_slots.get(node.id, {}).items():
             if method.rpartition(".")[0] == service and n_slots:

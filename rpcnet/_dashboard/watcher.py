@@ -120,7 +120,8 @@ class Watcher:
             if problem is not None:
                 self.board.take_cluster({**self.board.cluster, "problem": problem})
             self._ring()
-            took_before, took = took, trio.current_time() - begun
+            took_before = took
+            took = trio.current_time() - begun
             await trio.sleep(max(_SOON, _SHARE * min(took, took_before) if problem is None else _MEMBERS_INTERVAL))
             await self._pause(_MEMBERS_INTERVAL, self._happened.wait)
 
@@ -156,7 +157,8 @@ class Watcher:
 
     async def _poll_workers(self) -> None:
         while True:
-            workers, others = self._alive(has_services=True)[:MOST_WORKERS], self._alive(has_services=False)
+            workers = self._alive(has_services=True)[:MOST_WORKERS]
+            others = self._alive(has_services=False)
             await ask_workers(self.source.admin_of, workers, self.board.calls, others, lists_calls=self._viewers > 0)
             self.board.sample(_time_of_day())
             self._ring()

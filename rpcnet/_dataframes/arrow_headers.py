@@ -23,9 +23,14 @@ MAX_HEADER_BYTES = 4 << 20
 FREE_VALUES = 1 << 25
 """How many values a table may have besides those that its size explains."""
 VALUES_PER_BYTE = 16
-_CONTINUATION, _VERSION_5 = 0xFFFF_FFFF, 4
-_SCHEMA, _DICTIONARY, _BATCH = 1, 2, 3
-_TIMESTAMP, _UNION, _LAST_PLAIN_TYPE = 10, 14, 21
+_CONTINUATION = 0xFFFF_FFFF
+_VERSION_5 = 4
+_SCHEMA = 1
+_DICTIONARY = 2
+_BATCH = 3
+_TIMESTAMP = 10
+_UNION = 14
+_LAST_PLAIN_TYPE = 21
 _MOST_FIELDS = 7
 """No table that is read here has more."""
 
@@ -94,7 +99,8 @@ def check_stream(stream: memoryview) -> None:
 def _check_messages(stream: memoryview) -> int:
     """Return the number of values."""
     dictionaries: set[int] | None = None
-    values, has_batch = 0, False
+    values = 0
+    has_batch = False
     for kind, header, body_bytes in _messages(stream):
         if dictionaries is None and kind == _SCHEMA:
             dictionaries = _SchemaCheck(header).run()
@@ -159,7 +165,8 @@ class _SchemaCheck:
         if self._schema.number(0, "h") != (sys.byteorder == "big"):
             raise ValueError("it has another byte order")
         self._check_metadata(self._schema, 2)
-        waiting, count = [self._schema.tables(1)], 0
+        waiting = [self._schema.tables(1)]
+        count = 0
         while waiting:
             for field in waiting.pop():
                 count += 1

@@ -230,7 +230,8 @@ def _cast(table: pa.Table, change: Callable[[pa.Field], pa.Field]) -> pa.Table:
 
 
 def _changed(change: Callable[[pa.Field], pa.Field], field: pa.Field) -> pa.Field:
-    kind, inside = field.type, functools.partial(_changed, change)
+    kind = field.type
+    inside = functools.partial(_changed, change)
     if not _has_parts(kind):
         return change(field)
     if pa.types.is_dictionary(kind):

@@ -82,7 +82,8 @@ def _cell_bytes(cell: Any) -> int:
 
 def _arrow_bytes(array: Any, *, is_repeated: bool) -> int:
     """Return an upper bound of the repeated bytes. If the array is repeated itself, that is all of it."""
-    kind, inner = array.type, arrays_in(array)
+    kind = array.type
+    inner = arrays_in(array)
     own = VALUE_BYTES * len(array) if is_repeated else 0
     if not inner:
         return own + _LONGEST_ESCAPE * int(array.get_total_buffer_size()) * is_repeated

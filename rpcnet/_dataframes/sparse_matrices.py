@@ -30,7 +30,10 @@ def _encode(cls: Any, matrix: Any) -> SparseMatrix:
 
 
 def _decode(cls: Any, sent: SparseMatrix) -> Any:
-    form, shape, data, positions = sent["format"], sent["shape"], sent["data"], sent["positions"]
+    form = sent["format"]
+    shape = sent["shape"]
+    data = sent["data"]
+    positions = sent["positions"]
     if not cls.__name__.startswith(form) or data.dtype.kind not in "biufc" or not shape:
         raise ValueError(f"got {form} of {data.dtype} in {len(shape)} dimensions")
     _check_shape(shape, data, positions)

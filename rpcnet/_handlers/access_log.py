@@ -22,7 +22,9 @@ def log_call(node: str, table: HandlerTable, call: IncomingCall, seconds: float,
     handler = table.get(call.number)
     if handler is None or handler.is_builtin or not access_log.isEnabledFor(logging.INFO):
         return
-    method, peer, outcome = handler.definition.full_name, call.session.peer_name or "", Status(status).name
+    method = handler.definition.full_name
+    peer = call.session.peer_name or ""
+    outcome = Status(status).name
     fields = {"node": node, "method": method, "peer": on_one_line(peer), "status": outcome, "seconds": seconds}
     with suppress(StatusError):  # the call was refused for its metadata
         seen: Any = table.call_of(call)

@@ -38,7 +38,8 @@ _WITH_CODE = (Form.CLASS, Form.CUSTOM)
 def note_undecodable(call: IncomingCall, error: StatusError) -> None:
     """Let the caller get an error of decoding unchanged, if the call ends with it before its handler has run."""
     if not call.may_have_run:
-        error.never_ran, call.final_error = True, error
+        error.never_ran = True
+        call.final_error = error
 
 
 def _may_run_code(annotations: Iterable[Any]) -> bool:

@@ -142,11 +142,14 @@ class Batcher:
         timeouts: HandlerTimeouts,
         drain: Drain,
     ) -> None:
-        self._method, self._handler_timeouts = method, timeouts
+        self._method = method
+        self._handler_timeouts = timeouts
         self._parameters = with_own_defaults(batching.for_one, method)
         self._timeout = math.inf if queue_timeout is None else queue_timeout
         self._max_size, self._max_wait = batching.max_size, min(batching.max_wait, _BEFORE_TIMEOUT * self._timeout)
-        self._function, self._place, self._around = function, place, around
+        self._function = function
+        self._place = place
+        self._around = around
         self._waiting: OrderedDict[_Member, None] = OrderedDict()
         self._by_key: dict[Hashable, OrderedDict[_Member, None]] = {}
         self._leader: _Member | None = None
@@ -165,7 +168,8 @@ class Batcher:
     @property
     def owners(self) -> list[IncomingCall]:
         """The calls that cannot end even if they are cancelled: their batch serves others, or waits for its turn."""
-        batches, batch = list(self._aside.values()), self._running
+        batches = list(self._aside.values())
+        batch = self._running
         if batch is not None and any(member.batch is batch for member in batch.members[1:]):
             batches.append(batch)
         return [each.members[0].call for each in batches]
@@ -280,7 +284,8 @@ class Batcher:
 
     def _abandon(self, member: _Member) -> None:
         """Record that a call no longer waits for its batch, and cancel the batch if none does."""
-        batch, member.batch = member.batch, None
+        batch = member.batch
+        member.batch = None
         if batch is not None:
             batch.left += 1
             if batch.left == len(batch.members):

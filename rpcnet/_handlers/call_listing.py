@@ -84,7 +84,8 @@ class LocalCalls:
     """
 
     def __init__(self, table: HandlerTable, queued: Collection[IncomingCall]) -> None:
-        self._table, self._queued = table, queued
+        self._table = table
+        self._queued = queued
         self._root, self._thread = trio.lowlevel.current_root_task(), get_ident()
 
     def details(self, calls: Iterable[IncomingCall], *, stacks: bool) -> list[_Detail]:
@@ -97,7 +98,8 @@ class LocalCalls:
             states |= dict.fromkeys(map(id, batcher.waiting_calls()), "waiting for batch")
         suspended = {running.call: running for running in tuple(table.suspended)}
         finder = StackFinder(self._root, self._thread) if stacks and self._root else None
-        details, room = [], MAX_STACK_BYTES
+        details = []
+        room = MAX_STACK_BYTES
         for call in calls:
             has_stacks = room > 0 and id(call) not in states
             found = finder.stacks_of(call, suspended.get(call)) if finder and has_stacks else []

@@ -77,7 +77,8 @@ class StackFinder:
     def stacks_of(self, call: IncomingCall, running: RunningCall | None) -> list[list[str]]:
         """Return the stacks of a call that have code of the application or, if none has, one inside rpcnet."""
         found: list[_Frames] = []
-        left, seen = deque([running and running.coroutine, *self._parts.get(call, ())]), dict[int, object]()
+        left = deque([running and running.coroutine, *self._parts.get(call, ())])
+        seen = dict[int, object]()
         while left and len(seen) < _MAX_VISITED:
             part: Any = left.popleft()
             if part is None or id(part) in seen:

@@ -114,8 +114,12 @@ class Dispatcher:
         watch: LoopWatch,
         max_woken: int = _MAX_IDLE,
     ) -> None:
-        self._nursery, self._waiting, self._threads, self._max_woken = nursery, queue.waiting, table.threads, max_woken
-        self._queue, self._table = queue, table
+        self._nursery = nursery
+        self._waiting = queue.waiting
+        self._threads = table.threads
+        self._max_woken = max_woken
+        self._queue = queue
+        self._table = table
         self.calls = ActiveCalls(
             nursery,
             pump=pump,
@@ -363,7 +367,8 @@ class _HandlerTask:
     """
 
     def __init__(self, dispatcher: Dispatcher, first: IncomingCall | RunningCall | None) -> None:
-        self._dispatcher, self._calls = dispatcher, dispatcher.calls
+        self._dispatcher = dispatcher
+        self._calls = dispatcher.calls
         self._first = first
         self._leads = first is None and dispatcher.claim_lead()
         self._running: RunningCall | None = None
@@ -401,7 +406,8 @@ class _HandlerTask:
             self._dispatcher.lead.give_up()
 
     async def _run_first(self) -> None:
-        first, self._first = self._first, None
+        first = self._first
+        self._first = None
         if isinstance(first, IncomingCall):
             first = self._dispatcher.start_alone(first)
         if first is not None:
@@ -442,7 +448,9 @@ class _HandlerTask:
 
     async def _drive(self, running: RunningCall) -> None:
         """Hand over the lead, if this task has it, and run a call to its end."""
-        call, calls, self._running = running.call, self._calls, running
+        call = running.call
+        calls = self._calls
+        self._running = running
         calls.suspend(running, self._scope)
         if call.is_cancelled:  # on its way to this task
             self._scope.cancel()

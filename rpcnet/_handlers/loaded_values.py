@@ -66,7 +66,9 @@ class ValueCache:
 
     def __init__(self, name: str, loader: Loader, owner: LoadedValues, *, in_asyncio: bool) -> None:
         self.name = name
-        self._loader, self._owner, self._in_asyncio = loader, owner, in_asyncio
+        self._loader = loader
+        self._owner = owner
+        self._in_asyncio = in_asyncio
         self._lock = owner.lock
         self._waiting: dict[Hashable, Entry] = {}
         self._placed: OrderedDict[Hashable, Entry] = OrderedDict()
@@ -126,7 +128,8 @@ class ValueCache:
             self._release(use)
 
     def _claim(self, key: Hashable, start: Callable[[], Any]) -> Use:
-        call, loading = served_call.get(), _own_entry.get()
+        call = served_call.get()
+        loading = _own_entry.get()
         if loading is not None and (loading.settled.is_set() or loading.cache not in self._owner.caches):
             loading = None
         with self._lock:
@@ -228,7 +231,8 @@ class ValueCache:
 
     def _pause(self, entries: list[Entry]) -> None:
         """Pause some values in place of those that were paused before, and close the unused ones among them."""
-        before, self.paused = self.paused, entries
+        before = self.paused
+        self.paused = entries
         for entry in before:
             entry.paused_for.discard(self)
         for entry in entries:
@@ -264,7 +268,8 @@ class ValueCache:
     def _end(self, entry: Entry) -> None:
         with self._lock:
             self._n_ending += not entry.is_ending
-            entry.is_open, entry.is_ending = False, True
+            entry.is_open = False
+            entry.is_ending = True
         entry.changed.set()
 
     def _refuse(self, entry: Entry) -> None:
@@ -353,7 +358,8 @@ class ValueCache:
 
         def run_generator(portal: Portal) -> None:
             manager = loader.manager(entry.start)
-            entry.value, entry.abandoned = manager.__enter__(), manager
+            entry.value = manager.__enter__()
+            entry.abandoned = manager
             try:
                 portal.run(stay_open)
             finally:
@@ -483,7 +489,8 @@ class LoadedValues:
         """Keep values for the duration of a block, and close the last ones at its end."""
         self.token, self.thread = trio.lowlevel.current_trio_token(), threading.get_ident()
         self.now = trio.lowlevel.current_clock().current_time
-        node, failure = own_node.get(), None
+        node = own_node.get()
+        failure = None
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery, self._context = nursery, copy_context()

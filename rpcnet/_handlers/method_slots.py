@@ -62,7 +62,8 @@ class MethodSlots:
 
     def rule(self, processes: int) -> SlotRule | None:
         """Return what HELLO announces; None if calls are to come as they are made."""
-        config, slots = self.config, self._size(processes)
+        config = self.config
+        slots = self._size(processes)
         timeout = math.inf if config.queue_timeout is None else config.queue_timeout
         if self.concurrency is not None or self.limits:
             return SlotRule(SlotKind.LIMIT if self.concurrency is None else SlotKind.CONCURRENCY, slots, timeout)
@@ -104,7 +105,8 @@ class MethodSlots:
         if (service := self.service) is None:
             return self.own_capacity(room)
         allowed = service.allowed(usage := self.usage())
-        free, known = min(room, allowed), dict[int, Capacity]()
+        free = min(room, allowed)
+        known = dict[int, Capacity]()
 
         def of_method(number: int) -> Capacity:  # functools.cache is slow to set up
             if number not in known:

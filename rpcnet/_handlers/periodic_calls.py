@@ -40,10 +40,13 @@ _DRAINED = "it did not end within drain_timeout"
 class _OwnSession:
     """Stands for the connection of one run; see ``CallSession``."""
 
-    knows_unset, wants_tracebacks = True, False
+    knows_unset = True
+    wants_tracebacks = False
 
     def __init__(self, name: str, node_id: str, address: str) -> None:
-        self.peer_name, self.peer_id, self.peer_address = name, node_id, address
+        self.peer_name = name
+        self.peer_id = node_id
+        self.peer_address = address
         self.heard_at = trio.current_time()
         self.ended = trio.Event()
         self.error: StatusError | None = None
@@ -92,8 +95,11 @@ class PeriodicCalls:
         announce_runs: Callable[[], Awaitable[None]],
     ) -> None:
         self._peer = endpoint.name, node_id, address
-        self._draining, self._drain_timeout = endpoint.draining, drain_timeout
-        self._is_writable, self._has_turn, self._announce_runs = is_writable, has_turn, announce_runs
+        self._draining = endpoint.draining
+        self._drain_timeout = drain_timeout
+        self._is_writable = is_writable
+        self._has_turn = has_turn
+        self._announce_runs = announce_runs
         self._warned_at: dict[tuple[str, str], float] = {}
         self.running: set[str] = set()
         """The full names of the methods with a run in progress."""
@@ -109,12 +115,14 @@ class PeriodicCalls:
         method, wall_clock = handler.definition, current_environment().wall_clock
         schedule = cast("Schedule", method.schedule)
         every = schedule.every
-        body, started = handler.codec.encode_arguments((), {}), -every
+        body = handler.codec.encode_arguments((), {})
+        started = -every
         while True:
             await trio.sleep(every - wall_clock() % every)
             is_repeated = 0 <= wall_clock() - started < every / 2  # the timer had fired just before its time
             if not is_repeated and self._may_run(method):
-                started, session = wall_clock(), _OwnSession(*self._peer)
+                started = wall_clock()
+                session = _OwnSession(*self._peer)
                 call = IncomingCall(session, 0, 0, number, body)
                 call.deadline = trio.current_time() + (schedule.timeout or math.inf)
                 start(call)
@@ -133,7 +141,8 @@ class PeriodicCalls:
 
     def _warn(self, message: str, method: MethodDefinition, *arguments: object) -> None:
         """Log a warning, unless the method has had it recently."""
-        key, now = (message, method.full_name), trio.current_time()
+        key = (message, method.full_name)
+        now = trio.current_time()
         if now >= self._warned_at.get(key, -math.inf) + _WARNING_INTERVAL:
             self._warned_at[key] = now
             log.warning(message, method.full_name, *arguments)

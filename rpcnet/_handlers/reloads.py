@@ -12,7 +12,8 @@ log = logging.getLogger("rpcnet.rpc")
 _MAX_KEYS = 1024
 _SOON = 60.0
 _SOON_IN_LOADS = 10
-_THRASHING_LOADS, _WARNING_LOADS = 3, 10
+_THRASHING_LOADS = 3
+_WARNING_LOADS = 10
 _WARNING_INTERVAL = 600.0
 
 
@@ -20,7 +21,8 @@ class Reloads:
     """The recent loads of one method. It keeps and logs no keys, which may be large or secret."""
 
     def __init__(self, name: str, max_items: int) -> None:
-        self._name, self._max_items = name, max_items
+        self._name = name
+        self._max_items = max_items
         self._loads: BoundedDict[int, tuple[int, float]] = BoundedDict(_MAX_KEYS)
         """By the hash of a key: how many of its loads have followed each other soon, and the time of the last."""
         self._warned_at = -math.inf

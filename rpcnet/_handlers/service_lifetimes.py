@@ -124,7 +124,8 @@ class ServiceLifetimes:
                 async with AsyncExitStack() as stack:
                     try:
                         if await self._enter_all(stack, exit_timeout):
-                            self._are_entered, self._on_crash = True, on_crash
+                            self._are_entered = True
+                            self._on_crash = on_crash
                             self._settled.set()
                             await self._leaving.wait()
                     except Exception as error:
@@ -171,7 +172,8 @@ class ServiceLifetimes:
             raise
 
     def _report(self, failure: Exception) -> None:
-        on_crash, self._on_crash = self._on_crash, None
+        on_crash = self._on_crash
+        self._on_crash = None
         if on_crash is not None:
             log.error("a service object has failed", exc_info=failure)
             on_crash(_as_exception(failure))

@@ -93,7 +93,8 @@ class Shedder:
         self._is_exempt = is_exempt
         self._run_now = let_pass
         self._is_watching = False
-        self._running, self._max_running = running, config.max_running_handlers
+        self._running = running
+        self._max_running = config.max_running_handlers
         self._refuses_late = config.refuse_late_calls
         self.loop = QueuePolicy(1)
         """Knows for how long methods occupy the event loop."""
@@ -146,7 +147,8 @@ class Shedder:
 
     def on_full(self) -> None:
         """Check the queue; called while no handler can be started."""
-        waiting, now = self._queue.waiting, trio.current_time()
+        waiting = self._queue.waiting
+        now = trio.current_time()
         self._admit_new(now)
         self.is_behind = True
         if self.has_seen_deadline and now >= self.slots.review_at:
@@ -163,7 +165,8 @@ class Shedder:
 
     def _admit_new(self, now: float) -> None:
         """Run those of the new calls that need not wait, and record when the others started to wait."""
-        waiting, new = self._queue.waiting, list[IncomingCall]()
+        waiting = self._queue.waiting
+        new = list[IncomingCall]()
         while waiting and waiting[-1].waits_since is None:
             new.append(waiting.pop())
         for call in reversed(new):

@@ -33,8 +33,10 @@ from .method_slots import MethodSlots
 from .shedding import DRAINING, too_late
 
 log = logging.getLogger("rpcnet.rpc")
-_FIRST_INTERVAL, _LONGEST_INTERVAL = 0.05, 0.5
-_LINGERS_AFTER, _WARNING_INTERVAL = 2.0, 60.0
+_FIRST_INTERVAL = 0.05
+_LONGEST_INTERVAL = 0.5
+_LINGERS_AFTER = 2.0
+_WARNING_INTERVAL = 60.0
 
 
 @attrs.frozen
@@ -71,13 +73,20 @@ class SlotKeeper:
         refuse: Callable[[IncomingCall, StatusError], None],
         drop: Callable[[IncomingCall], None],
     ) -> None:
-        self._nursery, self._queue, self._table, self._config = nursery, queue, table, config
-        self._handler_room, self._start, self._refuse, self._drop = room, start, refuse, drop
+        self._nursery = nursery
+        self._queue = queue
+        self._table = table
+        self._config = config
+        self._handler_room = room
+        self._start = start
+        self._refuse = refuse
+        self._drop = drop
         self._now = trio.lowlevel.current_clock().current_time
         self.contended: dict[MethodSlots, None] = {}
         """The slots for which somebody waits."""
         self._timer = DeadlineTimer(lambda: self._due, self._on_timer)
-        self._due, self._interval = math.inf, _FIRST_INTERVAL
+        self._due = math.inf
+        self._interval = _FIRST_INTERVAL
         self._is_draining = False
         self._cancelled: dict[tuple[int, float | None], str] = {}
         """The jobs that were cancelled at the last check, by identity and start, with their methods."""
@@ -108,7 +117,8 @@ class SlotKeeper:
         ):
             verdict = offered
         else:
-            binding, verdict = BOUND, scheduler.on_bound_call(call, call.number, capacity)
+            binding = BOUND
+            verdict = scheduler.on_bound_call(call, call.number, capacity)
             if verdict is Verdict.HOLD:
                 scheduler.on_overtaken(call.number)
         if call.is_tentative or (
@@ -125,7 +135,8 @@ class SlotKeeper:
 
     def screen(self) -> None:
         """Take the new calls that need not stay out of the queue, while no handler can be started."""
-        waiting, new = self._queue.waiting, list[IncomingCall]()
+        waiting = self._queue.waiting
+        new = list[IncomingCall]()
         while waiting and waiting[-1].binding not in (Binding.QUEUED, Binding.GRANTED):
             new.append(waiting.pop())
         for call in reversed(new):
@@ -162,7 +173,8 @@ class SlotKeeper:
             slots.scheduler.on_overtaken(call.number, slots.capacity(self._room()))
 
     def _hold(self, call: IncomingCall, slots: MethodSlots) -> None:
-        now, most = self._now(), self._config.max_waiting_calls
+        now = self._now()
+        most = self._config.max_waiting_calls
         call.waits_since, call.scope = now, _HeldScope(lambda: self._end_held(call, slots, None))
         if len(slots.scheduler.held) > most:
             self._shed(call, slots, f"the node is full: {most} calls wait already (max_waiting_calls)")
@@ -175,7 +187,8 @@ class SlotKeeper:
         self._end_held(call, slots, ResourceExhausted(why, never_ran=True))
 
     def _end_held(self, call: IncomingCall, slots: MethodSlots, error: StatusError | None) -> None:
-        held, call.scope = slots.scheduler.release(call), None
+        held = slots.scheduler.release(call)
+        call.scope = None
         if error is None:
             self._drop(call)
         elif held.is_loose:
@@ -235,7 +248,8 @@ class SlotKeeper:
             self._grant(call)
 
     def _grant(self, call: IncomingCall) -> None:
-        call.binding, call.scope = Binding.GRANTED, None
+        call.binding = Binding.GRANTED
+        call.scope = None
         self._start(call)
 
     def advance(self, *, has_ended: bool = False) -> None:
@@ -302,7 +316,8 @@ class SlotKeeper:
             may_keep_thread = handler.slots.uses_threads and handler.definition.shape.streams_results
             return handler.slots.scheduler in wanted or (lacks_threads and may_keep_thread)
 
-        before, self._check_at = self._cancelled, now + _LINGERS_AFTER
+        before = self._cancelled
+        self._check_at = now + _LINGERS_AFTER
         self._cancelled = {
             (id(one), one.suspended_at): one.handler.definition.full_name
             for one in self._table.suspended

@@ -40,7 +40,8 @@ class HandlerTimeouts:
 
     def open(self, nursery: trio.Nursery, suspended: Collection[RunningCall]) -> None:
         """Begin to watch the calls of a dispatcher."""
-        self._nursery, self._suspended = nursery, suspended
+        self._nursery = nursery
+        self._suspended = suspended
         self._now = trio.lowlevel.current_clock().current_time
         self._timer = DeadlineTimer(lambda: self._due, self._expire)
         self._due = math.inf
@@ -86,5 +87,6 @@ class HandlerTimeouts:
 
 def timeout_error(running: RunningCall) -> DeadlineExceeded:
     """Return the answer to a call whose timeout has passed."""
-    name, node = running.handler.definition.full_name, running.context.get(logged_as)
+    name = running.handler.definition.full_name
+    node = running.context.get(logged_as)
     return DeadlineExceeded(f"{name} did not end within its limit, @rpc(timeout={running.call.timeout:g}) (on {node})")

@@ -66,7 +66,8 @@ class ValueCollector:
             return
         now = time.monotonic()
         earned = load_seconds + (now - self._updated_at) * _SHARE_OF_TIME
-        self._budget, self._updated_at = min(self._budget + earned, _MAX_BUDGET), now
+        self._budget = min(self._budget + earned, _MAX_BUDGET)
+        self._updated_at = now
         if self._budget > 0:
             begun = time.thread_time()
             gc.collect()

@@ -74,7 +74,8 @@ _SILENCE_TIMEOUT = 30.0
 """Longer than in a cluster, because TCP survives an outage of seconds, and a lost host loses its running jobs."""
 _CONCURRENT_LOGINS = 8
 _NAME_AWAITED_AFTER = 5.0
-_FIRST_PAUSE, _LONGEST_PAUSE = 1.0, 30.0
+_FIRST_PAUSE = 1.0
+_LONGEST_PAUSE = 30.0
 
 
 def make_plan(
@@ -165,9 +166,11 @@ class HostsAssembly(ClientAssembly):
         open_files.raise_limit(len(plan.hosts))  # a command needs fewer than a worker process
         environment = current_environment()
         self._rng = environment.rng()
-        port, supervision = TunnelPort(), SupervisionConfig()
+        port = TunnelPort()
+        supervision = SupervisionConfig()
         endpoint = self._endpoint(port, environment, self._choose_name(), follows_cluster=True)
-        bus, self._hub = Bus(supervision.inbox_size), SubscriptionHub(supervision.subscription_size)
+        bus = Bus(supervision.inbox_size)
+        self._hub = SubscriptionHub(supervision.subscription_size)
         self._registry, self._demand = NodeRegistry(bus, self._hub), UnseenDemand()
         self._hub.thread = endpoint.pump.thread
         self.ports = hosts = _Hosts(endpoints=[endpoint], plan=plan, port=port, bus=bus, hub=self._hub, rng=self._rng)
@@ -253,7 +256,9 @@ class _Hosts(ClientPorts):
 
     def _report_starts(self, hosts: list[_Record]) -> None:
         """Warn of the hosts that have failed to start, or that differ from the script's machine."""
-        plan, differing, lacking = self.plan, [], []
+        plan = self.plan
+        differing = []
+        lacking = []
         for host in hosts:
             if host.state is HostState.LEFT_OUT:
                 log.warning("a host is left out: %s", host.described)
@@ -362,7 +367,8 @@ class _Hosts(ClientPorts):
             log.warning("%s has started again", host.name)
             # The clock of the host may have gone back, and with it the boot id.
             self._apply(ClusterReport(ReportKind.CHANGE, [], forgotten=[host.node.id]), host)
-        host.node, host.problem = node, ""
+        host.node = node
+        host.problem = ""
         host.versions, host.missing_variables = session.versions, session.missing_variables
         host.node = attrs.evolve(node, tags=self._tags_of(host))
         self._apply(ClusterReport(ReportKind.CHANGE, [host.node]), host)

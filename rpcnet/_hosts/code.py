@@ -34,7 +34,8 @@ from .keeper.copies import pack
 from .packages import editable_modules
 from .project import ENVIRONMENT_MARKS, Project, is_within
 
-MAX_BYTES, MAX_FILES = 64 << 20, 20_000
+MAX_BYTES = 64 << 20
+MAX_FILES = 20_000
 _SUFFIXES = (".py", *EXTENSION_SUFFIXES)
 _NOT_CODE = ("__pycache__", "node_modules", "site-packages", "dist-packages")
 _RPCNET = Path(__file__).parents[1]
@@ -66,9 +67,11 @@ def collect_code(include: Iterable[str | os.PathLike[str]], project: Project | N
     Raises:
         ConfigError: an entry of ``include`` does not exist, a file cannot be read, or there is too much.
     """
-    files, renamed = _Files(project or Project("/")), dict[str, str]()
+    files = _Files(project or Project("/"))
+    renamed = dict[str, str]()
     first, later = _roots()
-    searched, editable = list(filter(_is_visible, first + later)), editable_modules()
+    searched = list(filter(_is_visible, first + later))
+    editable = editable_modules()
     for root in searched:
         files.add_modules(root, str(root))
     of_home = _modules_of_home(files.paths.values(), searched)
@@ -204,7 +207,9 @@ def _roots() -> tuple[list[Path], list[Path]]:
     """Return the roots before the standard library, and those after it."""
     first: list[Path] = []
     later: list[Path] = []
-    roots, environment, standard = first, _environment(), Path(os.__file__).parent
+    roots = first
+    environment = _environment()
+    standard = Path(os.__file__).parent
     for index, entry in enumerate(_absolute(str(each)) for each in sys.path):
         is_checkout = index > 0 and entry == _RPCNET.parent  # of rpcnet, whose tests are no part of the program
         if entry == standard:

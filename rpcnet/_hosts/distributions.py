@@ -42,7 +42,8 @@ class Distribution:
     """One ``.dist-info`` or ``.egg-info``."""
 
     def __init__(self, path: Path, *, is_in_environment: bool) -> None:
-        self.path, self._is_in_environment = path, is_in_environment
+        self.path = path
+        self._is_in_environment = is_in_environment
         self.name = canonical(re.split(r"-(?:py)?\d", (path.parent if path.name == "EGG-INFO" else path).stem)[0])
 
     def _read(self, name: str) -> str:

@@ -22,7 +22,8 @@ class Output:
     """One stream of one host. Only whole lines are written, so that those of several hosts do not mix."""
 
     def __init__(self, name: str, stream: Literal["stdout", "stderr"]) -> None:
-        self._prefix, self._stream = f"[{name}] ", stream
+        self._prefix = f"[{name}] "
+        self._stream = stream
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
         self._rest = ""
 
@@ -36,7 +37,8 @@ class Output:
 
     def flush(self) -> None:
         """Write an incomplete line."""
-        rest, self._rest = self._rest, ""
+        rest = self._rest
+        self._rest = ""
         self._show([f"{rest}\n"] if rest else [])
 
     def _show(self, lines: list[str]) -> None:

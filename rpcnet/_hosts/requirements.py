@@ -91,7 +91,8 @@ class Closure:
         self._reached[name, extra] = {each for each in known if not markers <= each} | {markers}
         distribution = self._installed[name]
         for requirement, marker in _required_by(distribution, extra):
-            required, needed = canonical(requirement.name), markers | {marker} - {""}
+            required = canonical(requirement.name)
+            needed = markers | {marker} - {""}
             if _applies_here(requirement, extra) and not self._meets(requirement):
                 self._broken.add(name)
             if required in self._installed:
@@ -191,7 +192,8 @@ def _required_by(distribution: Distribution, extra: str) -> Iterator[tuple[Requi
             except InvalidRequirement:
                 continue
         marker = str(requirement.marker or "")
-        found, rest = _EXTRA.search(marker), _EXTRA.sub("", marker)
+        found = _EXTRA.search(marker)
+        rest = _EXTRA.sub("", marker)
         if re.search(r"\bextra\b", rest):  # too intricate to take apart
             if _applies_here(requirement, extra):
                 yield requirement, ""

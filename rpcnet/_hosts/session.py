@@ -48,10 +48,13 @@ from .tunnel import Pipe, TunnelPort
 
 log = logging.getLogger("rpcnet.client")
 _MAX_FRAME_BYTES = 1 << 20
-_KEPT_BYTES, _SHOWN_LINES = 8192, 20
+_KEPT_BYTES = 8192
+_SHOWN_LINES = 20
 _OLDEST_PYTHON = (3, 11)
 _EXIT_TIMEOUT = 1.0
-_SETUP_TIMEOUT, _INSTALLING_SETUP_TIMEOUT, _NOTICE_AFTER = 300.0, 1800.0, 60.0
+_SETUP_TIMEOUT = 300.0
+_INSTALLING_SETUP_TIMEOUT = 1800.0
+_NOTICE_AFTER = 60.0
 _BUFFERED = "check the network, and that its command does not buffer output, as srun does without --unbuffered"
 _MISSED_HEARTBEATS = 4
 
@@ -83,7 +86,8 @@ class Session:
         self._noise = self._said = b""
         """The end of what the command itself has written to each stream: messages of ssh, and of a login script."""
         self._has_said_all = trio.Event()
-        self._tick, self._silent_ticks = min(HEARTBEAT_INTERVAL, plan.silence_timeout / 8), 0
+        self._tick = min(HEARTBEAT_INTERVAL, plan.silence_timeout / 8)
+        self._silent_ticks = 0
         self._step = Step.RECEIVE
         self._installation = None if is_local(self._host) else plan.installation
         self._expects_farewell = False
@@ -197,7 +201,8 @@ class Session:
 
     async def _greeting(self) -> bytes:
         """Wait until Python runs on the host, and return what has followed its greeting."""
-        plan, host = self._plan, self._host
+        plan = self._plan
+        host = self._host
         prefers_same = plan.needs_same_python or plan.installation is not None
         self._input.write(launcher.shell_input(host, prefers_same_version=prefers_same))
         with trio.move_on_after(host.start_timeout):
@@ -217,7 +222,8 @@ class Session:
         log.debug("%s is %s", self._name, step.value[0])
 
     def _check_python(self, version: tuple[int, int]) -> None:
-        has, ours = "has Python {}.{}".format(*version), "{}.{}".format(*sys.version_info)
+        has = "has Python {}.{}".format(*version)
+        ours = "{}.{}".format(*sys.version_info)
         remedy = f"choose another with Host(python=...), which `uv python install {ours}` can install there"
         log.debug("%s %s", self._name, has)
         if self._plan.needs_same_python and version != sys.version_info[:2]:
@@ -227,7 +233,9 @@ class Session:
 
     @hides_variables
     def _send_settings(self) -> None:
-        plan, mirror, places = self._plan, None, self._plan.places_of_data()
+        plan = self._plan
+        mirror = None
+        places = self._plan.places_of_data()
         self._touched = sharing.touch(dict.fromkeys(places + plan.places_of_code()))
         if plan.mirror is not None:
             owner = f"{socket.gethostname()} {self._name}"
@@ -273,7 +281,8 @@ class Session:
         Raises:
             HostLost: it cannot get them.
         """
-        mirror, self._unjoined_mirror = self._unjoined_mirror, None
+        mirror = self._unjoined_mirror
+        self._unjoined_mirror = None
         if mirror is not None:
             try:
                 problems = await trio.to_thread.run_sync(mirror.join, self._name, self._link, abandon_on_cancel=True)
@@ -321,7 +330,9 @@ class Session:
         elif kind is Kind.PACKAGES and self._installation is not None and not self._input.is_full:
             self._input.write(encode_frame(Kind.PACKAGES, packages.rpcnet_and_pip()))
         elif kind is Kind.SHARING and self._touched:
-            touched, self._touched, shared = self._touched, {}, []
+            touched = self._touched
+            self._touched = {}
+            shared = []
             with contextlib.suppress(ValueError, RecursionError):
                 shared = list(touched) if is_local(self._host) else sharing.proved(touched, json.loads(text))
             self._input.write(encode_frame(Kind.SHARING, json.dumps(shared).encode()))
@@ -333,7 +344,8 @@ class Session:
             self.is_ready.set()
 
     async def _count_silence(self) -> None:
-        timeout, tick = self._plan.silence_timeout, self._tick
+        timeout = self._plan.silence_timeout
+        tick = self._tick
         while self._silent_ticks * tick < (timeout if self.is_ready.is_set() else timeout + self._host.start_timeout):
             self._input.write(encode_frame(Kind.HEARTBEAT))
             await trio.sleep(tick)
@@ -347,14 +359,16 @@ class Session:
         self._has_said_all.set()
 
     async def _why_ended(self) -> str:
-        status, words = await self._exit_status(), self.last_words()
+        status = await self._exit_status()
+        words = self.last_words()
         return f"is cut off, because {status}; check the machine and the network" + (f":\n{words}" if words else "")
 
     async def _exit_status(self) -> str:
         with trio.move_on_after(_EXIT_TIMEOUT):  # with ControlPersist, the errors of ssh never end
             await self._process.wait()
             await self._has_said_all.wait()
-        program, code = launcher.command_of(self._host)[0], self._process.poll()
+        program = launcher.command_of(self._host)[0]
+        code = self._process.poll()
         if code is None:
             return f"{program} has closed its output"
         return f"{program} has ended with {'exit code' if code >= 0 else 'signal'} {abs(code)}"

@@ -161,7 +161,8 @@ def _method_for(spec: str, name: str, annotation: Any) -> MethodDefinition:
 
 
 def _convert(text: str, method: MethodDefinition) -> object:
-    description, config = describe_method(method), RpcConfig()
+    description = describe_method(method)
+    config = RpcConfig()
     described = read_description(description)
     values = Values(described, messages=message_readers(method.parameters[0].annotation))
     sent = values.from_text(text, described.parameters[0].type)

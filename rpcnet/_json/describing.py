@@ -108,7 +108,8 @@ class _Describer:
         }
         if method.requests is not None and not describe_type(method.requests).is_raw_bytes:
             inputs[method.requests_name] = method.requests
-        schemas, as_json = {}, []
+        schemas = {}
+        as_json = []
         for name, annotation in inputs.items():
             schemas[name], is_pydantic = self._whole(method, annotation, method.written(name), is_input=True)
             if is_pydantic or message_readers(annotation):
@@ -133,7 +134,8 @@ class _Describer:
     def _describe_whole(
         self, method: MethodDefinition, annotation: Any, written: Any, *, is_input: bool
     ) -> tuple[Schema, bool]:
-        adapter, before = None, (dict(self.schemas), dict(self._keys))
+        adapter = None
+        before = (dict(self.schemas), dict(self._keys))
         try:
             adapter = whole_adapter(annotation, written) if self._style is Style.FASTAPI else None
             if adapter is None:
@@ -207,7 +209,8 @@ class _Describer:
         return constrained(schema, metadata) | notes_of(metadata)
 
     def _level(self, kind: Any, aliases: tuple[Any, ...], *, is_input: bool) -> Schema:
-        described, inner = describe(kind), functools.partial(self._type, aliases=aliases, is_input=is_input)
+        described = describe(kind)
+        inner = functools.partial(self._type, aliases=aliases, is_input=is_input)
         if is_secret(described) and not is_input:
             return {"type": "string", "format": "password"}
         match described.form:
@@ -222,7 +225,8 @@ class _Describer:
             case Form.LITERAL:
                 return choice_schema(map(sent_literal, described.arguments))
             case Form.UNION:
-                members, tags = union_members(kind), union_tags(described.arguments)
+                members = union_members(kind)
+                tags = union_tags(described.arguments)
                 names = [tags.get(strip(one)) for one in members]
                 return union_schema(list(map(inner, members)), names, self._style, is_input=is_input)
             case Form.TUPLE:
@@ -248,7 +252,8 @@ class _Describer:
         return reference(self._keys[described, is_input])
 
     def _class(self, described: Annotation, *, is_input: bool) -> Schema:
-        layout, is_fastapi = layout_of(described, self._style), self._style is Style.FASTAPI
+        layout = layout_of(described, self._style)
+        is_fastapi = self._style is Style.FASTAPI
         is_root = is_root_model(described.type)
         if not is_input and (layout.is_customised or (is_root and layout.fields["root"].is_customised)):
             return self._from_pydantic(layout.adapter, is_input=False)

@@ -74,7 +74,8 @@ def signature(method: MethodSchema) -> str:
     if method.requests is not None:
         place = len(fields) if method.requests_index is None else method.requests_index
         fields.insert(place, f"{method.requests_name}: stream of {show(method.requests)}")
-    result, streams = show(method.result), Shape(method.shape).streams_results
+    result = show(method.result)
+    streams = Shape(method.shape).streams_results
     return f"{method.name}({', '.join(fields)}) -> {f'stream of {result}' if streams else result}"
 
 

@@ -59,7 +59,8 @@ def json_contract(
         values: converts the keys in such parameters.
         parses: whether results are data instead of a :class:`JsonText`, so that middleware can read them.
     """
-    service, method = described_service(description), read_description(description)
+    service = described_service(description)
+    method = read_description(description)
     definition = definition_of(service)
     make = functools.partial(
         GatewayCodec, definition.methods[method.name], method, style, as_json, values=values, parses=parses
@@ -104,7 +105,10 @@ class GatewayCodec(VariantCodec):
         engine: Engine | None,
     ) -> None:
         super().__init__(definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
-        self._method, self._style, self._values, self._parses = method, style, values, parses
+        self._method = method
+        self._style = style
+        self._values = values
+        self._parses = parses
         self._as_json = frozenset(as_json)
         self._with_messages = inputs_with_messages(method)
         self._is_separate = any(one.name in as_json for one in definition.parameters)
@@ -178,12 +182,14 @@ class GatewayCodec(VariantCodec):
 
     def decode_application_error(self, name: str, fields: bytes, message: str | None = None) -> ApplicationError | None:
         """Return a declared error whose attributes are the JSON data of its fields."""
-        declared, text = self._method.errors.get(name), embedded(fields)
+        declared = self._method.errors.get(name)
+        text = embedded(fields)
         if declared is None or text is None or declared.status not in Status.__members__:
             return None
         if name not in self._error_classes:  # a name of it or of its fields is not plain
             self._error_classes[name] = type(name, (ApplicationError,), {"status": Status[declared.status]})
-        cls, data = self._error_classes[name], json_data(json.loads(text), self._style)
+        cls = self._error_classes[name]
+        data = json_data(json.loads(text), self._style)
         error = cls.__new__(cls)
         vars(error).update({field: data.get(field) for field in class_fields(cls)})
         vars(error).update({"message": message or name, JSON_FIELDS: data})

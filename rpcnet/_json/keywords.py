@@ -51,7 +51,8 @@ def constrained(schema: Schema, metadata: Iterable[Any]) -> Schema:
     marks = list(_marks(metadata))
     if "anyOf" in schema and marks:
         return {**schema, "anyOf": [constrained(member, marks) for member in schema["anyOf"]]}
-    found, kind = dict(schema), schema.get("type")
+    found = dict(schema)
+    kind = schema.get("type")
     for mark in marks:
         if kind in ("integer", "number", ["string", "number"]):
             bounds = ((keyword, getattr(mark, name, None)) for name, keyword in _BOUNDS.items())

@@ -75,7 +75,9 @@ class Layout:
 @functools.lru_cache(maxsize=4096)
 def layout_of(described: Annotation, style: Style) -> Layout:
     """Return the layout of a class."""
-    cls, fields, hints = described.type, fields_of(described), written_fields(described)
+    cls = described.type
+    fields = fields_of(described)
+    hints = written_fields(described)
     found = {name: _field(field, hints.get(name, field.annotation), style) for name, field in fields.items()}
     if hasattr(cls, "__struct_fields__"):
         return _struct(cls, found, style)
@@ -109,7 +111,8 @@ def _with_metadata(field: JsonField, metadata: Mapping[str, Any]) -> JsonField:
 
 
 def _struct(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout:
-    config, keys = cls.__struct_config__, dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
+    config = cls.__struct_config__
+    keys = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
     return Layout(
         {
             name: attrs.evolve(one, key=keys[name] if style is Style.FASTAPI else name, aliases=(keys[name],))

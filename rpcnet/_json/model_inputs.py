@@ -90,7 +90,8 @@ def fields_seen_as_input(described: Annotation) -> frozenset[str]:
 
 def _fields_validated_together(described: Annotation) -> frozenset[str]:
     """Return all fields of a class with any validator: pydantic runs those of an inner model again for its object."""
-    cls, is_class = described.type, described.form is Form.CLASS and not is_row_class(described.type)
+    cls = described.type
+    is_class = described.form is Form.CLASS and not is_row_class(described.type)
     has_code = is_class and has_validator(cls) and validates_by_name() and runs_code(cls)
     return frozenset(fields_of(described) if has_code or fields_seen_as_input(described) else ())
 
@@ -145,7 +146,8 @@ class _ModelConversions(Conversions):
 
     def _objects(self, packed: Any, described: Annotation, names: frozenset[str]) -> dict[str, Any]:
         """Return those of some fields that are valid on their own, as a stub would send them."""
-        given, found = {"root": packed} if is_root_model(described.type) else packed, {}
+        given = {"root": packed} if is_root_model(described.type) else packed
+        found = {}
         for name, convert in self._converters(described, frozenset()).items():
             try:
                 if name in names and given.get(name) is not None:
@@ -212,9 +214,11 @@ class _ModelConversions(Conversions):
         return value
 
     def _object(self, packed: Any, described: Annotation, seen: frozenset[str] | None) -> Any:
-        converters, extra = self._converters(described, seen), extra_of(described)
+        converters = self._converters(described, seen)
+        extra = extra_of(described)
         is_root = is_root_model(described.type)
-        packed, found = {"root": packed} if is_root else packed, {}
+        packed = {"root": packed} if is_root else packed
+        found = {}
         check_lengths(fields_of(described), packed)
         for name, inner in packed.items():
             try:
@@ -261,7 +265,8 @@ class InputConversions(_ModelConversions):
             made = usual.unpack(copied_data(packed), None)
             if packed == []:  # the same in both forms, and perhaps a default that need not be valid
                 return made
-            sent, data = self._as_object(strip(annotation), copied_data(packed)), self._as_data(annotation, packed)
+            sent = self._as_object(strip(annotation), copied_data(packed))
+            data = self._as_data(annotation, packed)
             try:
                 return checked_result(reader.read(filled(data, {})), made, sent)
             except Mismatch as mismatch:

@@ -73,7 +73,10 @@ class NodeCodec(VariantCodec):
         validate_once: bool = False,
     ) -> None:
         super().__init__(definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine, usual=usual)
-        self._style, self._limit, self._depth, self._once = style, max_bytes, max_depth, validate_once
+        self._style = style
+        self._limit = max_bytes
+        self._depth = max_depth
+        self._once = validate_once
         self._compile = functools.partial(compile_method, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
         self._readers: dict[str, Callable[[str | bytes], Any]] = {}
         self._single: dict[str, MethodCodec] = {}
@@ -84,7 +87,8 @@ class NodeCodec(VariantCodec):
 
     def decode_arguments(self, body: bytes) -> list[object]:
         """Decode the arguments of a JSON call; omitted ones before the last get their defaults."""
-        head, rest = read_head(body), bytes(body[HEAD_BYTES:])
+        head = read_head(body)
+        rest = bytes(body[HEAD_BYTES:])
         if head is None:
             raise self._refusal("the arguments are not those of a JSON call")
         if not head[1]:
@@ -122,7 +126,8 @@ class NodeCodec(VariantCodec):
 
     def decode_request(self, body: bytes) -> object:
         """Decode one item of the request stream, which may be JSON."""
-        text, method = embedded(body), self.definition
+        text = embedded(body)
+        method = self.definition
         if text is None:
             return self._inputs.request.decode(body)
         return self._from_json(method.requests_name, method.requests, text, never_ran=False)
@@ -270,7 +275,8 @@ class NodeCodec(VariantCodec):
         declared, message = self._declared(error), str(error.message)
         if declared not in self._hidden:
             self._hidden[declared] = hidden_fields(describe(declared))
-        fields, hidden = class_fields(declared), self._hidden[declared]
+        fields = class_fields(declared)
+        hidden = self._hidden[declared]
         if "message" in fields:
             return declared.__name__ if "message" in hidden else message
         is_all_shown = not hidden and type(error) is declared and not error.hops  # another node may have had a subclass

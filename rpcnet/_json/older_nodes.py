@@ -44,7 +44,8 @@ def json_service_of(method: MethodSchema, style: Style) -> JsonService:
 
 class _Describer:
     def __init__(self, method: MethodSchema, style: Style) -> None:
-        self._method, self._style = method, style
+        self._method = method
+        self._style = style
         self._values = Values(method, has_bare_unions=style is Style.FASTAPI)
         self._keys: dict[tuple[str, bool], str] = {}
         self.schemas: dict[str, Schema] = {}

@@ -59,10 +59,12 @@ class PydanticReader:
     """
 
     def __init__(self, annotation: Any, adapter: Any, *, is_converted: bool = False, once: bool = False) -> None:
-        validator, self._once = functools.partial(_Validator, is_converted=is_converted, once=once), once
+        validator = functools.partial(_Validator, is_converted=is_converted, once=once)
+        self._once = once
         self._described, self._validator, self._is_converted = describe(annotation), validator(adapter), is_converted
         kinds = {part["type"] for part in schema_parts(adapter.core_schema)}
-        self._is_lazy, self._parses_text = "generator" in kinds, "json" in kinds
+        self._is_lazy = "generator" in kinds
+        self._parses_text = "json" in kinds
         found = list(parts(annotation))
         unions = (part for part in found if part.form is Form.UNION)
         self._members = {one: _by_tag(one) for one in unions if union_tags(one.arguments)}
@@ -120,7 +122,8 @@ class PydanticReader:
         )
         if difference(exact, bare) is None:
             return self._validator(exact)
-        checked, made = self._validator(copied_data(bare)), self._validator(exact)
+        checked = self._validator(copied_data(bare))
+        made = self._validator(exact)
         missed = differing_paths(checked, made) if self._seen_as_input & _UNIONS else None
         # Values such as timestamps differ in every run.
         if missed and not missed <= differing_paths(checked, self._validator(bare)):
@@ -139,7 +142,8 @@ class PydanticReader:
 
     def _check_aliases(self, data: Any, described: Annotation) -> None:
         """Refuse a field that is given twice. In a union, that applies to every member that the data could be."""
-        waiting, seen = [(data, described)], set[tuple[int, Annotation]]()
+        waiting = [(data, described)]
+        seen = set[tuple[int, Annotation]]()
         while waiting:
             data, described = waiting.pop()
             if type(data) not in _HOLDING or (id(data), described) in seen:
@@ -274,13 +278,15 @@ class _Validator:
     """Validates data whose fields have their names or their aliases; raises ``Mismatch`` if it is invalid."""
 
     def __init__(self, adapter: Any, *, is_converted: bool, once: bool) -> None:
-        found, self._once = list(schema_parts(adapter.core_schema)), once
+        found = list(schema_parts(adapter.core_schema))
+        self._once = once
         validate = with_work_limit(adapter.validator.validate_python, found)
         self._by_alias = not (is_converted and has_ambiguous_keys(found))
         self.is_limited = validate != adapter.validator.validate_python
         self._validate = functools.partial(validate, strict=False) if is_converted else validate
         self._is_lazy = any(part["type"] == "generator" for part in found)
-        self._keys, self._is_converted = input_keys(CoreSchema(adapter.core_schema)), is_converted
+        self._keys = input_keys(CoreSchema(adapter.core_schema))
+        self._is_converted = is_converted
 
     def __call__(self, data: Any) -> Any:
         try:

@@ -64,7 +64,8 @@ class RequestReader:
         found = parse(body, max_depth) if body else {}
         if not isinstance(found, dict):
             raise InvalidInput("the body must be a JSON object with the arguments by name")
-        convert, method = self._values.from_json, self._shown
+        convert = self._values.from_json
+        method = self._shown
         given = {
             name: value if name in self._as_json else convert_argument(convert, value, name, method)
             for name, value in (self._by_name(found.items()) if self._aliases else found).items()

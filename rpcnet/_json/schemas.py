@@ -119,7 +119,8 @@ def adopt(
         root: the schema with the references.
         name_of: returns the wanted name of a copy, given that of the original.
     """
-    numbers, waiting = dict[str, int](), list(_references(root))
+    numbers = dict[str, int]()
+    waiting = list(_references(root))
     while waiting:
         if (name := waiting.pop()) not in numbers and name in source:
             numbers[name] = 1

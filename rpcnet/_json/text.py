@@ -15,7 +15,8 @@ from .values import plain
 
 _MIN_VECTOR = 32
 """Shorter lists of floats gain less from a faster library than it costs to take their containers apart."""
-_MAX_FIELDS, _MAX_DEPTH = 16, 4
+_MAX_FIELDS = 16
+_MAX_DEPTH = 4
 """Vectors are not searched in larger dictionaries, or inside more containers."""
 
 

@@ -103,7 +103,8 @@ def _function_of(part: Schema) -> Any:
 
 def _aliases_below(schema: CoreSchema, validator: Schema) -> dict[str, list[Any]]:
     """Return the aliases in the input of a validator, by the names that are never a key there."""
-    aliases, keys = dict[str, list[Any]](), set[Any]()
+    aliases = dict[str, list[Any]]()
+    keys = set[Any]()
     for part in schema.reachable(validator):
         for name, field in field_schemas(part).items():
             paths = input_paths(name, field)
@@ -120,7 +121,9 @@ def _aliases_below(schema: CoreSchema, validator: Schema) -> dict[str, list[Any]
 def _strings_of(function: Any) -> set[str]:
     """Return the strings in a function, in the constants that it refers to, and in the helpers that it calls."""
     owner = getattr(function, "__self__", None)
-    found, seen, level = set[str](), dict[int, Any](), [function]
+    found = set[str]()
+    seen = dict[int, Any]()
+    level = [function]
     for _ in range(_MAX_STEPS):
         found.update(each for each in level if type(each) is str)
         fresh = {id(each): each for each in level if id(each) not in seen}

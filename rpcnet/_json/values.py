@@ -130,7 +130,8 @@ def _plain_array(value: Any, *, keeps_floats: bool) -> Any:
 
 def is_large(value: object) -> bool:
     """Return whether received data has so many values that converting it would block an event loop."""
-    waiting, count = [value], 0
+    waiting = [value]
+    count = 0
     while waiting:
         one = waiting.pop()
         count += len(one) if isinstance(one, (list, dict)) else getattr(one, "size", 0)  # the size of an array
@@ -279,7 +280,8 @@ class Values:
 
     def _contains_secret(self, kind: TypeSchema) -> bool:
         if id(kind) not in self._with_secret:
-            waiting, seen = [kind], set[str]()
+            waiting = [kind]
+            seen = set[str]()
             while waiting and not waiting[-1].secret:
                 one = waiting.pop()
                 waiting += one.items
@@ -325,7 +327,8 @@ class Values:
         extra = self._side.method.definitions[kind.name].extra
         if not required <= found.keys() or not (found.keys() <= types.keys() or (extra and UNSET_KEY not in found)):
             raise self._wrong_fields(found, kind)
-        converted, name = {}, ""
+        converted = {}
+        name = ""
         try:
             for name, item in found.items():
                 inner = types[name] if extra is None else types.get(name, extra)
@@ -350,7 +353,8 @@ class Values:
             names = [*(forms.tag or ())[:1], *(field.name for field in self._side.named(kind).fields)]
             if len(value) > len(names):
                 raise InvalidInput(f"expected {len(names)} elements, got {len(value)}")
-            given, aliases = dict(zip(names, value, strict=False)), {}
+            given = dict(zip(names, value, strict=False))
+            aliases = {}
         else:
             given, aliases = _of_type(dict, value, kind), forms.aliases
         found: dict[str, Any] = {}

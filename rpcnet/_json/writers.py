@@ -116,7 +116,8 @@ class Writers:
             case Form.CUSTOM:
                 if (form := CUSTOM_TYPES[described.type].json) is not None:
                     return form.write
-                encode, write = CUSTOM_TYPES[described.type].encode, self._of(described.arguments[0])
+                encode = CUSTOM_TYPES[described.type].encode
+                write = self._of(described.arguments[0])
                 return lambda value: write(encode(value))
             case Form.UNION:
                 return self._union(described)
@@ -145,7 +146,8 @@ class Writers:
 
     def _overlapping(self, described: Annotation) -> Write:
         """Return the writer for a union of which only the codec can tell the members apart."""
-        pack, is_bare = self._conversions.without_constraints(described).pack, self._style is Style.FASTAPI
+        pack = self._conversions.without_constraints(described).pack
+        is_bare = self._style is Style.FASTAPI
         writers = {tag: self._of(member) for member, tag in union_tags(described.arguments).items()}
 
         def write(value: Any) -> Any:
@@ -160,7 +162,8 @@ class Writers:
         return write
 
     def _class(self, described: Annotation) -> Write:
-        layout, is_fastapi = layout_of(described, self._style), self._style is Style.FASTAPI
+        layout = layout_of(described, self._style)
+        is_fastapi = self._style is Style.FASTAPI
         is_root = is_root_model(described.type)
         if layout.is_customised or (is_root and layout.fields["root"].is_customised):
             return dumping(layout.adapter, by_alias=is_fastapi)

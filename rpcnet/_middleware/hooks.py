@@ -185,7 +185,8 @@ def leave_hooks(opened: OpenHooks, error: BaseException | None = None, deadline:
     if error is not None and _is_cancellation(error):
         cancel_hooks(opened, deadline)
         return
-    latest, traceback = error, None if error is None else error.__traceback__
+    latest = error
+    traceback = None if error is None else error.__traceback__
     while opened:
         generator = opened.pop()
         try:

@@ -93,7 +93,9 @@ class _Rest:
     __slots__ = ("_call", "_innermost", "_is_used", "_middleware")
 
     def __init__(self, middleware: Sequence[Middleware[Any]], call: Call, innermost: Proceed) -> None:
-        self._middleware, self._call, self._innermost = middleware, call, innermost
+        self._middleware = middleware
+        self._call = call
+        self._innermost = innermost
         self._is_used = False
 
     async def proceed(self) -> Any:

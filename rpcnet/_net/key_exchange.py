@@ -144,7 +144,8 @@ class KeyExchange:
             return b""
         if not carries_keys(note):  # one with keys directly follows one without
             self.look()
-        peer, before = session.peer_name or "", self.ring_sync.version
+        peer = session.peer_name or ""
+        before = self.ring_sync.version
         try:
             answer = self.ring_sync.answer(note, peer)
         except MessageError as error:
@@ -154,7 +155,8 @@ class KeyExchange:
         return answer
 
     def _is_node(self, session: Session) -> bool:
-        hello, name = session.peer_hello, session.peer_name
+        hello = session.peer_hello
+        name = session.peer_name
         return hello is not None and name is not None and hello.node_id == node_id_of(self._security.cluster, name)
 
     def _tell(self, before: RingVersion, peer: str) -> None:

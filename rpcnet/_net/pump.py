@@ -47,9 +47,11 @@ DatagramSink = Callable[[bytes, Address, float], None]
 RefusalSink = Callable[[Address, float], None]
 """Takes an address at which nothing listens, and when that was read; must not raise."""
 
-_SEALED_FIRST, _SEALED_LAST = 0x20, 0x3F
+_SEALED_FIRST = 0x20
+_SEALED_LAST = 0x3F
 _LARGE_BLOCK = 8 << 20
-_MIN_BURST, _MAX_BURST = 4, 64
+_MIN_BURST = 4
+_MAX_BURST = 64
 _MAX_DROPPED = 512
 _MAX_BEFORE_START = _MAX_STARTING = 1024
 _MAX_KNOWN_CODE = 64
@@ -219,7 +221,8 @@ class PortPump(Corkable):
 
     def _start_in_host(self) -> HostedPort | None:
         """Let the loop around Trio serve the port; return None if there is none, or it cannot."""
-        loop, port = host_loop.get(), self._port
+        loop = host_loop.get()
+        port = self._port
         if loop is None or not isinstance(port, WatchablePort):
             return None
         hosted = HostedPort(
@@ -275,7 +278,8 @@ class PortPump(Corkable):
         """Stop being busy, and send what was written meanwhile."""
         self.busy = False
         if self._expects_writers:
-            self._expects_writers, self._waits_for_writers = False, True
+            self._expects_writers = False
+            self._waits_for_writers = True
             self._wake_flusher()
         elif self._writers:
             self.flush()
@@ -305,7 +309,8 @@ class PortPump(Corkable):
         if is_crowded:
             self._unknown_sources.begin(now)
         count = 0
-        limit, most = self._burst, self._burst + _MAX_DROPPED
+        limit = self._burst
+        most = self._burst + _MAX_DROPPED
         while count < limit or held:
             got = receive()
             if got is None:
@@ -358,7 +363,8 @@ class PortPump(Corkable):
         """Return the reading role to the pump's own reader."""
         self._reader_taken = False
         if self._parked_reader is not None:
-            task, self._parked_reader = self._parked_reader, None
+            task = self._parked_reader
+            self._parked_reader = None
             reschedule(task)
 
     @enable_ki_protection
@@ -411,7 +417,9 @@ class PortPump(Corkable):
 
     def flush(self) -> None:
         """Send everything that was written, and set the timer."""
-        writers, quic, now = self._writers, self._quic, self.clock.current_time()
+        writers = self._writers
+        quic = self._quic
+        now = self.clock.current_time()
         if writers:
             self._writers = []
             was_busy, self.busy = self.busy, True  # this flush sends what they write; the flusher need not wake
@@ -447,7 +455,8 @@ class PortPump(Corkable):
 
     def _wake_flusher(self) -> None:
         if self._parked_flusher is not None:
-            task, self._parked_flusher = self._parked_flusher, None
+            task = self._parked_flusher
+            self._parked_flusher = None
             reschedule(task)
         elif self._hosted is not None:
             self._hosted.flush_soon()

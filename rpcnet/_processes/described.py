@@ -73,12 +73,14 @@ def use_descriptions(definition: ServiceDefinition, described: Described) -> Non
     fetch = contract_of(definition).fetch_json_description
     use_description(definition, described["methods"])
     contract = contract_of(definition)
-    contract.json_descriptions, contract.fetch_json_description = dict(described.get("json", {})), fetch
+    contract.json_descriptions = dict(described.get("json", {}))
+    contract.fetch_json_description = fetch
 
 
 def changes(served: Sequence[Described], offered: Sequence[Described]) -> list[str]:
     """Return the methods in which two worker processes differ for the node or its callers."""
-    old, new = _methods(served) | _periodic(served), _methods(offered) | _periodic(offered)
+    old = _methods(served) | _periodic(served)
+    new = _methods(offered) | _periodic(offered)
     return sorted(name for name in old | new if old.get(name) != new.get(name))
 
 

@@ -85,7 +85,8 @@ class Forwarder:
         self._method = method
         self._owner = owner
         self._config = pool.config.rpc
-        self.place, self.n_processes = place, pool.settings.workers
+        self.place = place
+        self.n_processes = pool.settings.workers
         self._now = trio.lowlevel.current_clock().current_time
         self._route = Route(
             method.service_name,
@@ -165,7 +166,8 @@ class Forwarder:
             stream.finish()
 
     def _header(self, call: IncomingCall, claim: int) -> CallHeader:
-        session, member = call.session, self._owner.member_of(call)
+        session = call.session
+        member = self._owner.member_of(call)
         return CallHeader(
             claim,
             call.deadline - self._now() + time.monotonic(),

@@ -44,7 +44,8 @@ class Inspector:
         async with self._lock:
             try:
                 await self._exchange()  # what is left of a cancelled request
-                self._unsent, self._is_pending = _line(arguments), True
+                self._unsent = _line(arguments)
+                self._is_pending = True
                 return json.loads(await self._exchange())
             except (OSError, trio.ClosedResourceError):
                 return None
@@ -67,7 +68,8 @@ def answering_in_thread(descriptor: int, answer: Callable[..., object]) -> Itera
 
     After the block it lets go of the function, because a daemon thread would keep the services from being freed.
     """
-    token, is_loop_free = trio.lowlevel.current_trio_token(), threading.Event()
+    token = trio.lowlevel.current_trio_token()
+    is_loop_free = threading.Event()
     is_loop_free.set()
 
     def compute(request: bytes) -> bytes:

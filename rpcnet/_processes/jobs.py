@@ -38,7 +38,9 @@ _SAMPLE_BYTES = 4096
 _WARN_AFTER = 5
 _NEARLY_ALL = 0.9
 """The share of its timeout after which a job's error is put down to it. The clock of its process starts earlier."""
-_MAX_FAILED_JOBS, _MAX_FAILURES_OF_A_JOB, _MAX_CALLERS = 4096, 8, 1024
+_MAX_FAILED_JOBS = 4096
+_MAX_FAILURES_OF_A_JOB = 8
+_MAX_CALLERS = 1024
 _USUAL_ATTEMPTS = RetryPolicy().max_attempts
 
 
@@ -80,7 +82,8 @@ class PoolJobs:
     """The jobs of one pool, given its processes with their counts."""
 
     def __init__(self, takers: PoolTakers) -> None:
-        self._processes, self._takers = takers.processes, takers
+        self._processes = takers.processes
+        self._takers = takers
         self._histories = defaultdict[int, _History](_History)
         self._queues: dict[tuple[int, tuple[int, ...]], _Queue] = {}
         self._waiting: set[int] = set()
@@ -134,7 +137,8 @@ class PoolJobs:
         """Return what is known about a call if it repeats a job that has failed here."""
         if route.method.concurrency is None or not (history := self._histories[route.number]).jobs:
             return None
-        checksum, now = _checksum(route, call), trio.current_time()
+        checksum = _checksum(route, call)
+        now = trio.current_time()
         if checksum is None or checksum in self._waiting or (failures := history.jobs.get(checksum)) is None:
             return None
         history.judge.repeats(failures[-1])
@@ -172,7 +176,8 @@ class PoolJobs:
 
     def _on_failure(self, process: WorkerProcess, job: SentCall, checksum: int | None, now: float) -> None:
         history, index = self._histories[job.route.number], process.index
-        earlier, has_failed_before = history.jobs.get(checksum, ()), index in history.judge.failing
+        earlier = history.jobs.get(checksum, ())
+        has_failed_before = index in history.judge.failing
         if checksum is not None and (has_failed_before or process.state is not State.ENDED):
             history.jobs.renew(checksum, [*earlier, Failure(index, job.sent_at)][-_MAX_FAILURES_OF_A_JOB:])
         if not earlier and self._has_only_bad_requests(job, index, now):
@@ -183,7 +188,8 @@ class PoolJobs:
 
     def _has_only_bad_requests(self, job: SentCall, index: int, now: float) -> bool:
         """Note a failure; return whether its caller has others elsewhere, and no job that has outlasted it."""
-        callers, address = self._histories[job.route.number].callers, job.call.session.peer_address
+        callers = self._histories[job.route.number].callers
+        address = job.call.session.peer_address
         callers.renew(address, indexes := {index, *callers.get(address, ())})
         return len(indexes) > 1 and not any(
             other.call.session is job.call.session and now - other.sent_at > 2 * (now - job.sent_at)

@@ -82,7 +82,8 @@ class JsonDescriber:
     """The side of a worker process."""
 
     def __init__(self, definitions: Iterable[ServiceDefinition], sock: ProcessSocket) -> None:
-        self._definitions, self._socket = {definition.name: definition for definition in definitions}, sock
+        self._definitions = {definition.name: definition for definition in definitions}
+        self._socket = sock
         self._send, self._requests = trio.open_memory_channel[tuple[str, str]](len(self._definitions) * len(Style))
 
     def take(self, service: str, style: str) -> None:

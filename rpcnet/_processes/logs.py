@@ -64,7 +64,8 @@ def log_received(argument: bytes | int) -> None:
         for confirm in on_confirmation:
             confirm(argument)
         return
-    record, token = _unpickled(argument), is_received.set(True)
+    record = _unpickled(argument)
+    token = is_received.set(True)
     try:
         logging.getLogger(record.name).handle(record)
     finally:

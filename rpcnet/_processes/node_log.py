@@ -46,7 +46,8 @@ class NodeLog:
     """
 
     def __init__(self, handler: logging.Handler, processes: Callable[[], Sequence[WorkerProcess]]) -> None:
-        self._handler, self._processes = handler, processes
+        self._handler = handler
+        self._processes = processes
         self._token = trio.lowlevel.current_trio_token()
         self._waiting: dict[int, _Entry] = {}
         self._numbers = itertools.count(1)
@@ -79,7 +80,8 @@ class NodeLog:
         return False
 
     def _add(self, record: logging.LogRecord) -> None:
-        number, entry = next(self._numbers), _Entry(record, trio.current_time() + CONFIRM_TIMEOUT)
+        number = next(self._numbers)
+        entry = _Entry(record, trio.current_time() + CONFIRM_TIMEOUT)
         if not self._is_wanted or len(self._waiting) >= MAX_WAITING:
             self._write(entry)
             return
@@ -100,7 +102,8 @@ class NodeLog:
     async def _watch(self) -> None:
         while self._waiting:
             await trio.sleep(_CHECK_INTERVAL)
-            now, processes = trio.current_time(), self._processes()
+            now = trio.current_time()
+            processes = self._processes()
             for number, entry in list(self._waiting.items()):
                 if entry.process is None or entry.process.state is State.ENDED:
                     self._send(number, entry, processes)

@@ -13,7 +13,8 @@ from contextlib import suppress
 from rpcnet.errors import ConfigError
 
 ADVICE = "raise the limit of open files (`ulimit -n`), or start fewer workers"
-_WHILE_RUNNING, _WHILE_SPAWNED = 7, 14
+_WHILE_RUNNING = 7
+_WHILE_SPAWNED = 14
 """The descriptors of one worker process."""
 _FOR_NODE = 20
 """Including the three of its event loop."""
@@ -49,7 +50,8 @@ def make_room(n_files: int) -> int | None:
 def check_limit(n_processes: int, further: int = 0) -> None:
     """Raise ConfigError if the limit is too low for worker processes that are about to start one after another."""
     if sys.platform != "win32":  # pragma: no branch: for mypy
-        limit, needed = os.sysconf("SC_OPEN_MAX"), _count_open() + _WHILE_RUNNING * n_processes + further + _FOR_NODE
+        limit = os.sysconf("SC_OPEN_MAX")
+        needed = _count_open() + _WHILE_RUNNING * n_processes + further + _FOR_NODE
         if 0 <= limit < needed:
             raise ConfigError(f"{n_processes} workers need {needed} open files, but {limit} are allowed: {ADVICE}")
 

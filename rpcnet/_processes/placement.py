@@ -26,7 +26,8 @@ from rpcnet._util.bounded_dict import BoundedDict
 _MAX_MOVED = 4096
 _LEAST_IDLE = 0.5
 """Seconds; longer than the interval at which a busy process reports its room."""
-_SPARE_AFTER, _SPARE_AFTER_RELOADS = 5.0, 3
+_SPARE_AFTER = 5.0
+_SPARE_AFTER_RELOADS = 3
 """Room is spare after so many seconds, and intervals between reloads, so that keys that collide get it first."""
 
 

@@ -104,7 +104,8 @@ class _SocketPump(Corkable):
     """The ``Pump`` of a worker process: the host loop or the dispatcher's leader reads, and answers need no flush."""
 
     def __init__(self, sock: ProcessSocket, take: Callable[[list[Frame]], None]) -> None:
-        self._socket, self._take = sock, take
+        self._socket = sock
+        self._take = take
         self._reader = trio.lowlevel.ParkingLot()
         self._is_offered = False
         self._scope = trio.CancelScope()
@@ -142,7 +143,8 @@ class _SocketPump(Corkable):
             self._scope.cancel()
 
     def take_reading(self) -> bool:
-        was_offered, self._is_offered = self._is_offered, False
+        was_offered = self._is_offered
+        self._is_offered = False
         return was_offered
 
     def release_reading(self) -> None:
@@ -201,7 +203,8 @@ class ProcessServer:
         self._count_client = count_client
         self._parts = None if parts is None else PassedParts(parts)
         self._table.timeouts.tell_node = lambda call: self._socket.tell(Message.TIMEOUT, (call.call_id, call.timeout))
-        self._table.threads.queued, self._table.threads.claims_calls = self._queue.waiting, True
+        self._table.threads.queued = self._queue.waiting
+        self._table.threads.claims_calls = True
         self._wear.check_start()
         self._table.loaded.on_load = self._wear.note_load
         with answering_in_thread(inspection, partial(self._inspect, LocalCalls(self._table, self._queue.waiting))):

@@ -83,7 +83,8 @@ _LONG_STALL = 1.0
 """Seconds after which calls leave a stalled process even for one that has a backlog of its own."""
 _GIVE_BACK_AFTER = 1.0
 """Further seconds after which they leave the node; by then, callers have heard that it is not ready."""
-_FIRST_PAUSE, _LONGEST_PAUSE = 0.1, 10.0
+_FIRST_PAUSE = 0.1
+_LONGEST_PAUSE = 10.0
 _STABLE_AFTER = 10.0
 _MAX_FAILED_STARTS = 5
 _MAX_RECENT_CODE = 16
@@ -155,8 +156,12 @@ class PoolSupervisor:
         self.settings, self.config = settings, config
         self.definitions: list[ServiceDefinition] = []
         """The services as the node serves them."""
-        self._name, self._launcher, self._about_node, self._draining = name, launcher, about_node, draining
-        self._on_described, self._set_ready = on_described, set_ready
+        self._name = name
+        self._launcher = launcher
+        self._about_node = about_node
+        self._draining = draining
+        self._on_described = on_described
+        self._set_ready = set_ready
         self._is_ready_elsewhere = is_ready_elsewhere
         self._slots = [_Slot(index) for index in range(settings.workers)]
         self._offer_slots = offer_slots
@@ -402,7 +407,9 @@ class PoolSupervisor:
         if process.ready_since is not None:
             if slot.previous is not None:
                 self._limit(slot.previous)
-            slot.previous, slot.current, slot.failed_starts = slot.current, process, 0
+            slot.previous = slot.current
+            slot.current = process
+            slot.failed_starts = 0
             if slot.previous is not None:
                 self._retire(slot.previous)
         elif not (process.is_superseded or self._is_closing or (self._node is not None and self._draining.is_set())):
@@ -501,7 +508,9 @@ class PoolSupervisor:
     def reload(self) -> None:
         """Replace the processes one by one, in the background."""
         log.warning("the reload of %s begins", self.settings.app)  # at a level that is shown by default
-        self._wants_reload, self._logged_failure, self._reload_problem = True, "", None
+        self._wants_reload = True
+        self._logged_failure = ""
+        self._reload_problem = None
         for process in self._processes:  # a successor has older code, and its start may hang
             if not process.has_entered and self._slots[process.index].is_serving:
                 process.supersede()
@@ -581,7 +590,9 @@ class PoolSupervisor:
 
     async def _replace(self, slot: _Slot) -> bool:
         """Start a new process in a slot, and return whether that has worked."""
-        slot.is_stale, begun, old = True, slot.starts, slot.current
+        slot.is_stale = True
+        begun = slot.starts
+        old = slot.current
         self._changes.unpark_all()
         await self._until(lambda: slot.finished_starts > begun)
         if slot.current is old:
@@ -637,12 +648,14 @@ class PoolSupervisor:
             and (process.stalled_since is None or trio.current_time() - process.stalled_since < KEYS_STAY)
         ]
         if service in self._placement.shortages:
-            is_spare, now = self._placement.is_spare, trio.current_time()
+            is_spare = self._placement.is_spare
+            now = trio.current_time()
             able[1:] = [each for each in able[1:] if is_spare(service, each.index, self._room_since.get(each, {}), now)]
         return able[first_uncrowded([len(process.calls) for process in able], spill_over)] if able else None
 
     def _move_key(self, source: WorkerProcess, method: str, key_slot: int, interval: float) -> None:
-        service, now = method.rpartition(".")[0], trio.current_time()
+        service = method.rpartition(".")[0]
+        now = trio.current_time()
         room_since = {
             process.index: by_method[method]
             for process, by_method in self._room_since.items()
@@ -718,7 +731,8 @@ class PoolSupervisor:
                 await self._idle.park()
 
     def _check_stall(self, process: WorkerProcess, now: float) -> None:
-        was_frozen, frozen_after = process.is_frozen, KEYS_STAY if process.owns_keys else _LONG_STALL
+        was_frozen = process.is_frozen
+        frozen_after = KEYS_STAY if process.owns_keys else _LONG_STALL
         seconds = process.check_progress(now, frozen_after)
         if process.is_frozen != was_frozen:
             self._note_change()

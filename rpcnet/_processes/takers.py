@@ -63,7 +63,8 @@ class Takers:
     """The takers of one method."""
 
     def __init__(self, route: Route, pool: PoolTakers) -> None:
-        self.route, self._pool = route, pool
+        self.route = route
+        self._pool = pool
         ready = [each for each in pool.processes if each.state is State.READY]
         running = [each for each in ready if each.stalled_since is None] or ready
         self.processes = [each for each in running if route.service not in each.not_ready] or running
@@ -92,7 +93,8 @@ class Takers:
             del self.order[bisect_left(self.order, rank)]
         self.free.pop(process, None)
         if (position := self._positions.get(process)) is not None:
-            threads, vacant = process.busy_threads(route), not process.calls
+            threads = process.busy_threads(route)
+            vacant = not process.calls
             if method.concurrency is not None and not (process.needs_successor and self._pool.is_spent(process)):
                 free = self._left(process, route.number, method.concurrency)
                 if method.service_concurrency is not None:
@@ -103,7 +105,8 @@ class Takers:
             if (free or method.concurrency is None) and (vacant or not self._pool.is_exclusive):
                 self.ranks[process] = len(process.jobs) if free else 0, len(process.calls), process.last_call, position
                 insort(self.order, self.ranks[process])
-        places, in_service = process.jobs_of[route.number] + free, process.jobs_of[route.service] + free_in_service
+        places = process.jobs_of[route.number] + free
+        in_service = process.jobs_of[route.service] + free_in_service
         before, self._shares[process] = self._shares[process], (threads, vacant, places, in_service)
         self.threads += threads - before[0]
         self.vacant += vacant - before[1]

@@ -31,7 +31,9 @@ class Wear:
     def __init__(
         self, max_calls: int | None, max_memory_bytes: int | None, report: Callable[[str, bool], None]
     ) -> None:
-        self._max_calls, self._max_memory_bytes, self._report = max_calls, max_memory_bytes, report
+        self._max_calls = max_calls
+        self._max_memory_bytes = max_memory_bytes
+        self._report = report
         self._calls = self._bytes_at_start = 0
         self._loading: dict[Entry, int] = {}
         """The memory in use when each load began."""

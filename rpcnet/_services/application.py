@@ -208,7 +208,8 @@ async def make_application(
             found = _called(found, arguments, create)
             if inspect.isawaitable(found):
                 found = await found
-        spec, arguments = f"{spec}()", _NO_ARGUMENTS
+        spec = f"{spec}()"
+        arguments = _NO_ARGUMENTS
     if _is_server(found):
         return cast("Server", found)
     if isinstance(found, Sequence) and not isinstance(found, (str, bytes)) and not _is_service(found):

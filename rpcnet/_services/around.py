@@ -76,7 +76,8 @@ def around_of(service: object, definition: ServiceDefinition) -> AroundCalls:
     skipped = [handler.name for handler in handlers if (handler.kind is not Kind.THREAD) not in kinds]
     if methods and skipped:
         has, needs = ("plain def", "an async def") if plain else ("async def", "a plain def")
-        problem, name = f"{definition.name}: @around_calls only surrounds {has} methods here", methods[0].__name__
+        problem = f"{definition.name}: @around_calls only surrounds {has} methods here"
+        name = methods[0].__name__
         if len(skipped) == len(handlers):
             raise ConfigError(f"{problem}, and there are none; write {name} as {needs} that yields")
         logging.getLogger("rpcnet.rpc").warning(

@@ -123,7 +123,8 @@ def batching_of(function: Callable[..., Any]) -> Batching | None:
 
 
 def _for_one(method: Callable[..., Any]) -> Callable[..., Any]:
-    name, signature = method.__qualname__, signature_of(method)
+    name = method.__qualname__
+    signature = signature_of(method)
     if inspect.isgeneratorfunction(inspect.unwrap(method)) or inspect.isasyncgenfunction(inspect.unwrap(method)):
         raise ConfigError(f"{name}: a batched method returns a list, and cannot be a generator")
     if len(signature.parameters) < 2:

@@ -50,7 +50,8 @@ _MAY_BE_SECRET = re.compile(
     re.VERBOSE | re.DOTALL | re.MULTILINE,
 )
 """A string without an end matches too, or the search would begin again at each quote in it."""
-_SECRET_VALUES, _BASE = 251, 11
+_SECRET_VALUES = 251
+_BASE = 11
 """A literal counts as a number in this base, modulo this prime, which changes with any one character of ASCII.
 
 The remainder is linear, so edits around a password in the same string tell nothing new about its characters. The powers
@@ -180,7 +181,8 @@ def _recorded_files() -> set[str]:
     found: set[str] = set()
     for record in _records():
         with suppress(OSError):
-            root, files = record.parents[1], _RECORDED_MODULE.findall(record.read_text("utf-8", "replace"))
+            root = record.parents[1]
+            files = _RECORDED_MODULE.findall(record.read_text("utf-8", "replace"))
             found.update(os.path.normpath(f"{root}/{file}") for file in files)
     return found
 
@@ -211,7 +213,9 @@ def _module_of(file: str) -> str:
 
 def _source_of(module: str) -> _Source | None:
     variables = _variables(module)
-    path, spec, known = variables.get("__file__"), variables.get("__spec__"), _sources.get(module)
+    path = variables.get("__file__")
+    spec = variables.get("__spec__")
+    known = _sources.get(module)
     if known is not None and known.spec is spec and known.path == path:
         return known
     if not (isinstance(path, str) and path.endswith(".py")):

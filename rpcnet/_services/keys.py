@@ -71,7 +71,8 @@ class KeyRule:
 
     def value_in(self, args: Sequence[object], kwargs: Mapping[str, object]) -> object:
         """Return the value that is the key of a call, given its arguments without a stream."""
-        path, step = self.path, 0
+        path = self.path
+        step = 0
         value = args[self.position] if self.position < len(args) else kwargs.get(path[0], _OMITTED)
         for name in path[1:]:
             if value is _OMITTED:
@@ -144,7 +145,9 @@ def key_rule(key: object, threshold: int, parameters: Mapping[str, tuple[Any, An
     where = f"{where}: key = {key!r}"
     if not isinstance(key, str) or not all(name.isidentifier() for name in key.split(".")):
         raise ConfigError(f"{where}: must name a parameter, as in 'user', or a field of one, as in 'order.customer'")
-    path, choices, annotation = key.split("."), parameters, Any
+    path = key.split(".")
+    choices = parameters
+    annotation = Any
     defaults: list[str | None] = []
     for step, name in enumerate(path):
         owner = ".".join(path[:step])

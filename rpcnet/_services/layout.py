@@ -90,7 +90,8 @@ class _Finder(machinery.FileFinder):
 
     def __init__(self, path: str, copy: str, layout: Layout) -> None:
         super().__init__(path, *_LOADERS)
-        self._copy, self._layout = machinery.FileFinder(copy, *_LOADERS), layout
+        self._copy = machinery.FileFinder(copy, *_LOADERS)
+        self._layout = layout
 
     def find_spec(self, fullname: str, target: ModuleType | None = None) -> machinery.ModuleSpec | None:
         spec = self._copy.find_spec(fullname, target)

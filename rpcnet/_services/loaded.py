@@ -113,7 +113,10 @@ class LoadedValue(Generic[T_co]):
     """
 
     def __init__(self, loader: Loader, service: object, key: Hashable, start: Callable[[], Any]) -> None:
-        self._loader, self._service, self._key, self._start = loader, service, key, start
+        self._loader = loader
+        self._service = service
+        self._key = key
+        self._start = start
         self._name = loader.function.__qualname__
         self._block: Any = None
 
@@ -139,7 +142,8 @@ class LoadedValue(Generic[T_co]):
 
     def __exit__(self, *error: object) -> None:
         """End the use. The method does not see an error of the block."""
-        block, self._block = self._block, ()
+        block = self._block
+        self._block = ()
         block.__exit__(None, None, None)
 
     async def __aenter__(self) -> T_co:
@@ -151,7 +155,8 @@ class LoadedValue(Generic[T_co]):
 
     async def __aexit__(self, *error: object) -> None:
         """End the use. The method does not see an error of the block."""
-        block, self._block = self._block, ()
+        block = self._block
+        self._block = ()
         await block.__aexit__(None, None, None)
 
     @asynccontextmanager
@@ -201,7 +206,8 @@ def loaded(
     def decorate(method: Any, /) -> Any:
         if not isinstance(method, types.FunctionType):
             raise ConfigError(f"loaded: {method!r} is not a method written with def")
-        name, inner = method.__qualname__, inspect.unwrap(method)
+        name = method.__qualname__
+        inner = inspect.unwrap(method)
         check_whole(f"{name}: max_items", max_items, 1)
         if idle_timeout is not None and not is_between(idle_timeout, 0, math.inf):
             raise ConfigError(f"{name}: idle_timeout = {idle_timeout!r}: must be None or a number of seconds from 0")
@@ -218,7 +224,8 @@ def loaded(
 
 
 def _returning_blocks(loader: Loader) -> Callable[..., LoadedValue[Any]]:
-    name, signature = loader.function.__qualname__, signature_of(loader.function)
+    name = loader.function.__qualname__
+    signature = signature_of(loader.function)
     kinds = [parameter.kind for parameter in signature.parameters.values()]
     if not kinds or kinds[0] > inspect.Parameter.POSITIONAL_OR_KEYWORD:
         raise ConfigError(f"{name}: the first parameter must be self")

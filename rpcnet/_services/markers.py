@@ -37,7 +37,8 @@ def warn_of_unused_markers(service: object, definition: ServiceDefinition, middl
 def _in_class(cls: type, definition: ServiceDefinition, middleware: Sequence[object]) -> Iterator[tuple[str, str]]:
     listed = {id(_function_of(each)) for each in middleware}
     for base, name, member in _members(cls):
-        where, inner = f"{base.__name__}.{name}", _unbound(member)
+        where = f"{base.__name__}.{name}"
+        inner = _unbound(member)
         layers = [inner, *hidden_functions(member, f"{base.__qualname__}.{name}")]
         decorator = next(filter(None, map(_decorator_of, layers)), None)
         if _is_middleware(inner):

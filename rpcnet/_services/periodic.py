@@ -25,7 +25,8 @@ from .loaded import LOADER
 F = TypeVar("F", bound=Callable[[Any], object])
 
 SCHEDULE = "__rpcnet_periodic__"
-_SHORTEST, _LONGEST = 0.01, 366 * 86400
+_SHORTEST = 0.01
+_LONGEST = 366 * 86400
 
 
 def periodic(
@@ -110,7 +111,8 @@ def periodic_methods(
                 raise ConfigError(f"{base.__name__}.{name}: another decorator hides @periodic; put @periodic on top")
     found = {}
     for name, schedule in sorted(schedules.items()):
-        where, member = f"{cls.__name__}.{name}", inspect.getattr_static(cls, name)
+        where = f"{cls.__name__}.{name}"
+        member = inspect.getattr_static(cls, name)
         if name in rpcs:
             raise ConfigError(f"{where}: a method cannot be both periodic and an rpc; let one call the other")
         _check(member, where)

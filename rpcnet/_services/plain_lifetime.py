@@ -47,7 +47,8 @@ def lifetime_of(service: Any, home: HomeThread | None = None) -> AbstractAsyncCo
     Raises:
         ConfigError: the service has ``enter=True``, but the object is not a context manager.
     """
-    enter, name = service.__rpcnet_service__.enter, type(service).__name__
+    enter = service.__rpcnet_service__.enter
+    name = type(service).__name__
     if isinstance(service, AbstractAsyncContextManager):
         return None if enter is False else service
     if not isinstance(service, AbstractContextManager):
@@ -70,7 +71,8 @@ def count_entries(cls: Any) -> None:
     """Make a service class record which of its objects are inside a ``with`` block."""
     if not issubclass(cls, AbstractContextManager) or issubclass(cls, AbstractAsyncContextManager):
         return
-    enter, leave = cls.__enter__, cls.__exit__
+    enter = cls.__enter__
+    leave = cls.__exit__
 
     @functools.wraps(enter)
     def counting_enter(self: Any) -> Any:
@@ -85,7 +87,8 @@ def count_entries(cls: Any) -> None:
             del _entered[id(self)]
         return leave(self, *error)
 
-    cls.__enter__, cls.__exit__ = counting_enter, counting_exit
+    cls.__enter__ = counting_enter
+    cls.__exit__ = counting_exit
 
 
 def _enters_self(member: object) -> bool:
@@ -111,7 +114,8 @@ def _has_with_self(function: object) -> bool:
 @asynccontextmanager
 async def _in_thread(service: AbstractContextManager[Any], home: HomeThread | None) -> AsyncGenerator[None, None]:
     """Enter an object in a thread, which leaves it after the block. Unless it is a home, it only waits meanwhile."""
-    entered, leaving = trio.Event(), trio.Event()
+    entered = trio.Event()
+    leaving = trio.Event()
     errors: list[BaseException] = []
 
     async def stay() -> None:

@@ -47,7 +47,8 @@ class Script(NamedTuple):
         if layout.current is not None:
             code = layout.in_file(code, path := layout.current.at_home(path))
         module = module_from_spec(ModuleSpec(self.name or MAIN_IN_WORKER, loader, origin=path))
-        module.__name__, module.__file__ = MAIN_IN_WORKER, path
+        module.__name__ = MAIN_IN_WORKER
+        module.__file__ = path
         if not self.name:
             module.__spec__ = None
         sys.modules[MAIN] = sys.modules[MAIN_IN_WORKER] = module
@@ -69,9 +70,11 @@ def _load(path: Path) -> tuple[Any, Any]:
 def running_script() -> Script | None:
     """Return the script of this program; None in a notebook, in a REPL and with ``python -c``."""
     main = vars(sys.modules[MAIN])
-    path, name = Path(main.get("__file__") or ""), getattr(main.get("__spec__"), "name", "")
+    path = Path(main.get("__file__") or "")
+    name = getattr(main.get("__spec__"), "name", "")
     if _is_profiled():
-        path, name = Path(sys.argv[0]), ""
+        path = Path(sys.argv[0])
+        name = ""
         if not path.is_file():  # as in `python -m cProfile -m package`
             return _profiled_module(sys.argv[0])
     if not (path.is_file() or isinstance(main.get("__loader__"), zipimporter)) or path.suffix == ".ipynb":
@@ -116,7 +119,8 @@ def name_of_class(cls: type) -> str:
     Raises:
         ConfigError: a worker process could not import it.
     """
-    module, name = sys.modules.get(cls.__module__), cls.__qualname__
+    module = sys.modules.get(cls.__module__)
+    name = cls.__qualname__
     is_main = module is sys.modules[MAIN]
     if is_main and running_script() is None:
         raise ConfigError(

@@ -205,7 +205,8 @@ def _constrained(function: Callable[..., Any], names: Mapping[str, type], where:
     parameters = signature_of(function).parameters
     found = {}
     for name, hint in (_unannotated(function) | _resolve(function, names, where, include_extras=True)).items():
-        location, parameter = _location(where, name), parameters.get(name)
+        location = _location(where, name)
+        parameter = parameters.get(name)
         declared, default = (None, None) if parameter is None else (parameter.default, default_of(parameter))
         if any(map(is_dependency, (declared, *getattr(hint, "__metadata__", ())))):
             logger.warning("%s: Depends() does not run, and the caller chooses the value; use middleware", location)
@@ -277,7 +278,8 @@ def _check_streams(hints: Mapping[str, Any], kind: Kind, where: str) -> None:
     for name, annotation in hints.items():
         if not is_stream(annotation) or is_plain_stream(annotation) is (kind is Kind.THREAD):
             continue
-        location, item = _location(where, name), show(_stream_item(annotation, _location(where, name)))
+        location = _location(where, name)
+        item = show(_stream_item(annotation, _location(where, name)))
         if kind is Kind.THREAD:
             raise ConfigError(f"{location}: a plain def runs in a thread; write Iterator[{item}], or async def")
         raise ConfigError(f"{location}: a plain iterator would block the event loop; write AsyncIterator[{item}]")

@@ -84,7 +84,8 @@ def may_move_to_thread(values: object) -> bool:
 
 def _uses_trio(generator: Any) -> bool:
     """Return whether a variable of a generator, or an attribute of one that its code names, is a part of Trio."""
-    names, found = generator.gi_code.co_names, _used_by(generator)
+    names = generator.gi_code.co_names
+    found = _used_by(generator)
     if "from_thread" in names:  # it is written for a thread
         return False
     found += [inspect.getattr_static(value, name, None) for value in found if value is not None for name in names]
@@ -221,9 +222,11 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
         on_error: Callable[[Exception], object],
         around: Around,
     ) -> None:
-        self._on_error, self._around = on_error, around
+        self._on_error = on_error
+        self._around = around
         self._encode = encode
-        self._wanted, self._is_large = wanted, is_large
+        self._wanted = wanted
+        self._is_large = is_large
         self._n_wanted = 0
         self._values: deque[Any] = deque()
         # Each is changed in one thread only.

@@ -122,7 +122,8 @@ class FailureDetectorTask:
         return self._tick_at if timer is None else min(self._tick_at, timer)
 
     def _on_timer(self) -> None:
-        now, due = trio.current_time(), self._machine.next_timer()
+        now = trio.current_time()
+        due = self._machine.next_timer()
         if due is not None and now >= due:
             self._publish(self._machine.on_timer(now))
 

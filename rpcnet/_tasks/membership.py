@@ -135,7 +135,8 @@ class MembershipTask:
     ) -> None:
         self._bus = bus
         self._port = port
-        last, now = bus.latest(MembershipSnapshot), trio.current_time()
+        last = bus.latest(MembershipSnapshot)
+        now = trio.current_time()
         self._user = UserEventMachine(
             local=self._local,
             members=self._members,
@@ -440,7 +441,8 @@ class MembershipTask:
                     self._nursery.start_soon(_end, error, name="rpcnet membership end")
 
     def _post(self) -> None:
-        machine, last = self._swim, self._bus.latest(MembershipSnapshot)
+        machine = self._swim
+        last = self._bus.latest(MembershipSnapshot)
         nodes = machine.members()
         if last is None or last.nodes is not nodes or last.local is not machine.local:
             self._bus.post(MembershipSnapshot(machine.local, machine.records(), nodes))
@@ -494,7 +496,8 @@ class MembershipTask:
         accepts: Accepts | None = partial(self._swim.recognizes, effect.address)
         while request is not None:
             reply = await self._port.exchange(effect.address, request, accepts=accepts)
-            now, accepts = trio.current_time(), None
+            now = trio.current_time()
+            accepts = None
             self._clear_caches_at = now + _CACHE_FOR
             request = exchange.handle(reply, now)
             self._perform(self._swim.receive(exchange.records, now, effect.address))
@@ -540,7 +543,8 @@ class PartitionWatch:
         self._strategy = config.partition.strategy
         self._lease_wanted = trio.Event()
         self._heard: list[AskStanding | Standing] = []
-        now, last = trio.current_time(), bus.latest(PartitionSnapshot)
+        now = trio.current_time()
+        last = bus.latest(PartitionSnapshot)
         self.machine = PartitionMachine(
             local=swim.local.info(),
             renews=lambda node_id: renews_voters(swim, node_id),
@@ -561,7 +565,8 @@ class PartitionWatch:
         """Process the events that membership is about to publish, and return those to publish after them."""
         if not (self._pending or self._heard) and not any(isinstance(event, PARTITION_EVENTS) for event in events):
             return []
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         found: list[ClusterEvent] = []
         for event in events:
             if isinstance(event, PARTITION_EVENTS):
@@ -576,7 +581,8 @@ class PartitionWatch:
 
     def on_timer(self, now: float) -> list[ClusterEvent]:
         """Process the timer, and return the events to publish."""
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         return pending + self._post(self.machine.on_timer(now), now)
 
     @enable_ki_protection

@@ -146,7 +146,8 @@ class RpcServerTask:
             dispatcher.calls.watch.on_late_timer(due)
             if calls.active:
                 self._endpoint.lost_callers.check(now)
-            was_called, calls.was_called = calls.was_called, False
+            was_called = calls.was_called
+            calls.was_called = False
             if meter.observe(calls.in_progress, now - due, now, is_full=dispatcher.is_full, was_called=was_called):
                 last = LoadChanged(meter.load, at=now)
                 self._bus.post(last)
@@ -176,9 +177,11 @@ class RpcServerTask:
         self._report_unreachable(ids)
 
     def _report_unreachable(self, ids: Mapping[str, str]) -> None:
-        before, self._dials = self._dials, {}
+        before = self._dials
+        self._dials = {}
         for key in self._endpoint.redialling.unreachable:
-            count, name = self._endpoint.redialling.failures(key), key[1]
+            count = self._endpoint.redialling.failures(key)
+            name = key[1]
             self._dials[key] = count
             if name is not None and name in ids and count > before.get(key, 0):
                 reason = f"no connection: {self._endpoint.redialling.error(key)}"

@@ -42,7 +42,8 @@ class _FirstStart(trio.TaskStatus[None]):
 
     def started(self, value: None = None) -> None:
         """Report that the task has started; only the first call counts."""
-        status, self._status = self._status, None
+        status = self._status
+        self._status = None
         if status is not None:
             status.started()
 

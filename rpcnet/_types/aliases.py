@@ -51,7 +51,8 @@ def alias_value(annotation: Any, *, include_extras: bool = False) -> Any:
     Raises:
         Unsupported: the value cannot be evaluated, or the arguments do not match the parameters.
     """
-    alias, arguments = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
+    alias = typing.get_origin(annotation) or annotation
+    arguments = typing.get_args(annotation)
     parameters = alias.__type_params__
     if not all(isinstance(parameter, typing.TypeVar) for parameter in parameters):
         raise Unsupported("the parameters of an alias must be single types")

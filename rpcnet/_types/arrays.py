@@ -127,7 +127,8 @@ def read_array_type(annotation: Any) -> tuple[type, ArrayType] | None:
     Raises:
         Unsupported: such arrays cannot be sent.
     """
-    origin, arguments = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
+    origin = typing.get_origin(annotation) or annotation
+    arguments = typing.get_args(annotation)
     if origin is array.array:
         return array.array, ArrayType(_plain_elements(*arguments), (None,))
     numpy = sys.modules.get("numpy")

@@ -89,7 +89,8 @@ def has_input_validator(annotation: Any) -> bool:
 
 def for_pydantic(annotation: Any) -> Any:
     """Return an annotation in which each :class:`Constraint` is metadata for pydantic again."""
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    origin = typing.get_origin(annotation)
+    arguments = typing.get_args(annotation)
     if origin is Annotated:
         checks = (_for_parsed_values(check) for one in constraints_of(annotation) for check in one.metadata)
         return Annotated[for_pydantic(arguments[0]), None, *checks]
@@ -194,7 +195,8 @@ class _Rewriter:
 
     def rewrite(self, annotation: Any, checks: tuple[Any, ...], aliases: tuple[Any, ...]) -> Any | None:
         """Rewrite one level, given the constraints from the ``Annotated`` around it and the aliases that it is in."""
-        origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+        origin = typing.get_origin(annotation)
+        arguments = typing.get_args(annotation)
         if origin is Annotated:
             return self.rewrite(arguments[0], (*_checks(arguments[1:], self._skip), *checks), aliases)
         if getattr(origin, "_name", None) in QUALIFIERS:

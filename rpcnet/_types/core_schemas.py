@@ -14,7 +14,8 @@ Schema = Mapping[str, Any]
 
 def schema_parts(schema: Any) -> Iterator[Mapping[str, Any]]:
     """Yield a core schema and all schemas inside it that take part in validation."""
-    waiting, seen = [schema], set[int]()
+    waiting = [schema]
+    seen = set[int]()
     while waiting:
         part = waiting.pop()
         if isinstance(part, (list, tuple)):
@@ -129,7 +130,8 @@ class CoreSchema:
 
     def fields(self) -> tuple[Mapping[str, Mapping[str, Any]], list[Mapping[str, Any]], Mapping[str, Any]] | None:
         """Return the fields of a class by name, its computed fields, and its settings; None if it is customised."""
-        part, config = self.root, dict[str, Any]()
+        part = self.root
+        config = dict[str, Any]()
         while True:
             config = part.get("config", config)
             if self._has_serializer(part):
@@ -160,7 +162,8 @@ class CoreSchema:
 
     def reachable(self, schemas: Any) -> Iterator[Schema]:
         """Yield some parts, and all to which they pass their input."""
-        waiting, seen = [schemas], set[int]()
+        waiting = [schemas]
+        seen = set[int]()
         while waiting:
             for part in schema_parts(waiting.pop()):
                 if id(part) not in seen:
@@ -192,7 +195,8 @@ class CoreSchema:
 
     def may_hide(self, schema: Mapping[str, Any]) -> bool:
         """Return whether a part has a secret, an excluded field or a serializer of the application, at any depth."""
-        waiting, seen = [schema], set[str]()
+        waiting = [schema]
+        seen = set[str]()
         while waiting:
             for part in _all_parts(waiting.pop()):
                 is_secret = "secret" in getattr(part.get("serialization", {}).get("function"), "__name__", "")

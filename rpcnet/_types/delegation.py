@@ -52,7 +52,8 @@ def is_opaque_class(cls: type) -> bool:
 
 def without_opaque(annotation: Any, is_opaque: Callable[[Any], bool], aliases: tuple[Any, ...] = ()) -> Any:
     """Return an annotation without the opaque members of its unions; the same object if it has none; or ``OPAQUE``."""
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    origin = typing.get_origin(annotation)
+    arguments = typing.get_args(annotation)
     if origin is typing.Literal or annotation in aliases:
         return annotation
     if is_alias(annotation):

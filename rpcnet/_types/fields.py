@@ -144,7 +144,8 @@ def _has_same_details(value: Any, other: Any) -> bool:
     if isinstance(value, (set, frozenset)):
         elements = {element: element for element in other}
         return all(is_default(element, elements[element]) for element in value)
-    parts, other_parts = _parts(value), _parts(other)
+    parts = _parts(value)
+    other_parts = _parts(other)
     if parts is None or other_parts is None:
         return repr(value) in (repr(other), object.__repr__(value))  # the latter only has its address
     return len(parts) == len(other_parts) and all(map(is_default, parts, other_parts))
@@ -360,7 +361,8 @@ def _caller(cls: type, fields: Mapping[str, Field]) -> Callable[[dict[str, Any]]
 
 
 def _restorer(cls: type, run: Callable[[Any], object]) -> Callable[[dict[str, Any]], Any]:
-    new, fields = empty_object(cls), tuple(read_fields(cls).values())
+    new = empty_object(cls)
+    fields = tuple(read_fields(cls).values())
 
     def build(found: dict[str, Any]) -> Any:
         made = new()

@@ -37,7 +37,8 @@ def has_own_missing(cls: Any) -> bool:
 
 
 def _missing(cls: Any, value: Any) -> Any:
-    table, max_size = cls._value2member_map_, len(cls._member_map_) + MAX_COMBINATIONS
+    table = cls._value2member_map_
+    max_size = len(cls._member_map_) + MAX_COMBINATIONS
     create = getattr(cls, _ORIGINAL)
     if len(table) < max_size:
         return create(value)

@@ -122,11 +122,13 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
     pydantic = importlib.import_module("pydantic")
     pydantic.dataclasses.rebuild_dataclass(cls, raise_errors=False)
     _reject_imports(cls)
-    arguments, new = importlib.import_module("pydantic_core").ArgsKwargs, empty_object(cls)
+    arguments = importlib.import_module("pydantic_core").ArgsKwargs
+    new = empty_object(cls)
     infos, fields = cls.__pydantic_fields__, plain.fields
     encoders = encoders_of(cls, as_json)
     members = _adapters(infos, _member) if cls.__pydantic_config__.get("use_enum_values") else {}
-    is_lazy, by_alias = has_iterators(cls), bool(as_json) and _accepts_aliases(infos)
+    is_lazy = has_iterators(cls)
+    by_alias = bool(as_json) and _accepts_aliases(infos)
     has_code = bool(encoders) or is_lazy or runs_code(cls)
 
     def as_arguments(given: _Fields, **options: Any) -> Any:
@@ -218,8 +220,10 @@ class _Models:
         """Return the fields that are sent, and the names of those among them that were never set."""
         if self._is_lazy:
             with_limited_lists(value)
-        stored, given = value.__dict__, value.__pydantic_fields_set__
-        found, unset = {}, []
+        stored = value.__dict__
+        given = value.__pydantic_fields_set__
+        found = {}
+        unset = []
         for name, field in self.fields.items():
             if name in stored:
                 if name in given or name not in self._optional:
@@ -407,7 +411,8 @@ def _adapter(annotation: Any, for_part: Callable[[Any], _Adapter | None], above:
     if own is not None or annotation in above:
         return own
     inside = functools.partial(_adapter, for_part=for_part, above=(*above, annotation))
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    origin = typing.get_origin(annotation)
+    arguments = typing.get_args(annotation)
     if origin is typing.Annotated:
         return inside(arguments[0])
     for name in ("__supertype__", "__value__"):  # a NewType or an alias

@@ -118,7 +118,9 @@ class Spellings:
     """
 
     def __init__(self, keys: InputKeys, validate: Callable[..., Any], data: Any, *, is_by_name: bool) -> None:
-        self._keys, self._validate, self._is_by_name = keys, validate, is_by_name
+        self._keys = keys
+        self._validate = validate
+        self._is_by_name = is_by_name
         self._aliased = keys.renamed(data, is_by_name=is_by_name, keeps_names=False)
         self._named = keys.renamed(data, is_by_name=True, keeps_names=True) if is_by_name else data
         # Below a custom __init__, or a wrap validator of pydantic 2.11, a probe reads every key that the class takes.
@@ -133,7 +135,8 @@ class Spellings:
         """Return the object. With ``prefers_names``, what the run with names delivers unchanged must stay."""
         if self._aliased == self._named:
             return self.with_aliases()
-        first, second = outcome(self.with_aliases), outcome(self._validate, copied_data(self._named), by_name=True)
+        first = outcome(self.with_aliases)
+        second = outcome(self._validate, copied_data(self._named), by_name=True)
         if not _failed(first) and not _failed(second) and not differing_paths(first, second):
             return first
         by_alias = _Probe(self._keys, self._validate, self._named, by_alias=True)
@@ -193,7 +196,8 @@ class Spellings:
         return any(one["loc"][-1:] == (_MADE_UP,) for one in error_details(made))
 
     def _judge(self, aliases: _Run, names: _Run) -> _Judge:
-        sent, respelled = self._keys.by_names(self._named), self._names_in(self._named)
+        sent = self._keys.by_names(self._named)
+        respelled = self._names_in(self._named)
         keeps_unknown = functools.cache(self._keeps_unknown_keys)
         return _Judge((aliases, names), sent, respelled, keeps_unknown, reads_both=self._reads_both)
 
@@ -206,7 +210,8 @@ class Spellings:
         return self._keys.aliased_names.intersection(_keys_in(data))
 
     def _chosen(self, aliases: _Run, names: _Run, *, prefers_names: bool) -> Any:
-        first, second = aliases.result, names.result
+        first = aliases.result
+        second = names.result
         valid = [run for run in (aliases, names) if not _failed(run.made)]
         if _failed(first) or _failed(second):
             return valid[0].made
@@ -240,7 +245,8 @@ class _Judge:
         reads_both: bool,
     ) -> None:
         self._runs, self.sent, self.respelled = runs, sent, respelled
-        self._keeps_unknown_keys, self._reads_both = keeps_unknown_keys, reads_both
+        self._keeps_unknown_keys = keeps_unknown_keys
+        self._reads_both = reads_both
         self._unconfirmed = [{path for one in runs for path in differing_paths(run.result, one.probed)} for run in runs]
         self._lost = functools.cache(
             lambda at: {each.path for each in differences(sent, runs[at].result) if each.other is ABSENT}

@@ -42,7 +42,8 @@ _MAX_MASK_LENGTH = len("255.255.255.255")
 
 def text_type(cls: type) -> TextType | None:
     """Return how the values of a class are sent; None if they are not sent as a string."""
-    library, name = cls.__module__.partition(".")[0], cls.__name__
+    library = cls.__module__.partition(".")[0]
+    name = cls.__name__
     if library == "pathlib" and hasattr(cls, "as_posix"):
         return TextType((cls,), cls, operator.methodcaller("as_posix"))
     if library == "fractions" and name == "Fraction":

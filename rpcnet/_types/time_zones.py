@@ -16,7 +16,8 @@ import logging
 import zoneinfo
 
 _log = logging.getLogger("rpcnet.rpc")
-_parse, _combine = dt.datetime.fromisoformat, dt.datetime.combine
+_parse = dt.datetime.fromisoformat
+_combine = dt.datetime.combine
 
 Zone = tuple[str, int]
 """The key of a datetime's zone, and its fold."""

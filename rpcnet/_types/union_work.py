@@ -34,7 +34,8 @@ from .core_schemas import (
 
 _MAX_REPEATS = 1000
 """How often the average step may be repeated."""
-_MAX_LARGE_REPEATS, _FREE_STEPS = 32, 250_000
+_MAX_LARGE_REPEATS = 32
+_FREE_STEPS = 250_000
 """The same for large data, apart from some steps for each message, which take a fraction of a second."""
 _free_steps: ContextVar[list[int]] = ContextVar("rpcnet free steps of a message")
 _SCALARS = frozenset((int, float, bool, type(None)))
@@ -51,7 +52,8 @@ def with_work_limit(validate: Callable[..., Any], parts: Sequence[Schema]) -> Ca
     branches = _Branches(parts)
     if not branches.refs:
         return validate
-    estimate, parses_text = branches.estimate, any(part["type"] == "json" for part in parts)
+    estimate = branches.estimate
+    parses_text = any(part["type"] == "json" for part in parts)
 
     def limited(data: Any, **options: Any) -> Any:
         given = (data.kwargs or {}) if "self_instance" in options else data  # the arguments of a dataclass
@@ -109,7 +111,9 @@ class _Branches:
             return 1, 1
         readers, others, most = found
         items = value.items() if isinstance(value, dict) else self._items_of(value)
-        own, steps, distinct = 1, 0, 0
+        own = 1
+        steps = 0
+        distinct = 0
         for key, inner in items:
             own += 1
             if (kind := type(inner)) is str or kind is bytes:

@@ -65,7 +65,8 @@ def outcome(validate: Callable[..., Any], *data: Any, **options: Any) -> Any:
 
 def isolated(validate: Callable[..., Any], data: Any) -> Callable[..., Any]:
     """Give each run after the first its own copies of the objects in the data, because validators may modify those."""
-    saved, runs = dict[int, Any](), itertools.count()
+    saved = dict[int, Any]()
+    runs = itertools.count()
     _cloned(data, saved)
     return lambda it, **options: validate(_cloned(_cloned(it, saved), {}) if next(runs) and saved else it, **options)
 
@@ -133,7 +134,8 @@ def differences(
     if type(one) is type(other) is list and len(one) == len(other) and all(map(operator.is_, one, other)):
         return  # much quicker for vectors
     one, other = (value.root if is_root_model(type(value)) else value for value in (one, other))
-    first, second = _parts(one), _parts(other)
+    first = _parts(one)
+    second = _parts(other)
     if first is not None and second is not None:
         if (pair := (id(one), id(other))) in (seen := seen or set()):  # a validator may link a child to its parent
             return
@@ -142,7 +144,9 @@ def differences(
         given = _with_keys_like(keys, sent) if type(sent) is dict else _parts(sent)
         missing = ABSENT if sent is ABSENT or (given is not None and given.keys() <= keys) else _UNKNOWN
         for key in keys:
-            a, b, c = first.get(key, ABSENT), second.get(key, ABSENT), (given or {}).get(key, missing)
+            a = first.get(key, ABSENT)
+            b = second.get(key, ABSENT)
+            c = (given or {}).get(key, missing)
             if a is not b:
                 for each in differences(a, b, c, (*path, key), seen):
                     is_extra = is_pydantic_model(type(one)) and key not in type(one).model_fields
@@ -154,7 +158,8 @@ def differences(
 def _are_equal(one: Any, other: Any) -> bool:
     with contextlib.suppress(Exception):  # classes of the application
         if is_array(one):
-            first, second = pack_array(one), pack_array(other)
+            first = pack_array(one)
+            second = pack_array(other)
             return first == second and bytes(first.data) == bytes(second.data)
         kind: Any = type(one)
         if kind.__eq__ is object.__eq__ and kind is type(other) and one is not other:

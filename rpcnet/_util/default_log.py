@@ -45,7 +45,8 @@ class _Escaping(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         if record.name in LOGGERS:
             record = copy.copy(record)  # other handlers get the original
-            record.msg, record.args = _indented(record.getMessage()), ()
+            record.msg = _indented(record.getMessage())
+            record.args = ()
             text = record.exc_text or (self.formatException(record.exc_info) if record.exc_info else "")
             record.exc_text = _indented(text)
         return super().format(record)
@@ -65,7 +66,8 @@ def standard_error_handler() -> logging.Handler:
 
 def set_default_log(handler: logging.Handler) -> Callable[[], None]:
     """Make a handler the default, and return a function that undoes this. :func:`start_default_log` must follow."""
-    configure, last_resort = logging.basicConfig, logging.lastResort
+    configure = logging.basicConfig
+    last_resort = logging.lastResort
     console = sys.stdout, sys.stderr
     exporters[:] = [each for each in logging.root.handlers if getattr(each, "stream", each) not in console]
 
@@ -89,9 +91,11 @@ def set_default_log(handler: logging.Handler) -> Callable[[], None]:
     def undo() -> None:
         exporters.clear()
         logging.root.removeHandler(handler)
-        logging.basicConfig, logging.lastResort = configure, last_resort
+        logging.basicConfig = configure
+        logging.lastResort = last_resort
 
-    logging.basicConfig, logging.lastResort = configure_or_default, handler
+    logging.basicConfig = configure_or_default
+    logging.lastResort = handler
     return undo
 
 

@@ -45,7 +45,8 @@ def hides_variables(function: Callable[P, T]) -> Callable[P, T]:
 
     @functools.wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        bound, handled = Hidden(functools.partial(function, *args, **kwargs)), sys.exception()
+        bound = Hidden(functools.partial(function, *args, **kwargs))
+        handled = sys.exception()
         del args, kwargs
         try:
             return bound.reveal()()

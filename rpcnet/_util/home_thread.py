@@ -64,7 +64,8 @@ class HomeThread:
 
     async def run(self, function: Callable[..., T], *args: Any) -> T:
         """Call a function, even if the task is cancelled, and return its result."""
-        wait, context = ThreadWait(), copy_context()
+        wait = ThreadWait()
+        context = copy_context()
         outcomes: list[Outcome[T]] = []
 
         def call() -> None:
@@ -82,7 +83,8 @@ class HomeThread:
 
     def call_blocking(self, function: Callable[[], T]) -> T:
         """Call a function in place of the current task: the run stands still, and gets its context variables."""
-        context, ended = copy_context(), threading.Event()
+        context = copy_context()
+        ended = threading.Event()
         outcomes: list[Outcome[T]] = []
         call = partial(lend_task(), partial(context.run, function))
         self.submit(lambda: outcomes.append(capture(call)), ended.set)

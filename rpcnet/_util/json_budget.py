@@ -13,7 +13,8 @@ from rpcnet.errors import ResourceExhausted
 VALUE_BYTES = 64
 """What a value counts besides its text: about the memory of an empty list."""
 TOO_REPETITIVE = "the result has too many repeated labels or values without space for JSON"
-_BASE_BYTES, _BYTES_PER_BYTE = 16 << 20, 256
+_BASE_BYTES = 16 << 20
+_BYTES_PER_BYTE = 256
 _DEFAULT_BYTES = 128 << 20
 _current: ContextVar[JsonBudget | None] = ContextVar("json_budget", default=None)
 
@@ -30,7 +31,8 @@ class JsonBudget:
     __slots__ = ("_limit", "_name", "_spent", "_token")
 
     def __init__(self, name: str, size: int = _DEFAULT_BYTES, most: int = _DEFAULT_BYTES) -> None:
-        self._name, self._spent = name, 0
+        self._name = name
+        self._spent = 0
         self._limit = max(_BASE_BYTES, min(most, _BASE_BYTES + _BYTES_PER_BYTE * size))
 
     def __enter__(self) -> None:

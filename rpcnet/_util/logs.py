@@ -103,7 +103,8 @@ class LogFields(logging.Filter):
         fields = record.__dict__
         if "node" not in fields:
             fields["node"] = logged_as.get()
-        call, make = served_call.get(), call_maker.get()
+        call = served_call.get()
+        make = call_maker.get()
         known = (request_fields.get() or {}) if call is None or make is None else make(call)._log_fields()  # noqa: SLF001
         if "trace_id" not in fields:
             fields["trace_id"] = current_trace_id() or known.get("trace_id", "")

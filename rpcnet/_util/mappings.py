@@ -57,7 +57,8 @@ def side_by_side(files: Sequence[SealedFile | None], size: int) -> mmap.mmap:
     # The files only replace pages of this new mapping, which unmaps them with its own.
     whole = mmap.mmap(-1, share * len(files), access=mmap.ACCESS_COPY)
     start = ctypes.addressof(ctypes.c_char.from_buffer(whole))
-    access, flags = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE | _MAP_FIXED
+    access = mmap.PROT_READ | mmap.PROT_WRITE
+    flags = mmap.MAP_PRIVATE | _MAP_FIXED
     for address, file in zip(range(start, start + len(whole), share), files, strict=True):
         if file is not None and map_at(address, size, access, flags, file.descriptor, 0) != address:
             raise OSError("cannot map a file")

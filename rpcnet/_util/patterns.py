@@ -105,7 +105,8 @@ class Pattern:
 
     def _reached(self, left: Iterable[int], *, is_start: bool, is_end: bool) -> frozenset[int]:
         """Return all states that can be reached without reading a character."""
-        waiting, reached = list(left), set[int]()
+        waiting = list(left)
+        reached = set[int]()
         while waiting:
             number = waiting.pop()
             if number in reached:

@@ -13,7 +13,8 @@ from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
 _CHARS_PER_PART = 64
-_SAMPLE, _MAX_DEPTH = 200, 16
+_SAMPLE = 200
+_MAX_DEPTH = 16
 _SHARED = type, ModuleType, FunctionType
 _FLAT = frozenset({type(None), bool, int, float, str, bytes})
 
@@ -22,7 +23,10 @@ def estimated_bytes(value: object) -> int:
     """Estimate the memory that a value keeps alive, from a sample of the objects at each depth."""
     if type(value) in _FLAT:
         return sys.getsizeof(value)
-    level, weight, total, seen = [value], 1.0, 0.0, set[int]()
+    level = [value]
+    weight = 1.0
+    total = 0.0
+    seen = set[int]()
     for _ in range(_MAX_DEPTH):
         if len(level) > _SAMPLE:
             level, weight = Random(0).sample(level, _SAMPLE), weight * len(level) / _SAMPLE

@@ -24,7 +24,8 @@ _MARKS = {  # longer marks first: the mark of UTF-32 begins with that of UTF-16
 }
 _NOT_TEXT = "is not text, or is UTF-16 without a byte-order mark; it must be saved as UTF-8"
 
-_INVALID, _AS_SURROGATE = "\ud800", "rpcnet.invalid"
+_INVALID = "\ud800"
+_AS_SURROGATE = "rpcnet.invalid"
 """Stands for invalid bytes, which no valid text can contain, and the name of the error handler that inserts it."""
 codecs.register_error(_AS_SURROGATE, lambda error: (_INVALID, cast("UnicodeDecodeError", error).end))
 _TEXT = re.compile(rb"[\s -~]*")
@@ -103,7 +104,8 @@ class LineDecoder:
             yield self._line("")
 
     def _line(self, end: str) -> str:
-        line, self._unfinished = "".join((*self._unfinished, end)), []
+        line = "".join((*self._unfinished, end))
+        self._unfinished = []
         if "\0" in line:
             raise ValueError(_NOT_TEXT)
         if _INVALID in line:

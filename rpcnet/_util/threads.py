@@ -143,7 +143,8 @@ def current_run_soon() -> RunSoon:
 
 def current_serving_run() -> ServingRun:
     """Return the current run of Trio, as the threads of a service need it."""
-    token, now = trio.lowlevel.current_trio_token(), trio.lowlevel.current_clock().current_time
+    token = trio.lowlevel.current_trio_token()
+    now = trio.lowlevel.current_clock().current_time
     return ServingRun(token, now, get_ident(), os.getpid(), has_real_threads(), current_run_soon())
 
 
@@ -152,7 +153,8 @@ async def run_abandonable(function: Callable[[Portal], T]) -> T:
 
     What the function runs through the portal is not cancelled with the task.
     """
-    run, limiter = partial(function, _TrioPortal()), trio.CapacityLimiter(1)
+    run = partial(function, _TrioPortal())
+    limiter = trio.CapacityLimiter(1)
     return await run_without_cycles(trio.to_thread.run_sync, run, abandon_on_cancel=True, limiter=limiter)
 
 

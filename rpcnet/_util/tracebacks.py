@@ -120,7 +120,8 @@ def _finished_frames(error: BaseException | None, until: BaseException | None = 
 
 
 def _with_causes(error: BaseException | None, until: BaseException | None = None) -> Iterator[BaseException]:
-    left, seen = [error], {id(until)}
+    left = [error]
+    seen = {id(until)}
     while left:
         if (each := left.pop()) is not None and id(each) not in seen:
             seen.add(id(each))

@@ -26,7 +26,8 @@ class ArgumentSource:
     """
 
     def __init__(self, file: Path | None, words: Sequence[str] | None) -> None:
-        self._file, self._words = file and _through_link(file), words
+        self._file = file and _through_link(file)
+        self._words = words
         self._keys = keys_in(self._file)
         self.at_start = self._read()
 

@@ -181,7 +181,8 @@ class InputLines:
             if self._has_ended:
                 raise StopAsyncIteration
             block = await trio.to_thread.run_sync(_read, abandon_on_cancel=True)
-            self._lines, self._has_ended = self._decoder.feed(block), not block
+            self._lines = self._decoder.feed(block)
+            self._has_ended = not block
         return line
 
 

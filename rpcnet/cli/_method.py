@@ -238,7 +238,8 @@ class DescribedMethod:
         await print_json(data)
 
     def _declared(self, error: rpcnet.ApplicationError) -> Declared:
-        name, declared = type(error).__name__, self.method.errors[type(error).__name__].fields
+        name = type(error).__name__
+        declared = self.method.errors[type(error).__name__].fields
         with JsonBudget(self.method.full_name):
             fields = {one.name: self.values.to_json(getattr(error, one.name), one.type) for one in declared}
         if "message" not in fields:

@@ -56,7 +56,8 @@ CertificateOption = Annotated[
 KeyOption = Annotated[Path | None, typer.Option("--key", envvar="RPCNET_KEY", metavar="FILE", help="Its private key.")]
 
 
-SEED_VARIABLES, TAG_VARIABLES = ["RPCNET_SEEDS", "RPCNET_SEED"], ["RPCNET_TAGS", "RPCNET_TAG"]
+SEED_VARIABLES = ["RPCNET_SEEDS", "RPCNET_SEED"]
+TAG_VARIABLES = ["RPCNET_TAGS", "RPCNET_TAG"]
 """The first one that is set is used."""
 
 _TAG = r"""

@@ -27,7 +27,8 @@ def check_middleware_sources(context: typer.Context) -> None:
         ConfigError: a name is empty, as with an unset variable of the shell.
     """
     for name in ("middleware", "client_middleware"):
-        given, source = context.params.get(name) or (), source_of(context, name)
+        given = context.params.get(name) or ()
+        source = source_of(context, name)
         if not all(map(split_words, given)):
             raise ConfigError(f"{source}: a name is empty; write MODULE:NAME")
         others = [os.environ.get(f"RPCNET_{name.upper()}", ""), *(context.default_map or {}).get(name, ())]

@@ -100,7 +100,8 @@ class Resumption:
         return self._arguments(start, sha256), attrs.evolve(files, start=start)
 
     async def _prepare_download(self, files: Transfer, target: Path) -> tuple[list[Any], Transfer] | None:
-        start, sha256 = rpcnet.partial_size(target), await self._ask(_HASH, "str")
+        start = rpcnet.partial_size(target)
+        sha256 = await self._ask(_HASH, "str")
         exists = await trio.Path(target).exists()
         if sha256 is not None:
             if not start and exists and sha256.lower() == await _hash_of(target):
@@ -142,7 +143,8 @@ class Resumption:
             other = await self.find(f"{self.asked.method.service}.{name}")
         except rpcnet.Unimplemented:
             return None
-        method, given = other.method, self._given()
+        method = other.method
+        given = self._given()
         if Shape(method.shape) is not Shape.UNARY or show(method.result) != kind:
             return None
         known = {parameter.name: given[parameter.name] for parameter in method.parameters if parameter.name in given}

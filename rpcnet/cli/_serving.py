@@ -196,7 +196,8 @@ class _Serving:
         exit_limit.start(seconds_left + _extra_leave_seconds(node))
 
     async def _drain(self, reason: signal.Signals) -> None:
-        name, timeout = reason.name, self.drain_timeout
+        name = reason.name
+        timeout = self.drain_timeout
         text = f"draining after {name}, for at most {timeout:g} s; a second signal ends this process at once"
         self._say(text, "draining", signal=name, timeout=timeout)
         self._is_drained = False
@@ -221,7 +222,8 @@ class _Serving:
             self._say("starting: live, but not ready until the services have started", "starting")
 
     def _notify_ready(self, metrics: str | None) -> None:
-        address, name = self.server.address, getattr(self.server, "name", None)
+        address = self.server.address
+        name = getattr(self.server, "name", None)
         text = f"ready at {address}" if name is None else f"ready: {name} at {address}"
         details = {"name": name, "address": address, "metrics": metrics}
         if isinstance(self.server, rpcnet.Node):

@@ -135,7 +135,8 @@ class Members:
         Raises:
             Unimplemented: no node serves it.
         """
-        first, refusal = self._first or _serving(await self.all(), name)[0], None
+        first = self._first or _serving(await self.all(), name)[0]
+        refusal = None
         try:
             description = await described(first.stub_of, name)
         except (rpcnet.Unimplemented, rpcnet.Unavailable) as error:

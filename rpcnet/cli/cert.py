@@ -146,10 +146,13 @@ def show(
 
 def _about(certificate: x509.Certificate, path: Path) -> dict[str, Any]:
     now = time.time()
-    begins, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
-    is_early, is_late = now < begins.timestamp(), now > ends.timestamp()
+    begins = certificate.not_valid_before_utc
+    ends = certificate.not_valid_after_utc
+    is_early = now < begins.timestamp()
+    is_late = now > ends.timestamp()
     if is_authority(certificate):
-        kind, name = "authority", _first(certificate.subject, NameOID.COMMON_NAME)
+        kind = "authority"
+        name = _first(certificate.subject, NameOID.COMMON_NAME)
         cluster = _first(certificate.subject, NameOID.ORGANIZATION_NAME)
     else:
         identity = identity_in(certificate, str(path))

@@ -61,7 +61,8 @@ def _about(report: rpcnet.NodeReport) -> Iterator[tuple[str, object]]:
         yield f"worker {process['index']}", _PROCESS.format_map({**process, "pid": process["pid"] or "none"})
     members = f"{cluster.alive} alive, {cluster.suspect} suspect, {cluster.failed} failed, {cluster.left} left"
     yield "cluster", f"{members}; {cluster.partition.value}, {'writable' if cluster.writable else 'not writable'}"
-    counts, seconds = report.statistics.get("membership", {}), report.statistics.get("membership_seconds")
+    counts = report.statistics.get("membership", {})
+    seconds = report.statistics.get("membership_seconds")
     if seconds is not None:  # older nodes do not tell
         sent, received = (sum(map(_wire_bytes, counts[kinds].values())) for kinds in ("sent_kinds", "received_kinds"))
         age = max(report.age, 1.0)

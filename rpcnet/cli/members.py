@@ -50,7 +50,8 @@ def members(
     async def ask(stub_of: StubMaker) -> None:
         admin = stub_of(rpcnet.Admin)
 
-        code, asked_at = dict[str, list[str]](), -math.inf
+        code = dict[str, list[str]]()
+        asked_at = -math.inf
 
         async def read_code() -> dict[str, list[str]]:
             nonlocal code, asked_at

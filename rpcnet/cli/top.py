@@ -105,8 +105,10 @@ class _View:
 
     async def look(self) -> RenderableType:
         """Return the current view."""
-        report, members = await self.admin.info(), await read_members(self.admin)
-        last, self._last = self._last, report
+        report = await self.admin.info()
+        members = await read_members(self.admin)
+        last = self._last
+        self._last = report
         members = [attrs.evolve(member, load=self._calls.load_of(member)) for member in members]
         members.sort(key=lambda one: (one.state is not rpcnet.NodeState.ALIVE, not one.is_full, -one.load, one.name))
         tables = summarize(members, self._calls)
@@ -120,7 +122,8 @@ class _View:
 
 def _services(rows: Sequence[Mapping[str, Any]]) -> list[RenderableType]:
     """Return the table of the services and an empty line, if there are any."""
-    counts, times = ("ready", "slots", "running", "waiting"), ("wait", "run")
+    counts = ("ready", "slots", "running", "waiting")
+    times = ("wait", "run")
     shown = table("service", *counts, *times, right=(*counts, *times))
     for row in rows:
         cells = ["" if row[key] is None else row[key] for key in ("name", *counts)]
@@ -141,6 +144,7 @@ def _traffic(report: rpcnet.NodeReport, last: rpcnet.NodeReport | None) -> str:
     if last is None or report.age <= last.age:
         return text
     seconds = report.age - last.age
-    port, before = report.statistics["port"], last.statistics["port"]
+    port = report.statistics["port"]
+    before = last.statistics["port"]
     received, sent = ((port[key] - before[key]) / seconds for key in ("datagrams_received", "datagrams_sent"))
     return f"{text}; {received:.0f} datagrams/s in, {sent:.0f} out"

@@ -148,7 +148,8 @@ class LocalNetwork:
         Raises:
             OSError: no interface can be used.
         """
-        token, self._has_one = trio.lowlevel.current_trio_token(), trio.Event()
+        token = trio.lowlevel.current_trio_token()
+        self._has_one = trio.Event()
 
         def tell() -> None:
             token.run_sync_soon(self._has_one.set, idempotent=True)
@@ -174,7 +175,9 @@ class LocalNetwork:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Withdraw the announcement and stop listening. A checkpoint that takes less than a second."""
-        opened, self._listening, self._found = self._listening, None, None
+        opened = self._listening
+        self._listening = None
+        self._found = None
         if opened is not None:
             with trio.CancelScope(shield=True):  # bounded: zeroconf says goodbye three times
                 await trio.to_thread.run_sync(opened.close)

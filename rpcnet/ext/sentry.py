@@ -71,7 +71,8 @@ def _process(event: Event, hint: Hint) -> Event | None:
     if not _is_enabled():
         return event
     _hide_other_threads(event, hint)
-    call, make = served_call.get(), call_maker.get()
+    call = served_call.get()
+    make = call_maker.get()
     if call is not None and make is not None:
         event.setdefault("transaction", make(call).method)
     if record is not None and record.name == "rpcnet.rpc" and getattr(record, "call_id", ""):

@@ -73,7 +73,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     def __init__(self, process: Process, report: Report, nursery: trio.Nursery) -> None:
         self.bridge = _Bridge(self, nursery)
-        self._process, self._report = process, report
+        self._process = process
+        self._report = report
         self._clock, self._token = trio.lowlevel.current_clock(), trio.lowlevel.current_trio_token()
         self._numbers, self._idle = count(), trio.lowlevel.ParkingLot()
         self._soon: deque[asyncio.Handle] = deque()
@@ -120,7 +121,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return task
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
-        executor, limiter = executor or self._default_executor, None
+        executor = executor or self._default_executor
+        limiter = None
         if isinstance(executor, ProcessPoolExecutor):
             _refuse()
         if hasattr(executor, "_max_workers"):
@@ -139,7 +141,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def default_exception_handler(self, context: dict[str, Any]) -> None:
         if not self.bridge.is_ending:
             super().default_exception_handler(context)
-            error, future = context.get("exception"), context.get("future")
+            error = context.get("exception")
+            future = context.get("future")
             # A `_Task` is reported at the end, and libraries leave expected errors in plain futures.
             is_expected = type(future) is asyncio.Future and not isinstance(error, AssertionError)
             if error and not (is_expected or isinstance(future, _Task) or isinstance(error, asyncio.CancelledError)):
@@ -158,7 +161,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             task.on_done = bool
             task.forget()
 
-        future, task = self.create_future(), BridgedTask(lambda _: function(*args), math.inf)
+        future = self.create_future()
+        task = BridgedTask(lambda _: function(*args), math.inf)
         task.on_done = deliver
         future.add_done_callback(lambda _: task.cancel())
         self.bridge._spawn(task, "a function for asyncio")
@@ -202,12 +206,14 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     @contextmanager
     def _as_running_loop(self) -> Iterator[None]:
-        hooks, library = sys.get_asyncgen_hooks(), sniffio.thread_local.name
+        hooks = sys.get_asyncgen_hooks()
+        library = sniffio.thread_local.name
         outer, as_completed = sys.modules["_asyncio"]._get_running_loop(), asyncio.as_completed
         self.bridge.make_current()
         sys.set_asyncgen_hooks(self._generators.setdefault, self._close_generator)
         asyncio._set_running_loop(self)
-        sniffio.thread_local.name, asyncio.as_completed = "asyncio", _as_completed
+        sniffio.thread_local.name = "asyncio"
+        asyncio.as_completed = _as_completed
         try:
             yield
         finally:

@@ -61,7 +61,8 @@ async def call_and_cancel(function: Callable[[], Awaitable[object]], *, within: 
         within: seconds that it may take to end.
         at_once: whether to cancel before it begins rather than while it waits.
     """
-    seen, ended = Cancellation(), trio.Event()
+    seen = Cancellation()
+    ended = trio.Event()
 
     async def call(*, task_status: trio.TaskStatus[tuple[trio.CancelScope, trio.lowlevel.Task]]) -> None:
         scope = trio.CancelScope()
@@ -90,7 +91,8 @@ async def call_and_cancel(function: Callable[[], Awaitable[object]], *, within: 
             seen.is_late = True
             await _end(task, ended)
     if isinstance(seen.error, GivenUp):
-        seen.is_late, seen.error = True, None
+        seen.is_late = True
+        seen.error = None
     return seen
 
 
@@ -122,7 +124,8 @@ def _watched(
             trap = coroutine.send(value) if error is None else coroutine.throw(error)
         except StopIteration as stop:
             return stop.value
-        value, error = None, None
+        value = None
+        error = None
         try:
             value = yield trap
         except BaseException as thrown:  # noqa: BLE001 - thrown into the coroutine

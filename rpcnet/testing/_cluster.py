@@ -171,7 +171,8 @@ class SimulatedCluster(Processes, NetworkFaults):
         return started
 
     async def _start(self, make: Callable[[str, str, Sequence[str | SeedSource] | None], Node]) -> SimulatedNode:
-        name, host = self._next_name(), self._network.next_host()
+        name = self._next_name()
+        host = self._network.next_host()
         address = format_address(host)
         node = SimulatedNode(name, address, make(name, address, None), self._environment.host())
         node.make = partial(make, name)
@@ -222,7 +223,8 @@ class SimulatedCluster(Processes, NetworkFaults):
         address = self._network.next_host()
         self._network.set_name(name, [address[0]])
         environment = ProgramEnvironment(self._environment, name, address, partial(self._on_bind, name))
-        node, main = cast("Node", NodeToCome()), partial(program, *args)
+        node = cast("Node", NodeToCome())
+        main = partial(program, *args)
         return await self._add(
             SimulatedNode(name, format_address(address), node, environment, program=main, is_asyncio=asyncio)
         )
@@ -284,7 +286,8 @@ class SimulatedCluster(Processes, NetworkFaults):
         self._note_fault(node.name, "starts again with an empty disk" if wipe else "starts again")
         if wipe:
             node.disk.files.clear()
-        node.node, node.task = made, None
+        node.node = made
+        node.task = None
         node.scope, node.ended = trio.CancelScope(), trio.Event()
         await self._bring_up(node)
         await self._await_proofs()
@@ -504,7 +507,8 @@ class ActiveFaults:
         destination: SimulatedNode,
     ) -> End:
         """Begin a fault of the link from one node to another; a cut takes effect with :meth:`cut`."""
-        cluster, ends = self._cluster, (source, destination)
+        cluster = self._cluster
+        ends = (source, destination)
         begin = partial(self._begin_on_link, source, destination)
         match fault:
             case Block() | Partition():

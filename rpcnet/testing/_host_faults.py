@@ -23,8 +23,10 @@ from ._cluster_state import ClusterState
 from ._nodes import SimulatedNode, simulated_environment
 from ._pausing import LAG, FreezableQueue, lag
 
-_MIN_LAG, _MAX_LAG = 0.001, 60.0
-_MAX_SLOW, _MAX_FAST = 0.9, 9.0
+_MIN_LAG = 0.001
+_MAX_LAG = 60.0
+_MAX_SLOW = 0.9
+_MAX_FAST = 9.0
 _MAX_OFFSET = 1e9
 
 
@@ -154,4 +156,5 @@ class HostFaults(ClusterState):
         check_node(node, self._network, "set_disk")
         state = "broken" if broken else "full" if full else "in order"
         self._note_fault(node.name, f"disk is {state}")
-        node.disk.is_full, node.disk.is_broken = full, broken
+        node.disk.is_full = full
+        node.disk.is_broken = broken

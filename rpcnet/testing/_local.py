@@ -140,7 +140,8 @@ class BlockingLocalCluster:
     """Real nodes in another thread, and a blocking client of them; see :func:`local_cluster`."""
 
     def __init__(self, nodes: _Nodes, token: trio.lowlevel.TrioToken, client: sync.ClusterClient) -> None:
-        self._nodes, self._token = nodes, token
+        self._nodes = nodes
+        self._token = token
         self.addresses: Sequence[str] = tuple(nodes.addresses)
         """The addresses of the nodes, as seeds for the code under test."""
         self.client: sync.ClusterClient = client

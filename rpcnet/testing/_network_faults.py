@@ -65,7 +65,8 @@ class NetworkFaults(ClusterState):
         self._change("repair", source, destination, is_blocked=False)
 
     def _separate(self, what: str, one: Hosts, other: Hosts, *, is_blocked: bool) -> None:
-        ones, others = self._hosts(one, what), self._hosts(other, what)
+        ones = self._hosts(one, what)
+        others = self._hosts(other, what)
         self._note_fault("network", f"{what} {_list(ones)} | {_list(others)}")
         for pair in _pairs(ones, others, both_ways=True):
             self._network.change(*pair, is_blocked=is_blocked)
@@ -209,7 +210,8 @@ class NetworkFaults(ClusterState):
         Raises:
             ConfigError: the size is out of range.
         """
-        value, changes = f"{size}{' refused' if refused else ''}", {"mtu": size, "refuses_larger": refused}
+        value = f"{size}{' refused' if refused else ''}"
+        changes = {"mtu": size, "refuses_larger": refused}
         self._change("mtu", source, destination, value, both_ways=both_ways, **changes)
 
     def _change(
@@ -237,7 +239,8 @@ class NetworkFaults(ClusterState):
         """
         LinkSettings(**changes)
         operation = what if value is None else f"set_{what}"
-        ones, others = self._hosts(source, operation), self._hosts(destination, operation)
+        ones = self._hosts(source, operation)
+        others = self._hosts(destination, operation)
         ends = f"{', '.join(_list(ones))} {'<->' if both_ways else '->'} {', '.join(_list(others))}"
         self._note_fault("network", f"{what} {ends}" + ("" if value is None else f" is {value}"))
         for pair in _pairs(ones, others, both_ways=both_ways):

@@ -37,7 +37,8 @@ from ._nodes import Process, current_process
 
 _MAX_MATCHED = 4096
 _MAX_DECODED_BYTES = 512
-_MAX_VALUE, _MAX_TEXT = 60, 200
+_MAX_VALUE = 60
+_MAX_TEXT = 200
 _REPR = reprlib.Repr()
 _REPR.maxstring = _REPR.maxother = 48
 
@@ -139,7 +140,8 @@ class CallRecorder:
         return (self._expiries if caller is self._process else caller.expiries).add(at, expire)
 
     def on_start(self, call: IncomingCall, method: MethodDefinition) -> None:
-        name, calls = method.full_name, self._calls
+        name = method.full_name
+        calls = self._calls
         if name.startswith(BUILTIN_PREFIX):
             return
         key = _key(call.session.peer_name, name, call.body)

@@ -70,7 +70,8 @@ class FreezableQueue(deque[Task]):
 
     def append(self, task: Task) -> None:
         """Add a task that has become runnable."""
-        stops, above = self._stops, task
+        stops = self._stops
+        above = task
         while stops and (nursery := above.parent_nursery) is not None:  # as `ancestry`, which is slower
             if above in stops:
                 stops[above].kept_back.append(task)

@@ -54,7 +54,8 @@ def _one_thread() -> Generator[Callable[..., Any], None, None]:
 
 def _values_of(start: Callable[[], Iterable[R]]) -> Generator[R, None, None]:
     with _one_thread() as run:
-        iterator, end = run(lambda: iter(start())), object()
+        iterator = run(lambda: iter(start()))
+        end = object()
         try:
             while (value := run(next, iterator, end)) is not end:
                 yield value

@@ -107,7 +107,8 @@ class Processes(HostFaults):
 
     def _supervise(self, supervision: Supervision) -> None:
         """Begin to observe the run."""
-        self._supervision, self._environment.process = supervision, self._scenario
+        self._supervision = supervision
+        self._environment.process = self._scenario
         self._scenario.is_strict, self._scenario.seed = supervision.is_strict, str(supervision.seed)
         run_observer.set(
             RunObserver(self._on_endpoint, self._on_node, lambda: self._calling().background, self._open_loop)
@@ -133,7 +134,8 @@ class Processes(HostFaults):
         process = self._calling()
         process.endpoints[endpoint] = None
         name = endpoint.name if process is self._scenario else process.name
-        note, report = partial(self._note_detail, process, name, "call"), partial(self._report, process, name)
+        note = partial(self._note_detail, process, name, "call")
+        report = partial(self._report, process, name)
         return CallRecorder(endpoint.name, self._calls, note, report, process, endpoint.expiries)
 
     def _on_node(self, node: Node, state: str) -> None:
@@ -167,7 +169,8 @@ class Processes(HostFaults):
         """Record an exception, and end the run unless it is allowed."""
         if self._is_ending:
             return
-        error, run = sole_error(error), self._supervision
+        error = sole_error(error)
+        run = self._supervision
         # Outside of strict processes, the message may differ between two runs with one seed.
         text = described(error) if process.is_strict else type(error).__name__
         self._note(name, f"raises {text}, in {where}", "call" if cause else "log", cause)
@@ -289,7 +292,8 @@ class Processes(HostFaults):
             await bridge.run_program(program)
 
     def _mark_running(self, host: SimulatedNode, tasks: trio.Nursery) -> None:
-        host.tasks, host.is_running = tasks, True
+        host.tasks = tasks
+        host.is_running = True
         self._begin_lag(host)
 
     # --- dying
@@ -353,7 +357,8 @@ class Processes(HostFaults):
             self._unwind(process)
 
     def _unwind(self, process: Process) -> None:
-        host, root = process.host, process.task
+        host = process.host
+        root = process.task
         if host is None or root is None:
             return
         spared = []

@@ -27,7 +27,9 @@ class ProgramEnvironment(SimulatedEnvironment):
         self, base: SimulatedEnvironment, name: str, address: Address, on_bind: Callable[[Address], None]
     ) -> None:
         vars(self).update(vars(base.host()))
-        self._name, self._address, self._on_bind = name, address, on_bind
+        self._name = name
+        self._address = address
+        self._on_bind = on_bind
         self._n_ephemeral = 0
 
     async def bind(self, address: str) -> MemoryPort:

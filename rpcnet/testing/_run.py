@@ -176,7 +176,8 @@ def _record(
 
 def _explained(first: FinishedRun, second: FinishedRun, repeating: Repeating) -> BaseException | None:
     """Return the error of two runs, or the difference between them, with notes on how to reproduce it."""
-    error, parted = first.error, compare(first, second)
+    error = first.error
+    parted = compare(first, second)
     if parted is not None and error is not None:
         error.add_note(f"This error may not come again: {parted}")
     error = error or parted

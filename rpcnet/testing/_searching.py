@@ -29,7 +29,8 @@ class Search:
     """The examples of one test with ``@given``, whose settings this changes."""
 
     def __init__(self, test: Any) -> None:
-        attributes, name = vars(getattr(test, "__func__", test)), "_hypothesis_internal_use_settings"
+        attributes = vars(getattr(test, "__func__", test))
+        name = "_hypothesis_internal_use_settings"
         if (given := attributes.get(name)) is not None:
             phases = [phase for phase in given.phases if phase is not Phase.explain]
             attributes[name] = settings(given, deadline=None, phases=phases, report_multiple_bugs=False)
@@ -45,7 +46,8 @@ class Search:
         if not drawn or not all(isinstance(each, FaultSchedule) for each in drawn) or current_build_context().is_final:
             once()
             return
-        key, size = repr(drawn), sum(len(schedule.faults) for schedule in drawn)
+        key = repr(drawn)
+        size = sum(len(schedule.faults) for schedule in drawn)
         if key in self._passed:
             return
         if self._failure is not None:

@@ -70,7 +70,8 @@ def virtual_machine(seed: int) -> Iterator[None]:
 
 @contextmanager
 def _seeded_generators(seed: int) -> Iterator[None]:
-    real, state = random.Random.seed, random.getstate()
+    real = random.Random.seed
+    state = random.getstate()
 
     def seed_one(self: random.Random, a: Any = None, version: int = 2) -> None:
         process = strict_process() if a is None else None

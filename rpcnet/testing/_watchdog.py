@@ -108,7 +108,8 @@ class Watchdog(trio.abc.Instrument):
         if now >= self._limit:
             self._outlive(now)
         elif now - self._instant > _INSTANT:
-            self._instant, self._since_turn = now, self._turns
+            self._instant = now
+            self._since_turn = self._turns
             if self._look is not None:
                 self._look.end()
                 self._look = None
@@ -148,7 +149,8 @@ class Watchdog(trio.abc.Instrument):
     def _outlive(self, now: float) -> None:
         """Record where the scenario is waiting at the limit of the run, and later that it has not ended."""
         if not self.stood:
-            self.stood, self._limit = self._standing(), now + _MORE_TIME
+            self.stood = self._standing()
+            self._limit = now + _MORE_TIME
             return
         late = f"the scenario is not done at {now:g} virtual seconds, although it was cancelled long before"
         self.error = self.error or ScenarioStuck(f"{late}; it stands here:{self._standing()}")
@@ -189,10 +191,12 @@ class Watchdog(trio.abc.Instrument):
             self._thread.join()
 
     def _watch(self, seconds: float) -> None:
-        before, looks = -1, 0
+        before = -1
+        looks = 0
         while not self._done.wait(seconds / _LOOKS):
             if self._turns != before or _is_debugged(self._frame()):
-                before, looks = self._turns, 0
+                before = self._turns
+                looks = 0
                 continue
             looks += 1
             if looks == _LOOKS:

@@ -104,7 +104,9 @@ class _Numbers:
     @property
     def order(self) -> tuple[int, ...]:
         """The nodes of all groups but the last; empty if they are in the order of their numbers."""
-        left, rest, order = list(range(self.nodes)), self.shuffle, []
+        left = list(range(self.nodes))
+        rest = self.shuffle
+        order = []
         for _ in range(self.nodes - self.groups[-1]):
             rest, place = divmod(rest, len(left))
             order.append(left.pop(place))

@@ -222,7 +222,8 @@ class MemcachedPort:
 
     def _statistics(self) -> dict[str, object]:
         """Return the counters of this node, with their names in memcached."""
-        counters, store = self._answerer.counters, self._cache.statistics()
+        counters = self._answerer.counters
+        store = self._cache.statistics()
         return {
             "pid": os.getpid(),
             "uptime": int(trio.current_time() - self._started_at),

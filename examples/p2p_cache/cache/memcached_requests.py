@@ -181,7 +181,8 @@ class RequestParser:
 
     def _end_block(self, block: _Block) -> Request:
         self._block = None
-        value, end = bytes(self._buffer[: block.length]), self._buffer[block.length : block.length + 2]
+        value = bytes(self._buffer[: block.length])
+        end = self._buffer[block.length : block.length + 2]
         if end != b"\r\n":
             del self._buffer[: block.length]
             self._skips_line = True
@@ -222,7 +223,8 @@ def _read_get(line: _Line) -> Request:
 
 def _read_get_and_touch(line: _Line) -> Request:
     _check_count(line, 2)
-    keys, seconds = tuple(map(_key, line.words[1:])), _lifetime(line, line.words[0])
+    keys = tuple(map(_key, line.words[1:]))
+    seconds = _lifetime(line, line.words[0])
     return Read(keys, line.verb == "gats", tuple(Touch(key, seconds) for key in keys))
 
 

@@ -153,7 +153,8 @@ class Mover:
         Args:
             keys: at most as many as fit into one message.
         """
-        now, peers = trio.current_time(), self._peers
+        now = trio.current_time()
+        peers = self._peers
         entries = {key: entry for key in keys if (entry := self._store.peek(key, now)) is not None}
         places = {key: peers.places(key) for key in entries}
         others = by_node(

@@ -46,7 +46,8 @@ def parcels(items: Iterable[T], size: Callable[[T], int]) -> Iterator[list[T]]:
         cost = size(item)
         if parcel and (total + cost > PARCEL_BYTES or len(parcel) >= MAX_KEYS):
             yield parcel
-            parcel, total = [], 0
+            parcel = []
+            total = 0
         parcel.append(item)
         total += cost
     if parcel:
@@ -92,7 +93,8 @@ class Peers:
 
     def leave(self) -> None:
         """Stop assigning keys to this node, before the others know that it leaves."""
-        self._leaving, self._snapshot = self.node.id, None
+        self._leaving = self.node.id
+        self._snapshot = None
 
     @property
     def is_attached(self) -> bool:
@@ -121,7 +123,8 @@ class Peers:
             if ids != self._ids:
                 self._changed_at = trio.current_time()
                 self._stubs.clear()
-            self._snapshot, self._ids = snapshot, ids
+            self._snapshot = snapshot
+            self._ids = ids
         return self._ids
 
     @property
@@ -139,7 +142,8 @@ class Peers:
 
     def deciding(self, key: str) -> list[str]:
         """Return the nodes that may decide about a key, in order: its replicas, then this node."""
-        places, own = self.places(key), self.node.id
+        places = self.places(key)
+        own = self.node.id
         return [*places, own] if own in self.ids and own not in places else places
 
     def usable(self) -> list[str]:

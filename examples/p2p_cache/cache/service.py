@@ -357,7 +357,8 @@ class Cache:
         if isinstance(change, Put | Extend):
             _check_type(f"the value of {change.key!r}", change.value, bytes)
             if len(change.value) > self.max_value_bytes:
-                size, limit = len(change.value), self.max_value_bytes
+                size = len(change.value)
+                limit = self.max_value_bytes
                 raise rpcnet.InvalidArgument(
                     f"the value of {change.key!r} has {size} bytes: max_value_bytes is {limit}"
                 )
@@ -376,7 +377,9 @@ class Cache:
     @rpcnet.rpc(idempotent=True)
     async def fetch(self, keys: list[str]) -> list[Entry | None]:
         """Return the local entries of keys, including deletions; only the first ones if all would be too large."""
-        now, found, total = trio.current_time(), list[Entry | None](), 0
+        now = trio.current_time()
+        found = list[Entry | None]()
+        total = 0
         for key in keys:
             entry = self._store.get(key, now)
             total += len(entry.value or b"") if entry is not None else 0

@@ -44,8 +44,13 @@ from rpcnet.service import definition_of
 log = logging.getLogger("rpcnet.client")
 _ANSWER_TIMEOUT = 1.0
 """Seconds for which the end of a ``scatter`` waits for the files of a digest."""
-_WARN_AFTER, _REPEAT_AFTER, _RETRY_INTERVAL = 1.0, 60.0, 0.01
-_MAX_DIGESTS, _MAX_NAMED, _MAX_DEPTH, _MAX_NAME_CHARS = 64, 5, 8, 200
+_WARN_AFTER = 1.0
+_REPEAT_AFTER = 60.0
+_RETRY_INTERVAL = 0.01
+_MAX_DIGESTS = 64
+_MAX_NAMED = 5
+_MAX_DEPTH = 8
+_MAX_NAME_CHARS = 200
 _DESCRIBE = ("rpcnet.Reflection", "describe_code")
 _CALLER = "this program"
 _warned_at: BoundedDict[str, float] = BoundedDict(64)
@@ -98,7 +103,8 @@ class CodeCheck:
                 del pump.code_watchers[watcher]
 
     def _on_result(self, caller: CodeCaller, target: Target, session: ClientSession, digest: int) -> None:
-        by_digest, node = self._nodes[target.name], session.peer_name or ""
+        by_digest = self._nodes[target.name]
+        node = session.peer_name or ""
         if node in by_digest.get(digest, ()) or not _may_serve(session, caller, target):
             return
         if digest not in by_digest and len(by_digest) >= _MAX_DIGESTS:

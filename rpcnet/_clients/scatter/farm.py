@@ -29,8 +29,11 @@ from rpcnet._net.rpc.client_session import ClientSession
 
 from .code import CodeCaller, CodeCheck
 
-_FIRST_INTERVAL, _LONGEST_INTERVAL = 0.01, 0.25
-_MAX_STAGES, _MAX_PROBES, _SHORT_BYTES = 16, 32, 32 << 10
+_FIRST_INTERVAL = 0.01
+_LONGEST_INTERVAL = 0.25
+_MAX_STAGES = 16
+_MAX_PROBES = 32
+_SHORT_BYTES = 32 << 10
 _FIRST_RATE = 1e6
 """The bytes per second with which a scatter under a timeout starts. An item that it has not taken loses no time."""
 _SUSPECTED_FOR = 10.0
@@ -118,7 +121,9 @@ class Farm:
 
     def close(self) -> None:
         """End the reports; each stage leaves its caller at its next poll."""
-        self.on_change, self.total, self.stages = None, 0, {}
+        self.on_change = None
+        self.total = 0
+        self.stages = {}
         self.code.stop()
 
 
@@ -147,7 +152,8 @@ class Stage:
 
         An item that passes several stages of one service counts once in all.
         """
-        farm, service = self.farm, self.target.name[0]
+        farm = self.farm
+        service = self.target.name[0]
         shares = sum(stage.share for stage in list(farm.stages.values()) if stage.target.name[0] == service)
         return round(max(farm.total - farm.taken, 0) * self.share / max(shares, 1))
 
@@ -169,7 +175,8 @@ class Stage:
         since = {session: link.busy_since for session, link in links.items() if link.queued > _SHORT_BYTES}
         apart = set() if self.target.timeout is None else self._slow_on_their_own(found, since, now)
         size = self.farm.request_bytes or max([each.request_bytes for each in found.values()])
-        sure, broken = 0, self.caller.broken_connections(self.target)
+        sure = 0
+        broken = self.caller.broken_connections(self.target)
         for each, slots in found.items():
             reachable = slots.in_flight if each in apart else each.calls_that_fit(self.target.name, size)
             sure += min(max(slots.in_flight, 1) if each in broken else reachable, slots.slots or 1)

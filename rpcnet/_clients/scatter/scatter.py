@@ -198,7 +198,8 @@ class ManyCalls(ABC):
 
     async def _call_each(self, values: AsyncIterable[Any], slot_for: Callable[[Any], Slot]) -> None:
         async with iterating(values) as iterator:
-            window, left = self.window, _CALLS_PER_TURN
+            window = self.window
+            left = _CALLS_PER_TURN
             deadline = None  # it can only change while this task waits, or while a generator runs
             async for value in iterator:
                 slot = slot_for(value)
@@ -218,7 +219,8 @@ class ManyCalls(ABC):
                     await trio.lowlevel.checkpoint()
                 while window.room <= 0:
                     await self._wait_for_capacity()
-                left, deadline = _CALLS_PER_TURN, None
+                left = _CALLS_PER_TURN
+                deadline = None
 
     async def _wait_for_capacity(self) -> None:
         """Wait until there may be room, or all calls have ended."""
@@ -284,7 +286,9 @@ class _MethodCalls(ManyCalls):
     ) -> None:
         super().__init__(remote.name, remote.caller.thread, window, in_thread=in_thread)
         self.remote = remote
-        self._caller, self._target, self._decode = remote.caller, remote.target, remote.target.codec.decode_result
+        self._caller = remote.caller
+        self._target = remote.target
+        self._decode = remote.target.codec.decode_result
         self._args, self._kwargs = ((), {}) if fixed is None else (fixed.args, fixed.keywords)
         window.expect_method(remote.target.timeout, remote.caller.pump.clock.current_time)
 
@@ -391,7 +395,8 @@ class ScatterResults(AsyncIterator[_R], LatestResult[_T], Generic[_T, _R]):
     """The results of :func:`scatter`: an async iterator."""
 
     def __init__(self, calls: ManyCalls) -> None:
-        self._calls, self._window = calls, calls.window
+        self._calls = calls
+        self._window = calls.window
         self._left = CHUNK
         self._is_read = False
 

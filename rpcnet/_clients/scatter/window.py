@@ -35,14 +35,16 @@ from rpcnet.errors import RpcNetError
 from .farm import Farm, Supply
 
 _T = TypeVar("_T")
-MIN_WINDOW, MAX_WINDOW = 64, 65_536
+MIN_WINDOW = 64
+MAX_WINDOW = 65_536
 """The range of the default window, which is twice the slots: a call is already waiting whenever a slot becomes free."""
 MAX_AHEAD_BYTES = 64 << 20
 """The memory for finished items that wait for an earlier one."""
 MAX_BYTES = 64 << 20
 """The memory for the other items, unless the slots need more."""
 _WINDOW = WaitReason.WINDOW  # looking up the member of an enum is slow
-_SLOT_BYTES, _LARGE_BYTES = 1024, 64 << 10
+_SLOT_BYTES = 1024
+_LARGE_BYTES = 64 << 10
 
 
 @attrs.define(eq=False)
@@ -102,7 +104,8 @@ class ScatterWindow:
             check_concurrency(concurrency)
         self.sized: Sized | None = items if isinstance(items, Sized) else None
         self.farm: Farm = Farm()
-        self._limit, self._follows_farm = concurrency or MIN_WINDOW, concurrency is None
+        self._limit = concurrency or MIN_WINDOW
+        self._follows_farm = concurrency is None
         self.max_limit: int = concurrency or MAX_WINDOW
         self._held = self._ahead = self._ahead_bytes = self._bytes = self._running = 0
         self._usual_size = _SLOT_BYTES
@@ -142,7 +145,8 @@ class ScatterWindow:
         room = min(max(self._limit, 2 * supply.room) + retries, self.max_limit) - held
         fitting = max(2 * supply.slots - held, (MAX_BYTES - used) // size)
         lacks_memory = (fitting < room or self._ahead_bytes >= MAX_AHEAD_BYTES) and not self.is_ready
-        room, reason = min(room, fitting), WaitReason.MEMORY if lacks_memory else _WINDOW
+        room = min(room, fitting)
+        reason = WaitReason.MEMORY if lacks_memory else _WINDOW
         if self._timeout is not None:
             in_time = farm.slots_in_time(supply, size, self._timeout) + self._may_wait + retries - self._running
             room, reason = min((room, reason), (in_time, WaitReason.TIMEOUT))
@@ -152,7 +156,9 @@ class ScatterWindow:
     def expect_method(self, timeout: float | None, now: Callable[[], float]) -> None:
         """Note that each item is one call, with a timeout on this clock. Its slots are not known yet."""
         if self._follows_farm:
-            self.farm.supply, self._timeout, self._now = None, timeout, now
+            self.farm.supply = None
+            self._timeout = timeout
+            self._now = now
 
     def is_large(self, slot: Slot) -> bool:
         """Return whether an item may use up more ``room`` than one. This works in any thread."""
@@ -210,7 +216,8 @@ class ScatterWindow:
 
     def fail(self, slot: Slot, error: Exception) -> None:
         """Store the error of an item, as its result or as the end of everything."""
-        slot.error, slot.begun = None, -math.inf
+        slot.error = None
+        slot.begun = -math.inf
         if self.is_result(error):
             slot.peer = None
             self.finish(slot, as_result(error))
@@ -220,7 +227,8 @@ class ScatterWindow:
     def abort(self, error: Exception | None = None) -> None:
         """Drop all results; the reader gets the error, unless there was an earlier one."""
         if not self.has_failed:
-            self.has_failed, self._error = True, error
+            self.has_failed = True
+            self._error = error
             while self._slots:
                 self._slots.pop().decode = None
             self.farm.close()
@@ -243,7 +251,8 @@ class ScatterWindow:
                 if not self.is_result(error):
                     self.abort(_with_position(error, slot))
                     return None
-                slot.result, slot.peer = as_result(error), None
+                slot.result = as_result(error)
+                slot.peer = None
             finally:
                 slot.decode = None
         self.latest = slot

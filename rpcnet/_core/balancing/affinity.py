@@ -32,7 +32,9 @@ from .balancing import ByCandidates, LeastConnections, LoadBalancingStrategy, Wo
 
 _SLOTS = 65536
 _WORD = (1 << 64) - 1
-_GOLDEN, _FIRST, _SECOND = 0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB
+_GOLDEN = 0x9E3779B97F4A7C15
+_FIRST = 0xBF58476D1CE4E5B9
+_SECOND = 0x94D049BB133111EB
 """The constants of SplitMix64 (Steele, Lea and Flood, 2014), whose final steps mix every bit into all others."""
 _UNKNOWN = -1
 _MAX_SETS = 32
@@ -78,7 +80,8 @@ def first_uncrowded(loads: Sequence[int], spill_over: int) -> int:
     """Return the position of the first owner with fewer calls than ``spill_over`` plus twice the others' average."""
     if spill_over == NEVER or loads[0] < spill_over or len(loads) == 1:
         return 0
-    total, others = sum(loads), len(loads) - 1
+    total = sum(loads)
+    others = len(loads) - 1
     return next(place for place, load in enumerate(loads) if _has_room(load, total, others, spill_over))
 
 
@@ -143,7 +146,8 @@ class Owners:
 
     def choose(self, workers: WorkerView, key: str, spill_over: int) -> NodeInfo:
         """Return the first owner of a key that is not crowded."""
-        slots, slot = self._slots.of(workers.nodes), slot_of(key)
+        slots = self._slots.of(workers.nodes)
+        slot = slot_of(key)
         owner = slots.of(slot)
         if spill_over == NEVER or (load := workers.load(owner.id)) < spill_over:
             return owner

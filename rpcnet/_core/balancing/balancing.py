@@ -166,16 +166,19 @@ class LeastConnections:
         if len(workers.nodes) <= _FEW:
             return self._select_exactly(workers)
         nodes, active, others, random = workers.nodes, workers.active, workers.loads.others, workers.rng.random
-        best, fewest = nodes[0], math.inf
+        best = nodes[0]
+        fewest = math.inf
         for _ in range(_TRIES):
             node = nodes[int(random() * len(nodes))]
             count = active.get(node.id, 0) + others.get(node.id, 0)
             if not count:
                 return node
             if count < fewest:
-                best, fewest = node, count
+                best = node
+                fewest = count
         if len(active) < len(nodes) and not others:
-            ids, start = self._ids.of(nodes), int(random() * len(nodes))
+            ids = self._ids.of(nodes)
+            start = int(random() * len(nodes))
             busy = list(takewhile(active.__contains__, ids[start:] + ids[:start]))
             return nodes[(start + len(busy)) % len(nodes)]
         return best
@@ -186,7 +189,8 @@ class LeastConnections:
         for node in workers.nodes:
             count = active.get(node.id, 0) + (others.get(node.id, 0) if others else 0)
             if count < fewest:
-                best, fewest = [node], count
+                best = [node]
+                fewest = count
             elif count == fewest:
                 best.append(node)
         return best[0] if len(best) == 1 else best[int(workers.rng.random() * len(best))]

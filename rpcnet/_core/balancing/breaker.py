@@ -103,7 +103,8 @@ class Breakers:
     """Tracks the nodes that fail the calls of one client."""
 
     def __init__(self, policy: CircuitBreaker, ejections: Ejections) -> None:
-        self._policy, self._ejections = policy, ejections
+        self._policy = policy
+        self._ejections = ejections
         self._records: dict[_Key, _Record] = {}
 
     def end(self, node: NodeInfo, verdict: Verdict, begun: float, now: float) -> None:

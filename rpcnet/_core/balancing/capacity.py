@@ -17,8 +17,10 @@ import attrs
 
 from rpcnet._util.bounded_dict import BoundedDict
 
-_SAMPLES, _IN_A_ROW = 7, 3
-_SLOW_FACTOR, _SLOW_MARGIN = 2.0, 0.01
+_SAMPLES = 7
+_IN_A_ROW = 3
+_SLOW_FACTOR = 2.0
+_SLOW_MARGIN = 0.01
 _DOUBLES_AFTER = 120.0
 _LIFETIME = 10.0
 _MAX_REMEMBERED = 4096
@@ -36,7 +38,8 @@ class _Usual:
             latest = median(self.samples)
             before = latest if self.seconds in (0.0, math.inf) else self.seconds
             self.seconds = min((before + latest) / 2, before * (1 + (now - self.at) / _DOUBLES_AFTER))
-            self.at, self.samples = now, []
+            self.at = now
+            self.samples = []
 
 
 class Capacities:

@@ -20,7 +20,8 @@ from math import inf
 
 _MIN_RETRIES = 4
 """With fewer, a single caller with bad requests would wait. With more, an outage loses more jobs before it."""
-_MAX_JOBS, _MAX_SECONDS = 3, 5.0
+_MAX_JOBS = 3
+_MAX_SECONDS = 5.0
 """A longer one outlasts more outages, and delays the errors of bad inputs."""
 
 
@@ -37,7 +38,8 @@ class Cooldown:
     def consider(self, failing_since: float, retries: int, job_seconds: float, now: float) -> None:
         """Begin it if the rules allow that, given how many jobs are being retried, and their usual length."""
         if failing_since > self._begun and retries >= _MIN_RETRIES:
-            self.failing_since, self._begun = failing_since, now
+            self.failing_since = failing_since
+            self._begun = now
             self.until = now + min(_MAX_JOBS * job_seconds, _MAX_SECONDS)
 
     def end(self) -> None:

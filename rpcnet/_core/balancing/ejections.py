@@ -32,7 +32,8 @@ ALL_METHODS = "*"
 MAX_PAUSE = 30.0
 KEYS_STAY = 2.0
 """Seconds for which a node keeps its keys although it is silent, or fails all their calls."""
-_MIN_PROBATION, _MAX_PROBATION = 15.0, 120.0
+_MIN_PROBATION = 15.0
+_MAX_PROBATION = 120.0
 _FORGET_AFTER = 60.0
 """Seconds after which a node that was offered a trial, and has not been called, is forgotten."""
 _MAX_EJECTIONS = 4096
@@ -100,7 +101,8 @@ class Ejections:
     """
 
     def __init__(self, trials: int, max_share: float) -> None:
-        self._trials, self._max_share = trials, max_share
+        self._trials = trials
+        self._max_share = max_share
         self._usable: BoundedDict[tuple[int, str, Tie], tuple[Nodes, Nodes]] = BoundedDict(_MAX_SETS)
         self.current: BoundedDict[tuple[str, int, str], Ejection] = BoundedDict(_MAX_EJECTIONS)
         """By node id, boot id and method, in order of ejection."""
@@ -212,7 +214,8 @@ class Ejections:
         self._note_change()
 
     def _offer_trial(self, ejection: Ejection, now: float) -> None:
-        ejection.trials, ejection.due = self._trials, now + _FORGET_AFTER
+        ejection.trials = self._trials
+        ejection.due = now + _FORGET_AFTER
 
     def _note_change(self) -> None:
         self._usable.clear()

@@ -27,13 +27,18 @@ if TYPE_CHECKING:
 
 FAILING_TAG = "rpcnet.failing"
 """Its value is ``service.method:number`` for each method, with commas between them."""
-_MIN_CALLERS, _MAX_PER_CALLER, _MAX_RUN = 3, 2, 20
-_LEAST_SHARE, _BY_CHANCE = 0.02, 1e-6
+_MIN_CALLERS = 3
+_MAX_PER_CALLER = 2
+_MAX_RUN = 20
+_LEAST_SHARE = 0.02
+_BY_CHANCE = 1e-6
 _KEPT = 0.95
 _TRIAL_GAP = 2.0
 """A failure after so many seconds without one is that of a trial."""
 _LIFETIME = 45.0
-_MIN_PAUSE, _REPEATABLE_SPREAD, _SPREAD = 3.0, 10.0, 37.0
+_MIN_PAUSE = 3.0
+_REPEATABLE_SPREAD = 10.0
+_SPREAD = 37.0
 _MAX_REMEMBERED = 4096
 
 
@@ -95,13 +100,16 @@ class Announcements:
     """The client's side, for one method."""
 
     def __init__(self, method: str, ejections: Ejections, rng: Random) -> None:
-        self._method, self._ejections, self._rng = method, ejections, rng
+        self._method = method
+        self._ejections = ejections
+        self._rng = rng
         self._numbers: BoundedDict[str, str] = BoundedDict(_MAX_REMEMBERED)
 
     def read(self, nodes: Nodes, now: float, *, is_repeatable: bool) -> None:
         """Eject and restore the nodes whose announcements have changed."""
         for node in [node for node in nodes if FAILING_TAG in node.tags or node.id in self._numbers]:
-            number, before = failing_in(node.tags).get(self._method), self._numbers.pop(node.id, None)
+            number = failing_in(node.tags).get(self._method)
+            before = self._numbers.pop(node.id, None)
             if number is not None:
                 self._numbers[node.id] = number
             if number == before:

@@ -78,7 +78,8 @@ class ReportedLoads:
     def crowded(self, n_workers: int, now: float) -> dict[str, float]:
         """Return how far nodes exceed twice the average of the other workers, by node id; other nodes are missing."""
         calls = {node_id: load.calls for node_id, load in self.by_node.items() if load.until >= now}
-        total, part = sum(calls.values()), _CROWDED / max(n_workers - 1, 1)
+        total = sum(calls.values())
+        part = _CROWDED / max(n_workers - 1, 1)
         excess = {node_id: count - (total - count) * part for node_id, count in calls.items()}
         return {node_id: count for node_id, count in excess.items() if count > 0.0}
 

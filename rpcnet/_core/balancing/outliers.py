@@ -31,10 +31,15 @@ from rpcnet.events import NodeInfo
 
 from .ejections import ALL_METHODS, KEYS_STAY, MAX_PAUSE, Ejection, Ejections, Reason, Tie
 
-_WINDOW, _LATE_WINDOW = 128, 16
-_LEAST_SHARE, _RARE_SHARE, _UNKNOWN_SHARE, _BROKEN_SHARE = 0.01, 0.1, 0.15, 0.5
+_WINDOW = 128
+_LATE_WINDOW = 16
+_LEAST_SHARE = 0.01
+_RARE_SHARE = 0.1
+_UNKNOWN_SHARE = 0.15
+_BROKEN_SHARE = 0.5
 """Shares of failed attempts."""
-_EVIDENCE, _EVIDENCE_PER_EJECTED = 6.0, 2.0
+_EVIDENCE = 6.0
+_EVIDENCE_PER_EJECTED = 2.0
 """Logarithms of how much likelier the outcomes are on a broken node than on a healthy one."""
 _HOPELESS_RUN = 6
 _BY_CHANCE = 1e-6
@@ -42,9 +47,13 @@ _DOUBTED_PAUSE = 1 / 16
 """The share of its pause that is left to an ejection with another explanation."""
 _LOW_RATE = 10.0
 """The calls per second up to which ``_EVIDENCE`` and ``_FIRST_PAUSE`` apply unchanged."""
-_MIN_PAUSE, _FIRST_PAUSE = 0.5, 4.0
-_MIN_RESULTS, _MIN_KEYS = 5, 6
-_LATE_FACTOR, _LATE_MARGIN, _MIN_LATE = 3.0, 0.05, 0.1
+_MIN_PAUSE = 0.5
+_FIRST_PAUSE = 4.0
+_MIN_RESULTS = 5
+_MIN_KEYS = 6
+_LATE_FACTOR = 3.0
+_LATE_MARGIN = 0.05
+_MIN_LATE = 0.1
 _JOB_SECONDS = 1.0
 _MAX_REMEMBERED = 1024
 
@@ -74,7 +83,9 @@ class Outliers:
     """
 
     def __init__(self, method: str, ejections: Ejections, pauses: tuple[float, float] | None = None) -> None:
-        self._method, self._ejections, self._pauses = method, ejections, pauses
+        self._method = method
+        self._ejections = ejections
+        self._pauses = pauses
         self._recent: deque[_Outcome] = deque(maxlen=_WINDOW)
         self._late: deque[_Outcome] = deque(maxlen=_LATE_WINDOW)
         self._refused: deque[_Outcome] = deque(maxlen=_WINDOW)
@@ -91,7 +102,10 @@ class Outliers:
         if self._suspects and (suspect := self._suspects.get((node.id, node.boot_id))) is not None:
             if max(suspect.in_a_row, suspect.refusals) > 1:
                 self._ejections.reconsider(self._method, now, after=_DOUBTED_PAUSE)
-            suspect.in_a_row, suspect.keys, suspect.refusals, suspect.keys_fail_since = 0, 0, 0, math.inf
+            suspect.in_a_row = 0
+            suspect.keys = 0
+            suspect.refusals = 0
+            suspect.keys_fail_since = math.inf
             suspect.evidence += math.log(1 - _BROKEN_SHARE)
             if suspect.evidence <= 0:
                 del self._suspects[node.id, node.boot_id]
@@ -105,11 +119,13 @@ class Outliers:
     ) -> None:
         """Count an attempt that has failed or is late, and eject its node if the evidence suffices."""
         ejection = self._ejections.get(node, self._method)
-        suspect, tie = self._suspect(node), Tie.NONE if key is None else Tie.STRICT_KEY
+        suspect = self._suspect(node)
+        tie = Tie.NONE if key is None else Tie.STRICT_KEY
         if ejection is not None and ejection.breaks >= tie:
             if begun < ejection.since or ejection.restored_at == math.inf:
                 return  # it is not a trial
-            suspect.pause, tie = ejection.pause, ejection.breaks
+            suspect.pause = ejection.pause
+            tie = ejection.breaks
         elif not self._convicts(node, suspect, reason, key, now):
             if reason is Reason.TIMEOUTS:
                 self._ejections.reconsider(self._method, now, after=_DOUBTED_PAUSE)
@@ -185,7 +201,8 @@ class Outliers:
         return bool(self._ejections.get(node, self._method) or self._ejections.get(node, ALL_METHODS))
 
     def _on_peers(self, node: NodeInfo, outcomes: deque[_Outcome], since: float = -math.inf) -> list[float | None]:
-        methods, ejected = (self._method, ALL_METHODS), self._ejections.current.values()
+        methods = (self._method, ALL_METHODS)
+        ejected = self._ejections.current.values()
         others = {
             node.id,
             *[each.node.id for each in ejected if each.method in methods and each.reason is not Reason.SILENT],

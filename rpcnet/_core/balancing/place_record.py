@@ -23,7 +23,8 @@ BAD_INPUTS_FOR_TRUST = 3
 """Fewer would send good jobs back to a flaky place, and more would queue bad inputs for a small one."""
 _PROOF_LIFETIME = 600.0
 """Seconds for which a proof prevents trust; the same trade."""
-_IDLE_JOBS, _MIN_IDLE = 3, 5.0
+_IDLE_JOBS = 3
+_MIN_IDLE = 5.0
 """The rest before a retry tests a failing place. A shorter one finds a repair sooner, and costs more attempts."""
 
 
@@ -93,7 +94,8 @@ class FailureRun:
 
     def cancel_pause(self) -> None:
         """End the pause, and let the next one be a first one."""
-        self.pause, self.resumes_at = 0.0, -inf
+        self.pause = 0.0
+        self.resumes_at = -inf
 
 
 @attrs.define(eq=False)

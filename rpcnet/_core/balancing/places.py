@@ -83,7 +83,8 @@ class Places(Generic[K]):
     def succeeded(self, key: K, begun: float, now: float, earlier: Iterable[Failure[K]] = ()) -> None:
         """Count a job with a result, given its earlier attempts."""
         place = self._place(key)
-        place.succeeded, place.ended_at = max(place.succeeded, begun), now
+        place.succeeded = max(place.succeeded, begun)
+        place.ended_at = now
         if not place.is_healthy:
             place.check_health()
         self._durations.record(now - begun, now)
@@ -119,7 +120,8 @@ class Places(Generic[K]):
             first = max(now - begun, _PAUSE_PER_JOB * min(self.job_seconds or 1.0, 1.0))
             run.pause = min(2 * run.pause or first, MAX_PAUSE)
             run.resumes_at = now + run.pause
-        run.hangs, run.fails_after = hangs, now - begun
+        run.hangs = hangs
+        run.fails_after = now - begun
         self._fails_after, self.failing[key] = run.fails_after, place
         if earlier:
             self.repeats(Failure(key, begun))
@@ -152,7 +154,8 @@ class Places(Generic[K]):
             run = place.run
             if place.is_healthy and run.length > 1:
                 self._excuse(run.length, now)
-                run.length, run.doubted = 1, 0
+                run.length = 1
+                run.doubted = 0
             forget_at = inf if key in with_job else place.ended_at + _FORGET_AFTER
             if place.succeeded >= run.since or now >= forget_at:
                 del self.failing[key]
@@ -171,7 +174,8 @@ class Places(Generic[K]):
 
     def _presume_outage(self, keys: Collection[K], now: float) -> float:
         """Blame places with many quick failures if a long job may delay a proof; return when that may next be due."""
-        due, usual = inf, self.job_seconds
+        due = inf
+        usual = self.job_seconds
         for place in () if self._share_one_machine else self.failing.values():
             run = place.run
             is_likely = run.lacks_proof and run.length > 2 * FEW_FAILURES and 2 * run.fails_after < (usual or inf)
@@ -189,7 +193,9 @@ class Places(Generic[K]):
         Returns:
             The places that run a job from after the start of their failures, and when the next job will outlast one.
         """
-        with_job, due, changed = set[K](), inf, {key: self._place(key) for key in keys}
+        with_job = set[K]()
+        due = inf
+        changed = {key: self._place(key) for key in keys}
         for place in changed.values():
             place.lasting = place.hopeful = -inf
         for key, begun in running:
@@ -212,7 +218,8 @@ class Places(Generic[K]):
         for run in [place.run for place in self.failing.values() if not place.run.hangs]:
             run.resumes_at = min(run.resumes_at, now)
             if self._share_one_machine and run.length <= length:
-                run.allowed, run.pause = length, 0.0
+                run.allowed = length
+                run.pause = 0.0
 
     def _doubt(self, run: FailureRun, now: float) -> None:
         """Try the places that pause without proof and after fewer failures, whenever this run has grown by a few."""
@@ -288,7 +295,8 @@ class Places(Generic[K]):
 
     def all_fail_since(self, keys: Iterable[K]) -> float | None:
         """Return since when all places keep failing jobs quickly, while earlier jobs still run; None if they do not."""
-        places, quick = [self._place(key) for key in keys], (self.job_seconds or 0.0) / 2
+        places = [self._place(key) for key in keys]
+        quick = (self.job_seconds or 0.0) / 2
         if any(each.is_healthy or each.run.length < 2 or each.run.fails_after >= quick for each in places):
             return None
         return max([each.run.since for each in places]) if any(each.lasting > -inf for each in places) else None

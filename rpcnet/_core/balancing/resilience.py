@@ -216,7 +216,8 @@ class RetryState:
         counted = self.failures - len(self._draining) - (self._uncounted if now < self._waits_until else 0)
         if is_doubtful(error):
             is_hopeless = prospect is Prospect.NONE or (prospect is Prospect.ONCE and self._has_doubted)
-            is_useful, self._has_doubted = idempotent and not is_hopeless, True
+            is_useful = idempotent and not is_hopeless
+            self._has_doubted = True
         else:
             is_useful = may_retry(error, idempotent=idempotent)
         if counted + self.hedges >= policy.max_attempts or policy.max_attempts == 1 or not is_useful:

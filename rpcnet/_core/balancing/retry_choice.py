@@ -18,9 +18,11 @@ import attrs
 
 from .place_record import FEW_FAILURES, PlaceRecord
 
-_PATIENCE_IN_JOBS, _MIN_PATIENCE = 10, 60.0
+_PATIENCE_IN_JOBS = 10
+_MIN_PATIENCE = 60.0
 """The wait for slots that may be stuck. A shorter one spends attempts on broken places while others are only busy."""
-_UNKNOWN_PATIENCE, _HUNG_PATIENCE = 600.0, 2.0
+_UNKNOWN_PATIENCE = 600.0
+_HUNG_PATIENCE = 2.0
 """The same before the first result, when jobs may be long, and after a timeout, when slots probably are stuck."""
 _NEGLIGIBLE_SHARE = 1 / 6
 """The share of all slots that may stay idle after a repair, so that no job risks an attempt for it."""
@@ -93,7 +95,8 @@ class RetryChoice:
     def _probes(self, places: list[PlaceRecord], awaited: Collection[PlaceRecord]) -> list[PlaceRecord]:
         """Return the places that are repaired, and the idle ones that may be."""
         blamed = {each for each in places if each.is_proven_broken or each.blamed_at > self.waits_since}
-        idle, usual = [each for each in places if not self.is_busy(each)], self.job_seconds or 0.0
+        idle = [each for each in places if not self.is_busy(each)]
+        usual = self.job_seconds or 0.0
         found = [each for each in places if each in blamed and each.is_healthy]
         found += [each for each in idle if each in awaited and self._may_have_had_bad_inputs(each)]
         rested = [each for each in idle if self.now >= each.rested_at(usual, is_urgent=self.is_urgent)]

@@ -22,7 +22,8 @@ from rpcnet.events import NodeInfo
 
 from .balancing import ByCandidates, LeastConnections, LoadBalancingStrategy, WorkerView
 
-_LEAST_WEIGHT, _MOST_WEIGHT = 1e-6, 1e9
+_LEAST_WEIGHT = 1e-6
+_MOST_WEIGHT = 1e9
 _LOOKED_AT = 12
 """How many workers ``LatencyAware`` samples."""
 _AS_GOOD = 0.8
@@ -42,15 +43,19 @@ class LatencyAware:
         """Return one of ``workers.nodes``."""
         nodes, random, loads = workers.nodes, workers.rng.random, workers.loads
         active, others, latency = workers.active.get, loads.others.get, loads.latencies.get
-        count, usual = len(nodes), loads.usual_latency or 1.0
-        start, looks = int(random() * count), min(count, _LOOKED_AT)
-        best, good = nodes[start], math.inf
+        count = len(nodes)
+        usual = loads.usual_latency or 1.0
+        start = int(random() * count)
+        looks = min(count, _LOOKED_AT)
+        best = nodes[start]
+        good = math.inf
         for look in range(looks):
             node = nodes[int(random() * count)] if count > looks else nodes[(start + look) % count]
             node_id = node.id
             cost = (active(node_id, 0) + others(node_id, 0) + 1) * latency(node_id, usual)
             if cost < good:
-                best, good = node, cost * _AS_GOOD
+                best = node
+                good = cost * _AS_GOOD
         return best
 
 
@@ -64,7 +69,8 @@ class PowerOfTwoChoices:
     def select(self, workers: WorkerView) -> NodeInfo:
         """Return one of ``workers.nodes``."""
         nodes, active, others = workers.nodes, workers.active, workers.loads.others
-        random, count = workers.rng.random, len(nodes)
+        random = workers.rng.random
+        count = len(nodes)
         first = int(random() * count)
         one = nodes[first]
         calls = active.get(one.id, 0) + others.get(one.id, 0)
@@ -106,7 +112,8 @@ class Weighted:
         """Return one of ``workers.nodes``."""
         nodes, load = workers.nodes, workers.load
         weights = self._weights.of(nodes)
-        one, other = self._draw(weights, workers), self._draw(weights, workers)
+        one = self._draw(weights, workers)
+        other = self._draw(weights, workers)
         if one == other:
             return nodes[one]
         busy = load(nodes[one].id) / weights.of[one]  # with the new call, an idle small worker would always lose

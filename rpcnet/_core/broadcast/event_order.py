@@ -115,7 +115,8 @@ class EventOrder:
             The events to deliver now; None if the event has been seen before.
         """
         sender, boot_id, number = event.identity.sender, event.identity.boot_id, event.identity.number
-        heard, delivered = self._heard.get(sender), list[Event]()
+        heard = self._heard.get(sender)
+        delivered = list[Event]()
         if heard is None or boot_id > heard.boot_id:
             delivered = self._release(sender, float("inf"))
             heard = Heard(boot_id, max(1, number - event.behind))
@@ -137,7 +138,8 @@ class EventOrder:
 
     def _in_turn(self, sender: str) -> list[Event]:
         """Deliver waiting events up to the first gap."""
-        held, delivered = self._held.get(sender, {}), list[Event]()
+        held = self._held.get(sender, {})
+        delivered = list[Event]()
         heard = self._heard[sender]
         number = heard.next
         while number in held:
@@ -156,7 +158,8 @@ class EventOrder:
         """Deliver the events that arrived no later than ``until``, and those with lower numbers, skipping any gaps."""
         delivered: list[Event] = []
         while (held := self._held.get(sender)) and _oldest(held) <= until:
-            heard, first = self._heard[sender], min(held)
+            heard = self._heard[sender]
+            first = min(held)
             self.skipped += first - heard.next
             self._heard[sender] = Heard(heard.boot_id, first)
             self._state = None
@@ -201,7 +204,8 @@ class EventOrder:
 
     def _gaps(self, sender: str, until: float) -> list[tuple[Identity, int]]:
         """Return the gaps of a sender before the events that arrived by ``until``, split to fit into requests."""
-        heard, held = self._heard[sender], self._held[sender]
+        heard = self._heard[sender]
+        held = self._held[sender]
         rows: list[tuple[Identity, int]] = []
         first = heard.next
         for number in sorted(number for number, (_, at) in held.items() if at <= until):
@@ -287,7 +291,8 @@ class EventRepair:
     def repair(self, missing: Missing, source: str, now: float, *, is_own: bool) -> Sequence[Send]:
         """Resend the events that another node is missing, as far as they are kept."""
         if now >= self._began + self._interval:
-            self._began, self._n_sent = now, 0
+            self._began = now
+            self._n_sent = 0
         first = missing.identity.number
         numbers = range(first, first + missing.count)
         if is_own:

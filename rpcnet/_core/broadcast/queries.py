@@ -361,7 +361,8 @@ class SentQueries:
 
     def due(self, now: float) -> tuple[list[Send], list[EndQuery]]:
         """Repeat queries to nodes that have not confirmed them, and end those that have expired."""
-        sends, ended = list[Send](), list[EndQuery]()
+        sends = list[Send]()
+        ended = list[EndQuery]()
         for entry in tuple(self._open.values()):
             if entry.sent.command.deadline <= now:
                 entry.missing.clear()
@@ -449,7 +450,8 @@ class QueryMachine:
 
     def state(self) -> QueryState:
         """Return the current state of all queries."""
-        asker, answerer = self._sent, self._received
+        asker = self._sent
+        answerer = self._received
         return QueryState(asker.sent(), answerer.received(), answerer.windows())
 
     # --- commands from the application

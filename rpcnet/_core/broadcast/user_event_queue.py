@@ -86,7 +86,8 @@ class UserQueue(TransmitQueue[Key, Waiting]):
         self._add(key, waiting)
         self.waiting_bytes += len(waiting.data) + STRING_OVERHEAD
         if waiting.is_own:
-            self.n_own, self._own = self.n_own + 1, None
+            self.n_own = self.n_own + 1
+            self._own = None
 
     def discard(self, key: Key) -> Waiting | None:
         """Remove and return a string; None if it is not in the queue."""
@@ -94,7 +95,8 @@ class UserQueue(TransmitQueue[Key, Waiting]):
         if waiting is not None:
             self.waiting_bytes -= len(waiting.data) + STRING_OVERHEAD
             if waiting.is_own:
-                self.n_own, self._own = self.n_own - 1, None
+                self.n_own = self.n_own - 1
+                self._own = None
         return waiting
 
     def take(self, budget_bytes: int, n_members: int, now: float) -> list[bytes]:
@@ -103,7 +105,8 @@ class UserQueue(TransmitQueue[Key, Waiting]):
 
     def take_many(self, budgets: Sequence[int], n_members: int, now: float) -> list[list[bytes]]:
         """Return different strings for several datagrams with the given space, and count each as sent once."""
-        rooms, taken = list(budgets), [list[bytes]() for _ in budgets]
+        rooms = list(budgets)
+        taken = [list[bytes]() for _ in budgets]
         if not self._sent:
             return taken
         limit = transmit_limit(self._multiplier, n_members)

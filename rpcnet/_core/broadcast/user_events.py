@@ -124,7 +124,8 @@ class UserEventMachine:
         self._rng = rng
         self._round = config.gossip_fanout
         known = UserState(local().boot_id) if known is None else known
-        self._boot_id, self._number = known.boot_id, known.number
+        self._boot_id = known.boot_id
+        self._number = known.number
         self._before = known.statistics
         self._delivered = 0
         self._queue = UserQueue(multiplier=config.transmit_multiplier, size=config.max_queued_events)
@@ -321,7 +322,8 @@ class UserEventMachine:
 
     def _request_missing(self, now: float) -> list[UserEffect]:
         """Request missing events from their sender, or from another member that may have received them."""
-        rows, local_id = self._order.missing(now), self._local().id
+        rows = self._order.missing(now)
+        local_id = self._local().id
         if not rows:
             return []
         others = [node.id for node in self._members() if node.is_usable and node.id != local_id]

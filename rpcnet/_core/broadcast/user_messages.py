@@ -43,8 +43,14 @@ MAX_BEHIND = 255
 MAX_MISSING = 16
 """How many events one request may ask for."""
 
-_EVENT, _QUERY, _RECEIPT, _ANSWER, _REPLY_ACK, _MISSING = 1, 2, 3, 4, 5, 6
-_PASS_ON, _FOR_ANSWER = 1, 2
+_EVENT = 1
+_QUERY = 2
+_RECEIPT = 3
+_ANSWER = 4
+_REPLY_ACK = 5
+_MISSING = 6
+_PASS_ON = 1
+_FOR_ANSWER = 2
 _IDENTITY = struct.Struct("!16sQQ")
 _MILLIS = struct.Struct("!I")
 _REMAINING_AT = 1 + _IDENTITY.size
@@ -351,12 +357,16 @@ def decode_user(data: bytes) -> Event | Query | Reply | ReplyAck | Missing:
         case 2:  # _QUESTION
             return _decode_query(reader)
         case 3 | 4:  # _RECEIPT, _ANSWER
-            identity, node, flags = _identity(reader), reader.take(16).hex(), _flags(reader, _PASS_ON)
+            identity = _identity(reader)
+            node = reader.take(16).hex()
+            flags = _flags(reader, _PASS_ON)
             reply = Reply(identity, node, _rest(reader) if kind == _ANSWER else None, is_relayed=bool(flags))
             reader.finish()
             return reply
         case 5:  # _THANKS
-            identity, node, flags = _identity(reader), reader.take(16).hex(), _flags(reader, _FOR_ANSWER)
+            identity = _identity(reader)
+            node = reader.take(16).hex()
+            flags = _flags(reader, _FOR_ANSWER)
             reader.finish()
             return ReplyAck(identity, node, for_answer=bool(flags))
         case 6:  # _MISSING

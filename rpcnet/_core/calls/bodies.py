@@ -487,7 +487,8 @@ def _decode_method(entry: object) -> MethodEntry:
             0 <= number <= 0xFFFF and 0 <= shape < len(_SHAPES) and max(len(name), len(schema)) <= _MAX_NAME_CHARS
         ):
             options = more[0] if more and isinstance(more[0], dict) else {}
-            key, takes_key = _decode_key(options.get("key")), options.get("slot") is True
+            key = _decode_key(options.get("key"))
+            takes_key = options.get("slot") is True
             slots = _decode_slots(options.get("slots"))
             processes = found if type(found := options.get("processes")) is int and 0 < found <= _MAX_SLOTS else 1
             return MethodEntry(name, number, idempotent, _SHAPES[shape], schema, key, takes_key, slots, processes)

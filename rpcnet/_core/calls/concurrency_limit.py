@@ -30,7 +30,8 @@ _GAIN = 1 / 8
 _MIN_RUNNING = 2
 """So many calls are always admitted: one uses the resource, and the next is ready for it."""
 _LATE_SHARE = 1 / 3
-_STRONG_RATIO, _WEAK_RATIO = 1.5, 1.2
+_STRONG_RATIO = 1.5
+_WEAK_RATIO = 1.2
 _STANDARD_ERRORS = 3.0
 _LESS_CONCURRENCY = 0.75
 _MARGIN = 0.05
@@ -72,7 +73,8 @@ class ConcurrencyLimit:
         self._work = 0.0
         self._late_in_a_row = self._most_served = self._running_at_end = 0
         self._last_per_call = 0.0
-        self._noise, self._last = _Average(), 0.0
+        self._noise = _Average()
+        self._last = 0.0
 
     def record(
         self, ahead: int, seconds: float, now: float, *, work: float, is_late: bool = False, was_full: bool = False
@@ -92,7 +94,8 @@ class ConcurrencyLimit:
         if now - self._ended_at > _FORGET_AFTER + 2 * seconds or self._has_become_faster(ahead, seconds, now):
             self._seconds, self._concurrency, self._per_call = _Average(), _Average(), _Average()
             self._late_in_a_row = self._most_served = 0
-        self._ended_at, self._running_at_end = now, self.running
+        self._ended_at = now
+        self._running_at_end = self.running
         self._late_in_a_row = self._late_in_a_row + 1 if is_late and was_full else 0
         self._most_served = 0 if is_late else max(self._most_served, ahead + 1)
         # A call that did not have to wait shows no work, because its work was its longest wait.

@@ -15,9 +15,12 @@ from bisect import bisect_right
 from collections import deque
 from typing import NamedTuple
 
-_SAMPLES, _MIN_SAMPLES, _LATEST_SAMPLES = 32, 3, 4
+_SAMPLES = 32
+_MIN_SAMPLES = 3
+_LATEST_SAMPLES = 4
 _FORGET_AFTER = 60.0
-_AVERAGED, _USUAL_AFTER = 8, 4
+_AVERAGED = 8
+_USUAL_AFTER = 4
 
 
 class Cost(NamedTuple):
@@ -37,7 +40,9 @@ class Durations:
     def __init__(self, first_weight: int = 1) -> None:
         self.mean: float | None = None
         """The moving average; None without a call."""
-        self._first_weight, self._weight, self._ended_at = first_weight, 0, -math.inf
+        self._first_weight = first_weight
+        self._weight = 0
+        self._ended_at = -math.inf
         self._samples: deque[float] = deque(maxlen=_SAMPLES)
 
     def record(self, seconds: float, now: float) -> None:
@@ -47,7 +52,8 @@ class Durations:
         self._samples.append(seconds)
         self._ended_at = now
         if self.mean is None:
-            self.mean, self._weight = seconds, self._first_weight
+            self.mean = seconds
+            self._weight = self._first_weight
         else:
             self._weight += self._weight < _AVERAGED
             self.mean += (seconds - self.mean) / self._weight
@@ -58,7 +64,8 @@ class Durations:
 
     def assume(self, seconds: float, now: float) -> None:
         """Take the :meth:`cost` from somebody who sees the calls run."""
-        self._samples, self._ended_at = deque([seconds] * _MIN_SAMPLES, _SAMPLES), now
+        self._samples = deque([seconds] * _MIN_SAMPLES, _SAMPLES)
+        self._ended_at = now
 
     @property
     def usual(self) -> float | None:
@@ -76,7 +83,8 @@ class Durations:
         samples = list(self._samples)
         if len(samples) < _MIN_SAMPLES or now - self._ended_at > _FORGET_AFTER + samples[-1]:
             return Cost()
-        kept, latest = sorted(samples)[:-1], samples[-_LATEST_SAMPLES:]
+        kept = sorted(samples)[:-1]
+        latest = samples[-_LATEST_SAMPLES:]
         if max(latest) < sum(kept) / len(kept) / 2:
             kept = sorted(latest)
         return Cost(sum(kept) / len(kept), kept[len(kept) // 8])

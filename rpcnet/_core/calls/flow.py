@@ -130,7 +130,8 @@ class ReceiveWindow:
         """Return how many bytes to grant the sender now; 0 until half the initial window has been read."""
         if self._freed < self._half:
             return 0
-        freed, self._freed = self._freed, 0
+        freed = self._freed
+        self._freed = 0
         self._allowed += freed
         return freed
 
@@ -153,7 +154,9 @@ class ReceiveWindow:
                 self._budget.left -= growth
                 self._size += growth
                 self._allowed += growth
-        self._since, self._read, self._ran_empty = now, 0, False
+        self._since = now
+        self._read = 0
+        self._ran_empty = False
         return growth
 
     def close(self) -> None:

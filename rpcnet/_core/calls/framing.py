@@ -230,7 +230,9 @@ class _Assembly:
             del self._body[self._filled :]
             for part in self._parts:
                 self._body += part
-        self._parts, self._parts_bytes, self._filled = [], 0, needed
+        self._parts = []
+        self._parts_bytes = 0
+        self._filled = needed
 
 
 class FrameReader:

@@ -36,7 +36,8 @@ _SIMILAR_TIMEOUT = 1.25
 _CALM_AFTER = 1.0
 _TOLERATED_IDLE = 0.05
 """The share of the capacity that a short queue may leave unused."""
-_REVIEW_INTERVAL, _REVIEW_INTERVAL_PER_CALL = 0.01, 2e-5
+_REVIEW_INTERVAL = 0.01
+_REVIEW_INTERVAL_PER_CALL = 2e-5
 
 
 class WaitingCall(Protocol):
@@ -92,7 +93,8 @@ class QueuePolicy:
     def on_empty(self, now: float, free: int = 1) -> None:
         """Record that no call waits, and how many servers are free from now on."""
         self._count_idle(now)
-        self._busy_since, self._free = math.inf, free
+        self._busy_since = math.inf
+        self._free = free
 
     def _count_idle(self, now: float) -> None:
         if self.is_standing:
@@ -118,7 +120,8 @@ class QueuePolicy:
         queued: dict[int, float] = {}
         refused: dict[C, float] = {}
         for call in waiting:
-            cost, ahead = costs.get(call.number, _UNKNOWN), queued.get(call.number, 0.0)
+            cost = costs.get(call.number, _UNKNOWN)
+            ahead = queued.get(call.number, 0.0)
             if call.deadline != math.inf and self._refuses(call, free_at[0], cost, ahead, now):
                 refused[call] = free_at[0] - now
                 self._refused_at = now
@@ -132,7 +135,8 @@ class QueuePolicy:
     def _check_standing(self, now: float) -> None:
         """Stop keeping the queue short if that leaves servers idle, or is no longer needed."""
         self._count_idle(now)
-        self._busy_since, self._free = min(self._busy_since, now), 0
+        self._busy_since = min(self._busy_since, now)
+        self._free = 0
         if self._idle > _SHORT_QUEUE or now - self._refused_at > max(_CALM_AFTER, self._standing_timeout):
             self._idle = self._standing_timeout = 0.0
 

@@ -41,7 +41,8 @@ def read_packed(head: bytes, data: bytes) -> Any:
 def array_plan(described: Annotation, conversion: Conversion) -> plans.Array:
     """Return the plan for an array, given its conversion."""
     cls, (wanted,) = described.type, described.arguments
-    is_numpy, takes_any_length = cls is not array.array, wanted.shape in (None, (None,))
+    is_numpy = cls is not array.array
+    takes_any_length = wanted.shape in (None, (None,))
     heads: dict[object, bytes] = {}
     layouts: dict[bytes, tuple[Any, tuple[int, ...], str]] = {}
     numpy: Any = sys.modules.get("numpy")

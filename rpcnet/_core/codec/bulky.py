@@ -115,9 +115,11 @@ def has_more_values(data: bytes | bytearray, limit: int) -> bool:
     count = at = 0
     while count <= limit < count + len(data) - at:  # each further value takes a byte at least
         if found := many.match(data, at):
-            count, at = count + _STEP, found.end()
+            count = count + _STEP
+            at = found.end()
         elif found := some.match(data, at):
-            count, at = count + len(one.findall(data, at, found.end())), found.end()
+            count = count + len(one.findall(data, at, found.end()))
+            at = found.end()
         elif size := _LENGTH_BYTES.get(data[at]):
             count, at = count + 1, at + 1 + size + int.from_bytes(data[at + 1 : at + 1 + size])
         else:
@@ -135,7 +137,8 @@ def _patterns() -> tuple[re.Pattern[bytes], ...]:
     def heads(argument: int, majors: Iterable[int]) -> bytes:
         return b"[%s]" % b"".join(b"\\x%02x" % (major << 5 | argument) for major in majors)
 
-    strings, others = (2, 3), (0, 1, 4, 5, 6, 7)
+    strings = (2, 3)
+    others = (0, 1, 4, 5, 6, 7)
     kinds = [
         rb"[\x00-\x17\xf4-\xf6]{1,64}+",
         rb"[\x20-\x37\x80-\x97\xa0-\xb7\xc0-\xd7\xe0-\xf3\xf7]",

@@ -370,7 +370,8 @@ def reason(error: BaseException) -> str:
     """Return the message of one of ``CBOR_ERRORS``, with that of its cause."""
     if isinstance(error, RecursionError):
         return f"it {CYCLE}"
-    cause, text = error.__cause__, str(error)
+    cause = error.__cause__
+    text = str(error)
     if cause is not None:  # the tag of a large integer is an encoding detail; any other tag is the error
         text = str(cause) if str(cause).startswith("an integer") else f"{text}: {cause}"
     return f"{text}; RpcConfig.max_depth is the limit" if "nesting depth" in text else text

@@ -47,7 +47,8 @@ def class_conversion(
         copier: copies and compares the fields around the code of the class.
         lists_unset: whether ``UNSET_KEY`` is sent.
     """
-    cls, fields = described.type, fields_of(described)
+    cls = described.type
+    fields = fields_of(described)
     conversions = [_with_remedy(field, of(field.annotation)) for field in fields.values()]
     model = model_of(cls, fields)
     rebuilder = Rebuilder(cls, model, copier)
@@ -204,7 +205,8 @@ def _unpacker(
     def unpack(value: Any, _: Any) -> Any:
         if type(value) is not dict:
             raise Mismatch.of(cls.__name__, value)
-        found, name = {}, ""
+        found = {}
+        name = ""
         try:
             for name, is_optional, exact, unpack_field in steps:
                 if not is_optional or name in value:

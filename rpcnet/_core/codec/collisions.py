@@ -35,7 +35,8 @@ _LARGE_SET = 50_000
 """A set with more elements grows less at a time."""
 
 _BYTES, _TEXT, _ARRAY, _MAP, _TAG = range(2, 7)
-_POSITIVE, _NEGATIVE = 2, 3
+_POSITIVE = 2
+_NEGATIVE = 3
 """The tags of integers beyond 64 bits."""
 
 
@@ -48,7 +49,9 @@ class Colliding(ValueError):
 
 def check_keys(hashes: Sequence[int]) -> None:
     """Raise :class:`Colliding` if a dict would take too many steps for keys with these hashes."""
-    table, size, count = _Table(window=1), 2 * MAX_COLLISIONS, 0
+    table = _Table(window=1)
+    size = 2 * MAX_COLLISIONS
+    count = 0
     while count < len(hashes):
         count = size * 2 // 3
         table.refill(size, itertools.islice(hashes, count))
@@ -57,7 +60,8 @@ def check_keys(hashes: Sequence[int]) -> None:
 
 def check_elements(hashes: Sequence[int]) -> None:
     """Raise :class:`Colliding` if a set would take too many steps for elements with these hashes."""
-    table, count = _Table(window=_SET_WINDOW), 0
+    table = _Table(window=_SET_WINDOW)
+    count = 0
     table.refill(8, ())
     while (full := -(-(len(table.slots) - 1) * 3 // 5)) <= len(hashes):
         table.place(hashes[count:full])
@@ -81,10 +85,12 @@ class _Table:
 
     def place(self, hashes: Iterable[int]) -> None:
         slots, window, left = self.slots, self.window, self.steps_left
-        mask, allowed = len(slots) - 1, max(STEPS_PER_KEY, math.isqrt(len(slots)) // 8)
+        mask = len(slots) - 1
+        allowed = max(STEPS_PER_KEY, math.isqrt(len(slots)) // 8)
         for one in paced(hashes):
             left += allowed
-            at, rest = one & mask, one % (1 << 64)
+            at = one & mask
+            rest = one % (1 << 64)
             while slots[at] is not None:
                 if window > 1 and at + window <= len(slots) and None in slots[at : at + window]:
                     at = slots.index(None, at)
@@ -131,7 +137,9 @@ def check_maps(data: bytes, max_depth: int) -> None:
 
 def _heads(data: bytes) -> Iterator[tuple[int, int, int | None, int, int]]:
     """Yield the start, end, preceding tag, major type and argument of each scalar, tag and head of a container."""
-    at, size, tag = 0, len(data), None
+    at = 0
+    size = len(data)
+    tag = None
     while at < size:
         start = at
         major, argument = divmod(data[at], 32)

@@ -217,7 +217,8 @@ def _unpack_long(values: list[Any], element: Conversion) -> list[Any]:
     """Replace each element in its place, which frees the plain data while the objects are made."""
     if element.exact.issuperset(map(type, _elements(values))):
         return values
-    unpack, index = element.unpack, 0
+    unpack = element.unpack
+    index = 0
     try:
         for index, value in enumerate(paced(values)):
             values[index] = unpack(value, None)
@@ -393,7 +394,8 @@ def _dict(kind: Any, key: Conversion, value: Conversion, sizer: MessageSizer) ->
 
 def _collection(described: Annotation, plain: Conversion) -> Conversion:
     """Return the conversion of a class from ``collections``, given that of the list or dict that it is sent as."""
-    kind, make = described.type, collection_maker(described)
+    kind = described.type
+    make = collection_maker(described)
     setting = "maxlen" if kind is collections.deque else "default_factory"
     expected = getattr(make(()), setting, None)
 

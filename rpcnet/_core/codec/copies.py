@@ -254,7 +254,8 @@ COPIER: Copier = types.SimpleNamespace(copied=copied, difference=difference)
 
 
 def _field_difference(layout: Layout, one: Any, other: Any) -> str | None:
-    first, second = layout.values(one), layout.values(other)
+    first = layout.values(one)
+    second = layout.values(other)
     if not all(map(operator.is_, first, second)):
         for name, found in zip(layout.names, map(difference, first, second), strict=False):
             if found is not None:
@@ -309,6 +310,7 @@ def _state(value: Any) -> Any:
 
 def _are_equal_arrays(one: Any, other: Any) -> bool:
     """Compare element type, shape, order and content."""
-    first, second = pack_array(one), pack_array(other)
+    first = pack_array(one)
+    second = pack_array(other)
     chunks = (slice(start, start + _CHUNK) for start in range(0, len(first.data), _CHUNK))
     return first == second and all(bytes(first.data[chunk]) == bytes(second.data[chunk]) for chunk in chunks)

@@ -19,10 +19,12 @@ class UnsupportedValue(Mismatch):
 
 def custom_conversion(cls: type, sent_as: Conversion, sizer: MessageSizer) -> Conversion:
     """Return the conversion of a registered class. ``decode`` only gets values that ``sent_as`` has checked."""
-    custom, name = CUSTOM_TYPES[cls], cls.__name__
+    custom = CUSTOM_TYPES[cls]
+    name = cls.__name__
     if custom.message is not None:
         return _message_conversion(cls, custom.message.full_name, sent_as)
-    accepted, refusal = (cls, *custom.stands_for), UnsupportedValue if custom.has_public_errors else Mismatch
+    accepted = (cls, *custom.stands_for)
+    refusal = UnsupportedValue if custom.has_public_errors else Mismatch
     if custom.is_secret:
         sent_as = concealed(sent_as, f"the content of a {name}")
 

@@ -161,7 +161,8 @@ class NativeCodecs:
             return Native(), conversions
         limits = attrs.evolve(self._limits, reads_zones=has_zones)
         plan = join(list(map(self._planner.of, annotations)))
-        codec, is_complete = self.engine(plan, limits), not self._planner.cannot_decode(plan)
+        codec = self.engine(plan, limits)
+        is_complete = not self._planner.cannot_decode(plan)
         if is_complete and not self._planner.may_not_encode(plan):
             return Native(codec, codec), conversions
         split = self._split.of_each(annotations)

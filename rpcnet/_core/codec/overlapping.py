@@ -70,7 +70,8 @@ def _distance(member: Any) -> Callable[[Any], int]:
         return lambda value: abs(len(value) - len(described.arguments))
     if described.form is not Form.CLASS:
         return lambda _: 0
-    fields, is_open = fields_of(described), extra_of(described) is not None
+    fields = fields_of(described)
+    is_open = extra_of(described) is not None
     required = frozenset(name for name, field in fields.items() if not field.is_optional)
     kinds = {name: describe(field.annotation) for name, field in fields.items()}
     literals = [(name, kind.arguments) for name, kind in kinds.items() if kind.form is Form.LITERAL]
@@ -91,7 +92,8 @@ class _Choice:
         self._members = members
 
     def pack(self, value: Any) -> Any:
-        outcomes, key = _outcomes.get(), (id(self), id(value))
+        outcomes = _outcomes.get()
+        key = (id(self), id(value))
         if outcomes is None:
             token = _outcomes.set({})
             try:
@@ -108,14 +110,16 @@ class _Choice:
     def _attempt(self, value: Any) -> list[Any] | tuple[str, str]:
         """Return the packed value, or the problem and the path for the member that came closest."""
         distances = [distance(value) for distance, _, _, _ in self._members]
-        least, problems = min(distances), []
+        least = min(distances)
+        problems = []
         best: list[Any] = []
         best_keys = None
         for distance, (_, tag, pack, keys) in zip(distances, self._members, strict=True):
             if distance == least and (not best or (keys == best_keys and _large_floats(best))):
                 try:
                     packed = [tag, pack(value)]
-                    best, best_keys = min(best, packed, key=_large_floats) if best else packed, keys
+                    best = min(best, packed, key=_large_floats) if best else packed
+                    best_keys = keys
                 except Mismatch as mismatch:
                     problems.append((mismatch.problem, mismatch.path))
         if best:

@@ -151,7 +151,8 @@ class Planner:
         return plans.Leaf(runtime_types(kind), wire_types(kind)[0], conversion.pack, lambda sent: unpack(sent, None))
 
     def _class(self, described: Annotation) -> Plan:
-        cls, fields = described.type, fields_of(described)
+        cls = described.type
+        fields = fields_of(described)
         model = model_of(cls, fields)
         storage = self._storage(cls, model)
         if storage is None:
@@ -197,7 +198,8 @@ def union_plan(described: Annotation, of: Callable[[Any, str | None], Plan]) -> 
     """Return the plan for a union, given a function that takes a member and its tag."""
     tags = union_tags(described.arguments)
     members = {strip(member): of(member, tags.get(strip(member))) for member in union_members(described.type)}
-    by_class, by_wire = members_by_class(members), members_by_wire(members)
+    by_class = members_by_class(members)
+    by_wire = members_by_wire(members)
     found = []
     for member, plan in members.items():
         classes = [kind for kind, chosen in by_class.items() if chosen == member]

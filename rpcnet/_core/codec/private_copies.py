@@ -32,7 +32,8 @@ _FEW_ELEMENTS = 1000
 _OUTER_DEPTH = 12
 _MOST_TEXT_BYTES = 128 << 20
 """A frame with more text is not encoded to copy it, because it probably exceeds the limit of a message."""
-_OUTER_BUDGET, _COPY_COST = 10_000_000, 500
+_OUTER_BUDGET = 10_000_000
+_COPY_COST = 500
 """In elements of a list that are copied; each container or object takes about as long as 500."""
 
 

@@ -38,7 +38,8 @@ class QuickCopier:
     """Copies the values of some annotations."""
 
     def __init__(self, engine: Engine | None, annotations: Sequence[Any]) -> None:
-        self._engine, self._annotations = engine, annotations
+        self._engine = engine
+        self._annotations = annotations
 
     @functools.cached_property
     def _copier(self) -> Copier | None:

@@ -38,7 +38,8 @@ class Rebuilder:
     """Creates the objects of one class."""
 
     def __init__(self, cls: type, model: Model, copier: Copier = COPIER) -> None:
-        self._copied, self._difference = copier.copied, copier.difference
+        self._copied = copier.copied
+        self._difference = copier.difference
         self._name = cls.__name__
         self._model, self._read = model, field_reader(cls)
         self._build = model.build
@@ -74,7 +75,8 @@ class Rebuilder:
                 doubtful = {name: at for name, at in changes.items() if not self._is_correction(name, sent, arrived)}
                 self._reject(doubtful, _CHANGES)
         if model.private is not None:
-            own, other = model.private(value), model.private(made)
+            own = model.private(value)
+            other = model.private(made)
             lost = self._changes(dict.fromkeys(other, MISSING) | own, other)
             kind = "private" if model.knows_unset else "extra"
             self._reject(lost, f"does not send {kind} attributes, and this one would be lost; make it a field")

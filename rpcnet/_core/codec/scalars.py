@@ -90,7 +90,8 @@ class Mismatch(Exception):
             return cls(f"expected {names}, whose own fields would be lost; to send both, annotate a union of them")
         if kind.__name__ != expected.__name__:
             return cls.of(expected.__name__, value)
-        one, other = _full_name(expected), _full_name(kind)
+        one = _full_name(expected)
+        other = _full_name(kind)
         return cls(f"expected {one}, got {other}{', from a second import of its module' if one == other else ''}")
 
     def inside(self, step: str) -> Mismatch:
@@ -323,7 +324,8 @@ SCALARS: dict[type, Conversion] = {
 
 def text_conversion(kind: type) -> Conversion:
     """Return the conversion of a class whose objects are sent as text."""
-    text, name = cast(TextType, text_type(kind)), kind.__name__
+    text = cast(TextType, text_type(kind))
+    name = kind.__name__
 
     def pack(value: Any) -> Any:
         if not isinstance(value, text.classes):

@@ -71,7 +71,10 @@ class SplitConversions(Conversions):
     ) -> None:
         super().__init__(whole.max_depth, lists_unset=whole.lists_unset)
         self.sizer = whole.sizer
-        self._whole, self._planner, self._encoder, self._native_copier = whole, planner, encoder, copier
+        self._whole = whole
+        self._planner = planner
+        self._encoder = encoder
+        self._native_copier = copier
 
     def of_each(self, annotations: list[Any]) -> list[Conversion]:
         """Return the conversions of some annotations. Their classes get a native copier."""
@@ -83,7 +86,8 @@ class SplitConversions(Conversions):
         return attrs.evolve(super().hashable(annotation), pack=self._whole.hashable(annotation).pack)
 
     def _make(self, described: Annotation) -> Conversion:
-        made, plan = super()._make(described), self._planner.without_constraints(described)
+        made = super()._make(described)
+        plan = self._planner.without_constraints(described)
         # Pieces have no arrays, whose elements do not count towards the size at which cbor.py stops writing.
         if described.form not in (*_SCALARS, Form.UNION) and not self._planner.may_not_encode(plan):
             made = attrs.evolve(made, pack=self._or_encoded(self._whole.without_constraints(described).pack, plan))

@@ -35,9 +35,13 @@ LONG_MESSAGE = 1 << 20
 LONG_STRING = 64 << 10
 """A message that consists of one string of bytes is :class:`Parts` above this size."""
 
-_TAG, _BYTES, _LIST = 6, 2, 4
+_TAG = 6
+_BYTES = 2
+_LIST = 4
 """Major types of CBOR (RFC 8949, 3.1)."""
-_BY_ROW, _BY_COLUMN, _NAMED = 40, 1040, 27
+_BY_ROW = 40
+_BY_COLUMN = 1040
+_NAMED = 27
 _HEAD_BYTES = 64
 _MAX_DIMENSIONS = 64
 """What numpy supports."""
@@ -48,7 +52,8 @@ _UNIT = re.compile(r"(?:datetime64|timedelta64)(?:\[[1-9]?[0-9]{0,8}(?:Y|M|W|D|h
 
 def _tag_of(code: str, *, is_little: bool) -> int:
     """Return the tag for numbers of a kind and size (RFC 8746, 2.1)."""
-    kind, size = code[0], int(code[1])
+    kind = code[0]
+    size = int(code[1])
     exponent = size.bit_length() - (2 if kind == "f" else 1)
     return 64 + 16 * (kind == "f") + 8 * (kind == "i") + 4 * (is_little and size > 1) + exponent
 
@@ -247,7 +252,8 @@ _MAX_HEADS = 4096
 """How many values are searched for long strings. Later ones are decoded as usual, which copies them."""
 ALIGNMENT = 8
 """An array whose address is not a multiple of this would have to be copied."""
-_WINDOW_BYTES, _LONGEST_HEAD = 512, 9
+_WINDOW_BYTES = 512
+_LONGEST_HEAD = 9
 _ONE_ELEMENT = 0x81
 _LONG_HEADS = {0x5A: 5, 0x5B: 9}
 """How many bytes come before a long string, by the first of them."""
@@ -418,11 +424,16 @@ def fill(body: LongBody, at: int, parts: Iterable[bytes | memoryview]) -> int:
 
 def heads(message: bytearray | Parts, at: int = 0) -> Iterator[tuple[int, int, int, int]]:
     """Yield the start, major type, argument and end of each head (RFC 8949, 3), up to one of indefinite length."""
-    size, window, base = len(message), b"", at
+    size = len(message)
+    window = b""
+    base = at
     while at < size:
         if at - base + _LONGEST_HEAD > len(window):
-            window, base = bytes(message[at : at + _WINDOW_BYTES]), at
-        major, length, end = window[at - base] >> 5, window[at - base] & 31, at + 1
+            window = bytes(message[at : at + _WINDOW_BYTES])
+            base = at
+        major = window[at - base] >> 5
+        length = window[at - base] & 31
+        end = at + 1
         if length > 27:
             return
         if length > 23:

@@ -76,8 +76,13 @@ class ValueCodec(ABC):
     def __init__(
         self, method: Method, native: Native, conversion: Conversion, for_bulky: Callable[[], ValueCodec]
     ) -> None:
-        self._method, self._native, self._conversion, self._for_bulky = method, native, conversion, for_bulky
-        self._name, self._sizer, self._max_bytes = method.definition.full_name, method.sizer, method.max_bytes
+        self._method = method
+        self._native = native
+        self._conversion = conversion
+        self._for_bulky = for_bulky
+        self._name = method.definition.full_name
+        self._sizer = method.sizer
+        self._max_bytes = method.max_bytes
         if method.has_work_limit:
             self.decode = with_shared_limit(self.decode)  # type: ignore[method-assign, assignment]
 
@@ -93,7 +98,8 @@ class ValueCodec(ABC):
         if body is not NotImplemented:
             return body
         self._sizer.tally.count = self._sizer.encoded_bytes.count = 0
-        zoned, packed = latest_zoned(), value
+        zoned = latest_zoned()
+        packed = value
         try:
             packed = value if type(value) in self._conversion.exact else self._conversion.pack(value)
             written = self._native.packed.encode_piece(packed)

@@ -107,5 +107,6 @@ class Position:
 
     def publish(self, now: float) -> Coordinates:
         """Return the coordinates to publish now."""
-        self._published, self._published_at = self.coordinates, now
+        self._published = self.coordinates
+        self._published_at = now
         return self.coordinates

@@ -337,7 +337,8 @@ class DetectorMachine:
             case Answer.NOTHING:
                 return []
         self._succeed(event.node_id, now)
-        position, lost = self._prober.position, self._prober.loss.recent_one_way
+        position = self._prober.position
+        lost = self._prober.loss.recent_one_way
         is_lossier = abs(lost - self._published_loss) > _LOSS_STEP
         if not is_lossier and not position.should_publish(self._prober.round_trips.typical, now):
             return []
@@ -345,7 +346,8 @@ class DetectorMachine:
 
     def _own_vitals(self, now: float) -> ClusterEvent:
         self._published_loss = self._prober.loss.recent_one_way
-        coordinates, stall = self._prober.position.publish(now), self._overload.announced_stall
+        coordinates = self._prober.position.publish(now)
+        stall = self._overload.announced_stall
         return OwnVitals(coordinates=coordinates, stall=stall, loss=self._published_loss, at=now)
 
     def _succeed(self, node_id: str, now: float) -> None:
@@ -546,7 +548,8 @@ class DetectorMachine:
         A degraded member, or one on a severely overloaded machine, may have minutes of datagrams in its socket.
         A closed port has none.
         """
-        own, node = max(lag, self._overload.stalls.longest), self._peers[node_id]
+        own = max(lag, self._overload.stalls.longest)
+        node = self._peers[node_id]
         suspicion = self._suspicions.get(node_id)
         is_refused = suspicion is not None and suspicion.is_refused()
         if (node.is_degraded or own > _SEVERE_STALL) and not is_refused:

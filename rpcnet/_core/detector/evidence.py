@@ -80,9 +80,12 @@ class Isolation:
         return [IsolationEnded(since, at=now)]
 
     def begin(self, failed: Sequence[str], give_up_after: float, now: float) -> None:
-        self._interval, self._planned_at = give_up_after, now + give_up_after
-        self._gives_up_at, self.is_postponed = now + give_up_after, False
-        self._unresolved_since, self._has_answered = now, False
+        self._interval = give_up_after
+        self._planned_at = now + give_up_after
+        self._gives_up_at = now + give_up_after
+        self.is_postponed = False
+        self._unresolved_since = now
+        self._has_answered = False
         self._unreached = dict.fromkeys(failed)
 
     def end(self) -> None:
@@ -106,7 +109,8 @@ class Isolation:
 
     def postpone(self, at: float) -> None:
         """Postpone giving up members until ``at``."""
-        self._gives_up_at, self.is_postponed = at, True
+        self._gives_up_at = at
+        self.is_postponed = True
 
     def note(self, target: str, *, failed: bool) -> None:
         """Record the result of a cycle."""
@@ -123,7 +127,8 @@ class Isolation:
 
     def give_up(self, members: Sequence[str], now: float) -> list[str]:
         """Return the members to give up now, and schedule the next time."""
-        self._gives_up_at, self.is_postponed = now + self._interval, False
+        self._gives_up_at = now + self._interval
+        self.is_postponed = False
         self._planned_at = math.inf
         return list(self._unreached) if self._has_answered else list(members)
 

@@ -64,7 +64,8 @@ class LinkMonitor:
         """
         problem = _watch(self._calls, node.id, now)
         if not problem.is_reported and not 0.0 <= now - problem.since <= _WINDOW_PERIODS * self._period:
-            problem.since, problem.count = now, 0
+            problem.since = now
+            problem.count = 0
         problem.count += 1
         if problem.is_reported or problem.count < _FAILED_CALLS or not is_answering:
             return []

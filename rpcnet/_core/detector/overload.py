@@ -27,7 +27,8 @@ _MANY_ARRIVALS = 32
 _ARRIVALS_COUNT_FOR = 20.0
 _LENIENT_FOR = 20.0
 _CROWDED_FOR = 40.0
-_HOLD_FOR, _LONGEST_HOLD = 3.0, 6.0
+_HOLD_FOR = 3.0
+_LONGEST_HOLD = 6.0
 
 
 class OverloadMonitor:
@@ -61,14 +62,16 @@ class OverloadMonitor:
 
     def count_arrival(self, now: float) -> None:
         if now > self._arrivals_from + _ARRIVALS_COUNT_FOR:
-            self._n_arrivals, self._arrivals_from = 0, now
+            self._n_arrivals = 0
+            self._arrivals_from = now
         self._n_arrivals += 1
         if self._n_arrivals >= _MANY_ARRIVALS:
             self._mass_join_at = now
 
     def hold_stalls(self, now: float) -> None:
         """Announce no late ticks until it is clear whether many nodes are joining."""
-        self._hold_until, self._hold_limit = now + _HOLD_FOR, now + _LONGEST_HOLD
+        self._hold_until = now + _HOLD_FOR
+        self._hold_limit = now + _LONGEST_HOLD
 
     def record_handler(self, handler: str | None, seconds: float, now: float) -> None:
         """Record which handler blocked the loop just now, and for how long."""

@@ -149,7 +149,8 @@ class Cycle:
         self.offsets = tuple([offset / self.slowdown for offset in self.offsets])
         self.length /= self.slowdown
         self.asks_from /= self.slowdown
-        self.is_refused, self.slowdown = True, 1
+        self.is_refused = True
+        self.slowdown = 1
 
     def move_to(self, now: float) -> None:
         """If the next step is overdue, make it due now, and move the later ones by as much."""
@@ -329,7 +330,8 @@ class Prober:
 
     def _choose_helpers(self, cycle: Cycle) -> tuple[str, ...]:
         """Choose random members that are not suspected, preferring new helpers and different zones."""
-        target, count = cycle.node_id, self._config.indirect_probes
+        target = cycle.node_id
+        count = self._config.indirect_probes
         asked = {helper: None for _, helper in cycle.helpers or ()}
         suspicions = self._suspicions
         able = self._peers.sample(2 * count, self._rng, lambda node_id: node_id != target and node_id not in suspicions)

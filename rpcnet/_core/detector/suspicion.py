@@ -47,7 +47,8 @@ REFUSED_PHI = 3.0
 
 _HASH_BITS = 64
 _LEAST_REFUSERS = 2
-_STALLS_TO_ANSWER, _STALLS_TO_REFUTE = 4, 20
+_STALLS_TO_ANSWER = 4
+_STALLS_TO_REFUTE = 20
 
 
 @attrs.define(eq=False)
@@ -99,7 +100,8 @@ class OpenSuspicion:
         self.accusers[accuser] = max(phi, self.accusers.get(accuser, 0.0))
         self.evidence = sum(self.accusers.values())
         if self.is_refused():
-            self.min_timeout, self.slowness = self.spread, 1.0
+            self.min_timeout = self.spread
+            self.slowness = 1.0
 
     def is_refused(self) -> bool:
         """Whether the accusers with a refusal provide enough evidence on their own."""
@@ -138,7 +140,9 @@ class OpenSuspicion:
         self.waits_until += lag
 
     def restart(self, now: float) -> None:
-        self.started_at, self.is_rechecked, self.waits_until = now, False, -math.inf
+        self.started_at = now
+        self.is_rechecked = False
+        self.waits_until = -math.inf
         self.paused = 0.0
 
 
@@ -217,7 +221,8 @@ class SuspicionTable:
         """Record a sign of life of a node, if it is suspected."""
         if (suspicion := self._suspicions.get(node_id)) is None:
             return
-        before, suspicion.is_heard = suspicion.verdict_at, True
+        before = suspicion.verdict_at
+        suspicion.is_heard = True
         if suspicion.verdict_at > before:
             suspicion.is_rechecked = False
             self.reschedule(node_id, max(self._due(suspicion), now))
@@ -227,7 +232,8 @@ class SuspicionTable:
         suspicion = self._suspicions[node_id]
         if slowness <= suspicion.slowness:
             return False
-        suspicion.slowness, suspicion.is_rechecked = slowness, False
+        suspicion.slowness = slowness
+        suspicion.is_rechecked = False
         self.reschedule(node_id, max(self._due(suspicion), now))
         return True
 

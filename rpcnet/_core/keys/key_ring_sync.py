@@ -39,7 +39,8 @@ from .keyring import KEY_BYTES, GossipKey, KeyRing
 MAX_CHANGES = 2**32
 """How often a ring may be changed; messages that claim more are rejected."""
 
-_TAG, _NOTE = 0x4B, 0x4E
+_TAG = 0x4B
+_NOTE = 0x4E
 _HEAD = struct.Struct("!BQ8s")
 _PRINT_BYTES = 8
 _PROOF_BYTES = 16

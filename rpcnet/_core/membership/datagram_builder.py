@@ -116,7 +116,8 @@ class DatagramBuilder:
 
     def gossip(self, address: str, about: str, now: float) -> list[SendDatagram]:
         """Build one gossip round's datagrams for one node: news, and user data in as many datagrams as needed."""
-        user, start = self._user, encode_head(None)
+        user = self._user
+        start = encode_head(None)
         room = MAX_PAYLOAD_BYTES - len(start) - _COUNTS
         if user is None or user.waiting_bytes <= (room // _USER_SHARE if len(self._queue) else room):
             return [self.send(address, None, now, about=about)]
@@ -129,13 +130,15 @@ class DatagramBuilder:
 
     def private(self, address: str, texts: Sequence[bytes]) -> list[SendDatagram]:
         """Pack strings of user data for one node into as few datagrams as possible, without anything else."""
-        start, sent = encode_head(None), list[SendDatagram]()
+        start = encode_head(None)
+        sent = list[SendDatagram]()
         together: list[bytes] = []
         room = budget = MAX_PAYLOAD_BYTES - len(start) - _COUNTS
         for text in texts:
             if len(text) + _LENGTH_BYTES > room:
                 sent.append(SendDatagram(address, encode_datagram(start, (), (), together)))
-                together, room = [], budget
+                together = []
+                room = budget
             together.append(text)
             room -= len(text) + _LENGTH_BYTES
         return [*sent, SendDatagram(address, encode_datagram(start, (), (), together))] if together else sent

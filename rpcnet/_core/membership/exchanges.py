@@ -64,7 +64,10 @@ MAX_AGE = 65535.0
 """The greatest age that is sent, in seconds; it also represents all greater ones."""
 
 _VERSION = 1
-_SYNC, _LIST, _SHOW, _FETCH = 1, 2, 3, 4
+_SYNC = 1
+_LIST = 2
+_SHOW = 3
+_FETCH = 4
 _LEAST_PER_PAGE = 200
 
 _COUNT = struct.Struct("!I")
@@ -161,7 +164,8 @@ def _entry(record: MemberRecord, view: View, now: float) -> bytes:
 def _page(records: Iterable[MemberRecord], view: View, now: float) -> tuple[bytes, int, bool]:
     """Return as many encoded records as fit, their number, and whether there are more."""
     entries: list[bytes] = []
-    room, has_more = MAX_MESSAGE_BYTES - _PAGE_HEAD_BYTES, False
+    room = MAX_MESSAGE_BYTES - _PAGE_HEAD_BYTES
+    has_more = False
     for record in records:
         entry = _entry(record, view, now)
         room -= len(entry)
@@ -358,7 +362,9 @@ class AskerExchange:
         Raises:
             MessageError: the answer is malformed; the exchange is over and :attr:`records` is empty.
         """
-        phase, self._phase, self.records = self._phase, _Phase.DONE, []
+        phase = self._phase
+        self._phase = _Phase.DONE
+        self.records = []
         match phase:
             case _Phase.COMPARING:
                 return self._compared(answer, now)

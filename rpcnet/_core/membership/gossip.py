@@ -203,7 +203,10 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
         self._arrivals.pop(key, None)
         update = super().discard(key)
         if update is not None and not self._sent:  # an empty dict keeps the memory of its largest size
-            self._sent, self._levels, self._deaths, self._arrivals = {}, [{}], {}, {}
+            self._sent = {}
+            self._levels = [{}]
+            self._deaths = {}
+            self._arrivals = {}
         return update
 
     def drop_arrivals(self, more_than: int = MUCH_NEWS) -> None:

@@ -42,9 +42,13 @@ LOADS = b"\x07"
 _FULL_STEP = 41
 _ENTRY = struct.Struct("!8sHB")
 _AGED = struct.Struct("!H8sHB")
-_MOST_AT_ONCE, _TRANSMISSIONS = 16, 4
-_LEAST_INTERVAL, _MEMBERS_PER_SECOND = 2.0, 8.0
-_REPEAT_AFTER, _REPEAT_INTERVALS, _LEASE = 30.0, 4.0, 3.0
+_MOST_AT_ONCE = 16
+_TRANSMISSIONS = 4
+_LEAST_INTERVAL = 2.0
+_MEMBERS_PER_SECOND = 8.0
+_REPEAT_AFTER = 30.0
+_REPEAT_INTERVALS = 4.0
+_LEASE = 3.0
 _DOUBT = 1.0
 _HALF_LIFE = 2.0
 _LATENESS_OF_A_CALL = 0.01
@@ -103,7 +107,8 @@ class LoadMeter:
         kept = 0.5 ** (max(now - self._at, 0.0) / _HALF_LIFE)
         self._at = now
         self._mean = self._mean * kept + (calls + max(lateness, 0.0) / _LATENESS_OF_A_CALL) * (1.0 - kept)
-        told, mean = self.load, self._mean
+        told = self.load
+        mean = self._mean
         if is_full:
             self.load = FULL
         elif told == FULL or mean > told * _HYSTERESIS + 1.0 or mean < told / _HYSTERESIS - 0.5:
@@ -153,7 +158,8 @@ class LoadGossip:
         return [LOADS + b"".join(entries)] if entries else []
 
     def _report(self, now: float) -> None:
-        local, silence = self._roster.local, now - self._reported_at
+        local = self._roster.local
+        silence = now - self._reported_at
         is_due = self._own and silence >= self._repeat_after
         if (
             (self._own == self._reported and not is_due)
@@ -162,7 +168,8 @@ class LoadGossip:
             or local.state is not NodeState.ALIVE
         ):
             return
-        self._reported, self._reported_at = self._own, now
+        self._reported = self._own
+        self._reported_at = now
         entry = _ENTRY.pack(bytes.fromhex(local.id[:16]), local.boot_id & 0xFFFF, step_of(self._own))
         self._queue.put(local.id, entry, now)
 

@@ -100,11 +100,18 @@ _PHI_STEPS = 16
 _MAX_AGE = 65.535
 _SHARED_METADATA = 256
 _SHARED_VITALS = 64
-_STATE_MASK, _HAS_DIGEST, _HAS_VITALS = 0x3F, 0x40, 0x80
-_HAS_YOU, _SENDER_UNKNOWN, _IS_RELAYED, _WAS_ASKED = 1, 2, 4, 8
+_STATE_MASK = 0x3F
+_HAS_DIGEST = 0x40
+_HAS_VITALS = 0x80
+_HAS_YOU = 1
+_SENDER_UNKNOWN = 2
+_IS_RELAYED = 4
+_WAS_ASKED = 8
 _LEAST_STALL = 0.25
 _MAX_STALL_CLASS = 10
-_STALL_MASK, _IS_FOLLOWING, _IS_HALTED = 0x3F, 0x40, 0x80
+_STALL_MASK = 0x3F
+_IS_FOLLOWING = 0x40
+_IS_HALTED = 0x80
 _MAX_PLACE = 60_000.0
 _MIDDLING_ERROR = 0.5
 
@@ -258,9 +265,12 @@ def encode_head(head: Head | None) -> bytes:
 
 
 def _ack_bytes(ack: Ack) -> bytes:
-    status, tail, flags = ack.status, b"", 0
+    status = ack.status
+    tail = b""
+    flags = 0
     if ack.you is not None and not ack.is_sender_unknown:
-        flags, tail = _HAS_YOU, _status_bytes(ack.you)
+        flags = _HAS_YOU
+        tail = _status_bytes(ack.you)
     if ack.is_sender_unknown:
         flags |= _SENDER_UNKNOWN
     if ack.node != ack.sender:
@@ -325,7 +335,8 @@ def _stall(stall_class: int) -> float:
 
 
 def _decode_condition(condition: int) -> tuple[float, bool, bool]:
-    is_halted, is_following = bool(condition & _IS_HALTED), bool(condition & _IS_FOLLOWING)
+    is_halted = bool(condition & _IS_HALTED)
+    is_following = bool(condition & _IS_FOLLOWING)
     if is_following and not is_halted:
         raise MessageError("a node that is not halted follows others")
     return _stall(condition & _STALL_MASK), is_halted, is_following
@@ -407,9 +418,11 @@ def take_update(reader: Reader) -> tuple[int, bytes]:
     Raises:
         MessageError: the update is truncated.
     """
-    data, start = reader.data, reader.position + AGE_BYTES
+    data = reader.data
+    start = reader.position + AGE_BYTES
     try:
-        flags, end = data[start + _FLAGS_AT], start + _UPDATE.size
+        flags = data[start + _FLAGS_AT]
+        end = start + _UPDATE.size
         end += 1 + data[end]  # name
         end += 1 + data[end]  # address
         end += 2 + (data[end] << 8 | data[end + 1])  # metadata

@@ -71,7 +71,8 @@ class Reader:
 
     def text(self) -> str:
         """Return the next text."""
-        data, start = self.data, self.position + 1
+        data = self.data
+        start = self.position + 1
         if start > len(data) or start + data[start - 1] > len(data):
             raise MessageError(f"truncated: a string at {self.position} of {len(data)}")
         self.position = end = start + data[start - 1]

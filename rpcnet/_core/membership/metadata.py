@@ -258,7 +258,8 @@ class MetadataStore:
         self._is_timer_known = False
         known: list[str] = []
         for digest in fetch.digests:
-            want, body = self._wants.get(digest), bodies.get(digest)
+            want = self._wants.get(digest)
+            body = bodies.get(digest)
             if want is not None and body is not None:
                 self._keep(digest, body)
                 known += self._owners[digest]
@@ -289,7 +290,8 @@ class MetadataStore:
         if not ready:
             return {}
         responsive = [node_id for node_id in peers if node_id not in self._silent] or peers
-        any_member, alive = self._rng.choice(responsive) if responsive else None, frozenset(peers)
+        any_member = self._rng.choice(responsive) if responsive else None
+        alive = frozenset(peers)
         chosen: dict[str, list[bytes]] = {}
         room = self._max_bytes - self._held_bytes - sum(size_of(digest) for digest in self._asked_digests())
         for digest, want in ready:

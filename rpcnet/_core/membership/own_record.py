@@ -214,7 +214,8 @@ class OwnRecord:
 
     def refresh(self, now: float) -> None:
         """Publish that this node is alive, with its vitals."""
-        self.refresh_at, self._first_part = now + self._refresh_pause(), 0.0
+        self.refresh_at = now + self._refresh_pause()
+        self._first_part = 0.0
         old = self._roster.local
         if old.state is not NodeState.ALIVE:
             return
@@ -234,7 +235,8 @@ class OwnRecord:
     def refute(self, claimed: Status, now: float) -> None:
         """Outbid news about this node that differs from its own record."""
         local = self._roster.local
-        ours, theirs = (local.boot_id, local.incarnation), (claimed.boot_id, claimed.incarnation)
+        ours = (local.boot_id, local.incarnation)
+        theirs = (claimed.boot_id, claimed.incarnation)
         if theirs < ours:
             return
         if theirs == ours and rank(claimed.state) <= rank(local.state):

@@ -224,7 +224,8 @@ class ProbeResponder:
         if ping.target != local.id:
             return [self._builder.send(source, self._ack(ping.seq, asked=ping.target), now, about=ping.sender)]
         self._refute(ping.known, now)
-        local, asker = self._roster.local, self._roster.get(ping.sender)
+        local = self._roster.local
+        asker = self._roster.get(ping.sender)
         listed = None if asker is None or asker.record.state is NodeState.ALIVE else Status.of(asker.record)
         ack = self._ack(ping.seq, you=listed, is_sender_unknown=asker is None)
         is_outdated = (ping.known.boot_id, ping.known.meta_version) != (local.boot_id, local.meta_version)
@@ -233,12 +234,15 @@ class ProbeResponder:
 
     def answer_short(self, ping: ShortPing, source: str, now: float) -> list[Effect]:
         """Answer a short ping: briefly if both nodes list each other correctly, otherwise with this node's record."""
-        local, asker = self._roster.local, self._roster.by_key(ping.key)
+        local = self._roster.local
+        asker = self._roster.by_key(ping.key)
         if asker is None:
             return [self._builder.send(source, self._ack(ping.seq, is_sender_unknown=True), now, first=[Update(local)])]
-        listed, about = asker.record, asker.record.id
+        listed = asker.record
+        about = asker.record.id
         if ping.check == short_check(local) and listed.state is NodeState.ALIVE:
-            table, place = self._roster.summary, local.vitals.coordinates
+            table = self._roster.summary
+            place = local.vitals.coordinates
             short = ShortAck(ping.seq, _key(local.id), local.boot_id & 0xFFFF, table, place)
             return [self._builder.send(source, short, now, about=about)]
         ack = self._ack(ping.seq, you=None if listed.state is NodeState.ALIVE else Status.of(listed))

@@ -143,7 +143,8 @@ class RecordIntake:
         """Return whether a record reports at most a stall."""
         if old is None or record.state is not NodeState.ALIVE or is_news(record, old):
             return False
-        new, known = record.vitals, old.vitals
+        new = record.vitals
+        known = old.vitals
         return (new.is_halted, new.is_following) == (known.is_halted, known.is_following)
 
     @property
@@ -227,7 +228,8 @@ class RecordIntake:
         except MessageError:
             self._store.failed(fetch, now)
             raise
-        origin, effects = self._origins(now), list[Effect]()
+        origin = self._origins(now)
+        effects = list[Effect]()
         for node_id in self._store.answered(fetch, bodies, now):
             member = self._roster[node_id]  # always found: the store drops a node when the roster forgets it
             events = self._roster.complete(member, self._completed(member.record, member), origin)

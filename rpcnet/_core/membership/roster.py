@@ -410,7 +410,8 @@ class Roster:
         arrival = attrs.evolve(node, state=NodeState.ALIVE) if is_suspect else node
         events = self._arrival(member, old, arrival, origin)
         if is_suspect and (old is None or _status(old) != _status(new)):
-            phi, accusers = sum(entry.phi for entry in member.accusation_list()), tuple(member.accusations)
+            phi = sum(entry.phi for entry in member.accusation_list())
+            accusers = tuple(member.accusations)
             events.append(
                 NodeSuspected(node=node, phi=phi, accusers=accusers, age=origin.age, at=origin.at, cause=origin.cause)
             )

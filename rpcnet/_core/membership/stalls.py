@@ -82,13 +82,15 @@ class StallMonitor:
 
     def record_handler(self, handler: str | None, seconds: float, now: float) -> None:
         """Record which handler blocked the loop just now, and for how long."""
-        self._handler, self._handler_at = handler, now
+        self._handler = handler
+        self._handler_at = now
         self._blocked = max(self._blocked, seconds)
 
     def observe(self, lateness: float, now: float) -> list[ClusterEvent] | None:
         """Record the lateness of a tick; return None if the class is unchanged, otherwise the events to emit."""
         lateness = max(lateness, self._blocked)
-        before, self.stall = self.stall, self._measure(lateness, now)
+        before = self.stall
+        self.stall = self._measure(lateness, now)
         self._blocked = 0.0
         if stall_class(lateness):
             self._stalled_at = now
@@ -109,6 +111,7 @@ class StallMonitor:
             return max(self.stall, stall_class(lateness))
         is_next = now < self._minute_at + _MINUTE
         self._longest_before, self._longest = self._longest if is_next else 0.0, max(lateness, 0.0)
-        self._sum_before, self._sum = self._sum if is_next else 0.0, late
+        self._sum_before = self._sum if is_next else 0.0
+        self._sum = late
         self._minute_at = now + _MINUTE
         return stall_class(self.longest)

@@ -395,7 +395,8 @@ class SwimMachine:
     def _apply_answer(self, ack: Ack, origin: Origin) -> list[Effect]:
         """Apply an answer's information about the node that gave it."""
         effects: list[Effect] = []
-        status, checked = ack.status, self._checks.settle(ack.node)
+        status = ack.status
+        checked = self._checks.settle(ack.node)
         if checked is not None and checked.boot_id == status.boot_id:
             verified = attrs.evolve(checked, incarnation=status.incarnation, state=status.state)
             effects += self._intake.receive(verified, origin, ())

@@ -75,7 +75,8 @@ class SyncSchedule:
 
     def joined(self, address: str, now: float) -> None:
         """Record that this node has just joined through the one at ``address``."""
-        self._joined_through, self._new_until = address, now + _NEW_FOR
+        self._joined_through = address
+        self._new_until = now + _NEW_FOR
         self._changed_at = now
 
     def is_new(self, now: float) -> bool:

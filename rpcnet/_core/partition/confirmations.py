@@ -36,9 +36,11 @@ from .voters import Voters
 MOST_QUESTIONS = 4
 """Per step of a node."""
 # From these numbers of voters on, so few questions with tallies reach a majority as soon as four without them do.
-_TWO_QUESTIONS_FROM, _ONE_QUESTION_FROM = 17, 48
+_TWO_QUESTIONS_FROM = 17
+_ONE_QUESTION_FROM = 48
 _LEAST_PAUSE, _PAUSE_PER_VOTER = 0.25, 0.005  # seconds after an answer, in which the other nodes collect more
-_LARGE, _EXTRA_PAUSE_PER_VOTER = 150, 0.01
+_LARGE = 150
+_EXTRA_PAUSE_PER_VOTER = 0.01
 _MOST_WAITING_STEPS = 14
 _MANY_GONE = 1 / 8
 _PATIENCE = 4
@@ -49,7 +51,8 @@ class Confirmations:
     """The answers that a writable node has collected from its voters."""
 
     def __init__(self, voters: Voters, strategy: QuorumStrategy | None) -> None:
-        self._voters, self._strategy = voters, strategy
+        self._voters = voters
+        self._strategy = strategy
         self._answers: dict[tuple[str, int], float] = {}  # see Generations.confirmed_until
         self.wanted: tuple[bytes, ...] = ()
         """The digests of the newest generations that await a quorum of answers, the oldest first."""
@@ -89,19 +92,22 @@ class Confirmations:
         wait, self._pause = self._timing(unconfirmed, now, interval)
         if not self._is_sharing:
             self._round_at = now + 2 * interval  # the next step comes first
-            n_questions, self._n_saved = MOST_QUESTIONS + self._n_saved, 0
+            n_questions = MOST_QUESTIONS + self._n_saved
+            self._n_saved = 0
             return n_questions
         if now < unconfirmed[0].since + wait:
             self._round_at = now + 2 * interval  # the next step decides again
         if now < self._round_at:
             return 0
-        self._round_at, self._n_saved = now + max(interval, self._pause), MOST_QUESTIONS
+        self._round_at = now + max(interval, self._pause)
+        self._n_saved = MOST_QUESTIONS
         is_fresh = now < unconfirmed[0].since + interval  # the others have hardly any answers yet
         return 1 if is_fresh or len(voters.boots) >= _ONE_QUESTION_FROM else 2
 
     def _timing(self, unconfirmed: list[Generation], now: float, interval: float) -> tuple[float, float]:
         """Return the seconds from a change to its first round of sharing, and from an answer to the next round."""
-        n_voters, oldest = len(self._voters.boots), self._voters.generations.live[0].boots
+        n_voters = len(self._voters.boots)
+        oldest = self._voters.generations.live[0].boots
         pause = max(_LEAST_PAUSE, _PAUSE_PER_VOTER * n_voters)
         if (
             n_voters <= _LARGE
@@ -122,7 +128,8 @@ class Confirmations:
 
     def stop(self) -> None:
         self._answers.clear()
-        self.wanted, self._n_saved = (), 0
+        self.wanted = ()
+        self._n_saved = 0
         self._round_at = self._until = -math.inf
 
     # --- answers
@@ -157,7 +164,8 @@ class Confirmations:
         if roll is None:
             return
         # The latest time that an answer of each age confirms: the end of the newest generation that the sender had.
-        limits, ages = [-math.inf] * (NO_ANSWER + 1), dict(tally.generations)
+        limits = [-math.inf] * (NO_ANSWER + 1)
+        ages = dict(tally.generations)
         ends = [*(math.nextafter(each.since, -math.inf) for each in live[1:]), math.inf]
         for generation, end in zip(live, ends, strict=True):
             age = ages.get(generation.roll.digest, 0)

@@ -35,7 +35,8 @@ class Departure:
     """Decides for one node that wants to leave since ``now``."""
 
     def __init__(self, local_id: str, strategy: QuorumStrategy | None, now: float) -> None:
-        self._local_id, self._strategy = local_id, strategy
+        self._local_id = local_id
+        self._strategy = strategy
         self._deadline = now + _LONGEST
         self._needed_at = -math.inf
 

@@ -102,7 +102,8 @@ class _Union:
     def of(self, generations: list[Generation]) -> Mapping[str, int]:
         """Return the first boot id of each of their voters; the same object for the same generations."""
         if len(generations) < len(self._generations) or not all(map(is_, generations, self._generations)):
-            self._generations, self._boots = [], {}
+            self._generations = []
+            self._boots = {}
         if added := generations[len(self._generations) :]:
             boots: dict[str, int] = {}
             for generation in reversed(added):

@@ -222,7 +222,9 @@ class PartitionMachine:
     ) -> None:
         self.prover = prover
         self._now = now  # the time of the latest input
-        self._config, self._detector, self._gossip = config, detector, gossip
+        self._config = config
+        self._detector = detector
+        self._gossip = gossip
         selector = Selector.parse(config.strategy.where if isinstance(config.strategy, StaticQuorum) else None)
         boots, strategy, pause = {local.id: local.boot_id}, config.strategy, detector.pause_tolerance
         self._voters = Voters(local.id, {local.id: local}, boots, selector, Generations.of(boots, now))
@@ -237,7 +239,8 @@ class PartitionMachine:
         keeps_votes = (config.least_lost, config.lost_share) == (1, 0)
         self._has_generations = isinstance(strategy, KeepMajority | KeepOldest) and not keeps_votes
         self._detected: tuple[str, ...] = ()
-        self._status, self._since = PartitionStatus.WHOLE, now
+        self._status = PartitionStatus.WHOLE
+        self._since = now
         self._is_suspected = self._is_held_back = self._waits_for_suspects = False
         self._lease: bool | None = None
         self._changed_at: float | None = now
@@ -248,10 +251,13 @@ class PartitionMachine:
         self._hold_back()
 
     def _adopt(self, last: PartitionSnapshot, now: float) -> None:
-        self._voters.boots, self._detected = last.voters, last.detected
+        self._voters.boots = last.voters
+        self._detected = last.detected
         self._voters.generations = last.generations
-        self._status, self._since = last.status, last.since
-        self._is_suspected, self._is_held_back = last.is_suspected, last.is_held_back
+        self._status = last.status
+        self._since = last.since
+        self._is_suspected = last.is_suspected
+        self._is_held_back = last.is_held_back
         self._isolated_until, self._voters.follower = last.isolated_until, last.follower
         for node in last.lost:
             self._voters.put(node)
@@ -307,7 +313,8 @@ class PartitionMachine:
 
     def take_messages(self) -> list[tuple[str, AskStanding | Standing]]:
         """Return the messages to send, each after the id of its receiver."""
-        messages, self._renewal.outbox = self._renewal.outbox, []
+        messages = self._renewal.outbox
+        self._renewal.outbox = []
         return messages
 
     @property
@@ -390,7 +397,8 @@ class PartitionMachine:
     @property
     def _is_whole(self) -> bool:
         """Whether no voter is missing or suspected, and nothing is left from an earlier loss."""
-        voters, has_past = self._voters, self._detected or self._is_held_back or self._voters.follower.follows
+        voters = self._voters
+        has_past = self._detected or self._is_held_back or self._voters.follower.follows
         return not (has_past or voters.lost or voters.suspected)
 
     def _waits_for(self, node: NodeInfo) -> bool:
@@ -457,7 +465,9 @@ class PartitionMachine:
         return events + self._settle(now, 0)
 
     def _restart_clock(self, now: float) -> None:
-        self._changed_at, self._unstable_since, self._waits_for_suspects = now, now, False
+        self._changed_at = now
+        self._unstable_since = now
+        self._waits_for_suspects = False
 
     def _postpone(self, now: float) -> None:
         if self._stable_at() is None or not self._renewal.is_active:
@@ -473,7 +483,8 @@ class PartitionMachine:
     def _renew(self, now: float) -> None:
         voters = self._voters
         is_large = self._is_large(sum(map(voters.generations.has_vote, voters.lost)))
-        hold, is_isolated = _MINUTE if is_large else 0.0, self._isolated_until is not None
+        hold = _MINUTE if is_large else 0.0
+        is_isolated = self._isolated_until is not None
         self._renewal.step(now, is_writable=self._voters_allow(), is_isolated=is_isolated, hold=hold)
         if not self._is_suspected:
             voters.drop_expired(frozenset(self._detected))
@@ -494,7 +505,8 @@ class PartitionMachine:
             self._restart_clock(now)
             events.append(self._suspicion(now, cause))
         if self._considers_halts:
-            has_lost, has_voters = bool(voters.lost), self._is_renewing and len(voters.boots) > 1
+            has_lost = bool(voters.lost)
+            has_voters = self._is_renewing and len(voters.boots) > 1
             voters.follower = voters.follower.after_change(
                 voters.halt_counts(), has_lost=has_lost, has_voters=has_voters
             )
@@ -540,7 +552,8 @@ class PartitionMachine:
     # --- stable points
 
     def _settle(self, now: float, cause: int) -> list[ClusterEvent]:
-        voters, is_renewing = self._voters, self._is_renewing
+        voters = self._voters
+        is_renewing = self._is_renewing
         if not is_renewing and self._is_held_back and voters.forgotten and voters.n_not_halted():
             voters.drop_forgotten()
         failed = voters.failed()
@@ -599,7 +612,9 @@ class PartitionMachine:
     ) -> list[ClusterEvent]:
         if (status, unreachable) == (self._status, self._detected):
             return []
-        self._status, self._since, self._detected = status, now, unreachable
+        self._status = status
+        self._since = now
+        self._detected = unreachable
         voters = self._voters
         detected = PartitionDetected(
             reachable=voters.infos(voters.present()),
@@ -616,5 +631,7 @@ class PartitionMachine:
             return []
         voters = self._voters
         back = [node_id for node_id in self._detected if node_id in voters.nodes and node_id not in voters.lost]
-        self._status, self._since, self._detected = PartitionStatus.WHOLE, now, ()
+        self._status = PartitionStatus.WHOLE
+        self._since = now
+        self._detected = ()
         return [PartitionHealed(merged=voters.infos(back), at=now, cause=cause)]

@@ -61,8 +61,11 @@ class Renewal:
         pause_tolerance: float,
         now: float,
     ) -> None:
-        self._voters, self._strategy, self._renews = voters, strategy, renews
-        self._overlap_of, self._pause_tolerance = overlap, pause_tolerance
+        self._voters = voters
+        self._strategy = strategy
+        self._renews = renews
+        self._overlap_of = overlap
+        self._pause_tolerance = pause_tolerance
         self.at = now
         """When the next step is due."""
         self.is_active = True
@@ -124,7 +127,8 @@ class Renewal:
 
     def _doubt(self, away: Iterable[str], now: float) -> None:
         """Assume that these nodes may be continuing without this one."""
-        voters, self._halted_at = self._voters, now
+        voters = self._voters
+        self._halted_at = now
         voters.follower = voters.follower.without_quorum()
         if self._has_many:
             voters.generations = voters.generations.with_away(voters.infos(away))
@@ -133,11 +137,13 @@ class Renewal:
         """Take the next step soon, because the members are about to change."""
         if len(self._voters.boots) > _FEW:
             self._many_at = now
-        self.at, self._has_news = min(self.at, now + _PROMPTLY), True
+        self.at = min(self.at, now + _PROMPTLY)
+        self._has_news = True
 
     def step(self, now: float, *, is_writable: bool, is_isolated: bool, hold: float) -> None:
         """Do what is due; unless the cluster is being resized, generations overlap for at least ``hold`` seconds."""
-        voters, overlap = self._voters, self._overlap
+        voters = self._voters
+        overlap = self._overlap
         if self._has_news:
             self.is_active = voters.all_renew(self._renews)
         self._notice_stalls(now)
@@ -148,7 +154,8 @@ class Renewal:
             if self.is_active:
                 self._begin(now)
                 self._expire(now, hold)
-            voters.follower, self._has_news = voters.follower.writable_at(now), False
+            voters.follower = voters.follower.writable_at(now)
+            self._has_news = False
         else:
             self._doubt(voters.nodes if is_isolated else voters.lost, now)
             self._ask(now)
@@ -169,14 +176,16 @@ class Renewal:
             voters.generations = Generations.of(boots, now) if is_first else voters.generations.followed_by(boots, now)
 
     def _expire(self, now: float, hold: float) -> None:
-        voters, overlap = self._voters, self._overlap
+        voters = self._voters
+        overlap = self._overlap
         if now < self._halted_at + overlap or not self._is_unchallenged():
             return
         if self._is_after_mass_join(now) and voters.follower.trust is not Trust.SURE:
             voters.follower = voters.follower.established(now)
             return
         voters.follower = voters.follower.sure(is_lagging=self._lag > 0)
-        generations, before = voters.generations, now - overlap
+        generations = voters.generations
+        before = now - overlap
         if self._needs_confirmation:
             self._confirmed_until = until = max(self.confirmations.until(), self._confirmed_until)
             generations, before = generations.reunited(voters.nodes, until), min(before, until)
@@ -221,7 +230,8 @@ class Renewal:
             self.outbox.append((node.id, AskStanding(self._voters.local_id, now, generations)))
 
     def answer(self, question: AskStanding, now: float, *, is_writable: bool) -> None:
-        voters, asker = self._voters, question.sender
+        voters = self._voters
+        asker = question.sender
         fields = voters.local_id, question.asked_at, max(0.0, now - voters.follower.sure_at)
         is_voter = all(asker in generation.boots for generation in voters.generations.live)
         # A blind node that has heard of the asker's halt is writable only if it need not follow the asker.
@@ -234,7 +244,9 @@ class Renewal:
 
     def take(self, standing: Standing, now: float) -> bool:
         """Process an answer to this halted node; return whether it has adopted the sender's voters."""
-        voters, overlap, sure_at = self._voters, self._overlap, now - standing.age
+        voters = self._voters
+        overlap = self._overlap
+        sure_at = now - standing.age
         if not 0 <= now - standing.asked_at <= overlap / 2:
             return False
         may_adopt = (self.is_active or voters.follower.is_outdated) and now >= self._writable_at + overlap

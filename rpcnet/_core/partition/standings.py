@@ -33,12 +33,16 @@ from rpcnet._core.membership.messages import MessageError
 STANDING_KINDS = _ASK, _ANSWER = b"\x08", b"\x09"
 """The first bytes of the two strings."""
 
-MAX_DIGESTS, MAX_TALLIED = 24, 880
+MAX_DIGESTS = 24
+MAX_TALLIED = 880
 """How many generations and voters a tally lists at most, so that it fits into a datagram."""
 NO_ANSWER = 255
 
-_DIGEST, _TALLY, _GENERATION = struct.Struct("8s"), struct.Struct("!?dB"), struct.Struct("8sB")
-_QUESTION, _STANDING = struct.Struct("!c16sd"), struct.Struct("!c16sdd8s")
+_DIGEST = struct.Struct("8s")
+_TALLY = struct.Struct("!?dB")
+_GENERATION = struct.Struct("8sB")
+_QUESTION = struct.Struct("!c16sd")
+_STANDING = struct.Struct("!c16sdd8s")
 
 
 @attrs.frozen

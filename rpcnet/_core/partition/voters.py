@@ -84,7 +84,8 @@ class Voters:
 
     def has_quorum(self, strategy: QuorumStrategy | None, lost: Iterable[str]) -> bool:
         """Return whether a side has a quorum in every generation without the ``lost`` voters."""
-        generations, missing = self.generations, list(lost)
+        generations = self.generations
+        missing = list(lost)
         if not any(map(generations.has_vote, missing)):
             return True
         if self._ended is None or self._ended[0] is not generations.away:

@@ -187,7 +187,8 @@ class FollowedCluster:
             return []
         entries = news.nodes
         if news.kind is ReportKind.LAST_PIECE:
-            entries, self._pieces = [*self._pieces, *entries], []
+            entries = [*self._pieces, *entries]
+            self._pieces = []
         events: list[ClusterEvent] = []
         for entry in entries:
             events += self._update(entry.info(), news, source, now)

@@ -75,7 +75,8 @@ class RegistrySnapshot:
         Neither mapping may be modified afterwards.
         """
         snapshot = cls()
-        snapshot._known, snapshot._changed = known, changed
+        snapshot._known = known
+        snapshot._changed = changed
         return snapshot
 
     def _entries(self) -> list[_Entry]:
@@ -255,7 +256,8 @@ class RegistryMachine:
         """Return the current state of all nodes; the same object until something changes."""
         if self._snapshot is None:
             if len(self._changed) ** 2 > len(self._entries):
-                self._known, self._changed = self._entries.copy(), {}
+                self._known = self._entries.copy()
+                self._changed = {}
             self._snapshot = RegistrySnapshot.after(self._known, self._changed.copy())
         return self._snapshot
 

@@ -38,9 +38,11 @@ from .transfers import SMALL_BYTES, Link
 if TYPE_CHECKING:
     from random import Random
 
-_STEP, _QUICK_WIDTH = 8, 32
+_STEP = 8
+_QUICK_WIDTH = 32
 """How many more workers are asked at each review, and how many may be asked for a new call before that."""
-REVIEW_INTERVAL, _CALM_INTERVAL = 0.1, 0.5
+REVIEW_INTERVAL = 0.1
+_CALM_INTERVAL = 0.5
 
 
 class Reach(enum.Enum):
@@ -95,7 +97,9 @@ class _BestPace:
 
     def including(self, pace: _Pace, now: float) -> _Pace:
         if now >= self._begun + self.period:
-            self._before, self._current, self._begun = self._current, pace, now
+            self._before = self._current
+            self._current = pace
+            self._begun = now
         self._current = max(self._current, pace)
         return max(self._before, self._current)
 
@@ -112,7 +116,9 @@ class RemoteSlots:
 
     def __init__(self, rule: SlotRule, send: Callable[[Demand], None], link: Link, *, goes_early: bool = True) -> None:
         self.rule: SlotRule = rule
-        self._send, self._link, self._goes_early = send, link, goes_early
+        self._send = send
+        self._link = link
+        self._goes_early = goes_early
         self.slots: int = rule.slots
         self.room: int = rule.slots
         self.cost: float = 0.0
@@ -147,7 +153,8 @@ class RemoteSlots:
             backlog.check_workers()
         while left and self.backlogs:
             backlog = min(self.backlogs, key=Backlog.first_order)
-            node, job = self.backlogs[backlog], backlog.oldest()
+            node = self.backlogs[backlog]
+            job = backlog.oldest()
             is_risky = left <= early and not self.cost and backlog.has_unused_slots(besides=self)
             if backlog.workers.is_at_limit(node):
                 backlog.on_worker(node)
@@ -172,7 +179,8 @@ class RemoteSlots:
     def tell(self, *, declined: int = 0, refused: int = 0, repeats: bool = False) -> None:
         """Send the demand if it has changed."""
         wanted = min(sum([backlog.wanted for backlog in self.backlogs]), MAX_OFFERS)
-        link, upload = self._link, 0.0
+        link = self._link
+        upload = 0.0
         if size := max([link.bytes_to_send(body) for each in self.backlogs for body in each.large_bodies()], default=0):
             throughput = link.throughput
             small = min([each.count_leading_small(self.room) for each in self.backlogs])
@@ -196,7 +204,8 @@ class Backlog:
 
     def __init__(self, workers: Workers, rng: Random, policy: QueuePolicy | None) -> None:
         self.workers: Workers = workers
-        self._rng, self._policy = rng, policy
+        self._rng = rng
+        self._policy = policy
         self._calls: dict[int, Job] = {}
         """By their order."""
         self._heap: list[int] = []
@@ -313,10 +322,12 @@ class Backlog:
 
     def refresh(self) -> None:
         """Follow changes of the workers and their connections."""
-        before, self._nodes = self._nodes, self.workers.usable()
+        before = self._nodes
+        self._nodes = self.workers.usable()
         nodes = [node for node, _ in self._considered.values()]
         if self._calls and before != self._nodes:
-            known, current = {node.id for node in before}, {node.id for node in self._nodes}
+            known = {node.id for node in before}
+            current = {node.id for node in self._nodes}
             for node in nodes:
                 if node.id not in current:
                     self.drop(node.id)

@@ -65,7 +65,8 @@ class Job:
 
     def move(self, state: JobState, slots: Slots | None = None) -> None:
         """Change the state; from now on, the job counts against these slots."""
-        before, had_offer = self.slots, self.state in OFFERS
+        before = self.slots
+        had_offer = self.state in OFFERS
         self.state, self.slots = state, slots
         if slots is not None:
             slots.in_flight += 1

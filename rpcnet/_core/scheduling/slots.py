@@ -43,7 +43,8 @@ OFFER_TIMEOUT = 1.0
 UPLOAD_TIMEOUT = 60.0
 """Further seconds, while a large request of its caller keeps arriving."""
 _FORGET_AFTER = 3 * REFRESH_INTERVAL
-_MIN_HORIZON, _MAX_HORIZON = 0.03, 1.0
+_MIN_HORIZON = 0.03
+_MAX_HORIZON = 1.0
 _CONFIRM_TIMEOUT = OFFER_TIMEOUT + 2 * _MAX_HORIZON
 _DISTANT = 0.05
 """A shorter round trip may only show that a process was busy."""
@@ -98,7 +99,8 @@ class Capacity(NamedTuple):
         shared = left = self.allowed if is_bound else self.free
         if self.of_method is None:
             return shared - sum(map(Counter.total, claims))
-        own_left, counts = math.inf, {method: 0}
+        own_left = math.inf
+        counts = {method: 0}
         for claim in claims:  # adding counters is several times as slow
             for each, count in claim.items():
                 if count:
@@ -329,7 +331,8 @@ class SlotScheduler(Generic[C, P]):
             caller.distance.record(caller.round_trip, now)
         if demand.wanted and not waiter.demand.wanted:
             self._unanswered[waiter] = 0
-        waiter.demand, waiter.heard_at = demand, now
+        waiter.demand = demand
+        waiter.heard_at = now
         self._take_back(waiter, demand.declined)
 
     def awaits_offer(self, caller: P, method: int, *, is_large: bool) -> bool:
@@ -389,7 +392,8 @@ class SlotScheduler(Generic[C, P]):
             else:
                 actions.ask.append(call)
                 self.held[call] = _Held(held.method, now + _CONFIRM_TIMEOUT, _Consent.REQUESTED)
-        counts, self._unanswered = self._unanswered, {}
+        counts = self._unanswered
+        self._unanswered = {}
         while (waiter := self._make_offer(capacity, now, has_ended=has_ended)) is not None:
             counts[waiter] = counts.get(waiter, 0) + 1
         for waiter, count in counts.items():
@@ -476,7 +480,8 @@ class SlotScheduler(Generic[C, P]):
 
     def _prefetch(self, caller: P, method: int, capacity: Capacity, now: float) -> int:
         """Return how many calls may wait here, so that no slot is idle while an offer travels."""
-        horizon, cost = _horizon(caller), self.durations[method].usual
+        horizon = _horizon(caller)
+        cost = self.durations[method].usual
         if cost is None or max(cost, now - self._ended_at) >= _SHORT * horizon:
             return 0
         if cost >= 2 * _SHORT * max(caller.distance.seconds, _DISTANT):  # it only seems short after a stall

@@ -31,10 +31,12 @@ import attrs
 
 from .messages import MAX_OFFERS
 
-SMALL_BYTES, LARGE_RESULT_BYTES = 16 << 10, 64 << 10
+SMALL_BYTES = 16 << 10
+LARGE_RESULT_BYTES = 64 << 10
 _FIRST_BYTES = 250_000
 """What a caller sends to find out how fast a link is, in addition to one request."""
-_INSTANT, _MOMENT = 0.001, 0.25
+_INSTANT = 0.001
+_MOMENT = 0.25
 _THIN_RATE = _FIRST_BYTES / _MOMENT
 _TIME_TO_SPARE = 3.0
 """Seconds of which an eighth is enough to find out whether a link is slow, and to ask a node again."""
@@ -93,20 +95,24 @@ class Throughput:
 
     def update(self, acknowledged: int, unsent: int, now: float) -> None:
         """Record the bytes that the peer has acknowledged, and those that it has not. Other methods rely on it."""
-        arrived, elapsed, self._unsent = acknowledged - self._acknowledged, max(now - self._updated_at, 0.0), unsent
+        arrived = acknowledged - self._acknowledged
+        elapsed = max(now - self._updated_at, 0.0)
+        self._unsent = unsent
         if self.is_busy and unsent and not arrived and elapsed <= _MOMENT:
             return  # the next acknowledgement may be a round trip away
         fade = math.exp(-elapsed)
         self.recent_bytes = self.recent_bytes * fade + arrived / max(elapsed, 1)
         self.recent_seconds *= fade
-        self._acknowledged, self._updated_at = acknowledged, now
+        self._acknowledged = acknowledged
+        self._updated_at = now
         if self.is_busy:
             self._record(arrived, elapsed, now)
 
     def _record(self, arrived: int, elapsed: float, now: float) -> None:
         earlier = 0.0 if self.rate == math.inf else self.rate * self.recent_seconds
         self.recent_seconds += elapsed
-        self.rate, self.busy_at = max(earlier + arrived, 1) / max(self.recent_seconds, _INSTANT), now
+        self.rate = max(earlier + arrived, 1) / max(self.recent_seconds, _INSTANT)
+        self.busy_at = now
         if now > self.busy_since + _MOMENT:
             self.slow_at = now
         if self._unsent <= SMALL_BYTES:  # ``_end`` is too high if a long message was partly sent
@@ -144,7 +150,8 @@ class Arrivals:
 
     def record(self, offered_at: float, now: float) -> None:
         """Record that a request has arrived."""
-        seconds, self._arrived_at = now - max(offered_at, self._arrived_at), now
+        seconds = now - max(offered_at, self._arrived_at)
+        self._arrived_at = now
         self.seconds = (3 * self.seconds + seconds) / 4 if seconds < self.seconds else seconds
 
     def fade(self) -> None:
@@ -180,7 +187,8 @@ class Distance:
             self.seconds = round_trip
         if round_trip >= 1.25 * self.seconds + _JITTER:
             return False
-        self.seconds, self._seen_at = min(self.seconds, round_trip), now
+        self.seconds = min(self.seconds, round_trip)
+        self._seen_at = now
         return True
 
 
@@ -258,7 +266,8 @@ class UploadTurns:
             return True
         recent = self._recent(now)
         if not recent:
-            self._busy_since, self._is_slow = now, False
+            self._busy_since = now
+            self._is_slow = False
         self._is_slow |= any(throughput.slow_at > self._busy_since for throughput, _ in recent.values())
         passes = link.path.passes(self._busy_since)
         ahead = sum([unsent for other, (_, unsent) in recent.items() if other is not link])

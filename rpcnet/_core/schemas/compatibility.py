@@ -78,7 +78,8 @@ def changes(client: Mapping[str, Any], server: Mapping[str, Any]) -> Changes:
     Raises:
         ValueError: one of them is not the description of a method.
     """
-    one, other = Side("client", read_description(client)), Side("server", read_description(server))
+    one = Side("client", read_description(client))
+    other = Side("server", read_description(server))
     if one.method.shape != other.method.shape:
         name, shape = one.method.full_name, one.method.shape
         return Changes([f"{name}: the client calls it as {shape}, the server serves it as {other.method.shape}"], [])
@@ -91,7 +92,8 @@ def changes(client: Mapping[str, Any], server: Mapping[str, Any]) -> Changes:
 def _compare(client: Side, server: Side) -> Changes:
     towards = _Comparison(client, server, client.method.full_name)
     towards.parameters()
-    sent, taken = client.method.requests, server.method.requests
+    sent = client.method.requests
+    taken = server.method.requests
     if sent is not None and taken is not None:
         towards.compare(f"the items of {client.method.requests_name!r}", sent, taken)
     back = _Comparison(server, client, client.method.full_name)
@@ -142,7 +144,8 @@ class _Comparison:
 
     def parameters(self) -> None:
         """Compare the arguments that a client sends with those that a server accepts."""
-        sent, taken = self._writer.method.parameters, self._reader.method.parameters
+        sent = self._writer.method.parameters
+        taken = self._reader.method.parameters
         positions = {parameter.name: index for index, parameter in enumerate(taken)}
         for index, parameter in enumerate(sent):
             path = f"parameter {parameter.name!r}"
@@ -245,7 +248,9 @@ class _Comparison:
         if (written.name, read.name) in self._seen:
             return
         self._seen[written.name, read.name] = None
-        known, writer, reader = self._reader.named(read).values, self._writer.who, self._reader.who
+        known = self._reader.named(read).values
+        writer = self._writer.who
+        reader = self._reader.who
         names = {value: name for name, value in reversed(known.items())}
         for name, value in self._writer.named(written).values.items():
             member = f"{path}: {written.name}.{name}"
@@ -292,7 +297,8 @@ class _Comparison:
         return self._dict_as_class(path, written, read)
 
     def _classes(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
-        sent, own = self._writer.named(written), self._reader.named(read)
+        sent = self._writer.named(written)
+        own = self._reader.named(read)
         self.fields(path, read.name, sent.fields, own.fields, keeps_others=own.extra is not None)
         if sent.extra is not None and own.extra is not None:
             self.compare(f"{path}, each extra field of {read.name}", sent.extra, own.extra)

@@ -426,7 +426,8 @@ class _Describer:
 
     def _named(self, described: Annotation) -> str:
         if described not in self._names:
-            taken, number = dict.fromkeys(self._names.values()), 1
+            taken = dict.fromkeys(self._names.values())
+            number = 1
             self._names[described] = name = described.class_name
             while self._names[described] in taken:
                 number += 1
@@ -434,7 +435,8 @@ class _Describer:
         name = self._names[described]
         if name not in self._definitions:
             self._definitions[name] = NamedSchema("class")  # a placeholder, for a class that contains itself
-            outer, self._mentioned = self._mentioned, []
+            outer = self._mentioned
+            self._mentioned = []
             if described not in self._defined:
                 self._defined[described] = self._define(described), self._mentioned.copy()
             self._definitions[name], inside = self._defined[described]

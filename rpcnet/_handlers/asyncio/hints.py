@@ -73,7 +73,8 @@ def warn_of_asyncio(service: object, definition: ServiceDefinition) -> None:
 
 def _uses(function: types.FunctionType, service: object) -> Iterator[str]:
     """Yield the names in asyncio that a function uses, and that need a running loop."""
-    asyncio, names = sys.modules["asyncio"], set(function.__code__.co_names)
+    asyncio = sys.modules["asyncio"]
+    names = set(function.__code__.co_names)
     if names & {"trio_asyncio", "aio_as_trio", "run_aio_coroutine", "run_coroutine_threadsafe"}:
         return
     for load, following in pairwise(dis.get_instructions(function)):

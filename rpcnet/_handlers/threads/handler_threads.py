@@ -126,7 +126,8 @@ class HandlerThreads:
 
     def wait_briefly(self, *, may_block: bool = True) -> None:
         """Block the event loop until the short jobs have ended, or for a moment, and report those that have."""
-        jobs, self._short = self._short, []
+        jobs = self._short
+        self._short = []
         begun = time.perf_counter()
         with self._lock:
             done = self._done = threading.Lock() if may_block and self._awaited else None
@@ -160,14 +161,16 @@ class HandlerThreads:
     def _report(self, job: Job, *, looks_again: bool) -> None:
         with self._lock:
             self._looking += looks_again
-            job.outcome, job.unreported = job.unreported, None
+            job.outcome = job.unreported
+            job.unreported = None
             self._ended.append(job)
             if job in self._awaited:
                 self._awaited.remove(job)
                 if not self._awaited and self._done is not None:
                     self._done.release()
                 return
-            is_reported, self._is_reported = self._is_reported, True
+            is_reported = self._is_reported
+            self._is_reported = True
         if not is_reported:
             with suppress(trio.RunFinishedError):  # the thread was abandoned
                 job.run_soon(self._deliver)

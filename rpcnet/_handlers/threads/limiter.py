@@ -91,7 +91,9 @@ class _InThread:
     __slots__ = ("_job", "_limiter", "_use")
 
     def __init__(self, limiter: ThreadLimiter, use: ThreadUse, job: Job) -> None:
-        self._limiter, self._use, self._job = limiter, use, job
+        self._limiter = limiter
+        self._use = use
+        self._job = job
 
     @property
     def blocked_seconds(self) -> float:
@@ -134,7 +136,8 @@ class ThreadLimiter:
         self._threads = HandlerThreads()
         self.homes = self._threads.homes
         """The only thread in which a method may run, by its number."""
-        self._config, self._drain = config, drain
+        self._config = config
+        self._drain = drain
         self._stall_seconds = config.deadlock_timeout or _DEADLOCK_AFTER
         self._policy = QueuePolicy(config.max_threads)
         self._limits = defaultdict[int, ConcurrencyLimit](ConcurrencyLimit)
@@ -345,7 +348,8 @@ class ThreadLimiter:
 
     def _has_room(self, depth: int) -> bool:
         """Return whether a call of some depth can have a thread."""
-        most, used = self._config.max_threads, len(self._running)
+        most = self._config.max_threads
+        used = len(self._running)
         if depth and 1 < most <= used and self._can_grow():
             used -= self._waiting_for(depth)
         return used < most
@@ -376,7 +380,8 @@ class ThreadLimiter:
             self._warn_of_stall(stalled)
 
     def _warn_of_stall(self, stalled: ThreadUse) -> None:
-        now, since = trio.current_time(), self._stuck_since()
+        now = trio.current_time()
+        since = self._stuck_since()
         if since <= now and now >= self._warned_at + _WARNING_INTERVAL and self._config.max_threads > 1:
             self._warned_at = now
             log.warning(
@@ -439,7 +444,8 @@ class ThreadLimiter:
         else:
             limit = self._limits[use.number]
             limit.running -= 1
-            seconds, is_late = now - begun, now > use.deadline
+            seconds = now - begun
+            is_late = now > use.deadline
             limit.record(use.ahead, seconds, now, work=seconds, is_late=is_late, was_full=self._full_at > begun)
         self._review(now)
         self._grant_free_threads(now)
@@ -481,7 +487,8 @@ class ThreadLimiter:
         self._with_deadline += use.deadline != math.inf
         if use.depth:
             self._nested.setdefault(use.depth, OrderedDict())[use] = None
-        now, is_reviewed = since, False
+        now = since
+        is_reviewed = False
         while True:
             is_reviewed = self._review(now) or is_reviewed
             stalls_at = min(self._stuck_since(), now) + self._stall_seconds
@@ -503,7 +510,8 @@ class ThreadLimiter:
                     min(timeout_at, review_at, stalls_at if now < stalls_at else now + self._stall_seconds)
                 ):
                     await lot.park()
-            now, is_reviewed = trio.current_time(), True
+            now = trio.current_time()
+            is_reviewed = True
 
     def _check_timeout(self, use: ThreadUse, since: float, now: float, *, is_own: bool) -> float:
         """Refuse a call that has waited too long; return when to check again."""

@@ -27,7 +27,10 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import IO
 
-PREFIX, CODE, LEASE, RUNNING = "rpcnet-", "code", "lease", "running"
+PREFIX = "rpcnet-"
+CODE = "code"
+LEASE = "lease"
+RUNNING = "running"
 _COPIED_AT = 946_684_800  # the year 2000
 _SUCCESSION_TIMEOUT = 15.0
 

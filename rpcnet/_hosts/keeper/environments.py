@@ -28,7 +28,8 @@ from typing import IO, NamedTuple
 
 from .copies import StartFailure, try_lock, unpack
 
-_UNUSED_SECONDS, _INTERRUPTED_SECONDS = 30 * 86400, 86400
+_UNUSED_SECONDS = 30 * 86400
+_INTERRUPTED_SECONDS = 86400
 _SHOWN_LINES = 15
 _NOT_INSTALLED = (
     "cannot install packages; make them available to its pip, choose other versions with install=[...], "
@@ -170,7 +171,8 @@ class Environment:
             if code:
                 raise StartFailure("\n".join([problem, *output.strip().splitlines()[-_SHOWN_LINES:]]))
 
-        sent, no_venv = self.directory / "sent", "cannot create a virtual environment; install Python's module venv:"
+        sent = self.directory / "sent"
+        no_venv = "cannot create a virtual environment; install Python's module venv:"
         try:
             unpack(fetch_packages(), sent)
             pip = next((path for path in (sent / "pip" / "pip", sent / "pip.whl") if path.exists()), None)

@@ -99,7 +99,8 @@ class FrameReader:
             FrameError: the stream is damaged.
         """
         self._buffer += data
-        frames, at = [], 0
+        frames = []
+        at = 0
         with memoryview(self._buffer) as view:
             while len(view) - at >= _HEADER.size:
                 number, size = _HEADER.unpack_from(view, at)

@@ -168,7 +168,8 @@ class Keeper:
                 rest = rest[os.write(1, rest) :]
 
     def _receive(self) -> None:
-        reader, buffer = FrameReader(1 << 32), memoryview(bytearray(READ_BYTES))
+        reader = FrameReader(1 << 32)
+        buffer = memoryview(bytearray(READ_BYTES))
         with contextlib.suppress(OSError):
             while size := sys.stdin.buffer.readinto1(buffer):  # type: ignore[union-attr]
                 self._heard_at = time.monotonic()
@@ -239,7 +240,8 @@ class Keeper:
     def _open_mirror(self, settings: Settings, shared: list[str], python: str, directory: Path) -> str:
         """Start the agent of the mirror, and enter its tree. Return the prefix of that, or none to work in place."""
         self._send(Kind.STEP, Step.MIRROR.name)
-        mirror, notices = MirrorSettings(*settings.mirror or ()), []
+        mirror = MirrorSettings(*settings.mirror or ())
+        notices = []
         if settings.installation is not None:  # the environment was made from this Python
             sys.path[:0] = _packages_of(python)
         try:

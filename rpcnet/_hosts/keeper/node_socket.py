@@ -20,10 +20,12 @@ from collections.abc import Sequence
 _BUFFER_BYTES = 4 << 20
 _READ_AT_ONCE = 16
 _UDP_SEGMENT = 103  # Linux, udp(7); not in the socket module
-_MAX_RUN_BYTES, _MAX_SEGMENTS = 65_000, 64
+_MAX_RUN_BYTES = 65_000
+_MAX_SEGMENTS = 64
 _SO_MEMINFO = 55  # Linux, not in the socket module
 _MEMORY_INFO = struct.Struct("=2I")  # the used and the allowed bytes of the receive buffer
-_POLL_INTERVAL, _STALLED_AFTER = 0.0002, 0.25
+_POLL_INTERVAL = 0.0002
+_STALLED_AFTER = 0.25
 
 
 class NodeSocket:

@@ -32,7 +32,9 @@ from rpcnet.config import RpcConfig
 _SHARE = 4
 _MAX_ORIGINS = _MAX_DELAYED = 4096
 _MAX_DELAY = 1.2  # clients repeat a first packet after 0.2, 0.6 and 1.4 seconds
-_LONG_HEADER, _TYPE_MASK, _EARLY_TYPE = 0x80, 0x30, 0x10
+_LONG_HEADER = 0x80
+_TYPE_MASK = 0x30
+_EARLY_TYPE = 0x10
 
 
 class Verdict(enum.Enum):

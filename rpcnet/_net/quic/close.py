@@ -26,7 +26,8 @@ CLOSE_INTERNAL_ERROR = 0x04
 """The application error code of a connection closed because this side failed to handle an event of it."""
 
 _MAX_MESSAGE_BYTES = 256
-_CONNECTION_REFUSED, _APPLICATION_ERROR = 0x02, 0x0C
+_CONNECTION_REFUSED = 0x02
+_APPLICATION_ERROR = 0x0C
 _CRYPTO_ERRORS = range(0x100, 0x200)
 """Each of these codes carries a TLS alert (RFC 9001, 4.8)."""
 _ERRORS = {

@@ -361,7 +361,8 @@ class QuicEndpoint(ABC):
         if self._accept_early is None or name is None:
             link.held.append(event)
             return
-        link.peer_name, link.is_early = name, True
+        link.peer_name = name
+        link.is_early = True
         self._count.early += 1
         link.handler = handler = self._accept_early(link)
         handler.link_early(link)
@@ -404,7 +405,8 @@ class QuicEndpoint(ABC):
         if link.handler is None:
             link.handler = self._accept(link)
         link.handler.link_ready(link)
-        held, link.held = link.held, []
+        held = link.held
+        link.held = []
         for event in held:
             if link.is_ready:
                 self._deliver_event(link, link.handler, event)

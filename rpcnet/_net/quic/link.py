@@ -273,7 +273,8 @@ class QuicLink(_LinkState):
 
         Each end closes an idle link by its own clock, and the peer may do so a little earlier.
         """
-        left, timeout = self.engine.idle_time_left(now), self.engine.idle_timeout
+        left = self.engine.idle_time_left(now)
+        timeout = self.engine.idle_timeout
         return max(0.0, left - timeout * _LAST_PART) if self.is_ready else 0.0
 
     @property

@@ -333,7 +333,8 @@ class NativeEndpoint(QuicEndpoint):
         except RuntimeError:
             self._break(link)
             link.count(0)
-            has_output, timer = False, None
+            has_output = False
+            timer = None
         else:
             link.count(poll.unacknowledged_bytes)
             has_output, timer, closed = poll.has_output, poll.timer, poll.closed
@@ -423,7 +424,9 @@ class NativeEndpoint(QuicEndpoint):
         sent = 0
         # With the time of the turn, the pacer allows full bursts; as time passes, it would allow single datagrams.
         while (burst := connection.next_burst(now)) is not None:
-            data, size, address = burst.data, burst.segment_bytes, burst.destination
+            data = burst.data
+            size = burst.segment_bytes
+            address = burst.destination
             if burst.is_probe:
                 sent += port.send_probe(data, address)
             else:

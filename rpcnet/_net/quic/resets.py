@@ -43,7 +43,8 @@ class StatelessResets:
 
     def answer(self, data: bytes) -> bytes | None:
         """Return the reset for a datagram with a short header whose id no connection has; None if it gets none."""
-        connection_id, size = data[1 : 1 + ID_BYTES], min(len(data) - 1, _LONGEST)
+        connection_id = data[1 : 1 + ID_BYTES]
+        size = min(len(data) - 1, _LONGEST)
         if size < _SHORTEST or connection_id != self._with_tag(connection_id[:_RANDOM_BYTES]):
             return None
         first, *noise = os.urandom(size - TOKEN_BYTES)
@@ -52,7 +53,8 @@ class StatelessResets:
     def may_send(self, now: float) -> bool:
         """Count a reset, and return whether it is within the limit."""
         if int(now) != self._second:
-            self._second, self._sent = int(now), 0
+            self._second = int(now)
+            self._sent = 0
         self._sent += 1
         return self._sent <= _PER_SECOND
 

@@ -32,7 +32,10 @@ Frame = tuple[int, bytes, bytes]
 """The kind, the address and the data."""
 _HEAD = struct.Struct(">BHH")
 
-CLOSE_NORMAL, CLOSE_INVALID, CLOSE_FULL, CLOSE_UNAUTHENTICATED = 1000, 1002, 1013, 4001
+CLOSE_NORMAL = 1000
+CLOSE_INVALID = 1002
+CLOSE_FULL = 1013
+CLOSE_UNAUTHENTICATED = 4001
 _CLOSE_TEXTS = {
     CLOSE_FULL: "it has reached its limit of clients, in total or with this name",
     CLOSE_UNAUTHENTICATED: "it does not accept these credentials; both sides need the same secret or authority",
@@ -62,7 +65,9 @@ def decode_frames(message: bytes) -> list[Frame]:
     Raises:
         TunnelError: the last one is incomplete.
     """
-    frames, at, size = [], 0, len(message)
+    frames = []
+    at = 0
+    size = len(message)
     while at + _HEAD.size <= size:
         kind, address_bytes, data_bytes = _HEAD.unpack_from(message, at)
         address_at = at + _HEAD.size

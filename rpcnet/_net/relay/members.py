@@ -51,7 +51,8 @@ class VerifiedMembers:
     def review(self, nodes: tuple[NodeInfo, ...], endpoint: Endpoint, nursery: trio.Nursery) -> None:
         """Start to verify the members without a connection, and forget the addresses that have expired."""
         self.bind = format_address((parse_address(endpoint.address)[0], 0))
-        self._by_name, self._healthy = {}, []
+        self._by_name = {}
+        self._healthy = []
         for node in nodes:
             if node.is_usable:
                 self._by_name[node.name.encode()] = _text_of(node)
@@ -60,7 +61,8 @@ class VerifiedMembers:
                 elif (node.address, node.name) not in self._dialled:
                     self._dialled.add((node.address, node.name))
                     nursery.start_soon(self._verify, node, endpoint)
-        current, now = set(self._by_name.values()), trio.current_time()
+        current = set(self._by_name.values())
+        now = trio.current_time()
         for text, at in list(self._verified_at.items()):
             if now > at + (_UNVERIFIED_SECONDS if text in current else _GONE_SECONDS):
                 del self._verified_at[text], self.addresses[text]

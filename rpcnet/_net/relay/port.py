@@ -53,7 +53,8 @@ _ASK_INTERVAL = 1.5
 _MAX_SILENT_CHECKS = 3
 """So a tunnel that has gone silent is replaced before the default ``silence_timeout`` ends its connections."""
 _HEAD_START = 0.5
-_MIN_PAUSE, _MAX_PAUSE = 0.05, 1.0
+_MIN_PAUSE = 0.05
+_MAX_PAUSE = 1.0
 _KEPT_DATAGRAMS = 32
 _MAX_ADDRESSES = 1 << 16
 _ALIASES = ipaddress.IPv4Network("240.0.0.0/5")
@@ -104,7 +105,8 @@ class RelayPort:
         timeout: float,
         wanted: str = "",
     ) -> None:
-        self._urls, self._timeout = list(dict.fromkeys(urls)), timeout
+        self._urls = list(dict.fromkeys(urls))
+        self._timeout = timeout
         self._open_tunnel = partial(open_tunnel, security=security, name=name, environment=environment)
         self._first_hops = FirstHops(environment)
         self._question = encode_frame(FIND, data=wanted.encode()[:1024])
@@ -216,7 +218,8 @@ class RelayPort:
             await self._keep_tunnel()
 
     async def _keep_tunnel(self) -> None:
-        rng, pause = Random(), 0.0
+        rng = Random()
+        pause = 0.0
         while True:
             if (tunnel := self._tunnel) is not None:
                 began = trio.current_time()
@@ -315,7 +318,8 @@ class RelayPort:
         return text
 
     def refused(self) -> list[Address]:
-        refused, self._refused = self._refused, {}
+        refused = self._refused
+        self._refused = {}
         return list(refused)
 
     def max_datagram_bytes(self, host: str) -> int:

@@ -31,8 +31,10 @@ from rpcnet.errors import SecurityError
 from .frames import CLOSE_UNAUTHENTICATED, TunnelError, decode_frames, encode_frame
 
 CHALLENGE_BYTES = 32
-_CLIENT, _RELAY = b"rpcnet relay v1 client\0", b"rpcnet relay v1 relay\0"
-_CERTIFICATE, _SIGNATURE = 16, 17
+_CLIENT = b"rpcnet relay v1 client\0"
+_RELAY = b"rpcnet relay v1 relay\0"
+_CERTIFICATE = 16
+_SIGNATURE = 17
 """The kinds of the frames in a proof."""
 _MAX_CERTIFICATES = 8
 

@@ -121,7 +121,8 @@ def accept_upgrade(head: bytes, *, is_ready: bool, is_full: bool = False) -> byt
         raise Refusal(status, text)
     if head.count(b"\n") > _MAX_HEAD_LINES:
         raise Refusal(431, f"the request has more than {_MAX_HEAD_LINES} lines", "invalid")
-    handshake, request = WSConnection(ConnectionType.SERVER), None
+    handshake = WSConnection(ConnectionType.SERVER)
+    request = None
     with contextlib.suppress(ProtocolError, ValueError):
         handshake.receive_data(_PUNYCODE.sub(b"xn__", head))
         request = next(handshake.events(), None)
@@ -210,7 +211,8 @@ class Relay:
         holder = holder_of(self.security, name, chain[0])
         self.counters.clients += 1
         self._clients_by_name[holder] += 1
-        ports, marks = contextlib.ExitStack(), contextlib.ExitStack()
+        ports = contextlib.ExitStack()
+        marks = contextlib.ExitStack()
         try:
             self._check_limits(holder)
             port = cast("UdpPort", await RealEnvironment().bind(self.members.bind))
@@ -250,8 +252,11 @@ class _Forwarder:
     """Moves the datagrams of one client between its tunnel and its UDP port."""
 
     def __init__(self, relay: Relay, tunnel: Tunnel, port: UdpPort) -> None:
-        self._relay, self._tunnel, self._port = relay, tunnel, port
-        self._addresses, self._counters = relay.members.addresses, relay.counters
+        self._relay = relay
+        self._tunnel = tunnel
+        self._port = port
+        self._addresses = relay.members.addresses
+        self._counters = relay.counters
         self._written_to: dict[Address, bytes] = {}
         self._paid_until = -math.inf
 
@@ -277,9 +282,11 @@ class _Forwarder:
 
     def _within_rate(self, direction: str, datagrams: list[tuple[bytes, T]]) -> list[tuple[bytes, T]]:
         """Count some datagrams, and return the first ones, as far as the client's rate allows."""
-        now, rate = trio.current_time(), self._relay.limits.max_bytes_per_second
+        now = trio.current_time()
+        rate = self._relay.limits.max_bytes_per_second
         paid_until = max(now, self._paid_until)
-        room, size = (now + _BURST_SECONDS - paid_until) * rate, 0
+        room = (now + _BURST_SECONDS - paid_until) * rate
+        size = 0
         for count, (data, _) in enumerate(datagrams):
             if size > room:
                 self._counters.dropped["rate"] += len(datagrams) - count
@@ -293,7 +300,8 @@ class _Forwarder:
     async def _to_members(self) -> None:
         while True:
             await self._tunnel.wait_readable()
-            datagrams, wanted = [], None
+            datagrams = []
+            wanted = None
             for kind, text, data in self._tunnel.receive():
                 if kind == FIND:
                     wanted = data

@@ -111,7 +111,8 @@ class Tunnel:
     async def read_message(self) -> bytes:
         """Return the next message of the handshake."""
         while not self._messages:
-            data, self._after_head = self._after_head or await self._read_opening(), b""
+            data = self._after_head or await self._read_opening()
+            self._after_head = b""
             self._messages.extend(self._codec.decode(data, is_opening=True))
         return self._messages.popleft()
 
@@ -155,7 +156,8 @@ class Tunnel:
             frames += decode_frames(self.keys.open(self._messages.popleft()))
             self.silent_checks = 0
         if self._codec.pong and not self._unsent and self._codec.end is None:
-            pong, self._codec.pong = self._codec.pong, b""
+            pong = self._codec.pong
+            self._codec.pong = b""
             self.write(pong)
         return frames
 
@@ -163,7 +165,10 @@ class Tunnel:
         """Send encoded frames, and return how many were dropped."""
         is_standing = self._unsent and time.monotonic() > self._empty_at + _STANDING_SECONDS
         limit = _STANDING_BYTES if is_standing else _QUEUE_BYTES
-        message, size, queued, dropped = [], 0, len(self._unsent), 0
+        message = []
+        size = 0
+        queued = len(self._unsent)
+        dropped = 0
         for frame in frames:
             if queued + size >= limit and (len(frame) > _SHORT_BYTES or queued + size >= 2 * _QUEUE_BYTES):
                 dropped += 1
@@ -172,7 +177,9 @@ class Tunnel:
             size += len(frame)
             if size >= _FULL_MESSAGE_BYTES:
                 self.write_message(self.keys.seal(b"".join(message)))
-                message, size, queued = [], 0, len(self._unsent)
+                message = []
+                size = 0
+                queued = len(self._unsent)
         if message:
             self.write_message(self.keys.seal(b"".join(message)))
         return dropped

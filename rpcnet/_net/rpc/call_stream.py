@@ -179,7 +179,8 @@ class CallStream:
         Raises:
             ResourceExhausted: the value is above the other side's limit.
         """
-        owner, size = self._owner, len(body)
+        owner = self._owner
+        size = len(body)
         if size > owner.message_limit:
             raise size_error("value", size, owner.message_limit, owner.peer_name)
         if self._link.buffered_at_most > self._watermark and not has_turn and owner.is_congested():
@@ -394,14 +395,16 @@ class CallStream:
 
     def _wake_receiver(self) -> None:
         if self._receiver is not None:
-            task, self._receiver = self._receiver, None
+            task = self._receiver
+            self._receiver = None
             reschedule(task)
         elif self._watcher is not None:
             self._watcher()
 
     def _wake_sender(self) -> None:
         if self._sender is not None:
-            task, self._sender = self._sender, None
+            task = self._sender
+            self._sender = None
             reschedule(task)
 
     def _abort_receiver(self, _: RaiseCancelT) -> Abort:

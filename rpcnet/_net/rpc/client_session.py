@@ -162,7 +162,8 @@ class ClientSession(Session):
         self.path: Path = Path()
         self.reads_notes: bool = False
         self._lanes: list[int] = []
-        self._lane, self._max_calls = -1, 0
+        self._lane = -1
+        self._max_calls = 0
         self._next_lanes: Iterator[int] = iter(())
         self._blocked: deque[trio.Event] = deque()
         self._request_bytes = ByteSemaphore(config.max_request_bytes)
@@ -240,7 +241,8 @@ class ClientSession(Session):
         """Return the size of a request without the parts that the server has; 0 if it needs no stream of its own."""
         if len(body) <= self._lane_limit:
             return 0
-        layout, parts = layout_of(body), self._sent_parts
+        layout = layout_of(body)
+        parts = self._sent_parts
         return len(body) - (0 if layout is None or parts is None else parts.confirmed_bytes(layout))
 
     def calls_that_fit(self, name: tuple[str, str], size: int) -> int:
@@ -370,7 +372,8 @@ class ClientSession(Session):
 
     async def _call_with_parts(self, call: LargeCall, layout: Layout) -> bytes:
         """Make a call that refers to those of its parts that repeat; in the last resort, send it whole."""
-        server, size = self.peer_hello, len(call.body)
+        server = self.peer_hello
+        size = len(call.body)
         if server is None or not server.keeps_parts:
             return await self._call_counted(call, size)
         if size >= MAPPED_BYTES and not layout.borrowed_bytes:
@@ -455,7 +458,8 @@ class ClientSession(Session):
                 return
             stream.stream_id = stream_id
             inbound = self.expect(stream_id, StreamKind.CALL)
-            inbound.call_id, inbound.call_stream = stream.call_id, stream
+            inbound.call_id = stream.call_id
+            inbound.call_stream = stream
             if len(data) > SMALL_BYTES:
                 self._time_transfer(len(data))
             self.write(stream_id, data)
@@ -508,7 +512,8 @@ class ClientSession(Session):
         self, stream_kind: StreamKind, kind: FrameKind, number: int, timeout_ms: int, body: bytes
     ) -> PendingCall:
         waiter = PendingCall()
-        waiter.session, waiter.is_in_flight = self, True
+        waiter.session = self
+        waiter.is_in_flight = True
         waiter.call_id = self._calls.begin(waiter)
         head = bytes([stream_kind]) + encode_head(kind, waiter.call_id, number, timeout_ms, len(body))
 
@@ -592,7 +597,9 @@ class ClientSession(Session):
         self.message_limit: int = min(self._config.max_message_bytes, hello.max_message_bytes)
         self._request_bytes = ByteSemaphore(hello.max_request_bytes)
         self._lane_limit = min(self._lane_limit, self.message_limit)
-        self.methods, self.slots, self.reads_notes = methods_of(hello.services), {}, hello.knows_notes
+        self.methods = methods_of(hello.services)
+        self.slots = {}
+        self.reads_notes = hello.knows_notes
 
     def set_open(self) -> None:
         """Wake the callers that wait for the connection."""
@@ -852,10 +859,12 @@ class LivenessCheck:
     def check(self, session: ClientSession) -> int:
         """Ping the server if calls wait for it; return how many checks in a row found no acknowledgement."""
         if not (session.calls_in_flight or any(slots.backlogs for slots in session.slots.values())):
-            self._silent_ticks, self._last = 0, None
+            self._silent_ticks = 0
+            self._last = None
             return 0
         state = session.link.statistics()
-        last, self._last = self._last, (state.rtt, session.progress)
+        last = self._last
+        self._last = (state.rtt, session.progress)
         is_answered = last is None or self._last != last or not state.bytes_in_flight
         self._silent_ticks = 0 if is_answered else self._silent_ticks + 1
         session.link.ping()

@@ -532,7 +532,8 @@ class ServerSession(Session):
             return
         super().link_data(link, stream_id, data, end)
         if self._overtaking and self.peer_hello is not None:
-            overtaking, self._overtaking = self._overtaking, []
+            overtaking = self._overtaking
+            self._overtaking = []
             for held in overtaking:
                 super().link_data(link, *held)
 

@@ -52,7 +52,8 @@ from .send_queue import SendQueue
 
 PROTOCOL_MIN = PROTOCOL_MAX = 1
 CLOSE_NORMAL, CLOSE_PROTOCOL_ERROR, CLOSE_VERSION_MISMATCH, CLOSE_GOING_AWAY, CLOSE_PEER_FAILED = range(0x100, 0x105)
-STREAM_CANCELLED, STREAM_DONE = 0x110, 0x111
+STREAM_CANCELLED = 0x110
+STREAM_DONE = 0x111
 MAX_STATE_BYTES = 32 << 20
 """The largest full-state exchange, in bytes: about 200,000 members."""
 _MAX_CANCELLED = 1024
@@ -211,13 +212,15 @@ class Session(ABC):
 
     def take_only_output(self) -> tuple[QuicLink, int, bytes] | None:
         """Return the queued output, with its stream; None if it is long or for several streams."""
-        output, link = self._output, self._link
+        output = self._output
+        link = self._link
         if len(output) != 1 or link is None or self._closed is not None:
             return None
         [(stream_id, parts)] = output.items()
         if len(parts[-1]) > LARGE_BYTES:
             return None
-        self._queued, self._output = False, {}
+        self._queued = False
+        self._output = {}
         return link, stream_id, parts[0] if len(parts) == 1 else b"".join(parts)
 
     def write_out(self) -> None:

@@ -45,7 +45,8 @@ class SharedLinks:
         Returns:
             The node's address and name; None if the node is unknown, or is this node.
         """
-        link, hello = session.link, session.peer_hello
+        link = session.link
+        hello = session.peer_hello
         if hello is None or not self.is_with_other(link, hello):
             return None
         name = link.peer_name or ""

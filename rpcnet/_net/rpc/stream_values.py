@@ -138,7 +138,8 @@ class ReceivedValues(Generic[T]):
         """Keep a bulky value for :meth:`_receive`; return whether it is one."""
         if not is_bulky(body):
             return False
-        self._bulky, self._left = body, 0
+        self._bulky = body
+        self._left = 0
         return True
 
     async def chunk(self) -> Sequence[T]:
@@ -177,7 +178,8 @@ class ReceivedValues(Generic[T]):
         try:
             return await decode_in_thread(self._decode, body)
         except trio.Cancelled:
-            self._bulky, self._left = body, 0
+            self._bulky = body
+            self._left = 0
             raise
 
 

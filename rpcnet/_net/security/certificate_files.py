@@ -88,7 +88,8 @@ class _Watched(Generic[T]):
                 self.reported = stamp, str(error)
                 log.warning("%s; the previous content stays in force", error)
             return False
-        self.stamp, self.reported = stamp, None
+        self.stamp = stamp
+        self.reported = None
         return True
 
 
@@ -121,7 +122,8 @@ class CertificateFiles:
         self.paths = (ca, cert, key)
         """The files that a client needs."""
         self.gossip_path = gossip_keys
-        self._cert_path, self._key_path = cert, key
+        self._cert_path = cert
+        self._key_path = key
         self._now = now
         self._identity: NodeIdentity | None = None
         self._trusted = _Watched.of((ca,), lambda: _read_authorities(ca))
@@ -166,7 +168,8 @@ class CertificateFiles:
             wall_now: seconds since 1970.
         """
         if not 0.0 <= now - self._checked_at < _CHECK_INTERVAL:
-            self._checked_at, self._now = now, wall_now
+            self._checked_at = now
+            self._now = wall_now
             self._reload()
         self._warn_of_expiry(wall_now)
         return self.generation
@@ -189,7 +192,8 @@ class CertificateFiles:
             self._warn_at = now + _DAY
         if now < max(self._warn_at, expires - min(_WARN_PART * (expires - begins), _MAX_WARN_SECONDS)):
             return
-        what, when = self._what, f"{self._expiring.not_valid_after_utc:%Y-%m-%d %H:%M:%S} UTC"
+        what = self._what
+        when = f"{self._expiring.not_valid_after_utc:%Y-%m-%d %H:%M:%S} UTC"
         if is_authority(self._expiring):
             what += f" of its authority {self._expiring.subject.rfc4514_string()!r}"
         if now < expires:
@@ -203,7 +207,8 @@ class CertificateFiles:
         self.trusted.verify(self.credentials.certificate, self.credentials.chain, self._now, self._what)
 
     def _read_credentials(self) -> Credentials:
-        cert, key = self._cert_path, self._key_path
+        cert = self._cert_path
+        key = self._key_path
         certificate, *chain = read_certificates(cert, "certificate file")
         size = sum(len(one.public_bytes(Encoding.DER)) for one in (certificate, *chain))
         if size > _MAX_CHAIN_BYTES:

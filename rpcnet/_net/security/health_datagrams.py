@@ -29,8 +29,11 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 QUESTION_TYPE = 0x1C
 """The first byte of a question; older nodes ignore it."""
 _ANSWER_TYPE = 0x1D
-_QUESTION, _ANSWER = bytes([QUESTION_TYPE]), bytes([_ANSWER_TYPE])
-_SALT_BYTES, _NONCE_BYTES, _TAG_BYTES = 16, 12, 16
+_QUESTION = bytes([QUESTION_TYPE])
+_ANSWER = bytes([_ANSWER_TYPE])
+_SALT_BYTES = 16
+_NONCE_BYTES = 12
+_TAG_BYTES = 16
 _NO_NONCE = bytes(_NONCE_BYTES)
 """A constant nonce is safe, because the salt gives each question its own key."""
 
@@ -65,7 +68,8 @@ class HealthQuestion:
 
     def read(self, datagram: bytes) -> HealthFlags | None:
         """Return the flags in a datagram; None if it does not answer this question."""
-        nonce, sealed = datagram[1 : 1 + _NONCE_BYTES], datagram[1 + _NONCE_BYTES :]
+        nonce = datagram[1 : 1 + _NONCE_BYTES]
+        sealed = datagram[1 + _NONCE_BYTES :]
         if datagram[:1] != _ANSWER or len(sealed) != 1 + _TAG_BYTES:
             return None
         try:
@@ -82,7 +86,8 @@ def answer_health(datagram: bytes, secrets: Iterable[bytes], flags_of: Callable[
         secrets: the cluster's keys.
         flags_of: returns the health of a service.
     """
-    salt, sealed = datagram[1 : 1 + _SALT_BYTES], datagram[1 + _SALT_BYTES :]
+    salt = datagram[1 : 1 + _SALT_BYTES]
+    sealed = datagram[1 + _SALT_BYTES :]
     if len(sealed) < _TAG_BYTES:
         return None
     for secret in secrets:

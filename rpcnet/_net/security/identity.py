@@ -371,7 +371,8 @@ class _SharedSecret(Security):
 
     def __init__(self, material: bytes, cluster: str, *, loopback_only: bool) -> None:
         super().__init__(cluster)
-        self._material, self._loopback_only = material, loopback_only
+        self._material = material
+        self._loopback_only = loopback_only
         self._gossip_keys = (GossipKey.of(derive_key(material, cluster, "gossip key", 32)),)
         self._ca = Ed25519PrivateKey.from_private_bytes(derive_key(material, cluster, "certificate authority", 32))
         self._authority = _issue_authority(self._ca, cluster)

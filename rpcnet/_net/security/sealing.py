@@ -140,13 +140,15 @@ class Sealer:
 
     def adopt(self, ring: KeyRing) -> bool:
         """Use another ring from now on; return whether it differs."""
-        before, self._ring = self._ring, ring
+        before = self._ring
+        self._ring = ring
         if ring.in_use != before.in_use:
             self._sealing = AESGCM(self._derive(ring.in_use, self._salt))
         gone = [key.key_id for key in before.keys if key != ring.get(key.key_id)]
         for sender in self._senders.values() if gone else ():
             if sender.key_id in gone:
-                sender.key_id, sender.derived = -1, b""
+                sender.key_id = -1
+                sender.derived = b""
         return ring != before
 
     def seal(self, payload: bytes) -> bytes:

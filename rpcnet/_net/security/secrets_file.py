@@ -47,8 +47,10 @@ _NEEDED_KINDS = 8
 _ROOT = 0
 _O_NOFOLLOW, _O_NONBLOCK = getattr(os, "O_NOFOLLOW", 0), getattr(os, "O_NONBLOCK", 0)  # not on Windows
 _ADVICE = 'use what `python -c "import secrets; print(secrets.token_urlsafe(32))"` prints'
-_DIGITS, _HEXADECIMAL = frozenset(string.digits), frozenset(string.hexdigits)
-_LOWER, _UPPER = frozenset(string.ascii_lowercase), frozenset(string.ascii_uppercase)
+_DIGITS = frozenset(string.digits)
+_HEXADECIMAL = frozenset(string.hexdigits)
+_LOWER = frozenset(string.ascii_lowercase)
+_UPPER = frozenset(string.ascii_uppercase)
 _BASE64 = _DIGITS | _LOWER | _UPPER | frozenset("+/-_=")
 _OTHER_CHARACTERS = 33
 _KEY_TEXT = re.compile(r"-----BEGIN|LS0tLS1CRUdJT|[A-Za-z0-9+/]{38,}=(?![\w/.])")

@@ -209,7 +209,8 @@ class EmptyFile(OSError):
 
 def _addresses_in(path: str, text: str) -> tuple[list[str], list[str]]:
     """Return the addresses in a file, and an error message for each invalid word."""
-    found, bad = [], []
+    found = []
+    bad = []
     for number, line in enumerate(text.split("\n"), 1):
         for address in split_words(line.partition("#")[0]):
             try:
@@ -239,7 +240,8 @@ class CustomSeed:
         answer: Any = await self.source.addresses()
         if isinstance(answer, (str, bytes)):
             raise TypeError(f"answered with {type(answer).__name__}, not with a sequence of addresses")
-        found, bad = [], []
+        found = []
+        bad = []
         for address in islice(answer, _MAX_FOUND):
             try:
                 check_setting(f"{self.label} returned an invalid address, which is skipped", address, is_dialled=True)

@@ -217,7 +217,8 @@ def _by_label(seeds: Iterable[Seed], known: _Known) -> dict[str, _Source]:
     """
     sources: dict[str, _Source] = {}
     for seed in seeds:
-        label, number = seed.label, 1
+        label = seed.label
+        number = 1
         while label in sources and _source(sources[label].seed) is not _source(seed):
             number += 1
             label = f"{seed.label} ({number})"

@@ -181,7 +181,8 @@ class SnapshotFile:
                 log.warning("snapshot file %s cannot be written: %s", self._path, error.strerror or error)
             self._is_failing = True
             return False
-        self.last, self._is_failing = snapshot, False
+        self.last = snapshot
+        self._is_failing = False
         return True
 
     def _disown(self, why: str) -> None:

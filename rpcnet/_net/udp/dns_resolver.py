@@ -149,7 +149,8 @@ def _candidates(resolver: dns.asyncresolver.Resolver, text: str) -> list[dns.nam
     for domain in domains:
         with contextlib.suppress(dns.name.NameTooLong):
             completed.append(name.concatenate(domain))
-    absolute, dots = name.concatenate(dns.name.root), len(name) - 1
+    absolute = name.concatenate(dns.name.root)
+    dots = len(name) - 1
     ndots = 1 if resolver.ndots is None else resolver.ndots
     return list(dict.fromkeys([absolute, *completed] if dots >= ndots else [*completed, absolute]))
 

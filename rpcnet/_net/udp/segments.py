@@ -9,7 +9,8 @@ from collections.abc import Iterator, Sequence
 from rpcnet._net.addresses import Address, to_socket
 
 _UDP_SEGMENT = 103  # not in the socket module
-_MAX_SEGMENTS, _MAX_BYTES = 64, 65000
+_MAX_SEGMENTS = 64
+_MAX_BYTES = 65000
 Datagrams = Sequence[tuple[bytes, Address]]
 
 

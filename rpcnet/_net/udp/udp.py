@@ -272,7 +272,8 @@ class UdpPort:
         """Return the addresses reported as not listening since the last call; always empty except on Linux."""
         if not self._refused_at:
             return []
-        refused, self._refused_at = list(self._refused_at), {}
+        refused = list(self._refused_at)
+        self._refused_at = {}
         return refused
 
     def max_datagram_bytes(self, host: str) -> int:

@@ -23,10 +23,13 @@ from collections.abc import Callable, Iterable
 from rpcnet._net.addresses import Address
 from rpcnet._util.bounded_dict import BoundedDict
 
-_FIRST_PER_SECOND, _OTHER_PER_SECOND = 1000.0, 2000.0
+_FIRST_PER_SECOND = 1000.0
+_OTHER_PER_SECOND = 2000.0
 _BURST = 0.05
 _SHARE_OF_HOST = 0.25
-_LONG_AND_TYPE, _FIRST, _QUIC = 0xB0, 0x80, 0x40
+_LONG_AND_TYPE = 0xB0
+_FIRST = 0x80
+_QUIC = 0x40
 _CHECK_INTERVAL = 0.25
 _MAX_KNOWN = 16384
 

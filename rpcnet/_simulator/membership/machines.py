@@ -179,12 +179,14 @@ class Machines:
 
     def measure_ticks(self, now: float) -> None:
         """Measure from now on how late each tick is."""
-        self._tick_at, self._ticks_until = now + self.config.detector.tick_interval, math.inf
+        self._tick_at = now + self.config.detector.tick_interval
+        self._ticks_until = math.inf
         self._measures_ticks = True
 
     def stalled(self, seconds: float, now: float, handler: str | None) -> list[Outcome]:
         """Handle a pause of the node; ``handler`` blocked its event loop, if given."""
-        self._tick_at, self._ticks_until = now + self.config.detector.tick_interval, now + _TICKS_AFTER_STALL
+        self._tick_at = now + self.config.detector.tick_interval
+        self._ticks_until = now + _TICKS_AFTER_STALL
         outcomes: list[Outcome] = []
         if handler is not None:
             outcomes += self.route(Stalled(seconds, handler, at=now), now)
@@ -192,7 +194,8 @@ class Machines:
 
     def restart_membership(self, now: float) -> None:
         """Replace the membership state machine, as its supervisor does after its task has failed."""
-        old, rng = self.swim, random.Random(self._rng.random())
+        old = self.swim
+        rng = random.Random(self._rng.random())
         local = attrs.evolve(old.local, incarnation=old.local.incarnation + 1)
         self.swim = SwimMachine(local=local, config=self.config.gossip, rng=rng, now=now, known=old.records())
         self.detector.reset(self.swim.members(), now)

@@ -46,7 +46,8 @@ def measure(scenario: Scenario, world: World, versions: Mapping[int, int], start
 
 
 def _measure_traffic(scenario: Scenario, world: World, start: Traffic, samples: Samples) -> None:
-    now, divisor = world.network.traffic, scenario.nodes * (scenario.seconds - scenario.settle)
+    now = world.network.traffic
+    divisor = scenario.nodes * (scenario.seconds - scenario.settle)
     streamed = now.stream_bytes - start.stream_bytes
     samples["datagrams"].append((now.datagrams - start.datagrams) / divisor)
     samples["stream_bytes"].append(streamed / divisor)

@@ -133,7 +133,8 @@ class Network:
         seconds = rounds * self.delay()
         if not self.loss:
             return seconds
-        timeout, lost = _FIRST_TIMEOUT, packets
+        timeout = _FIRST_TIMEOUT
+        lost = packets
         while lost:
             lost = sum(self._rng.random() < self.loss for _ in range(min(lost, 1000)))
             if lost:

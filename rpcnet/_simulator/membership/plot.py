@@ -22,7 +22,10 @@ from .running import SimulationResult
 from .scenario import Scenario
 from .state_log import StateLog
 
-_WIDTH, _LEFT, _TOP, _BOTTOM = 1100, 70, 64, 46
+_WIDTH = 1100
+_LEFT = 70
+_TOP = 64
+_BOTTOM = 46
 _COLUMNS = 500
 _MAX_ROWS = 120
 _MAX_LABELS = 4
@@ -78,9 +81,11 @@ def _sampled(row: _Row, seconds: float) -> list[tuple[float, float, Counts]]:
     """Return time spans with the worst counts within each column of the picture; equal neighbours are merged."""
     spans: list[tuple[float, float, Counts]] = []
     step = seconds / _COLUMNS
-    place, current = 0, row.changes[0][1]
+    place = 0
+    current = row.changes[0][1]
     for column in range(_COLUMNS):
-        start, end = column * step, (column + 1) * step
+        start = column * step
+        end = (column + 1) * step
         worst = current
         while place < len(row.changes) and row.changes[place][0] < end:
             current = row.changes[place][1]
@@ -156,10 +161,12 @@ def _draw_row(row: _Row, y: float, height: float, scale: Scale) -> Iterable[str]
         yield text(_LEFT - 8, y + min(height, 12) - 1, f"n{row.subject}", anchor="end")
     bar = height - (2 if height >= 10 else 1)
     for start, end, counts in _sampled(row, scale.end):
-        total, top = sum(counts), y
+        total = sum(counts)
+        top = y
         if not total:
             continue
-        x, width = scale(start), scale(end) - scale(start)
+        x = scale(start)
+        width = scale(end) - scale(start)
         for state in _STACK:
             share = bar * counts[state] / total
             if share:
@@ -170,7 +177,8 @@ def _draw_row(row: _Row, y: float, height: float, scale: Scale) -> Iterable[str]
 def _moments(scenario: Scenario, bottom: float, scale: Scale) -> Iterable[str]:
     moments = []
     for fault in scenario.faults:
-        name, length = type(fault).__name__, getattr(fault, "seconds", None)
+        name = type(fault).__name__
+        length = getattr(fault, "seconds", None)
         moments += [(fault.at, name)] + ([] if length is None else [(fault.at + length, f"end of {name}")])
     for at, what in moments:
         yield line((scale(at), _TOP - 4), (scale(at), bottom + 4), stroke_dasharray="3 3", title=what)

@@ -205,7 +205,8 @@ def check_fault(what: str, fault: Any, nodes: int) -> None:
         ConfigError: one is invalid.
     """
     for field in attrs.fields(type(fault)):
-        value, where = getattr(fault, field.name), f"{what}.{field.name}"
+        value = getattr(fault, field.name)
+        where = f"{what}.{field.name}"
         if field.name in _RANGES:
             check_number(where, value, *_RANGES[field.name])
         elif field.name in ("node", "source", "destination"):

@@ -129,7 +129,9 @@ def _read_fault(data: Any, faults: UnionType, place: str, problems: list[str]) -
 
 def _read_object(data: Any, cls: type, place: str, problems: list[str]) -> Any:
     _expect(data, dict, "an object")
-    types, before, values = _types_of(cls), len(problems), {}
+    types = _types_of(cls)
+    before = len(problems)
+    values = {}
     for field in attrs.fields(cls):
         inner = f"{place}.{field.name}".removeprefix(".")
         if field.name in data:

@@ -312,7 +312,8 @@ class World:
 
     def end_overload(self) -> None:
         """Give every node as much of a processor as it needs."""
-        processor, self._processor = self._processor, None
+        processor = self._processor
+        self._processor = None
         if processor is not None:
             for host in self.live():
                 host.gaps.excuse(self.now)
@@ -381,7 +382,8 @@ class World:
 
     def run_to(self, end: float) -> None:
         """Advance time to ``end``."""
-        heap, pop = self._heap, heapq.heappop
+        heap = self._heap
+        pop = heapq.heappop
         while heap and heap[0][0] <= end:
             self.now, _, host, what, detail = pop(heap)
             if host is None:
@@ -437,7 +439,8 @@ class World:
         host.gaps.excuse(self.now)
         self.perform(host, host.machines.on_timer(self.now))
         self.perform(host, host.machines.stalled(self.now - host.stalled_at, self.now, handler))
-        backlog, host.backlog = host.backlog, []
+        backlog = host.backlog
+        host.backlog = []
         for arrive in backlog:
             arrive()
 
@@ -553,7 +556,8 @@ class World:
         if node.id == host.id:
             return
         host.order.check(event)
-        observer, subject = host.number, self._numbers[node.id]
+        observer = host.number
+        subject = self._numbers[node.id]
         state = state_log.UNKNOWN if isinstance(event, NodeReaped) else state_log.CODES[node.state]
         self.log.add(self.now, observer, subject, state, node.boot_id)
         if state == state_log.ALIVE and not isinstance(event, NodeUpdated):
@@ -631,7 +635,8 @@ class Streams:
 
     def _sync(self, host: Host, address: str) -> None:
         swim = host.machines.swim
-        exchange, is_recognized = swim.exchange(), False
+        exchange = swim.exchange()
+        is_recognized = False
 
         def take(reply: bytes, now: float) -> bytes | None:
             nonlocal is_recognized

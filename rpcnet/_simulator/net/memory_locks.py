@@ -20,7 +20,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-_FIRST_PAUSE, _LONGEST_PAUSE = 0.001, 0.05
+_FIRST_PAUSE = 0.001
+_LONGEST_PAUSE = 0.05
 _REAL_SHARE = 0.1
 """The real time that ``acquire`` waits, relative to the virtual pause that follows."""
 
@@ -44,7 +45,8 @@ def _trying(real: Callable[..., bool], give_way: Callable[[float], bool], real_s
     def acquire(lock: object, blocking: bool = True, timeout: float = -1) -> bool:  # noqa: FBT001, FBT002 - as Python's
         if not blocking:
             return real(lock, blocking, timeout)
-        pause, left = _FIRST_PAUSE, math.inf if timeout < 0 else timeout
+        pause = _FIRST_PAUSE
+        left = math.inf if timeout < 0 else timeout
         while not real(lock, blocking, min(pause, left) * real_share):
             if left <= 0:
                 return False

@@ -272,7 +272,8 @@ class MemoryNetwork:
             self._lose(flight, "too many are held")
 
     def _transmit_with_faults(self, flight: _Flight, settings: LinkSettings) -> None:
-        link, rng = flight.link, self._rng
+        link = flight.link
+        rng = self._rng
         late = 0.0
         if settings.reordering and rng.random() < settings.reordering:
             link.reordered += 1
@@ -283,7 +284,8 @@ class MemoryNetwork:
             self._transmit(flight, self._seconds(link))
 
     def _release_held(self, link: LinkState[_Flight]) -> None:
-        waiting, link.waiting = link.waiting, deque()
+        waiting = link.waiting
+        link.waiting = deque()
         seconds = self._seconds(link)
         for flight in waiting:
             if link.settings.is_blocked:

@@ -100,7 +100,8 @@ class MemoryPort:
         """Return the addresses reported as closed since the last call, each once, up to a limit."""
         if not self._refused_at:
             return []
-        refused, self._refused_at = list(self._refused_at), {}
+        refused = list(self._refused_at)
+        self._refused_at = {}
         return refused
 
     def max_datagram_bytes(self, host: str) -> int:

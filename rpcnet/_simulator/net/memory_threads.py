@@ -183,7 +183,8 @@ async def run_in_turns(
     """
     await trio.lowlevel.checkpoint_if_cancelled()
     limiter = limiter or trio.to_thread.current_default_thread_limiter()
-    place, context = object(), contextvars.copy_context()
+    place = object()
+    context = contextvars.copy_context()
     await limiter.acquire_on_behalf_of(place)
     try:
         turns: _Turns = _Turns(lambda: context.run(function, turns), sets_state=True)

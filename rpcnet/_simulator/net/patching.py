@@ -13,7 +13,9 @@ class _Switch:
 
     def __init__(self, real: Callable[..., Any], find: Callable[[], object], fake: Callable[..., Any]) -> None:
         update_wrapper(self, real)
-        self._real, self._find, self._fake = real, find, fake
+        self._real = real
+        self._find = find
+        self._fake = fake
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         found = self._find()

@@ -48,7 +48,8 @@ def call_spans(entries: Iterable[TraceEntry]) -> list[CallSpan]:
     attempts: dict[int, TraceEntry] = {}
     handlers: dict[int, CallSpan] = {}
     for entry in entries:
-        here, key = running.setdefault(entry.node, {}), (entry.cause, entry.word in ("calls", "gets", "fails"))
+        here = running.setdefault(entry.node, {})
+        key = (entry.cause, entry.word in ("calls", "gets", "fails"))
         if entry.kind == "fault" and entry.what in ("crashes", "is killed"):
             for span in (span for each in running.pop(entry.node).values() for span in each):
                 span.entries.append(entry)
@@ -56,7 +57,8 @@ def call_spans(entries: Iterable[TraceEntry]) -> list[CallSpan]:
             spans.append(span := CallSpan([entry]))
             here.setdefault(key, []).append(span)
             if span.is_handler:
-                first, span.caller = handlers.setdefault(entry.cause, span), attempts.get(entry.cause)
+                first = handlers.setdefault(entry.cause, span)
+                span.caller = attempts.get(entry.cause)
                 first.is_repeated = span.is_repeated = first is not span
             else:
                 attempts[entry.cause] = entry
@@ -75,7 +77,8 @@ def cuts(faults: Iterable[TraceEntry], nodes: list[str]) -> Iterator[tuple[float
         for node in nodes if fault.at > since else ():
             if others := [other for other in nodes if other != node and (node, other) in blocked]:
                 yield since, fault.at, node, others
-        links, since = _links(fault.what.partition(" ")[2], nodes), fault.at
+        links = _links(fault.what.partition(" ")[2], nodes)
+        since = fault.at
         blocked = blocked | links if fault.word == "partition" else blocked - links
 
 

@@ -76,7 +76,8 @@ def _identifiers(message: str) -> list[str]:
 
 def _races(entries: Sequence[TraceEntry], calls: Iterable[list[int]], message: str) -> list[list[int]]:
     """Return each request with the calls that overtook it; first those that share the most words with a message."""
-    wanted, served = set(_identifiers(message)), []
+    wanted = set(_identifiers(message))
+    served = []
     for places in calls:
         steps = [place for place in places if entries[place].word in ("calls", "fails", "serves")]
         served += [(place, sorted({*steps[:2], place})) for place in steps if entries[place].word == "serves"]

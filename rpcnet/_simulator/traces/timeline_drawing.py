@@ -30,7 +30,10 @@ from .trace import TraceEntry
 T = TypeVar("T")
 _Point = tuple[float, float]
 
-_WIDTH, _LEFT, _TOP, _BOTTOM = 1100, 110, 96, 56
+_WIDTH = 1100
+_LEFT = 110
+_TOP = 96
+_BOTTOM = 56
 _MAX_ROWS = 60
 _MAX_ARROWS = 2500
 _MAX_TOLD = 40
@@ -45,7 +48,9 @@ _STUB = 0.4
 """The length of the line for a lost message, relative to the height of a row."""
 _NO_NODES = ("network", "cluster", "trace")
 """Subjects of trace entries that are not nodes."""
-_ARRIVES, _LOST, _QUIET = "#4a78a8", "#c8402f", "#9aa3ad"
+_ARRIVES = "#4a78a8"
+_LOST = "#c8402f"
+_QUIET = "#9aa3ad"
 
 _LIFELINES: dict[str, dict[str, Any]] = {
     "running": {},
@@ -65,7 +70,8 @@ _BARS: dict[str, dict[str, Any]] = {
     "unfinished": {"fill": "white", "stroke": _LOST},
 }
 """The look of an attempt or a handler, by its outcome."""
-_DOWN, _CUT = "#e4e6e9", "#fbe9c6"
+_DOWN = "#e4e6e9"
+_CUT = "#fbe9c6"
 _LETTER = 5.8
 """The width of a letter in a label."""
 _CIRCLE = "M-5 0a5 5 0 1 0 10 0a5 5 0 1 0 -10 0z"
@@ -226,7 +232,8 @@ def _legend_of_calls(y: float) -> Iterator[str]:
 
 
 def _bands(picture: _Picture) -> Iterator[str]:
-    scale, nodes = picture.scale, list(picture.rows)
+    scale = picture.scale
+    nodes = list(picture.rows)
     bands = [
         (start, end, node, f"cut off from {', '.join(others)}", _CUT)
         for start, end, node, others in cuts(picture.timeline.faults, nodes)
@@ -238,7 +245,8 @@ def _bands(picture: _Picture) -> Iterator[str]:
         if state != "running"
     ]
     for start, end, node, words, fill in bands:
-        left, right = scale(max(start, scale.start)), scale(min(end, scale.end))
+        left = scale(max(start, scale.start))
+        right = scale(min(end, scale.end))
         top = picture.rows[node] - picture.height / 2 + 2
         if right - left >= 1:
             yield element("rect", x=left, y=top, width=right - left, height=picture.height - 4, fill=fill, title=words)
@@ -251,8 +259,10 @@ def _draw_calls(spans: Sequence[CallSpan], picture: _Picture) -> Iterator[str]:
     labels: dict[float, list[tuple[float, float]]] = {}
     bars: list[str] = []
     for span in sorted(spans, key=lambda span: (not span.is_repeated, span.outcome == "result"))[:_MAX_ARROWS]:
-        first, is_unusual = span.entries[0], span.is_repeated or (span.outcome != "result" and span.end < math.inf)
-        x, y = scale(first.at), picture.rows[first.node] + (7 if span.is_handler else -12)
+        first = span.entries[0]
+        is_unusual = span.is_repeated or (span.outcome != "result" and span.end < math.inf)
+        x = scale(first.at)
+        y = picture.rows[first.node] + (7 if span.is_handler else -12)
         if span.caller is not None and span.caller.node in picture.rows:
             origin = scale(span.caller.at), picture.rows[span.caller.node] - 7
             yield line(origin, (x, y), stroke=_ARRIVES, stroke_opacity=0.9 if is_unusual else 0.2)
@@ -260,7 +270,8 @@ def _draw_calls(spans: Sequence[CallSpan], picture: _Picture) -> Iterator[str]:
         bars.append(element("rect", x=x, y=y, width=width, height=5, title=_title(span.entries), **_BARS[span.outcome]))
         words = first.what.partition(" ")[2][:50] + (", served more than once" if span.is_repeated else "")
         right = min(x + 3 + _LETTER * len(words), _WIDTH)
-        left, taken = right - _LETTER * len(words), labels.setdefault(y, [])
+        left = right - _LETTER * len(words)
+        taken = labels.setdefault(y, [])
         if is_unusual and all(right < start or end < left for start, end in taken):
             taken.append((left, right))
             bars.append(text(left, y + (17 if span.is_handler else -4), words, size=10, fill=_LOST))
@@ -277,7 +288,8 @@ def _lifelines(picture: _Picture) -> Iterator[str]:
 
 def _states(node: str, picture: _Picture) -> Iterator[tuple[float, float, str]]:
     """Yield the periods in which a node was running, down or paused."""
-    state, since = "running", picture.scale.start
+    state = "running"
+    since = picture.scale.start
     for note in picture.timeline.faults:
         after = next((after for words, after in _CHANGES.items() if note.what.startswith(words)), None)
         if after is not None and note.node == node and note.at <= picture.scale.end:
@@ -289,7 +301,8 @@ def _states(node: str, picture: _Picture) -> Iterator[tuple[float, float, str]]:
 
 def _draw_messages(bundle: Sequence[Flight], picture: _Picture) -> Iterator[str]:
     """Draw messages that share an arrow."""
-    flight, title = bundle[0], _title(bundle)
+    flight = bundle[0]
+    title = _title(bundle)
     start = picture.scale(flight.first), picture.rows.get(flight.message.source, picture.bottom)
     end_y = picture.rows.get(flight.message.destination, picture.bottom)
     if flight.ended is not None and not flight.is_lost:
@@ -304,7 +317,8 @@ def _arrow(start: _Point, end: _Point, title: str = "") -> str:
 
 
 def _stub(start: _Point, length: float, *, is_lost: bool, title: str = "") -> Iterator[str]:
-    x, y = start[0], start[1] + length
+    x = start[0]
+    y = start[1] + length
     yield line(start, (x, y), stroke=_LOST if is_lost else _ARRIVES, stroke_dasharray="4 2", title=title)
     if is_lost:
         cross = f"M{x - 3:.1f} {y - 3:.1f}l6 6m0 -6l-6 6"
@@ -339,7 +353,8 @@ def _draw_faults(faults: Sequence[Sequence[TraceEntry]], picture: _Picture) -> I
     for found in _together(numbered, lambda pair: picture.scale(pair[1].at) // _COLUMN):
         number, first = found[0]
         notes = [note for _, note in found]
-        x, title = picture.scale(first.at), _title(notes)
+        x = picture.scale(first.at)
+        title = _title(notes)
         yield line((x, _TOP - 8), (x, picture.bottom), stroke_dasharray="3 3", title=title)
         if x >= free_from:
             yield text(x, _TOP - 12, str(number), anchor="middle", title=title)

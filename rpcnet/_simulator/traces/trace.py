@@ -264,7 +264,8 @@ def _header(line: bytes) -> TraceHeader:
     if data.get("version") != VERSION:
         raise _WrongError(f"version = {_shown(data.get('version'))}: this version of rpcnet reads {VERSION}")
     _check_keys(data, _HEADER_KEYS)
-    seed, nodes = data.get("seed"), data.get("nodes")
+    seed = data.get("seed")
+    nodes = data.get("nodes")
     if seed is not None and type(seed) is not int:
         raise _WrongError(f"seed = {_shown(seed)}: must be a whole number, or null")
     if not isinstance(nodes, list) or not all(isinstance(name, str) for name in nodes):

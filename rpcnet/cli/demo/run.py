@@ -166,8 +166,10 @@ class _Demo:
         self._pending = iter(files.files)
         self._lost = 0
         self._third_done = trio.Event()
-        self._killed, self._replacement = "", ""
-        self._killed_at, self._failed_at = 0.0, 0.0
+        self._killed = ""
+        self._replacement = ""
+        self._killed_at = 0.0
+        self._failed_at = 0.0
         self._failed, self._replaced = trio.Event(), trio.Event()
         self._work_seconds = 0.0
         self.reports: dict[str, FileReport] = {}

@@ -25,7 +25,9 @@ _JOINED_BYTES = 8 << 20
 """A large stream is sent in parts of this size, so that no second copy of the whole is needed."""
 _FEW_FRAMES = 8
 _SAMPLES = 64
-_MAX_VALUES, _MAX_ITEMS, _MAX_LEVELS = 64, 16, 4
+_MAX_VALUES = 64
+_MAX_ITEMS = 16
+_MAX_LEVELS = 4
 """How much of a task is searched for repeated values."""
 
 
@@ -69,7 +71,8 @@ def joined(pieces: Iterable[Any]) -> Iterator[Any]:
     for piece in others:
         if run and (len(piece) >= SHARED_BYTES or size >= _JOINED_BYTES):
             yield b"".join(run)
-            run, size = [], 0
+            run = []
+            size = 0
         if len(piece) >= SHARED_BYTES:
             yield piece
         else:

@@ -127,8 +127,11 @@ class Dispatcher:
         """Functions that must not block."""
         self.broken: Callable[[], BaseException] | None = None
         """Makes the error of all further tasks."""
-        self._cluster, self._options, self._idempotent = cluster, options, options.idempotent
-        self._files, self._roster = files, roster
+        self._cluster = cluster
+        self._options = options
+        self._idempotent = options.idempotent
+        self._files = files
+        self._roster = roster
         self._hosts = UnequalHosts(roster, self.advisor.warn, idempotent=options.idempotent)
         self._pid = os.getpid()
         self._lock = threading.RLock()  # the garbage collector may close a map in any thread
@@ -357,12 +360,14 @@ class Dispatcher:
                     self._forget(job).group.cancel(chunk.tasks)
         for group in groups:
             with self._lock:
-                tasks, group.waiting = group.waiting + self._held.pop(group, []), []
+                tasks = group.waiting + self._held.pop(group, [])
+                group.waiting = []
             group.cancel(tasks)
 
     def _break(self, error: Callable[[], BaseException]) -> None:
         with self._lock:
-            self.broken, self._is_closing = error, True
+            self.broken = error
+            self._is_closing = True
             self._release_held()
             lost = [(group, group.waiting) for group in self._queue] + [chunk[:2] for chunk in self._calls.values()]
             lost += [(parcel.group, parcel.tasks) for parcel in self._parcels]
@@ -408,7 +413,8 @@ class Dispatcher:
         if not ((self._files.mirror is None or self._has_files(chunk)) and group.start()):
             return
         chunk = chunk._replace(hosts=self._roster.hosts)
-        avoided, first = self._hosts.avoided_by(group, tasks[0]), tasks[0].first_run
+        avoided = self._hosts.avoided_by(group, tasks[0])
+        first = tasks[0].first_run
         if avoided is None and first is not None:
             self.note_failure(group, first.summary, first.host)
             self._finish(chunk, {tasks[0].position: first.error})
@@ -520,7 +526,9 @@ class Dispatcher:
 
     def _after_reply(self, chunk: _Chunk, node: NodeInfo, results: list[Pickle], reply: Reply) -> _Sorted:
         self._learn(chunk, reply, results)
-        group, task, rest = chunk.group, chunk.tasks[len(results) - 1], chunk.tasks[len(results) :]
+        group = chunk.group
+        task = chunk.tasks[len(results) - 1]
+        rest = chunk.tasks[len(results) :]
         if reply.failed is None:
             self._judge(chunk, has_failed=False)
             return self._taken(chunk, node.name, results, reply.files), rest
@@ -569,7 +577,8 @@ class Dispatcher:
             group.measure(reply, results)
             if function.digest is not None:
                 self._loaded.put(function.digest, function.size, function.size)
-        copying, group.pickling_seconds = reply.copy_seconds + group.pickling_seconds, 0
+        copying = reply.copy_seconds + group.pickling_seconds
+        group.pickling_seconds = 0
         sizes = function.size, chunk.tasks[0].arguments.size
         self.advisor.note_costs(group.contents, sizes, copying, reply.run_seconds)
         self.advisor.note_reports(reply.reports, group.contents, self.workers)
@@ -594,7 +603,8 @@ class Dispatcher:
             self._files.mirror.note_crash(host)
         outcomes = self._taken(chunk, host, remains.results or (), FileReport(host, [], None))
         end = len(tasks) if remains.results is None else len(outcomes) + 1
-        suspects, rest = tasks[len(outcomes) : end], tasks[end:]
+        suspects = tasks[len(outcomes) : end]
+        rest = tasks[end:]
         if remains.hung_at is not None and len(suspects) == 1:
             error = partial(timeout_error, self._options.task_timeout, _machine(host), remains.hung_at)
             self._hosts.note_failure(host, summary := summary_of(error()))

@@ -230,7 +230,8 @@ class ClusterExecutor(Executor):
         batch: Batch | None = None,
     ) -> Submission:
         self._check_open()
-        group, begun = Submission(future), time.perf_counter()
+        group = Submission(future)
+        begun = time.perf_counter()
         group.failures = failures or Failures(is_read=True)  # joblib reads its own
         group.batch = batch or group.batch
         try:
@@ -248,9 +249,11 @@ class ClusterExecutor(Executor):
 
     def _pickle(self, group: Submission, fn: object, args: object, kwargs: object) -> Pickle:
         fn, args, kwargs = GeneratorCopies().in_call(fn, args, kwargs)
-        dispatcher, repeats = self._dispatcher, None
+        dispatcher = self._dispatcher
+        repeats = None
         if (previous := self._latest_long_task()) is not None:
-            repeats, previous.repeats = previous.repeats, None
+            repeats = previous.repeats
+            previous.repeats = None
         task = [None, args, kwargs] if dispatcher.keeps_globals else (fn, args, kwargs)
         ordered = task if repeats is None else repeats.put_first(task)
         if dispatcher.keeps_globals:

@@ -140,7 +140,8 @@ class FileRange:
 
     def __init__(self, file: OpenFile, offset: int, size: int) -> None:
         self.file, self.address = file, file.address._replace(span=(offset, size))
-        self._offset, self._size = offset, size
+        self._offset = offset
+        self._size = size
 
     def __len__(self) -> int:
         return self._size
@@ -190,7 +191,9 @@ def _map_privately(descriptor: int, offset: int, size: int) -> memoryview:
         raise OSError("the file of a memmap has been truncated")
     if len(_mapped) % _COLLECT_AFTER == _COLLECT_AFTER - 1:
         gc.collect()
-    before, access, flags = offset % mmap.PAGESIZE, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE | _NO_RESERVE
+    before = offset % mmap.PAGESIZE
+    access = mmap.PROT_READ | mmap.PROT_WRITE
+    flags = mmap.MAP_PRIVATE | _NO_RESERVE
     start = _libc().mmap(None, before + size, access, flags, descriptor, offset - before)
     if start == ctypes.c_void_p(-1).value:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

@@ -133,7 +133,8 @@ class Group:
 
     def take(self, workers: int, before: float = math.inf) -> list[Task]:
         """Remove the tasks of the next chunk, of those submitted before a moment, and return them."""
-        count, room = self._count(workers), _CHUNK_BYTES if self._chunksize is None else _MAX_CHUNK_BYTES
+        count = self._count(workers)
+        room = _CHUNK_BYTES if self._chunksize is None else _MAX_CHUNK_BYTES
         tasks = [first := heapq.heappop(self.waiting)]
         room -= first.arguments.size
         while len(tasks) < count and self.waiting and not first.is_alone and self.waiting[0].submitted_at < before:
@@ -154,7 +155,8 @@ class Group:
 
     def measure(self, reply: Reply, results: list[Pickle]) -> None:
         """Learn from a chunk how long the tasks take, and how large their results are."""
-        self._task_seconds, self._copied_bytes = max(reply.seconds / len(results), 1e-7), reply.copied_bytes
+        self._task_seconds = max(reply.seconds / len(results), 1e-7)
+        self._copied_bytes = reply.copied_bytes
         self._result_bytes = sum([each.size for each in results]) / len(results)
 
     def count_waiting(self) -> int:

@@ -50,7 +50,8 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     def __init__(self, *, submit: Submit, dispatcher: Dispatcher, nesting_level: int | None = None) -> None:
         super().__init__(nesting_level=nesting_level)
         self.parallel: Any = None
-        self._submit, self._dispatcher = submit, dispatcher
+        self._submit = submit
+        self._dispatcher = dispatcher
         self._n_jobs = self._asked_n_jobs = 1
         self._call = Batch()
         """Stands for the current call of its ``Parallel``."""
@@ -79,7 +80,8 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             own = type(self)(submit=self._submit, dispatcher=self._dispatcher, nesting_level=self.nesting_level)
             own.parallel = parallel
             raise FallbackToBackend(own)
-        self._n_jobs, self._asked_n_jobs = self.effective_n_jobs(n_jobs), n_jobs
+        self._n_jobs = self.effective_n_jobs(n_jobs)
+        self._asked_n_jobs = n_jobs
         return self._n_jobs
 
     def start_call(self) -> None:
@@ -140,13 +142,15 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     def abort_everything(self, ensure_ready: bool = True) -> None:  # noqa: FBT001, FBT002 - joblib's signature
         with self._lock:
             self._waiting.clear()
-            groups, self._running = [group for group in self._running.values() if group is not None], {}
+            groups = [group for group in self._running.values() if group is not None]
+            self._running = {}
         self._dispatcher.cancel(groups, kills=True)
 
     def terminate(self) -> None:
         self.stop_call()
         self.reset_batch_stats()
-        ended, self._callbacks = self._callbacks, ThreadPoolExecutor(1, "rpcnet joblib")
+        ended = self._callbacks
+        self._callbacks = ThreadPoolExecutor(1, "rpcnet joblib")
         ended.shutdown(wait=False)
 
     def _hand_over(self, callback: Callback | None, future: Future[Any]) -> None:

@@ -37,7 +37,8 @@ class Journal:
     """The worker's side."""
 
     def __init__(self, file: io.FileIO, task_timeout: float | None) -> None:
-        self._file, self._task_timeout = file, task_timeout
+        self._file = file
+        self._task_timeout = task_timeout
         self._has_begun = False
         self._deadline = NO_DEADLINE
         self._pid = os.getpid()
@@ -90,7 +91,9 @@ class Remains(NamedTuple):
         """Return None for the response of a worker that lives."""
         if len(response[0]):
             return None
-        content, results, end = bytes(response[2]), None, 0
+        content = bytes(response[2])
+        results = None
+        end = 0
         if (file := io.BytesIO(content)).read(len(_BEGUN)) == _BEGUN:
             results = list[Pickle]()
             with suppress(EOFError, pickle.UnpicklingError):  # a crash may have cut off the last one

@@ -50,7 +50,8 @@ class Map(Group):
         chunksize: int | None,
         buffersize: float,
     ) -> None:
-        contents, begun = Contents(), time.perf_counter()
+        contents = Contents()
+        begun = time.perf_counter()
         try:
             make = dispatcher.remembered.pickler if dispatcher.keeps_globals else FunctionPickler
             pickler = despite_annotations(

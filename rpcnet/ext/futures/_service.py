@@ -191,7 +191,10 @@ class _RunningChunk:
         self._results: list[Pickle] = []
         self._failed: tuple[Stage, Failure] | None = None
         self._reports: list[Report] = []
-        self._begun, self._copy_seconds, self._run_seconds, self._copied_bytes = math.inf, 0.0, 0.0, 0
+        self._begun = math.inf
+        self._copy_seconds = 0.0
+        self._run_seconds = 0.0
+        self._copied_bytes = 0
 
     def open(self, parts: list[memoryview]) -> None:
         self._tasks, self.limits = unpack(parts)
@@ -200,8 +203,10 @@ class _RunningChunk:
 
     def run(self, function: Copies | KeptFunction) -> None:
         """Run the first tasks."""
-        self._begun, self._copied_bytes = time.perf_counter(), function.copied_bytes
-        until, room = self._begun + self.limits.seconds, self.limits.result_bytes
+        self._begun = time.perf_counter()
+        self._copied_bytes = function.copied_bytes
+        until = self._begun + self.limits.seconds
+        room = self.limits.result_bytes
         for task, supplement in zip_longest(self._tasks, self.limits.supplements):
             result = copy_context().run(self._run_task, function, task, supplement)
             room -= result.size

@@ -26,7 +26,8 @@ from ._groups import Group, Task
 
 _IDEMPOTENT = "; with idempotent=True, a task runs again elsewhere after OSError or ImportError"
 _AVOIDED_AFTER = 2
-_NAMED_AFTER, _NAMED_AFTER_IF_TRUSTED = 5, 20
+_NAMED_AFTER = 5
+_NAMED_AFTER_IF_TRUSTED = 20
 """Failures in a row. Even if half of all inputs are bad, a healthy host has twenty once in a million tasks."""
 
 
@@ -46,7 +47,8 @@ class UnequalHosts:
     """The evidence of one executor. Only its thread uses this."""
 
     def __init__(self, roster: Roster, warn: Callable[..., None], *, idempotent: bool) -> None:
-        self._roster, self._warn = roster, warn
+        self._roster = roster
+        self._warn = warn
         self._remedy = "unless those inputs are bad, repair it or remove it from hosts=" + _IDEMPOTENT * (
             not idempotent
         )
@@ -97,7 +99,8 @@ class UnequalHosts:
 
     def take_news(self) -> bool:
         """Return whether held tasks may have lost their reason to wait, since this was last called."""
-        before, self._seen = self._seen, self._roster.hosts
+        before = self._seen
+        self._seen = self._roster.hosts
         return before is not self._seen
 
     def note_failed_initializer(self, host: str, boot_id: int) -> None:
@@ -116,7 +119,8 @@ class UnequalHosts:
         record = self._records[host]
         if not record.is_trusted:
             self._seen = None
-        record.is_trusted, record.failures = True, 0
+        record.is_trusted = True
+        record.failures = 0
         self._suspects.discard(host)
         if (first := task.first_run) is not None:
             self._records[first.host].is_trusted = False

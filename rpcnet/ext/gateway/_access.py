@@ -71,7 +71,8 @@ def header_values(scope: Scope, name: bytes) -> list[str]:
 
 def own_path(scope: Scope) -> str:
     """Return the path of a request, without the place at which the gateway is mounted."""
-    root, path = scope.get("root_path", ""), str(scope["path"])
+    root = scope.get("root_path", "")
+    path = str(scope["path"])
     return path.removeprefix(root) if path.startswith(f"{root}/") else path
 
 
@@ -159,7 +160,9 @@ class Guard:
         return error.response()
 
     def _check_source(self, scope: Scope) -> HttpError | None:
-        hosts, origins, is_forwarded = [], [], False
+        hosts = []
+        origins = []
+        is_forwarded = False
         for name, value in scope["headers"]:
             if name == b"host":
                 hosts.append(value)

@@ -202,7 +202,8 @@ class Gateway:
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = IncomingRequest(scope, receive, self._backend.limits)
         response = OutgoingResponse(scope, send, self._spools)
-        exchange, status = Exchange(self._backend, request, response), _CANCELLED
+        exchange = Exchange(self._backend, request, response)
+        status = _CANCELLED
         self._running.add(exchange)
         try:
             await self._route(scope, exchange)
@@ -244,7 +245,8 @@ class Gateway:
         if path in PATHS and scope["method"] == "GET":
             await response.send_whole(await response_for(path))
         elif path == "/openapi.json" and scope["method"] == "GET":
-            methods, root = await self._backend.require_catalog().newest(), scope.get("root_path", "")
+            methods = await self._backend.require_catalog().newest()
+            root = scope.get("root_path", "")
             document = openapi_document(
                 methods, root, self._headers, has_token=self._has_token, token_header=self._token_header
             )

@@ -38,7 +38,8 @@ IDLE_TIMEOUT = 30.0
 _TLS_SHUTDOWN_TIMEOUT = 24 * 3600.0
 """It also cuts a client that is still reading, so the check of progress takes its place."""
 _SIOCOUTQNSD = 0x894B
-_MAX_GROUP, _MIN_GROUPS = 128, 16
+_MAX_GROUP = 128
+_MIN_GROUPS = 16
 ACCEPT_PAUSE = 1.0
 """Seconds to wait if the system can open no further connection, as in asyncio."""
 
@@ -181,8 +182,11 @@ class LimitedServer:
     def __init__(
         self, app: ASGIApp, listener: socket.socket, tls: ssl.SSLContext | None, max_connections: int, keep_alive: float
     ) -> None:
-        self._app, self._listener, self._tls = app, listener, tls
-        self._max_connections, self._keep_alive = max_connections, keep_alive
+        self._app = app
+        self._listener = listener
+        self._tls = tls
+        self._max_connections = max_connections
+        self._keep_alive = keep_alive
         self._requests: set[asyncio.Task[None]] = set()
         self._open: dict[_Connection, asyncio.Task[None]] = {}
         """The oldest first."""

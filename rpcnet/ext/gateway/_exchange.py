@@ -134,9 +134,11 @@ class Exchange:
 
     def interrupt(self, reason: HttpError | None) -> None:
         """Cancel the call, if there is one, and answer with an error; None if nobody would read it."""
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is not None:
-            self._is_interrupted, self._reason = True, reason
+            self._is_interrupted = True
+            self._reason = reason
             task.cancel()
 
     def _on_disconnect(self) -> None:
@@ -189,7 +191,8 @@ class Exchange:
                         versions = await catalog.versions(service, name, complete=complete)
                 for method in versions:
                     if method not in errors:
-                        self.method_name, self._has_streams = f"{service}.{name}", method.shape is not _UNARY
+                        self.method_name = f"{service}.{name}"
+                        self._has_streams = method.shape is not _UNARY
                         async with rpcnet.ext.asyncio.timeout(self._remaining()):
                             await self._try(method, metadata, errors)
                         if method not in errors:
@@ -224,7 +227,8 @@ class Exchange:
             errors[method] = error
 
     async def _call_unless_overloaded(self, function: Callable[..., Awaitable[object]], args: list[Any]) -> object:
-        shedder, begun = self._backend.shedders[self.method_name], time.monotonic()
+        shedder = self._backend.shedders[self.method_name]
+        begun = time.monotonic()
         if self._allowed == math.inf and shedder.refuses(begun):  # with a deadline, the node decides
             if not await self._passes_as_probe(shedder, begun):
                 self._backend.shed += 1

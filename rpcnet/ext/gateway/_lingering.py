@@ -26,7 +26,8 @@ def closes_after_a_body(scope: Scope) -> bool:
 
 async def answer_and_linger(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
     """Run an application. Its whole response is sent at once, but only ends when the request has ended."""
-    has_more, is_held = True, False
+    has_more = True
+    is_held = False
 
     async def receive_and_note() -> Message:
         nonlocal has_more
@@ -37,7 +38,8 @@ async def answer_and_linger(app: ASGIApp, scope: Scope, receive: Receive, send: 
     async def send_and_hold(message: Message) -> None:
         nonlocal is_held
         if has_more and message["type"] == "http.response.body" and not message.get("more_body", False):
-            message, is_held = {**message, "more_body": True}, True
+            message = {**message, "more_body": True}
+            is_held = True
         await send(message)
 
     await app(scope, receive_and_note, send_and_hold)

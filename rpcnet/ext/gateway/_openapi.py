@@ -101,7 +101,9 @@ def _with_titles(schemas: dict[str, Schema]) -> dict[str, Schema]:
         return re.sub(r"[^a-z0-9]", "", name.lower())
 
     short = {key: key.partition(".")[2] or key for key in schemas}
-    counts, taken, found = Counter(map(word, short.values())), set[str](), {}
+    counts = Counter(map(word, short.values()))
+    taken = set[str]()
+    found = {}
     for key in sorted(schemas):
         title = wanted = re.sub(r"[.-]", "", short[key] if counts[word(short[key])] == 1 else key)
         number = 1
@@ -117,7 +119,9 @@ class _Operation:
     """Describes one method, and adds the classes and enums that it uses to ``schemas``."""
 
     def __init__(self, method: Method, schemas: dict[str, Schema]) -> None:
-        self._method, self._description, self._json = method, method.description, method.json
+        self._method = method
+        self._description = method.description
+        self._json = method.json
         self._schemas = schemas
         aliases = reversed(method.json.aliases.items()) if method.style is Style.FASTAPI else ()
         self._keys = {one.name: one.name for one in method.description.parameters} | {
@@ -188,7 +192,8 @@ class _Operation:
 
     def _arguments(self) -> Schema:
         """Return the schema of the body."""
-        parameters, keys = self._description.parameters, self._keys
+        parameters = self._description.parameters
+        keys = self._keys
         properties = {keys[one.name]: self._adopted(self._json.parameters[one.name]) for one in parameters}
         schema = object_schema(properties, [keys[one.name] for one in parameters if one.required], is_input=True)
         return _with_gaps(schema, parameters) if self._method.is_of_older_node else schema

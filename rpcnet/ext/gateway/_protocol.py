@@ -52,7 +52,8 @@ _SLICE_BYTES = 4 << 10
 """The parser cannot be paused, so it gets little at a time."""
 _TLS_SLICE_BYTES = 64 << 10
 _LINGER = struct.Struct("HH" if sys.platform == "win32" else "ii")
-_RESET_ON_CLOSE, _FLUSH_ON_CLOSE = _LINGER.pack(1, 0), _LINGER.pack(0, 0)
+_RESET_ON_CLOSE = _LINGER.pack(1, 0)
+_FLUSH_ON_CLOSE = _LINGER.pack(0, 0)
 _PHRASES = {status.value: status.phrase.encode() for status in http.HTTPStatus}
 _URL = re.compile(rb"https?://([^/]*)(.*)", re.IGNORECASE)
 _ASGI = {"version": "3.0"}
@@ -113,7 +114,8 @@ class _Request:
         if message["type"] == "http.response.start":
             self._start(message["status"], message["headers"])
             return
-        data, has_more = message.get("body", b""), message.get("more_body", False)
+        data = message.get("body", b"")
+        has_more = message.get("more_body", False)
         if self.scope["method"] == "HEAD":
             data = b""
         elif self._is_chunked:
@@ -149,7 +151,9 @@ class HttpConnection(asyncio.Protocol):
 
     def __init__(self, app: ASGIApp, tasks: set[asyncio.Task[None]], state: dict[str, Any]) -> None:
         self.loop = asyncio.get_running_loop()
-        self._app, self._tasks, self._state = app, tasks, state
+        self._app = app
+        self._tasks = tasks
+        self._state = state
         self._new_context = copier_of(copy_context())
         """A request may start in the task of the previous one, whose user it must not inherit."""
         self._unanswered: deque[_Request] = deque()
@@ -273,7 +277,8 @@ class HttpConnection(asyncio.Protocol):
 
     def read_on(self) -> None:
         """Parse what has arrived, and pause or resume reading."""
-        data, start = self._unparsed, 0
+        data = self._unparsed
+        start = 0
         while start < len(data) and len(self._unanswered) < 2 and self._parser is not None:
             self._feed(self._parser, data[start : start + _SLICE_BYTES])
             start += _SLICE_BYTES
@@ -291,7 +296,8 @@ class HttpConnection(asyncio.Protocol):
                 parser.feed_data(data)
                 break
             except httptools.HttpParserUpgrade as upgrade:  # the parser has taken the body for the other protocol
-                data, self._head_without_upgrade = self._head_without_upgrade + data[upgrade.args[0] :], b""
+                data = self._head_without_upgrade + data[upgrade.args[0] :]
+                self._head_without_upgrade = b""
                 parser = self._parser = httptools.HttpRequestParser(self)
             except httptools.HttpParserError:
                 self._refuse(b"Invalid HTTP request received.")
@@ -305,7 +311,8 @@ class HttpConnection(asyncio.Protocol):
             self._unanswered.pop()
             self._incoming = None
         if self._unanswered and self._incoming is None:
-            self._parser, self._unanswered[-1].is_last = None, True
+            self._parser = None
+            self._unanswered[-1].is_last = True
         elif self._unanswered and self._unanswered[0].has_started:
             self.abort()
         else:
@@ -322,7 +329,9 @@ class HttpConnection(asyncio.Protocol):
 
     def on_headers_complete(self) -> None:
         parser: Any = self._parser
-        headers, version, method = self._headers, parser.get_http_version(), parser.get_method()
+        headers = self._headers
+        version = parser.get_http_version()
+        method = parser.get_method()
         by_name = _checked(version, headers)
         if parser.should_upgrade():
             self._head_without_upgrade = _without_upgrade(method, self._target, version, headers)
@@ -348,14 +357,18 @@ class HttpConnection(asyncio.Protocol):
             self._start(request)
 
     def on_body(self, block: bytes) -> None:
-        self._head_bytes, request = 0, self._incoming
+        self._head_bytes = 0
+        request = self._incoming
         if request is not None and not request.is_over:  # the rest of a body that was answered early is dropped
             request.unread += block
             request.wake()
 
     def on_message_complete(self) -> None:
-        request, self._incoming = self._incoming, None
-        self._head_bytes, self._headers, self._target = 0, [], b""
+        request = self._incoming
+        self._incoming = None
+        self._head_bytes = 0
+        self._headers = []
+        self._target = b""
         if request is not None:
             request.has_more = False
             request.wake()

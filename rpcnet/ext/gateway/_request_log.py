@@ -43,7 +43,9 @@ class RequestLog:
     def __init__(self, app: ASGIApp, keys: Sequence[str], *, has_access_log: bool) -> None:
         check_logged_keys("log_metadata", keys)
         configure_logs(keys, has_access_log=has_access_log)
-        self._app, self._keys, self._has_access_log = app, keys, has_access_log
+        self._app = app
+        self._keys = keys
+        self._has_access_log = has_access_log
         self._has_ids = _REQUEST_ID.decode() in keys
         self.is_enabled = has_access_log or bool(keys)
 
@@ -84,7 +86,8 @@ def _add_request_id(scope: Scope) -> None:
 
 
 def _log(scope: Scope, fields: Mapping[str, str], http_status: int, seconds: float) -> None:
-    verb, path = field_text(scope["method"]), field_text(scope["path"])
+    verb = field_text(scope["method"])
+    path = field_text(scope["path"])
     status = fields.get("status") or (Status.OK if http_status < 400 else Status.PERMISSION_DENIED).name  # of CORS
     more = {"http_method": verb, "path": path, "http_status": http_status, "status": status, "seconds": seconds}
     log_access(

@@ -32,7 +32,9 @@ from ._errors import HttpError, is_own_error
 from ._limits import GatewayLimits
 from ._methods import Method
 
-JSON, JSON_LINES, BYTES = "application/json", "application/x-ndjson", "application/octet-stream"
+JSON = "application/json"
+JSON_LINES = "application/x-ndjson"
+BYTES = "application/octet-stream"
 _THREAD_BYTES = 32 << 10
 """Longer JSON is converted in a thread, so that other requests go on."""
 _LINES_AT_ONCE = 256
@@ -162,7 +164,8 @@ class IncomingRequest:
     def _check_rare_headers(self, expected: str) -> None:
         encodings = ("gzip", "identity") if expected == JSON else ("identity",)
         if self._encoding not in encodings:
-            message, accepted = f"Content-Encoding: must be {' or '.join(encodings)}", ", ".join(encodings)
+            message = f"Content-Encoding: must be {' or '.join(encodings)}"
+            accepted = ", ".join(encodings)
             raise HttpError(Status.UNIMPLEMENTED, message, 415, {"accept-encoding": accepted})
         if self._headers.get(b"connect-protocol-version", b"1") != b"1":
             raise InvalidInput("Connect-Protocol-Version: must be 1")
@@ -175,7 +178,9 @@ class IncomingRequest:
         _check_size("the body", length, limit)
 
     async def _read_body(self) -> bytes:
-        limit, body, has_more = self._limits.max_body_bytes, bytearray(), True
+        limit = self._limits.max_body_bytes
+        body = bytearray()
+        has_more = True
         self._check_length(limit)
         while has_more:
             block, has_more = await self._next_block()
@@ -187,7 +192,8 @@ class IncomingRequest:
 
     async def _blocks(self) -> AsyncGenerator[bytes, None]:
         self.is_stream_taken = True
-        size, has_more = 0, True
+        size = 0
+        has_more = True
         while has_more:
             block, has_more = await self._next_block()
             size += len(block)
@@ -213,7 +219,8 @@ class IncomingRequest:
     async def _items(self, method: Method) -> AsyncGenerator[list[Any], None]:
         """Yield the items that have arrived, a few at a time. An error is raised after the items before it."""
         number, convert, max_depth = 0, method.item_from_line, self._limits.max_depth
-        count, previous = 0, -1
+        count = 0
+        previous = -1
         gaps = self._gaps = deque(maxlen=_MAX_GAPS)
         async with contextlib.aclosing(self._lines()) as groups:
             async for lines in groups:

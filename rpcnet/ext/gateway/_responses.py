@@ -191,7 +191,8 @@ class _Events:
     _timer: asyncio.TimerHandle
 
     def __init__(self, method: Method, write: Callable[[bytes], Awaitable[None]]) -> None:
-        self._method, self._write = method, write
+        self._method = method
+        self._write = write
         self._loop = asyncio.get_running_loop()
         self._unwritten = bytearray()
         self._comment: asyncio.Task[None] | None = None
@@ -199,7 +200,8 @@ class _Events:
         """Infinity while events are written."""
 
     async def write_all(self, results: AsyncIterator[Any]) -> None:
-        method, unwritten = self._method, self._unwritten
+        method = self._method
+        unwritten = self._unwritten
         self._timer = self._loop.call_at(self._comment_at, self._on_timer)
         try:
             while (values := await next_values(results)) is not None:
@@ -224,7 +226,8 @@ class _Events:
 
     async def _flush(self) -> None:
         if self._unwritten:
-            events, self._comment_at = bytes(self._unwritten), math.inf
+            events = bytes(self._unwritten)
+            self._comment_at = math.inf
             self._unwritten.clear()
             if self._comment is not None:
                 await self._comment

@@ -84,7 +84,8 @@ class GatewayServer:
         self._security = security
         self._exit_code = 0
         self._tls = None if tls is None else tls_context(*tls)
-        self._max_connections, self._keep_alive = max_connections, keep_alive
+        self._max_connections = max_connections
+        self._keep_alive = keep_alive
         self.stopping = asyncio.Event()
         """Set when the drain begins."""
         self._draining: asyncio.Task[None] | None = None

@@ -25,7 +25,8 @@ from collections import deque
 
 from rpcnet._core.calls.concurrency_limit import ConcurrencyLimit
 
-_MIN_DISCONNECTS, _RECENT = 3, 16
+_MIN_DISCONNECTS = 3
+_RECENT = 16
 _FORGET_AFTER = 5.0
 _CLEARLY_LONGER = 1.2
 _MOMENT = 0.1
@@ -40,7 +41,8 @@ _PROBE_AFTER = 2.0
 """If refusals are rare, the next probe is due so many seconds after the client of the last one should have left."""
 _PROBE_LENGTH = 2.0
 """How long a probe waits, as a multiple of the patience."""
-_SHORT, _ONE_IN = 0.05, 8
+_SHORT = 0.05
+_ONE_IN = 8
 """Of the calls that take less than so many seconds, only some are recorded, because that takes time too."""
 
 
@@ -58,9 +60,11 @@ class Shedder:
         self._forget_at = -math.inf
         self._short_calls = 0
         self._moments = 0
-        self._moment_at, self._moment_wait = -math.inf, 0.0
+        self._moment_at = -math.inf
+        self._moment_wait = 0.0
         """The time and the wait of the first disconnect at the latest moment."""
-        self._probed_at, self._refusals = -math.inf, 0
+        self._probed_at = -math.inf
+        self._refusals = 0
 
     def refuses(self, now: float) -> bool:
         """Return whether a new request without a deadline would be answered too late."""
@@ -75,7 +79,8 @@ class Shedder:
         interval = _MOMENT if self._refusals >= _REFUSALS_PER_PROBE else self._patience + _PROBE_AFTER
         if now < self._probed_at + interval:
             return 0.0
-        self._probed_at, self._refusals = now, 0
+        self._probed_at = now
+        self._refusals = 0
         return _PROBE_LENGTH * self._patience
 
     def end_probe(self, seconds: float, now: float, *, has_left: bool) -> None:
@@ -112,7 +117,8 @@ class Shedder:
         self._limit.record(ahead, seconds, now, work=seconds, is_late=True)
         self._remember(seconds, now)
         if now > self._moment_at + _MOMENT:
-            self._moment_at, self._moment_wait = now, seconds
+            self._moment_at = now
+            self._moment_wait = seconds
             self._moments += 1
         if max(seconds, self._moment_wait) <= _CLEARLY_LONGER * min(seconds, self._moment_wait):
             self._add_wait(seconds)

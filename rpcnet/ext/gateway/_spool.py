@@ -75,5 +75,6 @@ class Spool:
         return await asyncio.to_thread(self._file.read, _BLOCK_BYTES)
 
     async def _flush(self) -> None:
-        data, self._unwritten = self._unwritten, bytearray()
+        data = self._unwritten
+        self._unwritten = bytearray()
         await asyncio.to_thread(self._file.write, data)

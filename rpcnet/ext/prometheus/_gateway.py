@@ -48,7 +48,8 @@ class GatewayExporter(Collector):
 
 class _OfClient(Collector):
     def __init__(self, middleware: Sequence[object], security: Security | None) -> None:
-        self._middleware, self._security = middleware, security
+        self._middleware = middleware
+        self._security = security
 
     def collect(self) -> list[Family]:
         return [

@@ -282,7 +282,8 @@ class Job:
 
     def result(self) -> Any:
         """Return the result of a job that is over, or raise its error."""
-        error, self.error = self.error, None
+        error = self.error
+        self.error = None
         if error is None:
             return self.value
         try:
@@ -357,7 +358,9 @@ class Job:
             self.fail(error)
 
     def _hide_foreign_deadline(self) -> None:
-        served, run, make = served_call.get(), serving_run.get(), call_maker.get()
+        served = served_call.get()
+        run = serving_run.get()
+        make = call_maker.get()
         if served is not None and (run is None or run.token is not self.bridge.token):
             served_call.set(_ForeignCall(None if make is None else make(served)))
 

@@ -62,7 +62,8 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         else:
             window.max_limit = concurrency or _MAX_THREADS
         self._called = method if isinstance(method, Method) else FunctionThreads(method, window.farm, window.max_limit)
-        self._args, self._kwargs = fixed.args, fixed.keywords
+        self._args = fixed.args
+        self._kwargs = fixed.keywords
         self._items: Iterator[_T] | None = iter(items)
         self._mailbox: Mailbox = new_mailbox()
         self._jobs: OrderedDict[int, tuple[Slot, Job]] = OrderedDict()

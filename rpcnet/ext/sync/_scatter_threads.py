@@ -71,7 +71,9 @@ class FunctionCall(Job):
 
     def __init__(self, threads: FunctionThreads, item: object, mailbox: Mailbox) -> None:
         super().__init__(threads, threads.function.name, NEVER, mailbox)
-        self._function, self._farm, self._item = threads.function, threads.farm, item
+        self._function = threads.function
+        self._farm = threads.farm
+        self._item = item
         self._awaited: Mailbox | None = None
 
     def cancel(self) -> None:

@@ -155,7 +155,8 @@ class ClientThread:
             if self._opened is not None:
                 log.exception("the client of %s has failed, and its next call connects again", self._peer)
         finally:
-            self._is_over, self._task = True, None
+            self._is_over = True
+            self._task = None
             self._settled.set()
             process().threads.discard(self)
 

@@ -113,7 +113,8 @@ class _Deciding:
 
     def ask(self, crowd: _Crowd) -> str:
         """Ask for one decision and return the id of the chosen worker."""
-        where, given = self._where, dict(crowd.active)
+        where = self._where
+        given = dict(crowd.active)
         view = crowd.view(given, self._rng)
         with must_not_raise(where, _DECIDES), promptly(where, "a decision never waits"):
             chosen: Any = self.strategy.select(view)

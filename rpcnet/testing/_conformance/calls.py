@@ -87,7 +87,8 @@ def run_calls(calls: Calls, seed: int) -> None:
     described = describe_service(calls.definition)
 
     async def scenario(cluster: SimulatedCluster) -> None:
-        served, local = _make(calls), _make(calls)
+        served = _make(calls)
+        local = _make(calls)
         contract_of(definition_of(served)).reflected.clear()  # an earlier check may have changed a default
         [server] = await cluster.start(services=lambda _: [served])
         [client] = await cluster.start(tags=lambda _: calls.tags)

@@ -58,7 +58,8 @@ def check_contract(
         AssertionError: a rule is broken.
         ConfigError: Hypothesis is missing, or the deployed service is a different one.
     """
-    described, codecs = describe_service(definition), codecs_of(definition)
+    described = describe_service(definition)
+    codecs = codecs_of(definition)
     for name, method in definition.methods.items():
         _check_description(method, described["methods"][name])
         for example in examples.get(name, ()):
@@ -163,7 +164,8 @@ def _check_description(method: MethodDefinition, described: Mapping[str, Any]) -
     read = definition_of(described_service(copied)).methods[method.name]
     rule = "the description alone is enough to call the method"
     for field in ("shape", "idempotent", "service_name", "requests_name", "requests_index"):
-        one, other = getattr(method, field), getattr(read, field)
+        one = getattr(method, field)
+        other = getattr(read, field)
         require(one == other, where, f"has {field} = {other!r} instead of {one!r}", rule)
     one, other = ([(each.name, each.is_required) for each in found.parameters] for found in (method, read))
     require(one == other, where, f"has the parameters {other} instead of {one}", rule)
@@ -180,7 +182,8 @@ def _check_deployed(described: Mapping[str, Any], deployed: Mapping[str, Any]) -
         AssertionError: they are incompatible.
         ConfigError: ``deployed`` is not a description of this service.
     """
-    name, old_methods = described["name"], deployed.get("methods")
+    name = described["name"]
+    old_methods = deployed.get("methods")
     if deployed.get("name") != name or not isinstance(old_methods, Mapping):
         raise ConfigError(f"check_service: deployed = {shown(deployed)}: must be the description of a service {name!r}")
     for method, old in old_methods.items():

@@ -135,7 +135,8 @@ async def _check_names(environment: Environment, within: float) -> None:
         await _must_return([literal], f"resolve({literal!r})", partial(environment.resolve, literal), rule)
     await must_end("resolve()", partial(environment.resolve, "127.0.0.1"), within)
     for method in ("resolve", "lookup", "lookup_service"):
-        where, look_up = f"{method}() of a name that cannot exist", getattr(environment, method)
+        where = f"{method}() of a name that cannot exist"
+        look_up = getattr(environment, method)
         error = await must_raise((OSError, ConfigError), where, partial(look_up, _NOWHERE), "it raises OSError")
         if isinstance(error, OSError):
             await must_end(f"{method}()", partial(look_up, _UNKNOWN), within)
@@ -144,7 +145,8 @@ async def _check_names(environment: Environment, within: float) -> None:
 
 
 async def _check_threads(environment: Environment, within: float) -> None:
-    where, rule = "run_in_thread()", "it runs the function once, and ends as that does"
+    where = "run_in_thread()"
+    rule = "it runs the function once, and ends as that does"
     runs: list[int] = []
 
     def invert(number: int) -> float:
@@ -158,7 +160,8 @@ async def _check_threads(environment: Environment, within: float) -> None:
 
 
 async def _check_files(environment: Environment, path: str, within: float) -> None:
-    read, missing = partial(environment.read_file, path), f"{path}-that-is-missing"
+    read = partial(environment.read_file, path)
+    missing = f"{path}-that-is-missing"
     for data in (b"one" * 1000, b"", b"three"):
         await _must_return(None, "write_file()", partial(environment.write_file, path, data), "it returns nothing")
         await _must_return(data, "read_file()", read, "what was written last is there, whole")

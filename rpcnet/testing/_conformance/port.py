@@ -34,7 +34,8 @@ _TOO_LARGE = 70_000
 """More bytes than a UDP datagram can have (RFC 768: the length has 16 bits)."""
 _QUIET = 0.2
 """Seconds of silence after which no more datagrams are expected."""
-_FLOOD, _CHUNK = 12_000, 100
+_FLOOD = 12_000
+_CHUNK = 100
 _MAX_REFUSED = 1024
 _MANY_CLOSED = _MAX_REFUSED + 76
 _MAX_WAKES = 1000
@@ -317,7 +318,8 @@ async def _error_of_reader(bench: _Bench, port: _Port) -> Exception | None:
 async def _check_binding(bench: _Bench) -> None:
     a, old = await bench.ports()
     for address, why in ((old.text, "it is taken"), ("nowhere", "it is not an address")):
-        where, rule = f"bind({address!r}), and {why}", "it raises ConfigError, whose message names the address"
+        where = f"bind({address!r}), and {why}"
+        rule = "it raises ConfigError, whose message names the address"
         error = await must_raise(ConfigError, where, partial(bench.bind, address), rule)
         require(address in str(error), where, f"said {str(error)!r}", rule)
     old.close()

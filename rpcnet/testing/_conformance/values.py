@@ -124,7 +124,8 @@ class Maker:
 
     def fields(self, cls: Any, depth: int = _DEPTH, arguments: tuple[Any, ...] = ()) -> Any:
         """Return a strategy for instances of a class; some omit fields that have defaults."""
-        required, others = dict[Any, Any](), dict[Any, Any]()
+        required = dict[Any, Any]()
+        others = dict[Any, Any]()
         for field in fields_of(Annotation(Form.CLASS, cls, arguments)).values():
             if field.delegate is not None and (own := self._find_own(field.declared)) is not None:
                 (others if field.is_optional else required)[field.argument] = own
@@ -136,7 +137,9 @@ class Maker:
 
     def _constrained(self, annotation: Any, depth: int) -> Any:
         """Return a strategy for the values that satisfy constraints, and that the validators leave unchanged."""
-        st, constraints, kind = self._st, constraints_of(annotation), describe(annotation).type
+        st = self._st
+        constraints = constraints_of(annotation)
+        kind = describe(annotation).type
         options = [self.of(annotation.__origin__, depth)]
         for one in (one for constraint in constraints for one in constraint.metadata):
             bounds = [bound for name in ("gt", "ge", "lt", "le") if (bound := getattr(one, name, None)) is not None]
@@ -250,7 +253,8 @@ class Maker:
 
     def _text_class(self, kind: Any) -> Any:
         """Return a strategy for a class that is sent as a string."""
-        st, text = self._st, cast(TextType, text_type(kind))
+        st = self._st
+        text = cast(TextType, text_type(kind))
         if text.classes[0].__module__ == "ipaddress":
             return st.one_of([st.from_type(cls) for cls in text.classes])
         if kind.__name__ == "Fraction":
@@ -359,7 +363,8 @@ def difference(annotation: Any, sent: Any, read: Any, place: str = "") -> str:
         case Form.ANY | Form.PLAIN if _are_numbers(sent, read):
             return "" if sent == read or sent != sent else _told(place, sent, read)  # noqa: PLR0124 - NaN
         case Form.ARRAY if _are(sent, read, described.type):
-            one, other = pack_array(sent), pack_array(read)
+            one = pack_array(sent)
+            other = pack_array(read)
             return "" if one == other and bytes(one.data) == bytes(other.data) else _told(place, sent, read)
     return "" if sent == read and isinstance(sent, type(read)) else _told(place, sent, read)
 
@@ -393,9 +398,11 @@ def _class_difference(described: Annotation, sent: Any, read: Any, place: str) -
         if isinstance(sent, dict):  # a TypedDict, whose keys may be missing
             if name not in sent:
                 continue
-            one, other = sent[name], read.get(name)
+            one = sent[name]
+            other = read.get(name)
         else:
-            one, other = getattr(sent, name), getattr(read, name)
+            one = getattr(sent, name)
+            other = getattr(read, name)
         found = difference(field.annotation, one, other, f"{place}.{name}")
         if found:
             return found

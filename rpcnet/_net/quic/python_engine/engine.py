@@ -154,7 +154,8 @@ class Engine(FastConnection):
     @property
     def peer_chain(self) -> list[bytes]:
         """The certificate whose key the peer holds, and the rest of its chain, as DER; unverified."""
-        certificate, chain = self.tls._peer_certificate, self.tls._peer_certificate_chain
+        certificate = self.tls._peer_certificate
+        chain = self.tls._peer_certificate_chain
         return [] if certificate is None else [one.public_bytes(Encoding.DER) for one in (certificate, *chain)]
 
     @property
@@ -293,7 +294,8 @@ class Engine(FastConnection):
         self._streams_blocked_bidi.clear()
         self._streams_blocked_uni.clear()
         self._streams_blocked_pending = False
-        self._local_next_stream_id_bidi, self._local_next_stream_id_uni = 0, 2
+        self._local_next_stream_id_bidi = 0
+        self._local_next_stream_id_uni = 2
         self._remote_max_data_used = 0
 
     def _unblock_streams(self, is_unidirectional: bool) -> None:  # noqa: FBT001 - aioquic's signature

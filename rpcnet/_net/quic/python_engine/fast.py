@@ -77,7 +77,8 @@ class FastConnection(ReceivingConnection):
     @property
     def has_other_output(self) -> bool:
         """Whether there is more to send than acknowledgements and stream data."""
-        established, path = self._established, self._network_paths[0]
+        established = self._established
+        path = self._network_paths[0]
         return (
             established is None
             or self._close_pending
@@ -96,7 +97,9 @@ class FastConnection(ReceivingConnection):
     @property
     def _owes_limits(self) -> bool:
         """Whether the peer should get more connection credit, or more streams."""
-        data, bidi, uni = self._local_max_data, self._local_max_streams_bidi, self._local_max_streams_uni
+        data = self._local_max_data
+        bidi = self._local_max_streams_bidi
+        uni = self._local_max_streams_uni
         return (
             data.value != data.sent
             or (
@@ -113,7 +116,8 @@ class FastConnection(ReceivingConnection):
 
         So a peer's credit never exceeds the limit of bytes out of order.
         """
-        data, window = self._local_max_data, self._local_max_data_window
+        data = self._local_max_data
+        window = self._local_max_data_window
         if (data.value - self._local_max_data_consumed) * 2 < window:
             data.value = self._local_max_data_consumed + window
         for stream in self._table.limits.values():
@@ -152,7 +156,8 @@ class FastConnection(ReceivingConnection):
         """Send with the engine's code; it pads handshake datagrams to the full size, so this is the smallest then."""
         if self._handshake_confirmed:
             return super().datagrams_to_send(now)
-        full, self._max_datagram_size = self._max_datagram_size, SMALLEST_MAX_DATAGRAM_SIZE
+        full = self._max_datagram_size
+        self._max_datagram_size = SMALLEST_MAX_DATAGRAM_SIZE
         try:
             return super().datagrams_to_send(now)
         finally:
@@ -163,7 +168,8 @@ class FastConnection(ReceivingConnection):
         if GRANTS_BY_DELIVERY:
             self._open_windows()
         engine: Any = self
-        streams, is_keyed = self._table.queue(), isinstance(engine._streams_queue, dict)
+        streams = self._table.queue()
+        is_keyed = isinstance(engine._streams_queue, dict)
         engine._streams_queue = {each.stream_id: each for each in streams} | self._table.limits if is_keyed else streams
         try:
             super()._write_application(builder, network_path, now)
@@ -172,12 +178,14 @@ class FastConnection(ReceivingConnection):
             self._streams_queue.clear()
 
     def _on_keys(self) -> None:
-        self._keys_since, self._former_keys_until = self._packet_number, None
+        self._keys_since = self._packet_number
+        self._former_keys_until = None
         self._check_keys_from = 0
 
     def _maintain_keys(self, now: float) -> bool:
         """Drop the previous keys when no packet can need them; return whether to change keys now."""
-        keys, space = self._keys, self._spaces[tls.Epoch.ONE_RTT]
+        keys = self._keys
+        space = self._spaces[tls.Epoch.ONE_RTT]
         if keys._update_key_requested or not self._handshake_confirmed:
             return keys._update_key_requested
         if keys.former is not None:
@@ -203,7 +211,8 @@ class FastConnection(ReceivingConnection):
             or not self._network_paths[0].is_validated
         ):
             return super().get_timer()
-        space, loss = established.space, self._loss
+        space = established.space
+        loss = self._loss
         if space.loss_time is None and space.ack_eliciting_in_flight:
             probe_timeout = loss.get_probe_timeout()
             timeout = min(probe_timeout * (1 << loss._pto_count), max(_MAX_PROBE_TIMEOUT, 2 * probe_timeout))
@@ -222,7 +231,8 @@ class FastConnection(ReceivingConnection):
         """Return packets with acknowledgements and stream data, as many as may be sent now."""
         self._streams_queue.clear()
         self._pacing_at = None
-        space, pacer = established.space, self._loss._pacer
+        space = established.space
+        pacer = self._loss._pacer
         path = self._network_paths[0]
         datagrams = []
         while True:
@@ -243,7 +253,8 @@ class FastConnection(ReceivingConnection):
 
     def _next_packet(self, established: Established, now: float, *, is_ack_due: bool) -> bytes | None:
         """Build and register a packet; return None if there is nothing that may be sent."""
-        congestion, peer_cid = self._loss._cc, self._peer_cid.cid
+        congestion = self._loss._cc
+        peer_cid = self._peer_cid.cid
         overhead = _HEADER_BYTES + len(peer_cid) + TAG_BYTES
         room = self._max_datagram_size - overhead
         window = congestion.congestion_window - congestion.bytes_in_flight

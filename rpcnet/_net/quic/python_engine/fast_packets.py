@@ -74,7 +74,8 @@ class RenewableKeys(CryptoPair):
     def _update_key(self, trigger: str) -> None:
         former = copy.copy(self.recv)
         super()._update_key(trigger)
-        self.former, self.former_stop = former, _HIGHEST_NUMBER
+        self.former = former
+        self.former_stop = _HIGHEST_NUMBER
         self.on_change()
 
     def update_key(self) -> None:
@@ -130,10 +131,12 @@ class PacketKeys:
         recv, send = self.pair.recv, self.pair.send
         if recv.aead is None or send.aead is None or recv.hp is None or send.hp is None:
             raise ValueError("the connection has no keys")
-        self._opens, self._seals = recv.aead, send.aead
+        self._opens = recv.aead
+        self._seals = send.aead
         self._decrypt: Seal = recv.aead._aead.decrypt
         self._encrypt: Seal = send.aead._aead.encrypt
-        self._iv_in, self._iv_out = recv.aead._iv, send.aead._iv
+        self._iv_in = recv.aead._iv
+        self._iv_out = send.aead._iv
         self._mask_in: Callable[[bytes], bytes] = recv.hp._mask if recv.hp._is_chacha20 else recv.hp._encryptor.update
         self._mask_out: Callable[[bytes], bytes] = send.hp._mask if send.hp._is_chacha20 else send.hp._encryptor.update
         self._phase = recv.key_phase << 2

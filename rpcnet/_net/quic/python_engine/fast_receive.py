@@ -39,9 +39,14 @@ from .fast_recovery import PacketRanges, Recovery, read_acknowledgement
 from .fast_streams import GRANTS_BY_DELIVERY, Stream, StreamReceiver, StreamTable
 
 _ONE_RTT = tls.Epoch.ONE_RTT
-_PADDING, _PING, _ACK = 0x00, 0x01, 0x02
-_FIRST_STREAM, _LAST_STREAM = 0x08, 0x0F
-_FIN, _LENGTH, _OFFSET = 0x01, 0x02, 0x04
+_PADDING = 0x00
+_PING = 0x01
+_ACK = 0x02
+_FIRST_STREAM = 0x08
+_LAST_STREAM = 0x0F
+_FIN = 0x01
+_LENGTH = 0x02
+_OFFSET = 0x04
 _ACK_DELAY = 0.008
 """Seconds that an acknowledgement waits for data; the peer allows for 25 ms (RFC 9000, 18.2)."""
 _OUT_OF_ORDER_BYTES = 32 << 20
@@ -138,7 +143,8 @@ class ReceivingConnection(QuicConnection):
         ):
             return None
         space = self._spaces[_ONE_RTT]
-        loss, received = self._loss, space.ack_queue
+        loss = self._loss
+        received = space.ack_queue
         assert isinstance(loss, Recovery)  # noqa: S101 - for the type checker
         assert isinstance(received, PacketRanges)  # noqa: S101 - as above
         idle_timeout = self._configuration.idle_timeout
@@ -189,7 +195,8 @@ class ReceivingConnection(QuicConnection):
 
     def _record(self, established: Established, number: int, now: float, *, is_eliciting: bool) -> None:
         """Record a received packet, to be acknowledged."""
-        space, queue = established.space, established.received
+        space = established.space
+        queue = established.received
         self._close_at = now + self._idle_timeout()
         self._ack_eliciting_sent_since_receipt = False
         largest = space.largest_received_packet
@@ -231,7 +238,8 @@ class ReceivingConnection(QuicConnection):
         super()._handle_ack_frame(context, frame_type, buf)
 
     def _take_frames(self, established: Established, frames: bytes, path: QuicNetworkPath, now: float) -> bool:
-        position, end = 0, len(frames)
+        position = 0
+        end = len(frames)
         is_eliciting = False
         while position < end:
             kind = frames[position]

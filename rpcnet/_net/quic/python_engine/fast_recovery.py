@@ -205,7 +205,8 @@ def read_acknowledgement(data: bytes, position: int) -> tuple[list[range], int, 
 def write_acknowledgement(ranges: list[range], delay: int, max_bytes: int) -> bytes:
     """Return an ACK frame, without the oldest ranges if they do not fit (RFC 9000, 13.2.3)."""
     newest = ranges[-1]
-    largest, smallest = newest.stop - 1, newest.start
+    largest = newest.stop - 1
+    smallest = newest.start
     if len(ranges) == 1:
         return b"".join((_ACK, write_varint(largest), write_varint(delay), b"\0", write_varint(largest - smallest)))
     first = write_varint(largest - smallest)

@@ -122,7 +122,8 @@ class StreamTable(dict[int, QuicStream]):
 
     def begin_packet(self) -> int:
         """Start a new packet and return the number of queued streams."""
-        self._turn_of_waiting, self._owes_waiting = self._owes_waiting, False
+        self._turn_of_waiting = self._owes_waiting
+        self._owes_waiting = False
         return len(self.fresh) + len(self.waiting)
 
     def next_stream(self) -> Stream:
@@ -164,7 +165,8 @@ class StreamSender(QuicStreamSender):
     def _renew_ranges(self) -> None:
         """Clear the ranges of lost bytes and of those acknowledged out of order, and keep their inner lists at hand."""
         self._pending, self._acked = PacketRanges(), PacketRanges()
-        self._lost, self._islands = self._pending.ranges, self._acked.ranges
+        self._lost = self._pending.ranges
+        self._islands = self._acked.ranges
 
     @property
     def next_offset(self) -> int:
@@ -310,7 +312,8 @@ class StreamReceiver(QuicStreamReceiver):
 
     def handle_frame(self, frame: QuicStreamFrame) -> StreamDataReceived | None:
         """Store the bytes of a frame; return those that are now in order."""
-        was_finished, waiting = self.is_finished, len(self._buffer)
+        was_finished = self.is_finished
+        waiting = len(self._buffer)
         ahead = frame.offset + len(frame.data) - self._buffer_start - waiting
         if frame.offset > self._buffer_start and self.table.out_of_order + ahead > self.table.max_out_of_order:
             why = "too many bytes out of order"
@@ -332,7 +335,8 @@ class StreamReceiver(QuicStreamReceiver):
     def handle_reset(
         self, *, final_size: int, error_code: int = QuicErrorCode.NO_ERROR, **more: int | None
     ) -> StreamReset | None:
-        was_finished, waiting = self.is_finished, len(self._buffer)
+        was_finished = self.is_finished
+        waiting = len(self._buffer)
         event = super().handle_reset(final_size=final_size, error_code=error_code, **more)
         if self.is_finished and not was_finished:
             self.table.out_of_order -= waiting

@@ -45,7 +45,8 @@ class CacheUse:
 
     def end(self) -> list[str]:
         """Check the caches with new entries, and return the names of those whose loss may cost much time."""
-        seconds, lost = time.perf_counter() - self._begun, []
+        seconds = time.perf_counter() - self._begun
+        lost = []
         for cache, function, misses in self._before:
             if cache.cached.cache_info().misses != misses:
                 cache.check_seconds += seconds

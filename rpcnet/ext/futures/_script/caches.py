@@ -80,7 +80,8 @@ def _find(version: Version | None, parameters: dict[str, Any]) -> Any:
 
 def _set_state(cached: Any, state: tuple[Version | None, dict[str, Any]]) -> None:
     version, attributes = state
-    target, function = cached.__wrapped__, attributes["__wrapped__"]
+    target = cached.__wrapped__
+    function = attributes["__wrapped__"]
     if version is not None:
         cache, _ = scopes.current.caches[version.address]
         scopes.current.caches[version.address], target = (cache, function), cache.target

@@ -287,7 +287,8 @@ class FunctionPickler(TaskPickler):
         self._note(partial(vars(definition).get, name, _MISSING) for name in vars(definition))
         self._attributes.append((definition, {*vars(definition), "__slotnames__"}))
         if type(definition) is FunctionType:
-            namespace, names = definition.__globals__, names_in(definition.__code__)
+            namespace = definition.__globals__
+            names = names_in(definition.__code__)
             self._note(partial(namespace.get, name, _MISSING) for name in names if name not in namespace)
         self.included.add(id(definition))
         return self.number_of(definition)

@@ -56,9 +56,12 @@ def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRan
     if array.nbytes < SHARED_BYTES or array.dtype.hasobject or not memoryview(mapping).readonly:
         return NotImplemented
     steps = [(length - 1) * stride for length, stride in zip(array.shape, array.strides, strict=True)]
-    before, size = -sum(step for step in steps if step < 0), sum(map(abs, steps)) + array.itemsize
-    start, buffer = array.ctypes.data - before, None
-    is_dense, is_memmap = array.flags.forc, hasattr(array, "mode")
+    before = -sum(step for step in steps if step < 0)
+    size = sum(map(abs, steps)) + array.itemsize
+    start = array.ctypes.data - before
+    buffer = None
+    is_dense = array.flags.forc
+    is_memmap = hasattr(array, "mode")
     if len(mapping) > _pickles.MAX_BYTES and ((is_dense and not is_memmap) or array.nbytes > _pickles.MAX_BYTES):
         origin = _origin(array, mapping)
         with suppress(OSError):

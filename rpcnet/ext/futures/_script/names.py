@@ -32,7 +32,8 @@ def globals_of_class_bodies(code: CodeType) -> tuple[str, ...]:
         is_annotation = "__classdict__" in each.co_freevars  # newer Pythons evaluate those in a function of their own
         if each.co_flags & inspect.CO_OPTIMIZED and not is_annotation:
             continue
-        assigned, end_of_branches = set(_IMPLICIT), 0
+        assigned = set(_IMPLICIT)
+        end_of_branches = 0
         for instruction in dis.get_instructions(each):
             if instruction.opcode in dis.hasjrel:
                 end_of_branches = max(end_of_branches, instruction.argval)

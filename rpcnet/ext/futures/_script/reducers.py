@@ -46,7 +46,9 @@ class ReducedClass(NamedTuple):
 def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], bool]) -> ReducedClass:
     """Add slots, and the attributes and aliases of an enum's members, to what cloudpickle has made of a class."""
     make, args, state, _, _, set_state = reduced
-    body, key, attributes = args[3], args[-2], state[0]
+    body = args[3]
+    key = args[-2]
+    attributes = state[0]
     attributes.pop("__slotnames__", None)  # pickle caches this, so the second pickle would differ from the first
     attributes["__qualname__"] = cls.__qualname__
     if issubclass(cls, enum.Enum):

@@ -59,11 +59,13 @@ class UnreadFailures:
 
     def _sweep(self, *, is_final: bool) -> None:
         """Forget the failures that were read, and count those that never will be."""
-        unread, self._open = [each for each in self._open if not each.is_read], []
+        unread = [each for each in self._open if not each.is_read]
+        self._open = []
         for each in unread:
             if is_final or (each.reader is not None and each.reader() is None):
                 self._machines.update(each.machines)
-                self._first, each.machines = self._first or each.first, {}
+                self._first = self._first or each.first
+                each.machines = {}
             else:
                 self._open.append(each)
 
