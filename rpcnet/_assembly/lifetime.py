@@ -20,7 +20,7 @@ from typing import Protocol
 import trio
 
 from rpcnet._middleware.middleware import sole_error
-from rpcnet._net.environment import clean_context, current_environment
+from rpcnet._net.environment import clean_context, is_simulated
 from rpcnet._util.context import logged_as
 from rpcnet._util.trio_internals import protect_task_tree
 from rpcnet.errors import NodeCrashed
@@ -109,7 +109,7 @@ async def _serve(
     started: trio.Event,
     failure: list[Exception],
 ) -> None:
-    if not hasattr(current_environment(), "usual_engine"):  # the watchdog of a simulation interrupts stuck tasks
+    if not is_simulated():  # the watchdog of a simulation interrupts stuck tasks
         protect_task_tree()
     try:
         with scope:

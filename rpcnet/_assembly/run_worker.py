@@ -33,7 +33,7 @@ import trio
 from outcome import Error, Outcome
 
 from rpcnet._assembly.worker_process import WorkerProcessAssembly, services_of_pool
-from rpcnet._handlers.serving_loop import is_executor, needs_asyncio_loop, run_serving
+from rpcnet._handlers.serving_loop import needs_asyncio_loop, run_serving
 from rpcnet._handlers.signal_exits import SignalExit
 from rpcnet._middleware.middleware import sole_error
 from rpcnet._net.variables import ReadVariables
@@ -108,6 +108,7 @@ def _run_application(
     """Import and serve the application, add its objects to a list, and return the exit code."""
     homes = Homes()
     read = ReadVariables(settings.get("read_variables", ()))  # A node of 0.8.0 or earlier names none.
+    is_executor = settings.get("is_executor", False)  # A node of 0.9.0 or earlier does not say.
 
     async def serve() -> None:
         services.extend(await services_of_pool(app, found, settings["arguments"], homes))
@@ -116,7 +117,7 @@ def _run_application(
         if os.environ.get("RPCNET_WORKER_INDEX") == "0":  # One warning is enough for a pool.
             read.warn_of_changes()
         with trio.CancelScope() as scope:
-            if not is_executor(found):  # An executor has no service to leave, and its running task gets the exception.
+            if not is_executor:  # An executor has no service to leave, and its running task gets the exception.
                 stop = partial(trio.lowlevel.current_trio_token().run_sync_soon, scope.cancel)
                 homes.in_main_thread(partial(signal_exit.defer, stop))
             await assembly.run(*descriptors[1:3])
@@ -124,7 +125,7 @@ def _run_application(
     try:
         with settings["inheritance"].applied():
             found = import_pool(app, settings["inheritance"].script)
-        run_loop = partial(run_serving, serve, found, _early_middleware(settings))
+        run_loop = partial(run_serving, serve, found, _early_middleware(settings), is_executor=is_executor)
         has_middleware = settings["middleware"] or settings["client_middleware"]  # which the event loop runs
         if wants_main_thread(found) and not (has_middleware or needs_asyncio_loop(found, ())):
             homes.run_loop_aside(run_loop, lambda outcome: exit_without_main_thread(_code_of(outcome, sock)))

@@ -33,7 +33,7 @@ from rpcnet._handlers.service_lifetimes import ServiceLifetimes
 from rpcnet._middleware.middleware import Middleware
 from rpcnet._net.addresses import check_setting
 from rpcnet._net.endpoint import Endpoint, Role
-from rpcnet._net.environment import current_environment
+from rpcnet._net.environment import current_environment, is_simulated
 from rpcnet._net.ports import Environment
 from rpcnet._net.security.identity import Security, default_name, has_expired
 from rpcnet._services.code import Code, code_of
@@ -317,12 +317,11 @@ class ServerAssembly:
 
     async def _lifetimes(self) -> ServiceLifetimes:
         """Return what is entered before the first call; a simulation has no processes, so it loads their services."""
-        is_simulated = hasattr(current_environment(), "usual_engine")  # only simulated ones have it
-        if not is_simulated and (code := code_of(self._services)) is not None:
+        if not is_simulated() and (code := code_of(self._services)) is not None:
             self._own_code[code.digest], self.endpoint.calls.code = code, code.digest
         if self._processes is None:
             return ServiceLifetimes(self._services, self.table)
-        if is_simulated:
+        if is_simulated():
             loaded = await self._processes.load_here()
             return ServiceLifetimes([*loaded, *self._services], self.table)
         self.endpoint.reserve_connections(_CONNECTIONS_PER_PROCESS * self._processes.n_processes)

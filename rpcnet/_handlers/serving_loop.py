@@ -16,7 +16,13 @@ from rpcnet._services.late_asyncio import without_asyncio
 T = TypeVar("T")
 
 
-def run_serving(main: Callable[[], Awaitable[T]], application: object, middleware: Sequence[object] = ()) -> T:
+def run_serving(
+    main: Callable[[], Awaitable[T]],
+    application: object,
+    middleware: Sequence[object] = (),
+    *,
+    is_executor: bool = False,
+) -> T:
     """Run a Trio function that serves an application, inside an asyncio loop or else a loop of callbacks.
 
     Args:
@@ -24,9 +30,11 @@ def run_serving(main: Callable[[], Awaitable[T]], application: object, middlewar
         application: a service, its class, or a sequence of these. For anything else, such as a factory, the loop is
             asyncio if any asyncio service has been declared.
         middleware: middleware, or lists of it, which may need asyncio too.
+        is_executor: whether this process is a worker of a ``ClusterExecutor``. Its tasks come in chunks that share
+            a wake-up, so it uses a plain ``trio.run``.
     """
     if not needs_asyncio_loop(application, middleware):
-        run = trio.run if is_executor(application) else run_with_callbacks
+        run = trio.run if is_executor else run_with_callbacks
         return run(partial(without_asyncio, main))
     from rpcnet._asyncio.program import run_as_guest  # noqa: PLC0415 - Trio programs do not import asyncio
 
@@ -36,13 +44,6 @@ def run_serving(main: Callable[[], Awaitable[T]], application: object, middlewar
 def needs_asyncio_loop(application: object, middleware: Sequence[object]) -> bool:
     """Return whether :func:`run_serving` would use asyncio."""
     return _needs_asyncio(application) or _is_for_asyncio(middleware)
-
-
-def is_executor(application: object) -> bool:
-    """Return whether this is a worker of a ``ClusterExecutor``, whose tasks come in chunks that share a wake-up."""
-    if isinstance(application, (list, tuple)):
-        return any(map(is_executor, application))
-    return getattr(application, "__module__", None) == "rpcnet.ext.futures._service"
 
 
 def _is_for_asyncio(middleware: object) -> bool:

@@ -30,6 +30,11 @@ def current_environment() -> Environment:
         return _environment.get()
 
 
+def is_simulated() -> bool:
+    """Return whether this task runs in a simulation. An application's own environment need not have the attribute."""
+    return getattr(current_environment(), "is_simulated", False)
+
+
 def environment_of_run() -> Environment:
     """Return the environment of this Trio run, even if this task has its own."""
     return _environment.get()

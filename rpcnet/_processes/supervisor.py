@@ -445,6 +445,7 @@ class PoolSupervisor:
             "drain_timeout": self.config.drain_timeout,
             "max_calls": max_calls and max_calls + Random().randint(0, self.settings.max_calls_jitter),
             "max_memory_bytes": self.settings.max_memory_bytes,
+            "is_executor": self._is_executor,
         }
         try:
             await process.run(launch, settings, reap)

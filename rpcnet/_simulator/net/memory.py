@@ -112,6 +112,8 @@ class SimulatedEnvironment:
         names: IP addresses by host name, for the network's DNS.
     """
 
+    is_simulated: bool = True
+    """Tells a node that it has no real processes or signals."""
     usual_engine: str = "aioquic"
     """Always available, so that a seed gives the same run on every machine."""
 
