@@ -262,7 +262,7 @@ def test_services_get_the_loop_and_the_workers_of_an_executor_do_not():
         return current_callback_loop() is not None
 
     assert run_serving(has_callbacks, Store)
-    assert not run_serving(has_callbacks, Tasks)
+    assert not run_serving(has_callbacks, Tasks, is_executor=True)
 
 
 _FORKING = """
@@ -397,9 +397,11 @@ class TimeLimit(Exception):
 def call_with_interruption(function, step):
     """Raise in the current thread after the given number of built-in calls, as a signal handler may."""
     steps = itertools.count()
+    raised = []
 
     def interrupt(frame, event, argument):
         if event == "c_return" and next(steps) == step:
+            raised.append(step)
             raise TimeLimit
 
     try:
@@ -407,6 +409,11 @@ def call_with_interruption(function, step):
         function()
     except TimeLimit:
         return True
+    except rpcnet.Internal as error:
+        # The Python codec cannot tell the interruption from an error of the application's own classes.
+        if raised and "the result cannot be read" in str(error):
+            return True
+        raise
     finally:
         sys.setprofile(None)
     return False
