@@ -1,4 +1,8 @@
-"""The imitation of macOS hides what it should, so that ``.ci/macos`` does not just test Linux again."""
+"""The imitation of macOS hides what it should, so that ``.ci/macos`` does not just test Linux again.
+
+This file must not be in the directory of the imitation. pytest would put that directory on ``sys.path``, and a pool
+that finds a ``sitecustomize`` there does not use its fork server.
+"""
 
 import os
 import subprocess
@@ -29,5 +33,5 @@ print(is_refused(lambda: os.listdir("/proc")), is_refused(lambda: socket.socket(
 )
 def test_the_project_sees_macos_and_libraries_see_linux(module, seen):
     command = [sys.executable, "-c", f"exec({PROBE!r}, {{'__name__': {module!r}}})"]
-    variables = os.environ | {"PYTHONPATH": str(Path(__file__).parent)}
+    variables = os.environ | {"PYTHONPATH": str(Path(__file__).with_name("like_macos"))}
     assert subprocess.check_output(command, env=variables, text=True).splitlines() == [seen, "True True"]
