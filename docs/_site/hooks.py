@@ -96,7 +96,9 @@ _log = logging.getLogger("mkdocs.hooks")
 def _public_names() -> Iterator[tuple[str, str]]:
     """Yield what ``rpcnet`` exports, and the module that it comes from."""
     tree = ast.parse((ROOT / "rpcnet" / "__init__.py").read_text(encoding="utf-8"))
-    for statement in ast.walk(tree):  # also what only type checkers read: it is imported when it is asked for
+    # The lazy exports are under `if TYPE_CHECKING`. An import inside a function exports nothing.
+    outside_functions = [statement for statement in tree.body if not isinstance(statement, ast.FunctionDef)]
+    for statement in ast.walk(ast.Module(outside_functions, [])):
         if isinstance(statement, ast.ImportFrom) and statement.level:
             module = statement.module or ""
             for name in (alias.name for alias in statement.names):
