@@ -1,5 +1,9 @@
 """Bucket hashes, with which two nodes find out cheaply whether, and where, their member tables differ.
 
+Gossip may miss a node, so nodes regularly compare their tables of member records (*anti-entropy*; see
+``exchanges.py``). Sending a whole table would be expensive. Instead, the records are divided into *buckets*, the nodes
+compare one hash per bucket, and they transfer only the buckets that differ. A *mask* is a set of buckets, as bits.
+
 The rules of this file:
 
 * A table has 64 buckets. A record's bucket depends only on its id; its hash covers its id, its address and what orders
@@ -44,6 +48,7 @@ def is_in(node_id: str, mask: int) -> bool:
 
 
 def _is_same(old: MemberRecord, new: MemberRecord) -> bool:
+    """Return whether two records of one node agree in everything that their hash covers."""
     return (
         old.incarnation == new.incarnation
         and old.state is new.state

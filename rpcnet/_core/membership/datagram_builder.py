@@ -1,13 +1,20 @@
-"""Builds datagrams, and divides their room between news, refreshes, loads and user data.
+"""Builds the datagrams of the membership protocol, and divides their room between everything that waits to be sent.
+
+A datagram has a *head*, which is its own purpose, such as a ping or an answer. The rest of its room is filled with:
+
+* *news*: updates of member records, which spread by gossip (``gossip.py``);
+* *refreshes* and *loads*: short reports that a node is still alive, and how busy it is;
+* *user data*: the application's events and queries, as byte strings.
 
 The rules of this file:
 
-* The datagram's own purpose comes first, then news, then refreshes and loads (on probes and answers only), never more
-  than ``MAX_PAYLOAD_BYTES`` in total.
-* Waiting user data is entitled to a quarter of every datagram. A larger string accumulates these shares, so it goes
-  with one of the next datagrams. Without news, it may use all the room.
-* If more user data waits than that, a gossip round sends it in separate datagrams, a bounded number per receiver. So
-  events spread as fast as they are published, and do not delay news.
+* The head comes first, then news, then refreshes and loads. Refreshes and loads are only added to pings and their
+  answers. A datagram never has more than ``MAX_PAYLOAD_BYTES``.
+* Waiting user data is entitled to a quarter of every datagram, so that news cannot starve it. If the next string is
+  larger than a quarter, the unused quarters accumulate until the string fits into one of the next datagrams. While no
+  news waits, user data may use all the room.
+* If more user data waits than fits into its share, a gossip round sends it in separate datagrams, a bounded number per
+  receiver. So events spread as fast as they are published, and do not delay news.
 """
 
 from __future__ import annotations
@@ -22,10 +29,10 @@ from .message_codec import MAX_PAYLOAD_BYTES, REFRESH_BYTES, encode_age, encode_
 from .messages import Ack, Head, Ping, ShortAck, ShortPing, Update
 from .roster import Roster
 
-_USER_SHARE = 4
+_USER_SHARE = 4  # User data is entitled to one part in four.
 _MOST_USER_DATAGRAMS = 12  # per receiver and round: each node sends at most 42 KB per round with a fanout of 3
-_COUNTS = 3
-_LENGTH_BYTES = 2
+_COUNTS = 3  # One byte each for the number of updates, of refreshes and of strings.
+_LENGTH_BYTES = 2  # The length that precedes each string.
 
 
 class UserData(Protocol):
@@ -50,7 +57,7 @@ class UserData(Protocol):
         ...
 
     def take_many(self, budgets: Sequence[int], n_members: int, now: float) -> list[list[bytes]]:
-        """Do the same for several datagrams to one receiver, without repeating a string."""
+        """Like :meth:`take`, for several datagrams to one receiver; no string is in two of them."""
         ...
 
 
@@ -66,6 +73,7 @@ class DatagramBuilder:
         self._loads = loads
         self._user = user
         self._claim = 0
+        """The bytes to which user data is entitled: its shares of recent datagrams that it has not used."""
 
     @property
     def has_news(self) -> bool:
@@ -122,6 +130,7 @@ class DatagramBuilder:
         if user is None or user.waiting_bytes <= (room // _USER_SHARE if len(self._queue) else room):
             return [self.send(address, None, now, about=about)]
         news = self._queue.take(room, self._roster.n_present, about, now=now)
+        # The number of datagrams that the user data needs, rounded up.
         n_datagrams = min(-(-user.waiting_bytes // room), _MOST_USER_DATAGRAMS)
         strings = user.take_many((room,) * n_datagrams, self._roster.n_present, now)
         payloads = [encode_datagram(start, news, (), ())] if news else []
@@ -144,6 +153,7 @@ class DatagramBuilder:
         return [*sent, SendDatagram(address, encode_datagram(start, (), (), together))] if together else sent
 
     def _take_user(self, room: int, now: float) -> tuple[list[bytes], int]:
+        """Return the user data for a datagram with ``room`` free bytes, and the number of bytes that it takes."""
         if self._user is None or not len(self._user):
             self._claim = 0
             return [], 0

@@ -1,4 +1,8 @@
-"""The effects that a membership machine returns, to be performed in order by its caller."""
+"""The effects that the membership state machine (``swim.py``) returns.
+
+The machine does no I/O itself. Each of its methods returns a list of these values, and the caller performs them in
+order.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from .metadata import Fetch
 
 @attrs.frozen
 class SendDatagram:
-    """Seal ``payload`` and send it."""
+    """Encrypt ``payload`` and send it to ``address``."""
 
     address: str
     payload: bytes

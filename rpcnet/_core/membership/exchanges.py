@@ -1,5 +1,17 @@
 """Anti-entropy exchanges over streams: the messages, the asking side and the answering side.
 
+Gossip may miss a node, and a joining node knows nobody. In an *exchange*, two nodes therefore transfer member records
+directly. The *asker* sends requests (:class:`AskerExchange`), and the *answerer* replies (:func:`answer`). To *show*
+records is to send them to the answerer. A table is divided into 64 *buckets*, each with a hash, and a *mask* selects
+some of the buckets (``antientropy.py``). An exchange between tables that differ looks like this::
+
+    asker                                   answerer
+    SYNC: my bucket hashes           -->
+                                     <--    the buckets that differ, and a first page of my records in them
+    LIST: the page after this id     -->    (only if there are more pages)
+                                     <--    the next page
+    SHOW: the records that you lack  -->
+
 The rules of this file:
 
 * Every round is one request and one answer of at most ``MAX_MESSAGE_BYTES`` each. The answering side keeps no state
@@ -8,7 +20,7 @@ The rules of this file:
   records that are news. Equal tables cost one round of some 530 bytes.
 * LIST reads the records of some buckets. A joining node reads all of them and shows none. It then sends its own record
   with SHOW, whose answer is empty.
-* FETCH reads metadata bodies.
+* FETCH reads *bodies*: tags and services that are too large for a record, which has only their digest.
 * Records are listed by increasing id, and the next page starts after the last id of the previous one. So changes
   between pages do no harm: a new record that was passed over is found by a later exchange, or by gossip.
 * Neither side can keep the other busy indefinitely: ids must increase, every page but the last must contain a record,
@@ -68,7 +80,7 @@ _SYNC = 1
 _LIST = 2
 _SHOW = 3
 _FETCH = 4
-_LEAST_PER_PAGE = 200
+_LEAST_PER_PAGE = 200  # A full page has at least this many records, even of the largest size.
 
 _COUNT = struct.Struct("!I")
 _AGE = struct.Struct("!H")
@@ -97,7 +109,7 @@ class View(Protocol):
         """Return all records, sorted by id."""
 
     def heard_age(self, node_id: str, now: float) -> float:
-        """Return the seconds since a node was known to be alive; 0 for this one."""
+        """Return the seconds since a node was known to be alive; 0 for the table's own node."""
 
     def body(self, digest: bytes) -> Body | None:
         """Return a metadata body, or None if it is not stored here."""
@@ -113,11 +125,11 @@ class EmptyView:
         return ()
 
     def heard_age(self, node_id: str, now: float) -> float:
-        """Return 0: the only record it shows is its own."""
+        """Return 0, because a joining node shows only its own record."""
         return 0.0
 
     def body(self, digest: bytes) -> Body | None:
-        """Return None: it stores no bodies."""
+        """Return None, because a joining node stores no bodies."""
         return None
 
 
@@ -177,6 +189,7 @@ def _page(records: Iterable[MemberRecord], view: View, now: float) -> tuple[byte
 
 
 def _read_records(reader: Reader, *, after: str = "", mask: int = ALL_BUCKETS) -> list[ReceivedRecord]:
+    """Read the records with which a message ends. Their ids must increase from ``after`` on, and be within ``mask``."""
     (count,) = reader.unpack(_COUNT)
     if count * SMALLEST_UPDATE_BYTES > reader.remaining():
         raise MessageError(f"{count} records do not fit into {reader.remaining()} bytes")
@@ -208,13 +221,13 @@ def answer(request: bytes, view: View, now: float) -> tuple[bytes, list[Received
     """
     reader, kind = _open(request)
     match kind:
-        case 1:
+        case 1:  # SYNC
             return _answer_sync(reader, view, now), []
-        case 2:
+        case 2:  # LIST
             return _answer_list(reader, view, now), []
-        case 3:
+        case 3:  # SHOW
             return _start(_SHOW), _read_records(reader)
-        case 4:
+        case 4:  # FETCH
             return _answer_fetch(reader, view), []
         case _:
             raise MessageError(f"unknown request kind {kind}")
@@ -238,6 +251,7 @@ def _answer_list(reader: Reader, view: View, now: float) -> bytes:
 
 
 def _list(view: View, mask: int, after: str, now: float) -> bytes:
+    """Encode whether more pages follow, and one page of the records in ``mask`` whose ids are above ``after``."""
     records = view.records()
     first = bisect_right(records, after, key=lambda record: record.id)
     wanted = (records[i] for i in range(first, len(records)) if is_in(records[i].id, mask)) if mask else ()
@@ -250,7 +264,7 @@ def _answer_fetch(reader: Reader, view: View) -> bytes:
     digests = [reader.take(DIGEST_BYTES) for _ in range(count)]
     reader.finish()
     parts = [_start(_FETCH), bytes((count,))]
-    room = MAX_MESSAGE_BYTES - 3 - count * _COUNT.size
+    room = MAX_MESSAGE_BYTES - 3 - count * _COUNT.size  # Version, kind and count take three bytes.
     for digest in digests:
         body = view.body(digest)
         data = body.data if body is not None and len(body.data) <= room else b""
@@ -321,8 +335,11 @@ class AskerExchange:
         self._max_records = max_records
         self._pages_left = 2 + max_records // _LEAST_PER_PAGE
         self._mask = ALL_BUCKETS
+        """The buckets that are being read."""
         self._cursor = ""
+        """The id of the last record that was read; the next page starts after it."""
         self._theirs: dict[str, MemberRecord] = {}
+        """The answerer's records by id. Only a SYNC keeps them, to find out what the answerer lacks."""
         self._n_heard = 0
         self.records: list[ReceivedRecord] = []
         """The records in the latest answer."""
@@ -348,6 +365,7 @@ class AskerExchange:
         return self._phase is _Phase.DONE
 
     def start(self, now: float) -> bytes:
+        """Return the first request."""
         match self._phase:
             case _Phase.COMPARING:
                 return _start(_SYNC) + self._view.hashes.encode()
@@ -363,7 +381,7 @@ class AskerExchange:
             MessageError: the answer is malformed; the exchange is over and :attr:`records` is empty.
         """
         phase = self._phase
-        self._phase = _Phase.DONE
+        self._phase = _Phase.DONE  # Building the next request sets another phase; an error leaves this one.
         self.records = []
         match phase:
             case _Phase.COMPARING:
@@ -382,6 +400,7 @@ class AskerExchange:
         return self._read(reader, now)
 
     def _read(self, reader: Reader, now: float) -> bytes | None:
+        """Process one page of the answerer's records; return the next request, or None at the end."""
         (more,) = reader.take(1)
         if more > 1:
             raise MessageError(f"{more} is neither 0 nor 1")

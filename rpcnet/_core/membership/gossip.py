@@ -1,47 +1,58 @@
 """Gossip: which news to piggyback next (SWIM, section 4.1), and how long it takes to reach all nodes.
 
-The rules of the queue:
+News about a member (its *subject*) is encoded as an *update*. Every node that learns of an update sends it on a limited
+number of times: on its probes and answers, and in *rounds*, in which it sends to ``fanout`` random members. A *refresh*
+is a short report that a node is still alive. Below, N is the size of the cluster.
 
-* At most one update per subject is queued, the newest. A newer update restarts the count.
-* One node sends an update at most ``max(8, multiplier * ceil(log10(N + 1)))`` times and then drops it (memberlist's
-  formula, with a floor, because at N < 10 its 4 leave tails of seconds at 30 % loss). To make up for lost datagrams,
-  the limit is divided by the measured share that arrives. A share of ``exp(-limit)`` of the nodes misses an update:
-  without this correction, one in five thousand at 30 % loss.
-* Failures and departures are sent twice as often. A node that misses one notices nothing until it probes the subject or
-  compares tables with another node, and the loss is known only after many probes.
-* While much news about joined nodes waits, and another member's table equals this node's, it has spread, and is
-  dropped. After hundreds of nodes have started at once, all of them would otherwise repeat it for many seconds. A node
-  that missed some of it notices this when it compares its table.
+The rules of the queue of updates:
+
+* At most one update per subject is queued, the newest. A newer update restarts the count of transmissions.
+* One node sends an update at most ``max(8, multiplier * ceil(log10(N + 1)))`` times and then drops it. This is
+  memberlist's formula with a floor of 8. Without the floor, the limit would be 4 below ten nodes, and at 30 % loss some
+  nodes would wait for seconds.
+* A share of ``exp(-limit)`` of the nodes misses an update, where only the datagrams that arrive count. So the limit is
+  divided by the measured share that arrives. Otherwise one node in five thousand would miss an update at 30 % loss.
+* Failures and departures are sent twice as often. A node that misses a failure notices nothing until it probes the
+  subject or compares tables with another node, and the loss rate is known only after many probes.
+* If many updates about joined nodes wait, and another member's table equals this node's, these updates have spread, and
+  are dropped. After hundreds of nodes have started at once, every node would otherwise repeat them for many seconds. A
+  node that missed some of the updates notices this when it compares its table.
 * The least-sent update goes first, the older before the newer. An update about the receiver precedes all others.
-* An update carries its age: the time since it was first published, as far as nodes have held it.
-* In a small cluster, a round avoids the receivers of the last ones. With independent choices, one update in forty
-  misses one of ten nodes when 30 % loss has just begun.
-* A round that begins late shows that the machine is overloaded: the next one waits four times as long in addition, at
-  most ten intervals. If probes and answers carry the remaining news away between two rounds, the timer of the second
-  still runs. Otherwise the round for the next news would seem to be late.
+* An update carries its age: the sum of the times that it has spent in nodes since it was first published.
 * A refresh is not news: it waits to be piggybacked on a probe or an answer, and each node passes it on at most six
   times. So all refreshes together use a bounded share of existing traffic.
 
-The dissemination time D is a measured quantile:
+The rules of rounds:
 
-* The age at which news reaches a random node has a location and a tail. In an epidemic, the number of informed nodes
-  grows exponentially with a time constant ``tau``, so the location is ``tau ln(N + 1)``. Then the number of uninformed
-  nodes shrinks with the same constant, so the tail is exponential: one node in 10^4 is informed ``tau ln(10^4)`` later,
-  one in 100 after half of that::
+* In a small cluster, a round avoids the receivers of the last rounds. With independent choices, one update in forty
+  misses one of ten nodes when 30 % loss has just begun.
+* A round that begins late shows that the machine is overloaded. The next round is then postponed by four times the
+  lateness, but by at most ten intervals.
+* If probes and answers carry the remaining news away between two rounds, the timer of the second round still fires.
+  Otherwise the round for the next news would seem to be late.
+
+The *dissemination time* D says how long news takes to reach 99 % of the nodes. The failure detector waits that long for
+a suspect's refutation. Each node estimates D from the ages of the news that it receives (:class:`DisseminationTime`):
+
+* News spreads like an epidemic. At first, the number of informed nodes grows exponentially with a time constant
+  ``tau``, so a typical node is informed after ``tau ln(N + 1)``. Then the number of uninformed nodes shrinks with the
+  same constant: one node in 100 is still uninformed ``tau ln(100)`` later, and one in 10^4 ``tau ln(10^4)`` later. With
+  the loss rate p, the formula is::
 
       tau = gossip_interval / ((fanout / 2)(1 - p))
       D = tau(ln(N + 1) + 4.61)
 
-* A verdict waits for a refutation for the time D. One node in 100 may miss it, because a node probes the suspect itself
-  shortly before it convicts. Whether gossip is fresh is judged by the longer time, after which all but one node in 10^4
-  are informed.
+* It is acceptable that one node in 100 misses a refutation, because a node probes the suspect itself shortly before it
+  declares the suspect failed. Whether gossip is fresh is judged by the longer time, after which all but one node in
+  10^4 are informed.
+* Measurements correct the formula in two ways. The mean age shifts D, and the spread of the ages scales the term 4.61.
+  By the formula, the standard deviation of the ages is ``tau pi / sqrt(3)``.
 * Samples are divided by ``tau`` before they are used, so that they stay valid when the cluster grows or the loss
-  changes. Mean and spread start at the formula's values, with the weight of ten samples: a quiet cluster yields two per
-  minute. Old samples fade, by half in about half an hour at that rate.
-* ``tail`` follows from the spread: the standard deviation of such an age is ``tau pi / sqrt(3)``.
-* No single sample dominates: each is capped at the value that one in a hundred exceeds according to the measurements so
-  far, since a node that was away for an hour hears news that is an hour old. D is always between half the formula's
-  value and six times that value.
+  changes. Mean and spread start at the formula's values, with the weight of ten samples. A quiet cluster yields two
+  samples per minute. At that rate, old samples lose half of their weight in about half an hour.
+* No single sample may dominate, because a node that was away for an hour hears news that is an hour old. So a sample is
+  capped at the age that one sample in a hundred exceeds, according to the measurements so far. D is always between half
+  the formula's value and six times that value.
 """
 
 from __future__ import annotations
@@ -66,7 +77,7 @@ DEATH_FACTOR = 2
 """Factor by which failures and departures are sent more often."""
 
 MUCH_NEWS = 32
-"""Number of waiting updates from which on some of them can wait or be dropped."""
+"""More waiting updates than this count as much news, of which the less important may be delayed or dropped."""
 
 _MIN_TRANSMISSIONS = 8
 _REFRESH_TRANSMISSIONS = 6
@@ -94,7 +105,9 @@ class GossipRounds:
     def __init__(self, interval: float, now: float) -> None:
         self._interval = interval
         self._expected = math.inf
+        """When the next round should begin; infinite if the last round left no news, so that no round can be late."""
         self._latest: list[str] = []
+        """The receivers of the last rounds, the latest last."""
         self.at: float = now
         """When the next round may begin."""
 
@@ -129,7 +142,9 @@ class TransmitQueue(Generic[K, V]):
 
     def __init__(self) -> None:
         self._sent: dict[K, int] = {}
+        """How often each entry was sent."""
         self._levels: list[dict[K, V]] = [{}]
+        """``_levels[n]`` has the entries that were sent ``n`` times, the oldest first."""
 
     def __len__(self) -> int:
         return len(self._sent)
@@ -163,7 +178,7 @@ class TransmitQueue(Generic[K, V]):
 
 
 class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
-    """Encoded updates that wait to be sent.
+    """The updates that wait to be sent, by the id of their subject. An entry is (encoded update, time of publication).
 
     Args:
         multiplier: factor of the transmit limit.
@@ -178,7 +193,9 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
         """The probability that a datagram is lost, at most 0.5."""
         self._latest_limit = 0
         self._deaths: dict[str, None] = {}
+        """The subjects whose update is a failure or a departure."""
         self._arrivals: dict[str, None] = {}
+        """The subjects whose update says that they have joined."""
 
     def transmit_limit(self, n_members: int) -> int:
         """Return how often an update is sent in a cluster of ``n_members``, given the loss."""
@@ -210,7 +227,7 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
         return update
 
     def drop_arrivals(self, more_than: int = MUCH_NEWS) -> None:
-        """Drop the news about nodes that have joined, if there is that much."""
+        """Drop all updates about nodes that have joined, if there are more than ``more_than`` of them."""
         if len(self._arrivals) > more_than:
             for subject in tuple(self._arrivals):
                 self.discard(subject)
@@ -237,7 +254,7 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
             return []
         limit = self.transmit_limit(n_members)
         if limit < self._latest_limit:
-            self._drop_spent(limit)
+            self._drop_spent(limit)  # The cluster has shrunk or the loss has fallen.
         self._latest_limit = limit
         chosen: list[str] = []
         taken: list[bytes] = []
@@ -248,11 +265,13 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
                 break
             if subject != first_about and subject not in without:
                 budget_bytes = self._pick(subject, budget_bytes, chosen, taken, now)
+        # Counting moves entries between the levels, so it must wait until the loop above has ended.
         for subject in chosen:
             self._count(subject, self._limit_of(subject, limit))
         return taken
 
     def _pick(self, subject: str, budget_bytes: int, chosen: list[str], taken: list[bytes], now: float) -> int:
+        """Append the update about a subject to ``chosen`` and ``taken`` if it fits; return the remaining budget."""
         update, published_at = self._levels[self._sent[subject]][subject]
         size = AGE_BYTES + len(update)
         if size > budget_bytes:
@@ -262,6 +281,7 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
         return budget_bytes - size
 
     def _drop_spent(self, limit: int) -> None:
+        """Drop the updates that have already been sent as often as a lowered limit allows."""
         for sent, level in enumerate(self._levels[limit:], limit):
             for subject in tuple(level):
                 if sent >= self._limit_of(subject, limit):
@@ -290,6 +310,7 @@ class RefreshQueue:
         self._most = most
         self._transmissions = transmissions
         self._waiting: BoundedDict[str, tuple[bytes, float, int]] = BoundedDict(_MAX_REFRESHES)
+        """By subject: the encoded refresh, when it was published, and how often it was sent."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -312,10 +333,10 @@ class RefreshQueue:
         return [encode_age(now - published_at) + refresh for _, (refresh, published_at, _) in chosen]
 
 
-_NEARLY_ALL = 9.21
-_MOST = 4.61
+_NEARLY_ALL = 9.21  # ln(10^4)
+_MOST = 4.61  # ln(100)
 _MAX_SURPRISE = math.log(100.0)
-_DEVIATIONS = math.pi / math.sqrt(3.0)
+_DEVIATIONS = math.pi / math.sqrt(3.0)  # The standard deviation of the ages by the formula, in units of tau.
 _PRIOR_WEIGHT = 10.0
 _FORGET = 0.99
 _LEAST_PART = 0.5
@@ -341,6 +362,7 @@ class DisseminationTime:
         self._weight = _PRIOR_WEIGHT
         self._place = 0.0
         self._variance = _DEVIATIONS * _DEVIATIONS
+        """The variance of the ages, in units of tau squared."""
 
     def observe(self, age: float, n_members: int, one_way_loss: float) -> None:
         """Add a sample: news was ``age`` seconds old when it reached this node."""
@@ -349,6 +371,7 @@ class DisseminationTime:
         tau = time_constant(self._interval, self._fanout, one_way_loss)
         surprise = age / tau - math.log(n_members + 1) - self._place
         surprise = min(surprise, _MAX_SURPRISE * math.sqrt(self._variance) / _DEVIATIONS)
+        # Update the exponentially weighted mean and variance.
         self._weight = max(self._weight * _FORGET, _PRIOR_WEIGHT) + 1.0
         gain = 1.0 / self._weight
         self._place += gain * surprise

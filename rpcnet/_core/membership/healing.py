@@ -1,13 +1,18 @@
-"""Healing: which lost nodes and seeds a node tries to reach again, seeds indefinitely, nodes until they are forgotten.
+"""Healing: decides which failed nodes and which seeds a node tries to reach again.
+
+After a partition, each side lists the other side as failed and no longer probes it, so the sides would never meet
+again. Therefore a node occasionally tries an *exchange* (a comparison of member tables) with a failed node, and with a
+*seed*, which is an address that is configured for joining the cluster. Seeds are tried indefinitely, failed nodes until
+they are forgotten. A member is *present* if it is alive or suspect.
 
 The rules of this file:
 
-* Every ``heal_interval``, jittered, the node may try an exchange with a seed and with a failed node. The probability is
-  the ratio of failed to present nodes. A node that is alone or cut off, or has more failed nodes than present ones,
-  always tries. One success is enough: the exchange updates both sides completely.
-* A seed address without a present member may lead to a part of the cluster that this one has never seen. All nodes
+* Every ``heal_interval``, jittered, the node may try one seed and one failed node. The probability is the ratio of
+  failed to present nodes. A node that is alone or cut off, or has more failed nodes than present ones, always tries.
+  One success is enough: the exchange updates both sides completely.
+* A seed address without a present member may lead to a part of the cluster that this node has never seen. All nodes
   together try such seeds about once per interval.
-* The seeds are the present addresses from the seed sources; their number is bounded.
+* The seeds are the addresses that the seed sources have returned last; their number is bounded.
 """
 
 from __future__ import annotations
@@ -45,6 +50,7 @@ class Healing:
         self._postpone(now)
 
     def resolve(self, addresses: Sequence[str]) -> None:
+        """Replace the seed addresses."""
         self._seeds = list(dict.fromkeys(addresses))[:_MAX_SEEDS]
 
     def is_seed(self, address: str) -> bool:
@@ -62,11 +68,12 @@ class Healing:
         """Return the addresses to try now, if any."""
         self._postpone(now)
         seeds = [seed for seed in self._seeds if seed != roster.local.address]
-        must = self.is_urgent or roster.n_present == 1
+        must_try = self.is_urgent or roster.n_present == 1
         self.is_urgent = False
-        if must or self._rng.random() < roster.n_failed / roster.n_present:
+        if must_try or self._rng.random() < roster.n_failed / roster.n_present:
             groups = [seeds, [record.address for record in roster.failed()]]
         elif seeds and self._rng.random() < 1 / roster.n_present:
+            # Only one node in the cluster, on average, looks for a part that nobody has seen.
             present = {member.record.address for member in roster.members() if member.record.is_present}
             groups = [[seed for seed in seeds if seed not in present]]
         else:

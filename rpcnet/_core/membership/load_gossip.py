@@ -1,14 +1,18 @@
 """Load reports: how nodes tell each other how busy they are.
 
+Clients use the loads of nodes to balance their calls. :class:`LoadMeter` measures the load of this node, and
+:class:`LoadGossip` spreads it and receives the loads of the others. Below, N is the size of the cluster.
+
 The rules of this file:
 
 * A load is the number of calls in progress, averaged over some seconds, plus one for each 10 ms by which the event loop
   is late. A node at its limit of handlers reports the highest load.
-* Lateness counts as far as two measurements in a row have it. One pause is no load, and must not make keys spill over.
+* Only the smaller of two consecutive measurements of lateness counts. A single pause is not load, and must not make
+  clients move their keyed calls to other nodes.
 * Lateness counts only for a minute after a call. Idle nodes on a busy machine are late too, and their reports would
-  keep it busy.
-* Loads are reported in steps of half an octave, and only after a change of more than one step. So a fluctuating load is
-  reported once, and an idle node reports nothing: without calls, there is no traffic.
+  keep the machine busy.
+* Loads are rounded to *steps*, two per doubling (0, 1, 2, 3, 4, 6, 8, 12 ...), and reported only after a change of more
+  than one step. So a fluctuating load is reported once, and an idle node reports nothing.
 * A node reports a change at most every two seconds, in large clusters every ``N / 8`` seconds. It repeats an unchanged
   load after four times as long, or half a minute. A load that is not repeated expires.
 * A node that has just joined a large cluster reports no load. When many nodes start at once, their event loops are
@@ -17,7 +21,8 @@ The rules of this file:
   node passes each on four times. So the traffic is at most half a kilobyte per second.
 * The latest report counts. Reports carry their ages, and are too rare for an error of a second or two to matter.
 
-Layout, a string of a datagram's user section, with the size of each part in bytes::
+Loads are sent as one string in a datagram's section for user data. ``key`` is the beginning of a node's id, and
+``boot`` the end of its boot id. The layout, with the size of each part in bytes::
 
     LOADS     7 | age ms 2, key 8, boot 2, step 1 | ...
 """
@@ -48,10 +53,10 @@ _LEAST_INTERVAL = 2.0
 _MEMBERS_PER_SECOND = 8.0
 _REPEAT_AFTER = 30.0
 _REPEAT_INTERVALS = 4.0
-_LEASE = 3.0
-_DOUBT = 1.0
+_LEASE = 3.0  # A load expires if its repetition is missing for this many periods.
+_DOUBT = 1.0  # Seconds. Ages are inexact, so a report that is not newer by this much counts as a copy.
 _HALF_LIFE = 2.0
-_LATENESS_OF_A_CALL = 0.01
+_LATENESS_OF_A_CALL = 0.01  # This many seconds of lateness weigh as much as one call.
 _HYSTERESIS = 1.5
 _IDLE_AFTER = 60.0
 
@@ -86,6 +91,7 @@ class LoadMeter:
         self._mean = self._lateness = 0.0
         self._at = now
         self._idle_from = now
+        """From when on the node counts as idle, so that its lateness is ignored."""
 
     def observe(
         self, calls: int, lateness: float, now: float, *, is_full: bool = False, was_called: bool = False
@@ -104,6 +110,7 @@ class LoadMeter:
             self._idle_from = now + _IDLE_AFTER
         elif now >= self._idle_from:
             lateness = 0.0
+        # An exponential moving average, in which ``kept`` is the weight of the old mean.
         kept = 0.5 ** (max(now - self._at, 0.0) / _HALF_LIFE)
         self._at = now
         self._mean = self._mean * kept + (calls + max(lateness, 0.0) / _LATENESS_OF_A_CALL) * (1.0 - kept)
@@ -118,12 +125,14 @@ class LoadMeter:
 
 @attrs.frozen
 class _Heard:
+    """The latest report that was received about another node."""
+
     boot_id: int
     published_at: float
 
 
 class LoadGossip:
-    """Reports this node's load, and receives and relays those of others.
+    """Reports this node's load, and receives and relays the loads of other nodes.
 
     Args:
         is_new: returns whether this node has joined only recently.
@@ -135,14 +144,16 @@ class LoadGossip:
         self._queue = RefreshQueue(_AGED.size, _MOST_AT_ONCE, _TRANSMISSIONS)
         self._heard: dict[str, _Heard] = {}
         self._own = self._reported = 0
-        self._reported_at = -1.0e9
+        self._reported_at = -1.0e9  # Long ago.
 
     @property
     def _interval(self) -> float:
+        """The least number of seconds between two reports of a node."""
         return max(_LEAST_INTERVAL, self._roster.n_present / _MEMBERS_PER_SECOND)
 
     @property
     def _repeat_after(self) -> float:
+        """The seconds after which a node repeats an unchanged load."""
         return max(_REPEAT_AFTER, _REPEAT_INTERVALS * self._interval)
 
     def set_own(self, load: int, now: float) -> LoadReported:
@@ -151,13 +162,14 @@ class LoadGossip:
         return LoadReported(node_id=self._roster.local.id, load=load, until=float("inf"), at=now)
 
     def take(self, budget_bytes: int, now: float) -> list[bytes]:
-        """Return a string of loads for a datagram, of at most ``budget_bytes`` plus two; empty if there are none."""
+        """Return a list with one string of loads, of at most ``budget_bytes``; an empty list if no load waits."""
         if self._own or self._reported:
             self._report(now)
         entries = self._queue.take(budget_bytes - 1, now)
         return [LOADS + b"".join(entries)] if entries else []
 
     def _report(self, now: float) -> None:
+        """Queue a report of this node's own load, if a report is due."""
         local = self._roster.local
         silence = now - self._reported_at
         is_due = self._own and silence >= self._repeat_after
@@ -174,7 +186,7 @@ class LoadGossip:
         self._queue.put(local.id, entry, now)
 
     def receive(self, text: bytes, now: float) -> Sequence[LoadReported]:
-        """Process a string of loads; return those that are news.
+        """Process a string of loads; return an event for each load that is news.
 
         Raises:
             MessageError: the string is malformed; nothing changed.
@@ -184,10 +196,11 @@ class LoadGossip:
         entries = list(_AGED.iter_unpack(text[1:]))
         if any(step > _FULL_STEP for _, _, _, step in entries):
             raise MessageError("a load that is out of range")
-        told = [self._receive(key.hex(), boot, step, now - age / 1000, now) for age, key, boot, step in entries]
-        return [event for event in told if event is not None]
+        events = [self._receive(key.hex(), boot, step, now - age / 1000, now) for age, key, boot, step in entries]
+        return [event for event in events if event is not None]
 
     def _receive(self, key: str, boot: int, step: int, published_at: float, now: float) -> LoadReported | None:
+        """Process one report, and queue it to be passed on; return None if it is not news."""
         member = self._roster.by_key(key)
         if member is None or not member.record.is_present or member.record.boot_id & 0xFFFF != boot:
             return None
@@ -197,6 +210,7 @@ class LoadGossip:
             return None
         self._heard[node_id] = _Heard(boot_id, published_at)
         if len(self._heard) > self._roster.n_present:
+            # Forget the nodes that have gone.
             present = set(self._roster.peers())
             self._heard = {known: reported for known, reported in self._heard.items() if known in present}
         self._queue.put(node_id, _ENTRY.pack(bytes.fromhex(key), boot, step), published_at)

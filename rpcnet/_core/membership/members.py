@@ -1,5 +1,15 @@
 """Member records, and the order in which one record replaces another.
 
+Every node keeps one :class:`MemberRecord` for each member, and receives newer and older versions of it in any order.
+:func:`merge` combines two versions. The *owner* of a record is the node that it describes. The owner numbers its
+versions with four counters:
+
+* ``boot_id`` grows with every start of its process;
+* ``incarnation`` grows when the owner refutes a suspicion that it has failed;
+* ``meta_version`` grows when its address, tags or services change;
+* ``epoch`` grows with every report of its condition. The range of the epoch also tells which protocol features the
+  owner has; see ``FIRST_EPOCH`` and the constants after it.
+
 The rules of this file:
 
 * A record has three parts that grow independently, and merging takes the greater of each. *Status* is ordered by
@@ -10,8 +20,8 @@ The rules of this file:
 * All three orders start with ``boot_id``, so a merged record always belongs to a single boot.
 * Only the owner raises its ``boot_id``, ``incarnation``, ``meta_version`` and ``epoch``. If two records have the same
   ``meta_version`` or ``epoch`` but different content, the content decides, in the same way on every node.
-* Tags and services that are too large for a datagram are represented by their digest. Such a record is complete once
-  their body has been fetched, which does not affect the order.
+* Tags and services that are too large for a datagram are represented by their digest, and fetched separately
+  (``metadata.py``). Whether they have been fetched does not affect the order.
 * Each part is a maximum over a total order, so merging is commutative, associative and idempotent: nodes that have seen
   the same records agree, regardless of the order of arrival.
 """
@@ -89,9 +99,9 @@ class Vitals:
     coordinates: Coordinates | None = None
     """Its network coordinates; None while unknown."""
     is_halted: bool = False
-    """Whether it is halted: its side of a partition may not continue; see ``partition.py``."""
+    """Whether the node is halted, because its side of a partition may not continue; see ``partition.py``."""
     is_following: bool = False
-    """Whether it is halted only because other nodes are."""
+    """Whether the node is halted only because other nodes are."""
 
     @property
     def public(self) -> tuple[float, bool, bool]:
@@ -183,6 +193,7 @@ def _status(record: MemberRecord) -> tuple[int, int, int]:
 
 
 def _content(record: MemberRecord) -> tuple[str, str, bytes, tuple[tuple[str, str], ...], tuple[str, ...]]:
+    """Return the metadata in a form that can be ordered, to break a tie between equal meta versions."""
     if record.digest:
         return record.name, record.address, record.digest, (), ()
     return record.name, record.address, b"", tuple(sorted(record.tags.items())), record.services
@@ -198,6 +209,7 @@ def _has_newer_metadata(a: MemberRecord, b: MemberRecord) -> bool:
 
 
 def _vitals_order(vitals: Vitals) -> tuple[int, bool, bool, float, bool, Coordinates]:
+    """Return the sort key of vitals: the epoch, and then the content, to break a tie."""
     place = vitals.coordinates
     placed = (place is not None, place or (0.0, 0.0, 0.0, 0.0))
     return vitals.epoch, vitals.is_halted, vitals.is_following, vitals.stall, *placed
@@ -211,6 +223,7 @@ def _has_newer_vitals(a: MemberRecord, b: MemberRecord) -> bool:
 
 def merge(old: MemberRecord, new: MemberRecord) -> MemberRecord:
     """Merge two records of the same node; returns ``old`` itself if ``new`` adds nothing."""
+    # Each of these three names holds the record that has the newer version of that part.
     status = new if _status(new) > _status(old) else old
     metadata = new if _has_newer_metadata(new, old) else old
     vitals = new if _has_newer_vitals(new, old) else old
@@ -218,7 +231,8 @@ def merge(old: MemberRecord, new: MemberRecord) -> MemberRecord:
         return status
     merged = attrs.evolve(metadata, incarnation=status.incarnation, state=status.state, vitals=vitals.vitals)
     if status is metadata is old and new.vitals.public == old.vitals.public:
-        object.__setattr__(merged, "_info", old.info())  # a refresh causes no event, so other tasks keep this object
+        # This change causes no event, so other tasks keep the old ``NodeInfo``, and it must remain the current one.
+        object.__setattr__(merged, "_info", old.info())
     return merged
 
 

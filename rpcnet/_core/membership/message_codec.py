@@ -1,12 +1,21 @@
 """Encoding of the membership messages: fixed ``struct`` records, with CBOR only for tags and services.
 
+``messages.py`` defines the messages and explains their fields. The names in the layouts below mean:
+
+* *head*: the request or answer with which a datagram begins, such as a PING;
+* *update*: news about one member; *refresh*: a short report that a member is still alive;
+* *vitals*: the condition that a node reports about itself, numbered by an *epoch*;
+* *place*: a node's network coordinates, from which round-trip times are estimated;
+* *stall class*: how long a node's event loop occasionally stops, rounded down to a power of two;
+* *key* and *boot*: the first 8 bytes of a node's id and the last 2 bytes of its boot id, used where room is scarce.
+
 The rules of this file:
 
 * A datagram is one head (``messages.py``) and what is piggybacked on it; its payload never exceeds
-  ``MAX_PAYLOAD_BYTES``. Sealing adds 36 bytes, which makes the 1200 that every path carries (RFC 9000, section 14).
+  ``MAX_PAYLOAD_BYTES``. Encryption adds 36 bytes, which makes the 1200 that every path carries (RFC 9000, section 14).
 * Integers are big-endian; ids have 16 bytes; texts are UTF-8 after a length byte. Updates have the same encoding in
   datagrams and in exchanges over streams.
-* Short pings and answers only go to nodes that understand them. These count their epochs from 2**31.
+* Short pings and answers only go to nodes that understand them. Such nodes count their epochs from 2**31.
 * The decoder trusts nothing. It checks every length against the remaining bytes before it builds anything, and every
   number against its range. Any error raises :class:`MessageError` before any state changes.
 
@@ -83,7 +92,7 @@ MAX_PAYLOAD_BYTES = 1200 - 36
 """Limit for a datagram's payload: 1200 bytes less the sealing layer's header (20) and tag (16)."""
 
 MAX_ACCUSERS = 5
-"""Maximum number of accusers sent with a suspicion, those with the most evidence; equals the number of confirmers."""
+"""Maximum number of accusers sent with a suspicion; equals the number of confirmers. The strongest are chosen."""
 
 DIGEST_BYTES = 12
 """Size (4) and hash (8) of metadata that is too large to be sent inline."""
@@ -96,17 +105,20 @@ CACHED_RECORDS = 1024
 """How many decoded records a process keeps, and how many encoded ones."""
 
 _SUSPECT = rank(NodeState.SUSPECT)
-_PHI_STEPS = 16
-_MAX_AGE = 65.535
+_PHI_STEPS = 16  # Phi is sent in sixteenths.
+_MAX_AGE = 65.535  # Seconds: the most that two bytes of milliseconds hold.
 _SHARED_METADATA = 256
 _SHARED_VITALS = 64
+# The byte with the state of an update.
 _STATE_MASK = 0x3F
 _HAS_DIGEST = 0x40
 _HAS_VITALS = 0x80
+# The flags of an ACK.
 _HAS_YOU = 1
 _SENDER_UNKNOWN = 2
 _IS_RELAYED = 4
 _WAS_ASKED = 8
+# The byte with the stall class.
 _LEAST_STALL = 0.25
 _MAX_STALL_CLASS = 10
 _STALL_MASK = 0x3F
@@ -146,6 +158,7 @@ def quantize(phi: float) -> float:
 
 
 def _stall_class(seconds: float) -> int:
+    """Return the number of a stall class: 0 for no stall, 1 for 0.25 s, 2 for 0.5 s, and so on."""
     if seconds < _LEAST_STALL:
         return 0
     return min(int(math.log2(seconds / _LEAST_STALL) + 1e-9) + 1, _MAX_STALL_CLASS)
@@ -253,8 +266,8 @@ def encode_head(head: Head | None) -> bytes:
             sender, target = bytes.fromhex(head.sender), bytes.fromhex(head.target)
             return _NACK_HEAD.pack(_NACK, head.seq, sender, target, head.refused)
         case Claim(status=status):
-            place = (status.boot_id, status.incarnation, rank(status.state), status.meta_version)
-            fixed = _CLAIM_REST.pack(bytes.fromhex(head.sender), *place, head.started)
+            status_fields = (status.boot_id, status.incarnation, rank(status.state), status.meta_version)
+            fixed = _CLAIM_REST.pack(bytes.fromhex(head.sender), *status_fields, head.started)
             return bytes((_CLAIM,)) + fixed + _text(head.address)
         case ShortPing():
             return bytes((_SHORT_PING,)) + _SHORT_PING_REST.pack(head.seq, bytes.fromhex(head.key), head.check)
@@ -335,6 +348,7 @@ def _stall(stall_class: int) -> float:
 
 
 def _decode_condition(condition: int) -> tuple[float, bool, bool]:
+    """Return the stall in seconds, whether the node is halted, and whether that is only because others are."""
     is_halted = bool(condition & _IS_HALTED)
     is_following = bool(condition & _IS_FOLLOWING)
     if is_following and not is_halted:
@@ -361,6 +375,7 @@ def _refuse(*_: object) -> NoReturn:
     raise ValueError("CBOR tags are not allowed")
 
 
+# The tags that cbor2 would turn into dates, big numbers, shared references and other objects. Metadata has only texts.
 _REFUSED_TAGS = dict.fromkeys((*range(6), 25, 28, 29, 30, 35, 36, 37, 100, 256, 258, 260, 261, 1004, 43000), _refuse)
 
 
@@ -413,7 +428,9 @@ def decode_update(reader: Reader) -> Update:
 
 
 def take_update(reader: Reader) -> tuple[int, bytes]:
-    """Return the age of the next update as it was sent, and the rest, of which only the length is checked.
+    """Return the age of the next update as it was sent, and the update's other bytes, without decoding them.
+
+    Only the length of the update is checked here; :func:`decode_record` checks its content.
 
     Raises:
         MessageError: the update is truncated.
@@ -482,7 +499,7 @@ def _decode_vitals(reader: Reader) -> Vitals:
 
 @lru_cache(maxsize=_SHARED_VITALS)
 def _share_vitals(data: bytes) -> Vitals:
-    """Return the same object for the same vitals, which all nodes have that have just started."""
+    """Decode vitals. The cache lets the nodes that have just started, whose vitals are equal, share one object."""
     epoch, condition, *place = _VITALS.unpack(data)
     stall, *halt = _decode_condition(condition)
     return Vitals(epoch, stall, _coordinates(*place), *halt)
@@ -537,7 +554,7 @@ def _decode_head(reader: Reader) -> Head | None:
 
 def _decode_ack(reader: Reader) -> Ack:
     seq, sender_bytes, boot_id, incarnation, state, meta_version, flags, stall_class, *place = reader.unpack(_ACK_REST)
-    if flags > 15 or flags & 3 == 3:
+    if flags > 15 or flags & 3 == 3:  # Only four flags exist, and _HAS_YOU excludes _SENDER_UNKNOWN.
         raise MessageError(f"unknown flags {flags} of an answer")
     sender = sender_bytes.hex()
     return Ack(
@@ -558,8 +575,8 @@ def decode_datagram(payload: bytes, known: Mapping[bytes, bytes] = _NONE) -> Dat
 
     Args:
         payload: its content.
-        known: encoded updates by the id of their node. They are left out of the result, except for an answering node's
-            update about itself, which may have to be relayed.
+        known: encoded updates that the receiver has already merged, by the id of their node. They are left out of the
+            result, except for an answering node's update about itself, which may have to be relayed.
 
     Raises:
         MessageError: the datagram is malformed. Nothing changed.

@@ -16,7 +16,7 @@ ID_BYTES = 16
 
 
 def flag(value: int) -> bool:
-    """Return what a byte means that must be 0 or 1."""
+    """Convert a byte that must be 0 or 1 to a truth value."""
     if value > 1:
         raise MessageError(f"{value} is neither 0 nor 1")
     return bool(value)
@@ -33,6 +33,7 @@ class Reader:
         """How many bytes were read."""
 
     def take(self, size: int) -> bytes:
+        """Return the next ``size`` bytes."""
         end = self.position + size
         if end > len(self.data):
             raise MessageError(f"truncated: {size} bytes expected at {self.position} of {len(self.data)}")
@@ -53,9 +54,14 @@ class Reader:
         return self.take(1)[0]
 
     def skip_known_update(self, known: Mapping[bytes, bytes], needed: bytes) -> bool:
-        """Skip the next update and return True if exactly this one is ``known``, and not about the node ``needed``.
+        """Skip the next update if the node has already merged it; return whether it was skipped.
 
-        An encoded update determines its own length, so comparing its beginning is enough.
+        Gossip repeats each update many times, and skipping the copies saves decoding them. An encoded update determines
+        its own length, so it is enough to check that the remaining data begins with the known update.
+
+        Args:
+            known: the encoded updates that were merged, by the id of their node.
+            needed: the id of a node whose update must not be skipped.
         """
         start = self.position + AGE_BYTES
         node_id = self.data[start : start + ID_BYTES]
@@ -70,7 +76,7 @@ class Reader:
         return flag(self.byte())
 
     def text(self) -> str:
-        """Return the next text."""
+        """Return the next string, which is one byte of length followed by UTF-8."""
         data = self.data
         start = self.position + 1
         if start > len(data) or start + data[start - 1] > len(data):

@@ -1,5 +1,9 @@
 """The membership messages as values; ``message_codec.py`` encodes them.
 
+In SWIM, a node *probes* a member by sending a :class:`Ping`, which the member answers with an :class:`Ack`. If no
+answer comes, the node sends a :class:`PingReq` to some other members, its *helpers*, which ping the target for it. A
+sequence number (``seq``) matches an answer to its request. ``sender`` and ``target`` are ids of nodes.
+
 The rules of this file:
 
 * A datagram has at most one head, which asks or answers something. Updates about members, refreshes and strings of user
@@ -20,7 +24,7 @@ from rpcnet.events import NodeState
 from .members import MemberRecord
 
 FIRST_RELAY_SEQ = 0x8000_0000
-"""Sequence numbers from here on belong to relayed pings, lower ones to this node's own probes."""
+"""Sequence numbers from here on belong to pings that a helper sends for others, lower ones to a node's own probes."""
 
 FIRST_CHECK_SEQ = 0xC000_0000
 """Sequence numbers from here on belong to pings that verify records."""
@@ -62,11 +66,11 @@ class Update:
 
     record: MemberRecord
     accusations: tuple[Accusation, ...] = ()
-    """The evidence of those that suspect it; empty unless the state is suspect."""
+    """The evidence of the nodes that suspect it; empty unless the state is suspect."""
     age: float = 0.0
     """Seconds since it was first published, in steps of a millisecond up to 65.535."""
     encoded: bytes = attrs.field(default=b"", eq=False, repr=False)
-    """How it was sent, without its age; empty if it was not received."""
+    """The bytes in which the update arrived, without its age; empty for an update that this node has created."""
 
 
 @attrs.frozen
@@ -117,7 +121,7 @@ class Ack:
     is_sender_unknown: bool = False
     """Whether the asker is unknown to the answering node."""
     asked: str | None = None
-    """The id that the ping was for, if the answering node has another one and now uses that node's port."""
+    """The id that the ping was meant for, if a different node now has that port and has answered."""
     stall: float = 0.0
     """Seconds for which the answering node's event loop occasionally stops, rounded to a class."""
     coordinates: Coordinates | None = None
@@ -156,7 +160,7 @@ class Claim:
     status: Status
     """The sender's own status."""
     started: int
-    """The boot id with which the sender started, before it outbid any other."""
+    """The boot id with which the sender's process started. Its current boot id may be higher, after a refutation."""
     address: str
 
 
@@ -173,7 +177,10 @@ class ShortPing:
 
 @attrs.frozen
 class ShortAck:
-    """The answer that everything is as listed: the node is alive, and lists the asker as alive. Otherwise it is Ack."""
+    """The answer to a :class:`ShortPing` if the node is as the asker lists it, and lists the asker as alive.
+
+    In every other case, the node answers with an :class:`Ack`.
+    """
 
     seq: int
     key: str

@@ -1,14 +1,18 @@
 """Tags and services that are too large for gossip: sent as a digest, fetched as a body, kept while a record needs them.
 
+A member record must fit into a datagram. If a node's tags and services are too large for that, its record carries only
+their digest, and every other node fetches the content over a stream. :class:`MetadataStore` keeps the fetched content,
+and decides what to request, when, and from whom. An *owner* of a body is a node whose record has its digest.
+
 The rules of this file:
 
 * The *body* is what ``encode_metadata`` returns for tags and services. A body above ``MAX_INLINE_BYTES`` is represented
   by its digest: 4 bytes of size and 8 of hash. The record's tags and services stay empty until the body is here.
 * A body is used only if it matches the size and hash of the digest, and is the canonical encoding of its content.
 * Bodies are identified by content, not by owner: a thousand workers with the same services share one body.
-* The owner is asked first, then any member, then the owner again, with growing pauses. After six attempts, the body is
-  not requested again until :meth:`MetadataStore.want` is called. A node that lacks many bodies, because it is new, asks
-  one member for all of them.
+* An owner is asked first, then twice any member, then an owner again, with exponential backoff. After six attempts, the
+  body is not requested again until :meth:`MetadataStore.want` is called. A node that lacks many bodies, because it is
+  new, first asks one member for all of them.
 * The first attempt waits for a random time, longer in larger clusters. So the members do not all ask the owner at once,
   and most find the body elsewhere.
 * Storage is bounded: per body, in total, and to bodies that a record needs.
@@ -105,8 +109,10 @@ class _Wanted:
     """A body that a record needs and that is not here."""
 
     at: float | None
+    """When to request the body next; None if the attempts were given up."""
     attempts: int = 0
     is_spread: bool = False
+    """Whether the first attempt has already been postponed by its random time."""
 
 
 class MetadataStore:
@@ -123,14 +129,19 @@ class MetadataStore:
         self._max_body_bytes = max_body_bytes
         self._max_bytes = max_bytes
         self._own: tuple[bytes, Body] | None = None
+        """This node's own digest and body; None if its tags and services fit into its record."""
         self._owners: dict[bytes, dict[str, None]] = {}
+        """By digest, the ids of the nodes whose records have that digest."""
         self._bodies: dict[bytes, Body] = {}
         self._held_bytes = 0
         self._wants: dict[bytes, _Wanted] = {}
         self._asked: dict[str, tuple[Fetch, float]] = {}
+        """The requests in progress and their deadlines, by the id of the asked node."""
         self._silent: BoundedDict[str, None] = BoundedDict(_MAX_SILENT)
+        """The nodes that did not answer their last request."""
         self._timer: float | None = None
         self._is_timer_known = True
+        """Whether ``_timer``, the cached result of :meth:`next_timer`, is still valid."""
 
     # --- reading
 
@@ -162,7 +173,10 @@ class MetadataStore:
         return digest
 
     def update(self, node_id: str, old: bytes, new: bytes, now: float) -> None:
-        """Replace the digest in another node's record; it is empty for inline tags, or if there is no record."""
+        """Note that the digest in another node's record has changed from ``old`` to ``new``.
+
+        A digest is empty if the tags are in the record itself, or if there is no record.
+        """
         if old == new:
             return
         if old and node_id in self._owners.get(old, ()):
@@ -184,6 +198,7 @@ class MetadataStore:
             self._is_timer_known = False
 
     def _release(self, digest: bytes) -> None:
+        """Forget a body if no record needs it any more."""
         if self._owners[digest]:
             return
         del self._owners[digest]
@@ -235,6 +250,7 @@ class MetadataStore:
         ]
         is_many = len(ready) > _MANY
         if not is_many:
+            # A first attempt waits for a random time, so that the members do not all ask the owner at once.
             ready = [(digest, want) for digest, want in ready if not self._spread(want, now, len(peers))]
         return [
             self._ask(node_id, digests, now)
@@ -251,6 +267,7 @@ class MetadataStore:
         return self._take(fetch, bodies, now)
 
     def _take(self, fetch: Fetch, bodies: Mapping[bytes, Body], now: float) -> list[str]:
+        """End a request: keep the received bodies, postpone the others, and return the owners of the received ones."""
         asked = self._asked.get(fetch.node_id)
         in_time = asked is not None and asked[0] is fetch
         if in_time:
@@ -268,7 +285,7 @@ class MetadataStore:
         return known
 
     def failed(self, fetch: Fetch, now: float) -> None:
-        """Record that a node did not answer; while there are others, it is not asked in place of an owner."""
+        """Record that a node did not answer. While other members do, the node is only asked for bodies that it owns."""
         self._silent[fetch.node_id] = None
         self._take(fetch, {}, now)
 
@@ -306,13 +323,17 @@ class MetadataStore:
         return chosen
 
     def _choose_owner(self, digest: bytes, want: _Wanted, alive: Container[str], *, is_many: bool) -> str | None:
-        """Return an owner if it is an owner's turn."""
+        """Return a live owner of a body if this attempt should go to an owner; None means any member.
+
+        Every third attempt goes to an owner, beginning with the first, or with the second if many bodies are missing.
+        """
         if want.attempts % 3 != int(is_many):
             return None
         owners = [node_id for node_id in self._owners[digest] if node_id in alive]
         return self._rng.choice(owners) if owners else None
 
     def _has_room(self, chosen: Mapping[str, Sequence[bytes]], node_id: str, digest: bytes) -> bool:
+        """Return whether a body can be added to the request for a node, or a new request to that node can begin."""
         digests = chosen.get(node_id)
         if digests is None:
             return node_id not in self._asked and len(chosen) + len(self._asked) < _MAX_FETCHES

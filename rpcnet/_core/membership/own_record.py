@@ -1,30 +1,38 @@
 """This node's own record, how it refutes false news about itself, and which of two nodes with one name keeps it.
 
+Other nodes gossip about this node, and may be wrong: they may suspect it, or remember an earlier process of the same
+name. The node *refutes* such news by *outbidding* it: it publishes its record with a higher number than the news has.
+A record has four such numbers (``members.py``): the boot id counts starts of the process, the incarnation refutations,
+the meta version changes of tags and services, and the epoch reports of *vitals*, such as stalls of the event loop.
+
+A change is published in one of two ways. *News* starts rounds of gossip. A *refresh* is a short report of the vitals,
+which causes no datagram: it is only piggybacked on probes and answers.
+
 The rules of this file:
 
-* Only the owner raises its boot id, incarnation, meta version and epoch. It outbids news about itself that differs from
-  its own record: suspect, failed, or a higher number.
-* If an incarnation cannot outbid the news (a higher boot id, or no incarnation left), it raises its boot id, at most
-  once a second, so that two processes with one name do not cause a storm.
-* Every change is news, except for network coordinates, which are sent with answers and refreshes, and for most stalls.
-  They are news only if they become long enough to matter to other nodes, and not while much other news waits. Otherwise
-  they are sent as a refresh, because gossip about the stalls of all nodes would keep an overloaded machine busy.
+* Only a node itself raises its four numbers. It outbids news about itself that differs from its own record: suspect,
+  failed, or a higher number.
+* If a new incarnation cannot outbid the news (the news has a higher boot id, or no incarnation is left), the node
+  raises its boot id. It does so at most once a second, so that two processes with one name do not cause a storm.
+* Every change is news, with two exceptions. Network coordinates are sent with answers and refreshes. A stall is news
+  only if it becomes long enough to matter to other nodes, and only while little other news waits. Other stalls are sent
+  as a refresh, because gossip about the stalls of all nodes would keep an overloaded machine busy.
 * In a large cluster, stalls that do not make the node degraded wait for the next regular refresh. One pause of a shared
   machine would otherwise fill the probes of all nodes for minutes.
 * The first refresh is due after a random part of the interval, which grows as the node learns of more members.
-* A refresh reports that the node is still alive. It is piggybacked on probes. One in 32 is sent as news instead, so
-  that every node has samples of the dissemination time even in a quiet cluster.
+* Regular refreshes report that the node is still alive. One in 32 is sent as news instead, so that every node can
+  measure how long news takes to spread, even in a quiet cluster.
 
 Ids are derived from names, so two nodes with one name have the same id:
 
-* Either node notices when news about its own id contains another address, and sends a claim there. Only a live node
-  answers, so records from a node's previous start do no harm.
+* Either node notices when news about its own id contains another address, and sends a *claim* to the name there. Only
+  a live node answers, so records from a node's previous start do no harm.
 * The node that started earlier keeps the name; if both started in the same millisecond, the one with the lower address
   does. A claim contains the time of its sender's start, regardless of how the two have outbid each other's boot ids
-  since. If both have the same boot id, the one that keeps the name starts a new boot, because other nodes could not
+  since. If both have the same boot id, the node that keeps the name raises its boot id, because other nodes could not
   tell their records apart.
-* The loser answers with its own claim, so that the other node learns of it too, and then sends nothing more. It does
-  not even announce its departure, which would be in the other node's name.
+* The loser answers with its own claim, so that the winner learns of the conflict too, and then sends nothing more. The
+  loser does not even announce its departure, because that would be taken for the winner's departure.
 * A node sends at most one claim per second to an address, and eight in total. The same limits apply to reports of
   conflicts. The number of remembered addresses is bounded.
 """
@@ -71,7 +79,7 @@ _MAX_ADDRESSES = 16
 
 
 class Claims:
-    """The other nodes that may have this node's name.
+    """Limits the claims and reports about other nodes that may have this node's name, and decides who keeps it.
 
     Args:
         started: the boot id with which this node started.
@@ -97,6 +105,10 @@ class Claims:
 
 
 def _may(table: BoundedDict[str, tuple[int, float]], address: str, now: float) -> bool:
+    """Return whether the rate limit allows one more message about an address; if so, count it.
+
+    ``table`` has, for each address, the number of messages so far and the time of the last one.
+    """
     count, at = table.get(address, (0, -_INTERVAL))
     may = count < _MAX_CLAIMS and now >= at + _INTERVAL
     table.renew(address, (count + 1, now) if may else (count, at))
@@ -186,6 +198,7 @@ class OwnRecord:
     def _set_vitals(self, vitals: Vitals, now: float) -> list[Effect]:
         old = self._roster.local
         if attrs.evolve(old.vitals, coordinates=vitals.coordinates) == vitals:
+            # At most the coordinates have changed. They go out with the next answer or refresh.
             self._roster.set_local(attrs.evolve(old, vitals=vitals))
             return []
         local = _with_new_epoch(attrs.evolve(old, vitals=vitals))
@@ -208,6 +221,7 @@ class OwnRecord:
 
     def on_timer(self, now: float) -> None:
         """Send the refresh that is due; the first one is postponed if the cluster has grown."""
+        # After the first refresh, this gives a time in the past, so the refresh below always happens.
         self.refresh_at = self._started_at + self._first_part * self.refresh_interval
         if now >= self.refresh_at:
             self.refresh(now)
@@ -238,8 +252,9 @@ class OwnRecord:
         ours = (local.boot_id, local.incarnation)
         theirs = (claimed.boot_id, claimed.incarnation)
         if theirs < ours:
-            return
+            return  # The node's own record already outbids the news.
         if theirs == ours and rank(claimed.state) <= rank(local.state):
+            # The status is right, but the news may still have a higher meta version.
             if claimed.meta_version > local.meta_version:
                 self._set(_with_new_metadata(local, claimed.meta_version), now)
             return
@@ -254,6 +269,7 @@ class OwnRecord:
         local = self._roster.local
         is_rival = record.address != local.address and record.is_present
         if record.boot_id == local.boot_id and record.vitals.epoch > local.vitals.epoch:
+            # Continue from the higher epoch, or other nodes would ignore this node's next reports.
             self._roster.set_local(attrs.evolve(local, vitals=attrs.evolve(local.vitals, epoch=record.vitals.epoch)))
         self.refute(Status.of(record), now)
         if not is_rival or not self._claims.may_ask(record.address, now):
@@ -277,6 +293,7 @@ class OwnRecord:
             return [Emit(found), self._claim_at(claim.address, now)]
         self.refute(claim.status, now)
         if claim.status.boot_id == self._roster.local.boot_id and now >= self._may_reboot_at:
+            # With equal boot ids, other nodes could not tell the two records apart.
             self._may_reboot_at = now + _REBOOT_INTERVAL
             self._set(_with_new_boot(self._roster.local), now)
         effects: list[Effect] = [Emit(found)] if self._claims.may_report(claim.address, now) else []
@@ -322,5 +339,6 @@ def _with_new_boot(record: MemberRecord) -> MemberRecord:
     """Return the record with the next boot id, used when a 32-bit number is exhausted; the last boot id stays."""
     if record.boot_id == MAX_BOOT_ID:
         return record
+    # The epoch starts again, but keeps its high bits, which announce the features of this version.
     vitals = attrs.evolve(record.vitals, epoch=record.vitals.epoch & PROVING_EPOCH)
     return attrs.evolve(record, boot_id=record.boot_id + 1, incarnation=0, meta_version=0, vitals=vitals)

@@ -1,22 +1,26 @@
 """Membership's part of probing: sends pings, answers them, and pings for others. The detector decides when to probe.
 
+A *probe* checks whether a member is alive. The *asker* pings the *target*. If no answer comes, the asker pings again,
+and also asks some *helpers* to ping the target and to relay its answer. A node *refutes* a suspicion about itself by
+raising its incarnation number.
+
 The rules of this file:
 
 * A node answers a ping immediately, with its own status, stalls and coordinates, and with the asker's status if it does
   not list the asker as alive. So the refutation of a false suspicion is often in the very next answer.
-* The first ping of a probe is short if both nodes understand this. It contains a hash of the target's record as the
-  sender lists it. If the hash is correct, and the target lists the sender as alive, the answer is short, too. All
-  further pings of a probe are complete, so that the target can refute what they say, or answer for another id.
-* A ping for another id means that this node now uses that node's port, and the answer says so.
-* If a host reports a member's port as closed, that is not evidence while the member's pings come from another address:
-  its port is not published, or its advertised address is wrong. The member is notified, and datagrams go to the source
-  of its pings.
-* Where datagrams vanish, as behind NAT, no host reports anything. A node finds that out itself: it refutes one
-  suspicion after the other, and has received none of the pings that led to them.
+* The first ping of a probe is a short one, if both nodes understand short pings. It contains a hash of the target's
+  record as the asker lists it. If the hash is correct, and the target lists the asker as alive, the answer is short,
+  too. All further pings of a probe are complete, so that the target can refute what they say, or answer for another id.
+* A ping for another id means that this node has taken over the port of a node that is gone, and the answer says so.
+* A host may report that a member's port is closed. That is no evidence of failure while the member's own pings come
+  from another address: its port is not published, or its advertised address is wrong. The member is notified, and
+  datagrams go to the source of its pings instead.
+* Where datagrams just vanish, as behind NAT, no host reports anything. The unreachable node finds that out itself: it
+  refutes three suspicions in a row without having received any of the pings that led to them.
 * A helper pings the target with its own sequence number, and relays the answer with the asker's number (SWIM's indirect
   probes, section 3.1).
-* It repeats the ping twice, after a quarter and a half of the asker's remaining time. After four fifths it reports that
-  there was no answer, so that the asker learns that at least the helper is alive (Lifeguard, section 3.1). It drops the
+* A helper repeats its ping twice, after a quarter and a half of the asker's remaining time. After four fifths it sends
+  a *nack*: no answer came. So the asker learns that at least the helper is alive (Lifeguard, section 3.1). It drops the
   request when the time is over. The number of requests is bounded: further ones are ignored, as if they were lost.
 """
 
@@ -43,8 +47,8 @@ if TYPE_CHECKING:
     from .unverified_records import Check
 
 _MAX_RELAYS = 1024
-_LONGEST = 60.0
-_STEPS = (0.25, 0.5, 0.8)
+_LONGEST = 60.0  # Seconds for which a helper works on a request at most.
+_STEPS = (0.25, 0.5, 0.8)  # Parts of the remaining time: two repeated pings, then the nack.
 
 
 @attrs.define(eq=False)
@@ -140,6 +144,7 @@ class RelayTable:
 
 
 def _key(node_id: str) -> str:
+    """Return the beginning of an id, by which short messages name a node."""
     return node_id[:16]
 
 
@@ -159,7 +164,7 @@ class ProbeResponder:
     """Sends pings, answers those of other nodes, and helps other nodes to probe.
 
     Args:
-        defend: called with this node's status as other nodes list it.
+        refute: called with this node's status as another node lists it, and the time.
     """
 
     def __init__(self, roster: Roster, builder: DatagramBuilder, refute: Callable[[Status, float], None]) -> None:
@@ -168,6 +173,7 @@ class ProbeResponder:
         self._refute = refute
         self._relays = RelayTable()
         self._probed_incarnation = roster.local.incarnation
+        """This node's incarnation when the last ping arrived. Each refutation since then has raised the incarnation."""
         self.was_pinged = False
         """Whether a ping of another node has ever arrived."""
 
@@ -203,7 +209,7 @@ class ProbeResponder:
     # --- answering
 
     def check_reachability(self, head: Head | None, now: float) -> list[Effect]:
-        """Note a processed datagram, and report if pings do not reach this node's address."""
+        """Report if pings do not reach this node's address. Called after every datagram, with the datagram's head."""
         incarnation = self._roster.local.incarnation
         if isinstance(head, (Ping, ShortPing)):
             self._probed_incarnation = incarnation
@@ -220,11 +226,12 @@ class ProbeResponder:
         return ping.key == _key(self._roster.local.id)
 
     def answer(self, ping: Ping, source: str, now: float) -> list[Effect]:
+        """Answer a complete ping that came from the address ``source``."""
         local = self._roster.local
         if ping.target != local.id:
             return [self._builder.send(source, self._ack(ping.seq, asked=ping.target), now, about=ping.sender)]
         self._refute(ping.known, now)
-        local = self._roster.local
+        local = self._roster.local  # A refutation has replaced the record.
         asker = self._roster.get(ping.sender)
         listed = None if asker is None or asker.record.state is NodeState.ALIVE else Status.of(asker.record)
         ack = self._ack(ping.seq, you=listed, is_sender_unknown=asker is None)
@@ -283,9 +290,10 @@ class ProbeResponder:
         return [] if relay is None else [self._ping_for(relay, now)]
 
     def relay_answer(self, ack: Ack, carried: Sequence[MemberRecord], now: float) -> list[Effect]:
-        """Relay an answer to the node that asked for help."""
+        """Relay an answer to the node that asked for help; ``carried`` are the target's records that came with it."""
         relay = self._relays.get(ack.seq)
         if relay is not None and ack.asked == relay.target:
+            # Another node has answered at the target's address, which is as good as a closed port.
             return self._send_nack(relay, now, refused=True)
         relay = self._relays.close(ack.seq, ack.node)
         if relay is None:
@@ -300,6 +308,7 @@ class ProbeResponder:
         members = [member for member in self._roster.members() if address in (member.record.address, member.source)]
         for member in members:
             record = member.record
+            # Whether the member's own pings come from a different address. A host name cannot be compared with one.
             is_elsewhere = member.source not in (None, address) and is_literal(parse_address(record.address)[0])
             if record.is_present and member.source is not None and is_elsewhere:
                 effects += self._use_source(member, member.source, now)
@@ -312,7 +321,7 @@ class ProbeResponder:
         return effects
 
     def _use_source(self, member: Member, source: str, now: float) -> list[Effect]:
-        """Send to the source of a member's pings instead, and tell it that the port at its address is closed."""
+        """For a while, send to the source of a member's pings, and tell the member that its own address is refused."""
         if now < member.refused_until:
             return []
         member.refused_until = now + _DETOUR

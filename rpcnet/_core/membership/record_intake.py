@@ -1,25 +1,35 @@
-"""Which received records a node accepts, and what it passes on.
+"""Decides which received member records a node accepts, and which of them it passes on.
 
-The rules of this file:
+Records arrive in two ways: by *gossip*, piggybacked on datagrams, and in an *exchange*, in which two nodes compare
+their tables over a stream. Accepting every record would let outdated ones revive dead nodes and kill live ones. Passing
+on every record would overload a cluster in which hundreds of nodes start at once.
+
+A node counts as *new* for half a minute after it has joined. Every node regularly sends a *refresh*, a short sign of
+life. A node's *lease* has expired if nothing has shown for three refresh intervals that the node is alive.
+
+What is accepted:
 
 * Gossip about failures is accepted as it arrives. What an exchange reports about suspect or failed members may be
   outdated: it becomes a suspicion without accusers, which every node that hears of it checks (memberlist's rule). A
-  departure was published by its owner and is always accepted.
-* News that an unlisted node is alive is accepted while it is fresh; otherwise the node itself is asked
-  (``unverified_records.py``). A suspect that is unknown here is always asked, because a node that was away may only now
-  notice the silence of a node forgotten long ago.
-* A new node asks only a few, and none in a large cluster. It compares its table with that of the node through which it
-  joined anyway, and when hundreds of nodes start at once on a busy machine, most news is old when it arrives.
-* News is passed on with the age at which it arrived. Records from an exchange are passed on as new, because the node
+  departure was published by the departing node itself, and is always accepted.
+* News that an unlisted node is alive is accepted while the news is fresh. Otherwise the record is *verified*, by
+  pinging that node (``unverified_records.py``). An unknown suspect is always verified, because an accuser that was away
+  may only now notice the silence of a node that was forgotten long ago.
+* A new node verifies only a few gossiped records, and none in a large cluster. It compares its table with the node
+  through which it joined anyway, and when hundreds of nodes start at once on a busy machine, most news arrives late.
+* If a failed or departed node is unknown here, and the other nodes are about to forget it, its record is ignored. So it
+  is forgotten everywhere, and not reintroduced by the last node that remembers it.
+* If a record contains only the digest of its tags and services, they are filled in once they have been fetched. Until
+  then, the previous tags and services are kept.
+
+What is passed on:
+
+* News is passed on with the age at which it arrived. Records from an exchange are passed on as fresh, because the node
   that lists them vouches for them, unless their lease has expired.
 * While much news waits, reports of stalls are not passed on.
-* In a large cluster, a new node passes on neither these nor gossip about others that have joined. When hundreds of
-  nodes start at once, each would repeat the news of all, although they compare their tables anyway. It also drops
-  what it queued about them before it knew that the cluster is large.
-* If a failed or departed node is unknown here and the others are about to forget it, its record is ignored. So it is
-  forgotten everywhere, and not reintroduced by the last node that remembers it.
-* If a record contains only the digest of its tags and services, they are filled in once the body is here. Until then,
-  the previous ones are kept.
+* In a large cluster, a new node passes on neither reports of stalls nor gossip about other nodes that have joined. When
+  hundreds of nodes start at once, each would repeat the news of all, although they compare their tables anyway. When a
+  new node finds out that the cluster is large, it also drops what it has already queued about joined nodes.
 """
 
 from __future__ import annotations
@@ -44,7 +54,7 @@ from .sync_schedule import SyncSchedule
 from .unverified_records import UnverifiedRecords
 
 _LEASE = 3.0
-_FRESH_LOSS = 0.3
+_FRESH_LOSS = 0.3  # The loss rate that is assumed when judging whether gossip is fresh.
 _MAX_CHECKS_IF_NEW = 4
 
 
@@ -52,8 +62,9 @@ class RecordIntake:
     """Processes received records of other nodes.
 
     Args:
-        syncs: is told if a record suggests that gossip missed more, and how many nodes have joined, recovered,
-            restarted or failed.
+        checks: the records that wait to be verified.
+        syncs: the schedule of exchanges. It is told about signs that gossip has missed something, and about nodes
+            that have joined, recovered, restarted or failed.
     """
 
     def __init__(
@@ -95,7 +106,8 @@ class RecordIntake:
     ) -> list[Effect]:
         """Process a record of any node; news is passed on, unless ``is_quiet``.
 
-        If the record arrived in an update, ``encoded`` is that update. It is passed on as it is, if nothing was added.
+        If the record arrived by gossip, ``encoded`` has the bytes of its update. These bytes are passed on unchanged if
+        this node has nothing to add to them.
         """
         if record.id == self._roster.local.id:
             return self._own.receive(record, origin.at)
@@ -103,12 +115,15 @@ class RecordIntake:
         is_arrival = record.is_present and (member is None or not member.record.is_present)
         is_unheard_of = member is None and record.state is NodeState.SUSPECT
         if is_unheard_of or (is_arrival and origin.age and origin.age > self._fresh_for):
+            # The record may be about a node that is long gone, so it is not merged.
             is_crowded = self._roster.n_present > MUCH_NEWS or len(self._checks) >= _MAX_CHECKS_IF_NEW
             if encoded and is_crowded and self._syncs.is_new(origin.at):
                 self._syncs.count_turnover(origin.at)
             else:
                 self._checks.add(record, origin.at)
             return []
+
+        # Merge the record.
         n_failed = self._roster.n_failed
         old = None if member is None else member.record
         old_digest = b"" if old is None else old.digest
@@ -116,14 +131,19 @@ class RecordIntake:
         events = self._roster.apply(self._completed(record, member), origin, accusations)
         if events is None:
             return []
+
+        # Many changes, or the return of a failed node, make the next exchange come sooner.
         if self._roster.n_failed < n_failed:
             self._syncs.recovered(origin.at)
         if not is_quiet and (is_arrival or record.boot_id > old_boot or self._roster.n_failed > n_failed):
             self._syncs.count_turnover(origin.at)
         if old is None and self._roster.n_present == MUCH_NEWS + 1 and self._syncs.is_new(origin.at):
+            # This new node has just found out that the cluster is large.
             self._queue.drop_arrivals(more_than=0)
         member = self._roster[record.id]
         self._store.update(record.id, old_digest, member.record.digest, origin.at)
+
+        # Pass the news on.
         if not (is_quiet or self._can_skip(record, old, origin.at, is_gossiped_arrival=is_arrival and bool(encoded))):
             is_as_received = encoded and member.record is record and not member.accusations
             update = encoded if is_as_received else encode_update(member.record, member.accusation_list())
@@ -140,7 +160,7 @@ class RecordIntake:
         return len(self._queue) > MUCH_NEWS and self._is_minor(record, old)
 
     def _is_minor(self, record: MemberRecord, old: MemberRecord | None) -> bool:
-        """Return whether a record reports at most a stall."""
+        """Return whether all that is new in a record is a stall or coordinates."""
         if old is None or record.state is not NodeState.ALIVE or is_news(record, old):
             return False
         new = record.vitals
@@ -167,6 +187,7 @@ class RecordIntake:
         return record
 
     def receive_refresh(self, refresh: Refresh, now: float) -> list[Effect]:
+        """Apply a refresh of a present member, and pass it on if it is new."""
         member = self._roster.by_key(refresh.key)
         if member is None or member.record.boot_id & 0xFFFF != refresh.boot or not member.record.is_present:
             return []
@@ -181,13 +202,14 @@ class RecordIntake:
         return [Emit(event) for event in events]
 
     def receive_exchange(self, heard: Sequence[ReceivedRecord], now: float, *, is_spread: bool = False) -> list[Effect]:
-        """Process the records received in an exchange; those of nodes that have joined are news unless ``is_spread``.
+        """Process the records received in an exchange.
 
-        The node that lists a record vouches for it; only records with an expired lease are checked.
+        The node that lists a record vouches for it; only records with an expired lease are verified. If ``is_spread``,
+        the sender has already gossiped about the nodes that are unknown here, so their records are not passed on.
         """
         was_alone = not self._roster.peers()
         effects: list[Effect] = []
-        has_gap = False
+        has_gap = False  # Whether the exchange brought news that gossip should have brought.
         forgettable = min(self._config.dead_reap_after, MAX_AGE) / 2
         lease = self.lease
         for item in heard:
@@ -200,14 +222,14 @@ class RecordIntake:
                 continue
             is_history = not record.is_present and not is_present
             if is_history and item.age >= forgettable and member is None:
-                continue
+                continue  # The other nodes are about to forget this node.
             age = 0.0 if item.age <= lease else item.age
             origin = self._origins(now, age, heard_at=now - item.age)
             is_newer = is_news(record, None if member is None else member.record)
             is_quiet = was_alone or is_history or not is_newer or (is_spread and member is None)
-            found = self.receive(record, origin, (), is_quiet=is_quiet)
-            has_gap = has_gap or bool(found and is_newer)
-            effects += found
+            record_effects = self.receive(record, origin, (), is_quiet=is_quiet)
+            has_gap = has_gap or bool(record_effects and is_newer)
+            effects += record_effects
         if was_alone and self._roster.peers():
             self._own.publish(now)
         if has_gap:
@@ -215,7 +237,7 @@ class RecordIntake:
         return effects
 
     def fetched(self, fetch: Fetch, reply: bytes | None, now: float) -> list[Effect]:
-        """Process the metadata bodies in a node's answer; None if it did not answer.
+        """Process a node's answer to a request for large tags and services; ``reply`` is None if it did not answer.
 
         Raises:
             MessageError: the answer is malformed; it counts as no answer.

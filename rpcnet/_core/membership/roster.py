@@ -1,18 +1,23 @@
 """The member table of one node, and the events that follow from its changes.
 
+The table has one record for every node that this node remembers. A node is *present* if it is alive or suspect, and
+*gone* if it has failed or left. A gone node is *reaped*, that is forgotten, after a while. A record's *boot id* grows
+with every start of the node's process, and its *incarnation* with every suspicion that the node refutes. An
+*accusation* is one observer's evidence against a suspect, whose strength is called *phi*.
+
 The rules of this file:
 
 * Every change goes through :meth:`Roster.apply`, which merges records (``members.py``) and returns the resulting
   events.
-* Per node, joined comes first, and failed or left only after it. A node first heard of as failed or left is remembered,
-  so that older news cannot add it, but causes no event until it is alive.
+* For each node, ``NodeJoined`` comes before any ``NodeFailed`` or ``NodeLeft``. A node that is first heard of as failed
+  or left is remembered, so that older news cannot add it, but causes no event until it is alive.
 * A higher boot id means a replacement if the node was a member, and a new join if it had failed or left. The same boot
   returning from suspect or failed is a recovery.
 * Accusations belong to one (boot id, incarnation) and end with it. Per accuser, the greatest phi counts.
-* If a node fails after its host reported to an accuser that the port is closed, it is dead, not unreachable. This event
-  precedes the failure, so that it is not mistaken for a partition.
-* For every node, the table stores when it was last known to be alive: heard directly, or vouched for by a refresh. For
-  a node that is gone, it stores when that was first reported, which determines how long others remember it.
+* If a node fails after its host reported to an accuser that the port is closed, it is dead, not just unreachable.
+  ``DeathConfirmed`` says so, and precedes ``NodeFailed``, so that the failure is not mistaken for a partition.
+* For every node, the table stores when it was last known to be alive, directly or from its gossiped sign of life. For a
+  gone node, the table stores when that was first reported, which determines when the node is reaped.
 """
 
 from __future__ import annotations
@@ -61,7 +66,7 @@ class Origin:
     cause: int = 0
     """The number of the datagram, timer or command."""
     reason: str = "declared failed by another node"
-    """For :class:`NodeFailed`."""
+    """The reason for a :class:`NodeFailed`, if the change is a failure."""
     age: float = 0.0
     """Seconds since the news was first published."""
     heard_at: float | None = None
@@ -119,7 +124,10 @@ class Member:
 
 
 class _SortedById(Generic[T]):
-    """One entry per node. A change needs no loop over the others, and many changes share one copy for readers."""
+    """A list with one entry per node, sorted by id, of which readers get an immutable copy.
+
+    The copy is only made when a reader asks for it, so many changes in a row cost one copy.
+    """
 
     def __init__(self, entries: Iterable[T]) -> None:
         self._entries: list[T] = sorted(entries, key=_ID)
@@ -159,11 +167,13 @@ class Roster:
         self._max_members = max_members
         self._members: dict[str, Member] = {}
         self._ids: list[str] = []
+        """The sorted ids of the other nodes."""
         self._hashes = BucketHashes.of(known) if hashes is None else hashes.copy()
         self._hashes.update(next((record for record in known if record.id == local.id), None), local)
         self.hash_of_keys: Callable[[], int] = lambda: 0
         """Returns a hash of this node's key ring, which is exchanged together with the records."""
         self._gone: dict[str, float] = {}
+        """When each gone node was reported gone, by its id; the earliest comes first."""
         self._n_failed = 0
         self._load([record for record in known if record.id != local.id], now)
         self._drop_caches()
@@ -289,8 +299,10 @@ class Roster:
                 return self._arrival(member, None, record.info(), origin) + _vitals_heard(None, record, origin)
             heard = self._accuse(member, accusations, origin) if record.state is NodeState.SUSPECT else []
             return self._transition(member, None, origin) + heard + _vitals_heard(None, record, origin)
+
         old = member.record
         new = merge(old, record)
+        # This must be read first, because the change of status below clears the accusations.
         is_dead = new.state is NodeState.FAILED and any(
             accusation.refused for accusation in member.accusations.values()
         )
@@ -299,8 +311,9 @@ class Roster:
             if _status(new) != _status(old):
                 member.accusations = _NOBODY
                 member.heard_at = max(member.heard_at, origin.alive_at)
-        applies = new.state is NodeState.SUSPECT and _status(record) == _status(new)
-        heard = self._accuse(member, accusations, origin) if applies else []
+        # Accusations only count if they are about the current incarnation.
+        is_accusable = new.state is NodeState.SUSPECT and _status(record) == _status(new)
+        heard = self._accuse(member, accusations, origin) if is_accusable else []
         if new is old:
             return heard or None
         dead = [DeathConfirmed(new.id, at=origin.at, cause=origin.cause)] if is_dead else []
@@ -366,12 +379,14 @@ class Roster:
         self._account(new, now)
 
     def _account(self, record: MemberRecord, now: float) -> None:
+        """Update the list of gone nodes and the count of failed ones, for a node that is new or has a new state."""
         if not record.is_present:
             self._gone[record.id] = now
             self._n_failed += record.state is NodeState.FAILED
         self._peers = None
 
     def _accuse(self, member: Member, accusations: Iterable[Accusation], origin: Origin) -> list[ClusterEvent]:
+        """Store the accusations that add evidence against a member, and return an event for each of them."""
         record = member.record
         heard: list[ClusterEvent] = []
         for entry in accusations:
@@ -402,11 +417,13 @@ class Roster:
     # --- events
 
     def _transition(self, member: Member, old: MemberRecord | None, origin: Origin) -> list[ClusterEvent]:
+        """Return the events for the change from ``old``, which is None for a new node, to the member's record."""
         new = member.record
         if not new.is_present:
             return self._departure(member, old, origin)
         node = member.record.info()
         is_suspect = new.state is NodeState.SUSPECT
+        # A node that arrives as a suspect is first announced as alive, and then as suspected.
         arrival = attrs.evolve(node, state=NodeState.ALIVE) if is_suspect else node
         events = self._arrival(member, old, arrival, origin)
         if is_suspect and (old is None or _status(old) != _status(new)):
@@ -420,6 +437,7 @@ class Roster:
         return events
 
     def _arrival(self, member: Member, old: MemberRecord | None, node: NodeInfo, origin: Origin) -> list[ClusterEvent]:
+        """Return the event for a present node that has joined, restarted or recovered, if it has."""
         at, cause = origin.at, origin.cause
         if old is None or not member.announced:
             member.announced = True
@@ -433,6 +451,7 @@ class Roster:
         return []
 
     def _departure(self, member: Member, old: MemberRecord | None, origin: Origin) -> list[ClusterEvent]:
+        """Return the event for a gone node, unless the application has never seen the node or knows that it is gone."""
         new = member.record
         if old is None or not member.announced:
             return []
@@ -448,11 +467,15 @@ def _status(record: MemberRecord) -> tuple[int, int, NodeState]:
 
 
 def _public(record: MemberRecord) -> tuple[object, ...]:
+    """Return the parts of a record whose change causes a :class:`NodeUpdated`."""
     return record.address, record.tags, record.services, record.vitals.public
 
 
 def _vitals_heard(old: MemberRecord | None, new: MemberRecord, origin: Origin) -> list[ClusterEvent]:
-    """Return an event with new vitals; for a new node without coordinates, :class:`NodeJoined` contains them."""
+    """Return a :class:`VitalsHeard` if the node's reported condition is new.
+
+    A new node without coordinates needs no such event, because its :class:`NodeJoined` has everything else.
+    """
     vitals = new.vitals
     is_known = vitals.coordinates is None if old is None else vitals is old.vitals
     if is_known or vitals == NO_VITALS:

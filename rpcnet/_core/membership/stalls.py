@@ -1,12 +1,15 @@
-"""Stalls of this node's event loop, as one of a few classes that are published to other nodes.
+"""Measures the stalls of this node's event loop, and rounds them to one of a few classes for the other nodes.
+
+A node whose loop stops for two seconds cannot answer probes in that time. If the other nodes know this *stall class*,
+they wait longer before they suspect the node. From ``DEGRADED_STALL`` on, they also avoid it for calls.
 
 The rules of this file:
 
 * The measure is the lateness of a regular tick. It covers everything that stops the loop: a handler, the garbage
   collector, a paused process or a busy machine. Thus a node knows its own stalls soon, while the other nodes together
   would need minutes to detect them.
-* A calm node ticks twice per second, so its first stall may seem up to half a second shorter than it was. Handlers that
-  block the loop are also measured directly.
+* A node without recent stalls ticks twice per second, so its first stall may seem up to half a second shorter than it
+  was. Handlers that block the loop are also measured directly.
 * A class is a lower bound that doubles: 0 below a quarter of a second, then 0.25, 0.5, 1 ... 64.
 * The class rises immediately. It falls at the end of a minute, to the longest stall of that minute and the one before.
   So stalls that occur once a minute do not make it oscillate, and others hear of a fall at most once a minute.
@@ -15,7 +18,8 @@ The rules of this file:
   count.
 * After a stall, a node ticks faster, to measure the next ones exactly. It stops when that sum reaches a second: fast
   ticks of all nodes would keep their machine overloaded.
-* The application is notified once when the class becomes one that other nodes avoid, until it no longer is.
+* The application gets one ``LocalDegraded`` when the class reaches ``DEGRADED_STALL``, and no further one until the
+  class has been below that again.
 """
 
 from __future__ import annotations
@@ -35,10 +39,10 @@ def stall_class(seconds: float) -> float:
     """Return the class of a stall: the largest of 0.25, 0.5, 1 ... 64 that does not exceed it; 0 for a shorter one."""
     if not seconds >= _LEAST:
         return 0.0
-    found = _LEAST
-    while found < _MOST and found * 2.0 <= seconds:
-        found *= 2.0
-    return found
+    lower_bound = _LEAST
+    while lower_bound < _MOST and lower_bound * 2.0 <= seconds:
+        lower_bound *= 2.0
+    return lower_bound
 
 
 def longest_of_class(stall: float) -> float:
@@ -54,14 +58,18 @@ class StallMonitor:
         """The current class."""
         self.total = 0.0
         """The total lateness of all ticks, in seconds."""
+        # The greatest lateness and the sum of all lateness, each for the current minute and for the one before.
         self._longest = 0.0
         self._longest_before = 0.0
         self._sum = 0.0
         self._sum_before = 0.0
         self._minute_at = now + _MINUTE
+        """When the current minute ends."""
         self._handler: str | None = None
+        """The handler that blocked the loop last, at ``_handler_at``."""
         self._handler_at = now
         self._blocked = 0.0
+        """The longest time for which a handler has blocked the loop since the last tick."""
         self._stalled_at = now - _PUNCTUAL_AFTER
         self._is_punctual = True
 
@@ -103,12 +111,14 @@ class StallMonitor:
         return [LocalDegraded(stall=self.stall, handler=self._handler if is_recent else None, at=now)]
 
     def _measure(self, lateness: float, now: float) -> float:
+        """Add the lateness of a tick to the statistics of the minute, and return the class that follows."""
         self.total += max(lateness, 0.0)
         late = lateness if lateness > _LEAST_LATENESS else 0.0
         if now < self._minute_at:
             self._longest = max(self._longest, lateness)
             self._sum += late
             return max(self.stall, stall_class(lateness))
+        # A new minute begins. The old one only counts as the minute before if no whole minute has passed in between.
         is_next = now < self._minute_at + _MINUTE
         self._longest_before, self._longest = self._longest if is_next else 0.0, max(lateness, 0.0)
         self._sum_before = self._sum if is_next else 0.0

@@ -1,12 +1,18 @@
 """Keeps two clusters with the same name and credentials apart when an address passes from one to the other.
 
+For example, a node of cluster A dies, and a node of cluster B gets its IP address and port. The members of A go on
+sending to that address. Encryption does not stop them, so without this file the two clusters would merge.
+
 The rules of this file:
 
-* Whatever node answers at a seed belongs to the cluster. At any other address, an exchange continues only if both
-  tables have a process in common, as the sides of a partition do. A name is not enough: it may be that of the host.
-* The exception is a node that is alone, with the name and the address of a known one: it has restarted without seeds.
-* Until a death is noticed, datagrams still go to the address. Their news is ignored if they show that they are meant
-  for the previous owner, and so is that in the answers. Most gossip rounds do not show it: they name neither end.
+* Whatever node answers at a seed address belongs to the cluster; ``swim.py`` does not ask this file about seeds.
+* At any other address, an *exchange* (a comparison of member tables) continues only if both tables have a process in
+  common, as the sides of a partition do. A common name is not enough, because a node may be named after its host.
+* The exception is a node that is alone, and has the name and the address of a known node: it has restarted without
+  seeds.
+* Until a death is noticed, datagrams still go to the address. If a datagram shows that it is meant for the previous
+  owner of the address, it is *stray*, and its news is ignored. So is the news in the answer to a stray datagram. Most
+  datagrams of gossip rounds cannot be recognized, because they name neither their sender nor their receiver.
 """
 
 from __future__ import annotations
@@ -27,9 +33,10 @@ def is_same_cluster(answer: bytes, roster: Roster) -> bool:
     """
     differing, theirs = read_comparison(answer)
     if any(not is_in(record.id, differing) for record in roster.records()):
-        return True
+        return True  # Both tables agree on a whole bucket of records, so they have these processes in common.
     boot_ids = {(record.id, record.address): record.boot_id for record in roster.records()}
     if len(theirs) == 1:
+        # The other node is alone. It may have restarted, so its boot id is not compared.
         return (theirs[0].id, theirs[0].address) in boot_ids
     return any(boot_ids.get((record.id, record.address)) == record.boot_id for record in theirs)
 
@@ -39,14 +46,17 @@ def without_stray_news(datagram: Datagram, roster: Roster) -> Datagram:
     head, local = datagram.head, roster.local
     match head:
         case ShortPing() if roster.by_key(head.key) is None and head.check != short_check(local):
+            # An unknown node expects a different node here.
             return Datagram(head)
         case Ping() if head.target != local.id and _is_unknown(head.sender, roster):
             return Datagram(head)
         case Ack() if _is_unknown(head.sender, roster) and (head.asked or head.seq < FIRST_RELAY_SEQ):
+            # An unknown node answers a ping that was meant for a member.
             return Datagram(head if head.asked else None)
         case PingReq() if _is_unknown(head.sender, roster) and _is_unknown(head.target, roster):
             return Datagram(None)
         case None if any(_is_unknown_predecessor(update.record, roster) for update in datagram.updates):
+            # Gossip says that an unknown node lives at this node's own address.
             return Datagram(None)
     return datagram
 

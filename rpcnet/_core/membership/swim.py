@@ -1,17 +1,26 @@
 """The membership state machine: which nodes are in the cluster, spread by gossip (SWIM; Das, Gupta, Motivala 2002).
 
+:class:`SwimMachine` connects the other files of this directory. It does no I/O: datagrams, events and the time come in
+through its methods, and *effects* such as "send this datagram" come out. The protocol in short:
+
+1. Each node regularly *probes* a member with a ping. If neither the member nor a helper brings an answer, the node
+   *accuses* the member, which becomes *suspect*.
+2. Such news spreads by *gossip*: it is piggybacked on all datagrams, and sent to random members in *rounds*.
+3. A live suspect *refutes* the suspicion by raising its *incarnation* number. Otherwise a *verdict* declares it failed.
+4. Now and then, two nodes compare their whole tables in an *exchange*, to repair what gossip has missed.
+
 The rules of this file:
 
-* It owns the member records (``roster.py``) and what is sent to other nodes. The failure detector (``detector.py``)
-  decides when to probe a member and when silence means failure. The two communicate by events only.
+* The machine owns the member records (``roster.py``) and what is sent to other nodes. The failure detector
+  (``detector.py``) decides when to probe a member and when silence means failure. The two communicate by events only.
 * ``record_intake.py`` decides which received records are accepted.
 * Alive never overrides suspect or failed at the same (boot id, incarnation). Only the owner raises its incarnation
   (``own_record.py``).
-* A node that accuses a member, or hears from one that it lists as suspect or failed, tells it so, at most once a
-  second.
+* A suspect can only refute what it knows. So a node that accuses a member, or hears from a member that it lists as
+  suspect or failed, tells the member how it is listed, at most once a second.
 * Gossip runs in rounds while there is news and a peer to send it to. The first news after a silence is sent
   immediately. Signs of life, called *refreshes*, are only piggybacked on probes and answers.
-* Members that are silent for three refresh intervals are probed out of turn.
+* The *lease* of a member expires if it is silent for three refresh intervals. The member is then probed out of turn.
 * A node that was alone does not pass on the records of its first exchange, only its own: the others know the rest.
 * Every method returns the effects to perform, in order, or raises without changing anything.
 """
@@ -99,7 +108,7 @@ _MAX_KNOWN = 1024
 
 
 class KnownUpdates:
-    """Remembers the latest merged update about each node.
+    """Remembers the bytes of the latest merged update about each node, so that the decoder can skip its repetitions.
 
     Args:
         roster: the records of all nodes.
@@ -274,9 +283,12 @@ class SwimMachine:
             datagram = without_stray_news(datagram, self.roster)
         effects: list[Effect] = []
         speaker = self._sender_of(datagram.head) if datagram.updates else None
+        # The age of the first real news is a sample of how long gossip takes. What the sender says about itself has
+        # not travelled by gossip, and is no sample.
         has_sample = False
         for update in datagram.updates:
             if update.record.id == self.local.id and any(accusation.refused for accusation in update.accusations):
+                # An accuser has found this node's port closed.
                 effects.append(Emit(AddressRefused(at=now)))
             origin = self._origins(now, update.age)
             heard = self._intake.receive(update.record, origin, update.accusations, encoded=update.encoded)
@@ -314,6 +326,7 @@ class SwimMachine:
                 return head.sender
 
     def _note_asker(self, head: Head, source: str, now: float) -> list[Effect]:
+        """Remember where a member's request came from, and tell the detector if the member is a suspect."""
         member = self.roster.get(self._sender_of(head) or "")
         if member is None:
             return []
@@ -322,6 +335,7 @@ class SwimMachine:
         return [Emit(SuspectHeard(record.id, at=now))] if record.state is NodeState.SUSPECT else []
 
     def _handle_head(self, datagram: Datagram, source: str, now: float) -> list[Effect]:
+        """Process the request or answer of a datagram. One with this node's own id is ignored, except for a claim."""
         head = datagram.head
         match head:
             case Claim() if head.sender == self.local.id:
@@ -368,10 +382,13 @@ class SwimMachine:
         return [Emit(answered), *self._notify(member, now)]
 
     def _handle_ack(self, ack: Ack, carried: Sequence[MemberRecord], source: str, origin: Origin) -> list[Effect]:
+        """Process a complete answer; ``carried`` are the answering node's records that came in the same datagram."""
         effects = self._apply_answer(ack, origin)
         if FIRST_RELAY_SEQ <= ack.seq < FIRST_CHECK_SEQ:
+            # This node has pinged as a helper of another node.
             return effects + self._responder.relay_answer(ack, carried, origin.at)
         if ack.asked is not None:
+            # A different node has answered at the address of the pinged member.
             return effects + self._replaced_at(source, ack, origin)
         member = self.roster.get(ack.node)
         if member is not None and member.record.boot_id == ack.status.boot_id:
@@ -386,6 +403,7 @@ class SwimMachine:
             )
             effects.append(Emit(answered))
             effects += self._notify(member, origin.at)
+        # If the answering node has a wrong idea of this node, correct it immediately.
         if ack.you is not None:
             self._own.refute(ack.you, origin.at)
         if ack.is_sender_unknown or (ack.you is not None and ack.you != Status.of(self.local)):
@@ -396,6 +414,7 @@ class SwimMachine:
         """Apply an answer's information about the node that gave it."""
         effects: list[Effect] = []
         status = ack.status
+        # The answer verifies a record that was too old to be accepted from gossip.
         checked = self._checks.settle(ack.node)
         if checked is not None and checked.boot_id == status.boot_id:
             verified = attrs.evolve(checked, incarnation=status.incarnation, state=status.state)
@@ -446,12 +465,15 @@ class SwimMachine:
         return reply, self.receive(shown, now)
 
     def receive(self, heard: Sequence[ReceivedRecord], now: float, address: str = "") -> list[Effect]:
-        """Apply records received in an exchange, with the node at ``address`` if this one asked."""
+        """Apply records received in an exchange; ``address`` is the other node's, if this node began the exchange."""
         is_spread = self._syncs.is_with_seed(address, now)
         return [] if self.has_lost_name else self._intake.receive_exchange(heard, now, is_spread=is_spread)
 
     def joined(self, heard: Sequence[ReceivedRecord], address: str, now: float) -> list[Effect]:
-        """Apply what the node at ``address`` listed on joining; sync with it if it lacks members known here."""
+        """Apply the records that this node received when it joined through ``address``.
+
+        If the node there lacks members that are known here, two clusters are merging, and an exchange is opened.
+        """
         listed = {item.record.id for item in heard}
         effects = self.receive(heard, now)
         self._syncs.joined(address, now)
@@ -477,7 +499,7 @@ class SwimMachine:
         return [] if self.has_lost_name else self._responder.refused(address, now, cause=self._origins(now).cause)
 
     def suspicion(self, suspicion: Suspicion, now: float) -> list[Effect]:
-        """Accuse a node in this node's name, at the incarnation it has by now, and notify it."""
+        """Accuse a member in this node's name, at the member's current incarnation, and notify the member."""
         member = self._present(suspicion.node_id)
         if member is None or member.record.boot_id != suspicion.boot_id or self._is_gone:
             return []
@@ -512,7 +534,7 @@ class SwimMachine:
         return self._notify(member, now)
 
     def isolated(self, now: float) -> None:
-        """Reconnect as soon as possible: this node is cut off. Accusations by this node alone are no longer sent."""
+        """Reconnect as soon as possible, because this node is cut off; stop sending accusations that only it makes."""
         self._healing.hasten(now)
         for member in self.roster.members():
             if list(member.accusations) == [self.local.id]:
@@ -639,6 +661,7 @@ class SwimMachine:
         return effects
 
     def _expire_leases(self, now: float) -> list[Effect]:
+        """Ask the detector to probe a few of the members whose lease has expired."""
         latest = now - self._intake.lease
         expired = [m for m in self.roster.members() if m.heard_at < latest and m.record.state is NodeState.ALIVE]
         chosen = self._rng.sample(expired, min(_LEASES_AT_ONCE, len(expired)))

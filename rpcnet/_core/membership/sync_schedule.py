@@ -1,21 +1,25 @@
-"""When to compare the full member list with another node, and with which one.
+"""Decides when this node compares its whole member table with another node, and with which node.
+
+Such an *exchange* repairs what gossip has missed, but costs a stream and possibly many records. So it is skipped while
+tables are known to be equal, and brought forward when there are signs that something is missing. *Turnover* is the
+number of nodes that have joined, restarted or failed. A node is *new* for half a minute after it has joined.
 
 The rules of this file:
 
 * Regular exchanges are with a random member. Large clusters need fewer, because each node has more peers to learn from.
-* Answers to short pings contain a hash of the answering node's table and key ring. While the latest one equals this
-  node's, there is nothing to exchange; if it differs, the next exchange is with that node. If none was equal for ten
+* Answers to probes contain a hash of the answering node's table and key ring. If the latest hash equals this node's
+  own, the next exchange is skipped; if it differs, the next exchange is with that node. If no hash was equal for ten
   seconds, this node has probably missed something that all others know, and makes an exchange soon.
-* Gossip misses a few nodes when many change at once. So an exchange that taught something, or the return of a failed
-  node, is followed by an exchange two seconds later, until one teaches nothing. When a tenth of the cluster has joined,
-  restarted or failed, an exchange follows after five seconds.
+* Gossip misses a few nodes when many change at once. So an exchange that brought news, or the return of a failed node,
+  is followed by an exchange two seconds later, until an exchange brings no news. When the turnover reaches a tenth of
+  the cluster, an exchange follows after five seconds.
 * For ten seconds after the return of a failed node, a single different hash is enough for another exchange.
-* A node that joined less than half a minute ago makes an exchange one second after every few changes, with the node
-  through which it joined, because the two are connected. So nodes that start at the same moment learn of each other in
-  bulk, which takes a fraction of the work of gossip. While its table differs from that of a member that it probes, it
-  continues every two seconds. What that node lists is not passed on, because gossip about it started there.
-* In a large cluster, these exchanges continue until three seconds after the last changes, whatever probes show. While
-  nodes are still joining, neither an equal table nor an exchange without news proves that nothing is missing.
+* A new node makes an exchange one second after every few changes. It chooses the node through which it joined, because
+  the two are already connected. So nodes that start at the same moment learn of each other in bulk, which takes a
+  fraction of the work of gossip. While its table differs from the table of a member that it probes, the new node makes
+  an exchange every two seconds.
+* In a large cluster, a new node continues its exchanges until three seconds after the last changes, whatever the hashes
+  say. While nodes are still joining, neither an equal table nor an exchange without news proves that none is missing.
 """
 
 from __future__ import annotations
@@ -56,12 +60,14 @@ class SyncSchedule:
         self._joined_through = ""
         self._new_until = self._changed_at = now
         self._compared: tuple[str, bool] | None = None
+        """The address of the node whose hash came last, and whether that hash was equal; None if there is no hash."""
         self._equal_at = self._healing_until = now
         self.at = now + rng.random() * self._interval
         """When the next exchange is due."""
 
     @property
     def _interval(self) -> float:
+        """The seconds between regular exchanges: the configured interval, plus one for each doubling above 32 nodes."""
         scale = 1 + max(0, (self._roster.n_present - 1).bit_length() - _SCALE_FROM.bit_length() + 1)
         return scale * self._least_interval
 
@@ -84,11 +90,14 @@ class SyncSchedule:
         return now < self._new_until
 
     def is_with_seed(self, address: str, now: float) -> bool:
-        """Return whether this node is new, and joined through the one at ``address``."""
+        """Return whether this node is new, and joined through the node at ``address``.
+
+        The records from that node need not be passed on, because gossip about them started there.
+        """
         return self.is_new(now) and address == self._joined_through
 
     def compare(self, address: str, table: int, now: float) -> bool:
-        """Compare this node's table with the hash of another one; return whether they are equal."""
+        """Compare this node's table with ``table``, the hash from the node at ``address``; return whether it equals."""
         is_equal = table == self._roster.summary
         self._compared = address, is_equal
         if not is_equal and (self.is_new(now) or now < self._healing_until or now > self._equal_at + _DIFFERS_FOR):
@@ -121,7 +130,7 @@ class SyncSchedule:
 
     def _schedule_within(self, seconds: float, now: float) -> None:
         self.at = min(self.at, now + self._jittered(seconds))
-        self._compared = None
+        self._compared = None  # An equal hash from before must not cancel this exchange.
 
     def _choose_alive(self, now: float) -> str | None:
         members = (self._roster.get(node_id) for node_id in self._roster.peers())

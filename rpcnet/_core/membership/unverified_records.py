@@ -1,13 +1,15 @@
-"""Records of unknown nodes that may be outdated: which are accepted, and how the others are verified.
+"""Holds member records that may be outdated, until the nodes that they describe have confirmed them.
+
+A record which says that an unlisted node is alive would add that node to the table. If the record is old, it would
+revive a node that has gone, and an old record in one node's memory would revive it again and again. So
+``record_intake.py`` only accepts such a record while it is fresh, and puts all others here.
 
 The rules of this file:
 
-* For a node that does not list another one, it is news that this one is alive. The news is accepted while it is fresh:
-  gossip as long as it spreads, a record in an exchange as long as the sender has recently known the node to be alive.
-  Old news would revive a node that has gone, and an old record in one node's memory would revive it again and again.
-* Other records wait, and are neither listed nor passed on. The node itself is asked, by three pings at growing
-  intervals. Its answer settles the matter; without one, the record is dropped.
-* The table is bounded: further old records are ignored. A later exchange will bring them up again.
+* A record that waits here is neither listed nor passed on.
+* The node that the record describes is pinged three times, at growing intervals. If the node answers, the record is
+  accepted. If it does not, the record is dropped.
+* The table is bounded: further old records are ignored. A later comparison of tables will bring them up again.
 """
 
 from __future__ import annotations
@@ -18,16 +20,17 @@ from .members import MemberRecord, supersedes
 from .messages import FIRST_CHECK_SEQ
 
 _MAX_CHECKS = 1024
-_PAUSES = (1.0, 5.0, 25.0)
-_PER_TURN = 8
+_PAUSES = (1.0, 5.0, 25.0)  # Seconds to wait for an answer after each ping.
+_PER_TURN = 8  # The most pings that one call of ``due`` asks for.
 
 
 @attrs.define(eq=False)
 class Check:
-    """A record that waits for its owner's answer."""
+    """A record that waits for an answer from the node that it describes."""
 
     record: MemberRecord
     seq: int
+    """The sequence number of the pings."""
     due_at: float
     """When to ping again, or to drop the record."""
     asked: int = 0
@@ -59,7 +62,7 @@ class UnverifiedRecords:
             self._checks[record.id] = Check(record, seq, now)
 
     def settle(self, node_id: str) -> MemberRecord | None:
-        """Remove and return the record of a node that has answered."""
+        """Remove and return the record of a node that has answered; None if no record of that node waits."""
         check = self._checks.pop(node_id, None)
         return None if check is None else check.record
 
