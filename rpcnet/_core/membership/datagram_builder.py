@@ -150,7 +150,9 @@ class DatagramBuilder:
                 room = budget
             together.append(text)
             room -= len(text) + _LENGTH_BYTES
-        return [*sent, SendDatagram(address, encode_datagram(start, (), (), together))] if together else sent
+        if together:
+            sent.append(SendDatagram(address, encode_datagram(start, (), (), together)))
+        return sent
 
     def _take_user(self, room: int, now: float) -> tuple[list[bytes], int]:
         """Return the user data for a datagram with ``room`` free bytes, and the number of bytes that it takes."""
@@ -162,6 +164,6 @@ class DatagramBuilder:
         if self._user.next_bytes > budget:
             return [], 0
         strings = self._user.take(budget, self._roster.n_present, now)
-        used = sum(len(text) + 2 for text in strings)
+        used = sum(len(text) + _LENGTH_BYTES for text in strings)
         self._claim = max(self._claim - used, 0)
         return strings, used

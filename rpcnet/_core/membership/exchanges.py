@@ -138,12 +138,12 @@ def _open(data: bytes, kind: int | None = None) -> tuple[Reader, int]:
     if len(data) > MAX_MESSAGE_BYTES:
         raise MessageError(f"{len(data)} bytes in one message, at most {MAX_MESSAGE_BYTES} are allowed")
     reader = Reader(data)
-    version, found = reader.take(2)
+    version, actual_kind = reader.take(2)
     if version != _VERSION:
         raise MessageError(f"unknown version {version} of an exchange")
-    if kind is not None and found != kind:
-        raise MessageError(f"an answer of kind {found} to a request of kind {kind}")
-    return reader, found
+    if kind is not None and actual_kind != kind:
+        raise MessageError(f"an answer of kind {actual_kind} to a request of kind {kind}")
+    return reader, actual_kind
 
 
 # --- records
@@ -291,13 +291,13 @@ def decode_bodies(answer: bytes, digests: Sequence[bytes]) -> dict[bytes, Body]:
     (count,) = reader.take(1)
     if count != len(digests):
         raise MessageError(f"{count} bodies for {len(digests)} that were asked for")
-    found: dict[bytes, Body] = {}
+    bodies: dict[bytes, Body] = {}
     for digest in digests:
         (size,) = reader.unpack(_COUNT)
         if size:
-            found[digest] = Body.read(digest, reader.take(size))
+            bodies[digest] = Body.read(digest, reader.take(size))
     reader.finish()
-    return found
+    return bodies
 
 
 # --- the asking side
@@ -414,7 +414,7 @@ class AskerExchange:
         self._note(heard[: self._max_records - self._n_heard])
         if has_more and self._n_heard < self._max_records:
             return self._list_request()
-        return self._turn(now) if self._is_sync and self._mask else None
+        return self._start_showing(now) if self._is_sync and self._mask else None
 
     def _note(self, heard: list[ReceivedRecord]) -> None:
         self.records = heard
@@ -424,8 +424,8 @@ class AskerExchange:
         if self._is_sync:
             self._theirs.update((entry.record.id, entry.record) for entry in heard)
 
-    def _turn(self, now: float) -> bytes | None:
-        """Start to show the records that the answerer lacks."""
+    def _start_showing(self, now: float) -> bytes | None:
+        """Return the first request that shows records which the answerer lacks; None if it lacks nothing."""
         theirs = self._theirs
         self._to_show = [
             record

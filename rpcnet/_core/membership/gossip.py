@@ -260,7 +260,9 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
         taken: list[bytes] = []
         if first_about is not None and first_about in self._sent and first_about not in without:
             budget_bytes = self._pick(first_about, budget_bytes, chosen, taken, now)
-        for subject in self._sent if len(self._sent) == 1 else chain.from_iterable(filter(None, self._levels)):
+        # A single update needs no order, and skipping the walk through the levels is cheaper.
+        least_sent_first = self._sent if len(self._sent) == 1 else chain.from_iterable(filter(None, self._levels))
+        for subject in least_sent_first:
             if budget_bytes < SMALLEST_UPDATE_BYTES:
                 break
             if subject != first_about and subject not in without:
@@ -360,7 +362,8 @@ class DisseminationTime:
         self._interval = interval
         self._fanout = fanout
         self._weight = _PRIOR_WEIGHT
-        self._place = 0.0
+        self._shift = 0.0
+        """By how much the mean age exceeds the formula's ``ln(N + 1)``, in units of tau."""
         self._variance = _DEVIATIONS * _DEVIATIONS
         """The variance of the ages, in units of tau squared."""
 
@@ -369,12 +372,13 @@ class DisseminationTime:
         if not 0.0 <= age < math.inf:
             return
         tau = time_constant(self._interval, self._fanout, one_way_loss)
-        surprise = age / tau - math.log(n_members + 1) - self._place
+        # How much later than usual the news came, capped so that one very old sample cannot dominate.
+        surprise = age / tau - math.log(n_members + 1) - self._shift
         surprise = min(surprise, _MAX_SURPRISE * math.sqrt(self._variance) / _DEVIATIONS)
         # Update the exponentially weighted mean and variance.
         self._weight = max(self._weight * _FORGET, _PRIOR_WEIGHT) + 1.0
         gain = 1.0 / self._weight
-        self._place += gain * surprise
+        self._shift += gain * surprise
         self._variance = (1.0 - gain) * (self._variance + gain * surprise * surprise)
 
     def time(self, n_members: int, one_way_loss: float) -> float:
@@ -382,5 +386,5 @@ class DisseminationTime:
         tau = time_constant(self._interval, self._fanout, one_way_loss)
         formula = tau * (math.log(n_members + 1) + _MOST)
         tail = math.sqrt(self._variance) / _DEVIATIONS
-        measured = tau * (math.log(n_members + 1) + self._place + tail * _MOST)
+        measured = tau * (math.log(n_members + 1) + self._shift + tail * _MOST)
         return min(max(measured, _LEAST_PART * formula), _MOST_PART * formula)

@@ -63,7 +63,10 @@ _IDLE_AFTER = 60.0
 
 def value_of(step: int) -> int:
     """Return the load that a step represents: 0, 1, 2, 3, 4, 6, 8, 12, 16 and so on."""
-    return step if step < 2 else (2 + step % 2) << (step // 2 - 1)
+    if step < 2:
+        return step
+    # An even step is a power of two, and the following odd step is 1.5 times as much.
+    return (2 + step % 2) << (step // 2 - 1)
 
 
 FULL = value_of(_FULL_STEP)
@@ -75,7 +78,10 @@ def step_of(load: float) -> int:
     if load < 2:
         return int(load >= 1)
     octave = int(load).bit_length() - 1
-    return min(2 * octave + (load >= 3 << (octave - 1)), _FULL_STEP)
+    step = 2 * octave
+    if load >= 3 << (octave - 1):  # That is 1.5 * 2**octave.
+        step += 1
+    return min(step, _FULL_STEP)
 
 
 class LoadMeter:
@@ -105,7 +111,9 @@ class LoadMeter:
             is_full: whether further calls must wait.
             was_called: whether a call has arrived since the last measurement.
         """
-        lateness, self._lateness = min(lateness, self._lateness), lateness
+        previous_lateness = self._lateness
+        self._lateness = lateness
+        lateness = min(lateness, previous_lateness)
         if calls or was_called:
             self._idle_from = now + _IDLE_AFTER
         elif now >= self._idle_from:
@@ -114,13 +122,13 @@ class LoadMeter:
         kept = 0.5 ** (max(now - self._at, 0.0) / _HALF_LIFE)
         self._at = now
         self._mean = self._mean * kept + (calls + max(lateness, 0.0) / _LATENESS_OF_A_CALL) * (1.0 - kept)
-        told = self.load
+        reported = self.load
         mean = self._mean
         if is_full:
             self.load = FULL
-        elif told == FULL or mean > told * _HYSTERESIS + 1.0 or mean < told / _HYSTERESIS - 0.5:
+        elif reported == FULL or mean > reported * _HYSTERESIS + 1.0 or mean < reported / _HYSTERESIS - 0.5:
             self.load = value_of(min(step_of(mean + 0.5), _FULL_STEP - 1))
-        return self.load != told
+        return self.load != reported
 
 
 @attrs.frozen
@@ -172,9 +180,9 @@ class LoadGossip:
         """Queue a report of this node's own load, if a report is due."""
         local = self._roster.local
         silence = now - self._reported_at
-        is_due = self._own and silence >= self._repeat_after
+        must_repeat = self._own and silence >= self._repeat_after
         if (
-            (self._own == self._reported and not is_due)
+            (self._own == self._reported and not must_repeat)
             or silence < self._interval
             or (self._roster.n_present > MUCH_NEWS and self._is_new(now))
             or local.state is not NodeState.ALIVE

@@ -205,7 +205,9 @@ def _has_newer_metadata(a: MemberRecord, b: MemberRecord) -> bool:
     if a.meta_version != b.meta_version:
         return a.meta_version > b.meta_version
     same = a.tags == b.tags and a.services == b.services and a.digest == b.digest
-    return not (same and a.address == b.address and a.name == b.name) and _content(a) > _content(b)
+    if same and a.address == b.address and a.name == b.name:
+        return False
+    return _content(a) > _content(b)
 
 
 def _vitals_order(vitals: Vitals) -> tuple[int, bool, bool, float, bool, Coordinates]:
@@ -237,8 +239,13 @@ def merge(old: MemberRecord, new: MemberRecord) -> MemberRecord:
 
 
 def is_news(new: MemberRecord, old: MemberRecord | None) -> bool:
-    """Return whether a record adds anything to an old one, except vitals, which are sent with refreshes."""
-    return new is not old and (old is None or _status(new) > _status(old) or _has_newer_metadata(new, old))
+    """Return whether ``new`` has a newer status or newer metadata than ``old``, which is None for an unknown node.
+
+    Newer vitals alone are not news.
+    """
+    if new is old:
+        return False
+    return old is None or _status(new) > _status(old) or _has_newer_metadata(new, old)
 
 
 def supersedes(new: MemberRecord, old: MemberRecord) -> bool:

@@ -287,9 +287,11 @@ def _ack_bytes(ack: Ack) -> bytes:
     if ack.is_sender_unknown:
         flags |= _SENDER_UNKNOWN
     if ack.node != ack.sender:
-        flags, tail = flags | _IS_RELAYED, tail + bytes.fromhex(ack.node)
+        flags |= _IS_RELAYED
+        tail += bytes.fromhex(ack.node)
     if ack.asked is not None:
-        flags, tail = flags | _WAS_ASKED, tail + bytes.fromhex(ack.asked)
+        flags |= _WAS_ASKED
+        tail += bytes.fromhex(ack.asked)
     return (
         _ACK_HEAD.pack(
             _ACK,
@@ -450,7 +452,8 @@ def take_update(reader: Reader) -> tuple[int, bytes]:
     except IndexError:
         raise MessageError(f"truncated: an update at {reader.position} of {len(data)}") from None
     reader.position = start
-    return data[start - 2] << 8 | data[start - 1], reader.take(end - start)
+    age = data[start - 2] << 8 | data[start - 1]
+    return age, reader.take(end - start)
 
 
 @lru_cache(maxsize=CACHED_RECORDS)

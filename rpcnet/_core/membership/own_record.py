@@ -154,7 +154,9 @@ class OwnRecord:
         self.has_lost_name = False
         """Whether another node keeps this node's name; this node then sends nothing more."""
         self._set(self._with_digest(roster.local), now)
-        self._started_at, self._first_part = now, rng.random()
+        self._started_at = now
+        self._first_part = rng.random()
+        """The part of the refresh interval after which the first refresh is due; 0 once it has been sent."""
         self.refresh_at = now + self._first_part * self.refresh_interval
         """When the next refresh is due; the first time is random, so that nodes started together get out of step."""
 
@@ -282,7 +284,7 @@ class OwnRecord:
         if claim.address == local.address or local.state is NodeState.LEFT or self.has_lost_name:
             return []
         self.has_lost_name = self._claims.is_lost_to(claim, local.address)
-        found = NameConflictDetected(
+        conflict = NameConflictDetected(
             node=local.info(),
             address=claim.address,
             is_lost=self.has_lost_name,
@@ -290,14 +292,18 @@ class OwnRecord:
             cause=self._origins(now).cause,
         )
         if self.has_lost_name:
-            return [Emit(found), self._claim_at(claim.address, now)]
+            return [Emit(conflict), self._claim_at(claim.address, now)]
         self.refute(claim.status, now)
         if claim.status.boot_id == self._roster.local.boot_id and now >= self._may_reboot_at:
             # With equal boot ids, other nodes could not tell the two records apart.
             self._may_reboot_at = now + _REBOOT_INTERVAL
             self._set(_with_new_boot(self._roster.local), now)
-        effects: list[Effect] = [Emit(found)] if self._claims.may_report(claim.address, now) else []
-        return [*effects, self._claim_at(claim.address, now)] if self._claims.may_ask(claim.address, now) else effects
+        effects: list[Effect] = []
+        if self._claims.may_report(claim.address, now):
+            effects.append(Emit(conflict))
+        if self._claims.may_ask(claim.address, now):
+            effects.append(self._claim_at(claim.address, now))
+        return effects
 
     def _claim_at(self, address: str, now: float) -> Effect:
         local = self._roster.local

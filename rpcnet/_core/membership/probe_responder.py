@@ -184,12 +184,14 @@ class ProbeResponder:
         target = self._roster.get(due.node_id)
         if target is None or not target.record.is_present:
             return []
-        record, known, own = target.record, Status.of(target.record), self._roster.local.id
-        ping: Head = Ping(due.seq, own, record.id, known)
+        record = target.record
+        known = Status.of(record)
+        local_id = self._roster.local.id
+        ping: Head = Ping(due.seq, local_id, record.id, known)
         if due.is_first and record.state is NodeState.ALIVE and self._may_be_short(record):
-            ping = ShortPing(due.seq, _key(own), short_check(record))
+            ping = ShortPing(due.seq, _key(local_id), short_check(record))
         effects: list[Effect] = [self._builder.send(target.reached_at(now), ping, now, about=record.id)]
-        request = PingReq(due.seq, own, record.id, known, max(due.remaining, 0.0), record.address)
+        request = PingReq(due.seq, local_id, record.id, known, max(due.remaining, 0.0), record.address)
         for helper_id in due.helpers:
             helper = self._roster.get(helper_id)
             if helper is not None and helper.record.is_present:
@@ -348,5 +350,8 @@ class ProbeResponder:
         """Repeat pings for other nodes, or tell them that there was no answer."""
         effects: list[Effect] = []
         for relay in self._relays.due(now):
-            effects += self._send_nack(relay, now, refused=False) if relay.is_spent else [self._ping_for(relay, now)]
+            if relay.is_spent:
+                effects += self._send_nack(relay, now, refused=False)
+            else:
+                effects.append(self._ping_for(relay, now))
         return effects

@@ -269,7 +269,7 @@ def _as_reported(record: MemberRecord, member: Member) -> MemberRecord:
     if record.state is not NodeState.FAILED or not member.record.is_present:
         return record
     ours = member.record
-    life = (record.boot_id, record.incarnation)
-    if ours.state is NodeState.SUSPECT and member.accusations and life == (ours.boot_id, ours.incarnation):
+    is_same_incarnation = (record.boot_id, record.incarnation) == (ours.boot_id, ours.incarnation)
+    if ours.state is NodeState.SUSPECT and member.accusations and is_same_incarnation:
         return record
     return attrs.evolve(record, state=NodeState.SUSPECT)

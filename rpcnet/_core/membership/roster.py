@@ -134,8 +134,12 @@ class _SortedById(Generic[T]):
         self._frozen: tuple[T, ...] | None = None
 
     def put(self, at: int, entry: T, *, is_new: bool) -> None:
-        if is_new or self._entries[at] is not entry:
-            self._entries[at : at if is_new else at + 1] = [entry]
+        """Insert the entry of a new node at index ``at``, or replace the entry there."""
+        if is_new:
+            self._entries.insert(at, entry)
+            self._frozen = None
+        elif self._entries[at] is not entry:
+            self._entries[at] = entry
             self._frozen = None
 
     def frozen(self) -> tuple[T, ...]:
@@ -192,7 +196,9 @@ class Roster:
         self._peers: list[str] | None = None
 
     def _update_caches(self, record: MemberRecord, *, is_new: bool = False) -> None:
-        at = bisect_left(self._ids, record.id) + (self._local.id < record.id)
+        at = bisect_left(self._ids, record.id)
+        if self._local.id < record.id:
+            at += 1  # The caches include this node, but ``_ids`` does not.
         if self._records is not None:
             self._records.put(at, record, is_new=is_new)
         if self._infos is not None:
@@ -234,7 +240,10 @@ class Roster:
         """Return the other node whose id begins with ``key``; None if there is none or more than one."""
         ids = self._ids
         at = bisect_left(ids, key)
-        if at == len(ids) or not ids[at].startswith(key) or (at + 1 < len(ids) and ids[at + 1].startswith(key)):
+        if at == len(ids) or not ids[at].startswith(key):
+            return None
+        is_ambiguous = at + 1 < len(ids) and ids[at + 1].startswith(key)
+        if is_ambiguous:
             return None
         return self._members[ids[at]]
 
@@ -349,7 +358,8 @@ class Roster:
             del self._ids[bisect_left(self._ids, node_id)]
             self._hashes.update(member.record, None)
             del self._gone[node_id]
-            self._n_failed -= member.record.state is NodeState.FAILED
+            if member.record.state is NodeState.FAILED:
+                self._n_failed -= 1
             self._drop_caches()
             forgotten.append(member.record)
             if member.announced:
@@ -375,14 +385,16 @@ class Roster:
         if new.state is old.state or (new.is_present and old.is_present):
             return
         self._gone.pop(old.id, None)
-        self._n_failed -= old.state is NodeState.FAILED
+        if old.state is NodeState.FAILED:
+            self._n_failed -= 1
         self._account(new, now)
 
     def _account(self, record: MemberRecord, now: float) -> None:
         """Update the list of gone nodes and the count of failed ones, for a node that is new or has a new state."""
         if not record.is_present:
             self._gone[record.id] = now
-            self._n_failed += record.state is NodeState.FAILED
+            if record.state is NodeState.FAILED:
+                self._n_failed += 1
         self._peers = None
 
     def _accuse(self, member: Member, accusations: Iterable[Accusation], origin: Origin) -> list[ClusterEvent]:
@@ -391,11 +403,14 @@ class Roster:
         heard: list[ClusterEvent] = []
         for entry in accusations:
             known = member.accusations.get(entry.accuser)
-            phi, refused = quantize(entry.phi), entry.refused
+            phi = quantize(entry.phi)
+            refused = entry.refused
             if known is not None:
-                if phi <= known.phi and refused <= known.refused:
+                is_newly_refused = refused and not known.refused
+                if phi <= known.phi and not is_newly_refused:
                     continue
-                phi, refused = max(phi, known.phi), refused or known.refused
+                phi = max(phi, known.phi)
+                refused = refused or known.refused
             elif entry.accuser == record.id or len(member.accusations) >= _MAX_KEPT_ACCUSERS:
                 continue
             accusation = Accusation(entry.accuser, phi, refused)

@@ -120,7 +120,8 @@ class StallMonitor:
             return max(self.stall, stall_class(lateness))
         # A new minute begins. The old one only counts as the minute before if no whole minute has passed in between.
         is_next = now < self._minute_at + _MINUTE
-        self._longest_before, self._longest = self._longest if is_next else 0.0, max(lateness, 0.0)
+        self._longest_before = self._longest if is_next else 0.0
+        self._longest = max(lateness, 0.0)
         self._sum_before = self._sum if is_next else 0.0
         self._sum = late
         self._minute_at = now + _MINUTE

@@ -42,8 +42,13 @@ def is_same_cluster(answer: bytes, roster: Roster) -> bool:
 
 
 def without_stray_news(datagram: Datagram, roster: Roster) -> Datagram:
-    """Return the part of a datagram that may be processed; a stray one can only tell who has an address now."""
-    head, local = datagram.head, roster.local
+    """Return the part of a datagram that may be processed.
+
+    That is all of it, unless it is stray. Of a stray datagram, at most the head is kept, which tells one side that the
+    address has a new owner.
+    """
+    head = datagram.head
+    local = roster.local
     match head:
         case ShortPing() if roster.by_key(head.key) is None and head.check != short_check(local):
             # An unknown node expects a different node here.

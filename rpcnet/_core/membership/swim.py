@@ -629,7 +629,8 @@ class SwimMachine:
         if now >= self._syncs.at:
             effects += self._expire_leases(now)
             address = self._syncs.next(now)
-            effects += [] if address is None else [OpenSync(address)]
+            if address is not None:
+                effects.append(OpenSync(address))
         if now >= self._healing.at:
             self._known.encoded.clear()  # gossip is repeated for a few seconds only
             addresses = self._healing.choose(self.roster, now)
@@ -663,7 +664,11 @@ class SwimMachine:
     def _expire_leases(self, now: float) -> list[Effect]:
         """Ask the detector to probe a few of the members whose lease has expired."""
         latest = now - self._intake.lease
-        expired = [m for m in self.roster.members() if m.heard_at < latest and m.record.state is NodeState.ALIVE]
+        expired = [
+            member
+            for member in self.roster.members()
+            if member.heard_at < latest and member.record.state is NodeState.ALIVE
+        ]
         chosen = self._rng.sample(expired, min(_LEASES_AT_ONCE, len(expired)))
         return [Emit(LeaseExpired(node_id=member.record.id, at=now)) for member in chosen]
 

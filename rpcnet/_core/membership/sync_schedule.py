@@ -76,7 +76,8 @@ class SyncSchedule:
         self.at = now + self._jittered(self._interval)
         if self.is_new(now) and self._roster.n_present > _SCALE_FROM and now < self._changed_at + _CATCH_UP_FOR:
             self._schedule_within(_SOON, now)
-        (address, is_equal), self._compared = self._compared or (self._choose_alive(now), False), None
+        address, is_equal = self._compared or (self._choose_alive(now), False)
+        self._compared = None
         return None if is_equal or self._roster.local.state is NodeState.LEFT else address
 
     def joined(self, address: str, now: float) -> None:
@@ -100,9 +101,10 @@ class SyncSchedule:
         """Compare this node's table with ``table``, the hash from the node at ``address``; return whether it equals."""
         is_equal = table == self._roster.summary
         self._compared = address, is_equal
-        if not is_equal and (self.is_new(now) or now < self._healing_until or now > self._equal_at + _DIFFERS_FOR):
+        has_differed_for_long = now > self._equal_at + _DIFFERS_FOR
+        if not is_equal and (self.is_new(now) or now < self._healing_until or has_differed_for_long):
             self.hasten(now)
-        if is_equal or now > self._equal_at + _DIFFERS_FOR:
+        if is_equal or has_differed_for_long:
             self._equal_at = now
         return is_equal
 
