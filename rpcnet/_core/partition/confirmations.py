@@ -1,25 +1,39 @@
-"""How a node collects the answers that confirm its generations (``generations.py``).
+"""Collects the answers that confirm a node's generations of voters, and shares these answers with other nodes.
 
-A node needs them when it is short of CPU time, and often all nodes are. If each asked a quorum after every change, N²
-datagrams would make them later still. Asking slowly is no remedy: until a change is confirmed, a smaller loss halts the
-cluster. So nodes share their answers, which then multiply with each round of questions, like gossip.
+The *voters* are the nodes whose majority decides which side of a partition may continue. Each change of the members
+begins a new *generation* of voters, and the old generation must expire before its voters are no longer needed
+(``generations.py``). Normally it expires by time, because the node would have noticed a partition in that time. A node
+whose event loop keeps stalling is *blind*: it might not notice. So it asks its voters, and a generation is *confirmed*
+when a quorum of it has answered since the next generation began.
 
-The rules of this file:
+Nodes are blind when they are short of CPU time, and often all nodes are. If each of N nodes asked a quorum after every
+change, N² datagrams would make them later still. Asking slowly is no remedy: until a change is confirmed, a smaller
+loss halts the cluster. So an answer includes a *tally*: the answers that its sender has collected so far. For example,
+if b has heard from c and d, one question from a to b gives a three answers. Answers thus multiply with each round of
+questions, like gossip.
 
-* A question names the asker's unconfirmed generations. A node that has one of them too adds a *tally* to its answer:
-  how old the answers are that it has collected.
+The rules that keep tallies safe:
+
+* A question names the asker's unconfirmed generations by their digests. A node that has one of these generations too
+  adds its tally, which gives the age of each voter's answer.
 * The asker counts these ages back from when it asked. So no delay can make an answer seem newer than it is.
-* An answer from a tally confirms only generations that the tally's sender had begun by then, and earlier ones.
-  Otherwise one node that changes sides would bring along a quorum for voters of which that quorum has never heard.
-  Generations of the same processes count as one: expiry then leaves voters that the sender has had too.
+* An answer in a tally only confirms the generations that the tally's sender had already begun when it got that answer,
+  and earlier generations. Otherwise one node that changes sides would bring along a quorum for voters of which that
+  quorum has never heard. Two generations of the same processes have the same digest, and count as one. That is safe,
+  because the voters that remain after expiry are then voters that the sender has had too.
+
+The rules of asking, where a *step* is one run of the timer in ``renewal.py``:
+
 * A node asks four members in each step, until all of its generations are confirmed.
-* While tallies come from nodes that are collecting too, it is *sharing*, and asks fewer: the larger the cluster, the
-  more questions a tally replaces. Each round follows an answer or a step's time, so late answers slow it down.
-* In a large cluster, sharing saves many steps. Half of them are spent waiting before the first round, so that questions
-  do not compete with the gossip about the change. Rounds are further apart there too. Neither applies if the members
-  change quickly, or if an eighth of them have gone: the old voters would then soon cost the quorum.
-* Sharing ends after four answers in a row without such a tally, or when an old voter sends no tally at all: it is
-  punctual, or of version 0.6 or earlier. The next round is twice as large, to make up for the lost time.
+* While tallies come from nodes that are collecting too, the node is *sharing*, and asks only one or two members in each
+  round: the larger the cluster, the more questions a tally replaces. The next round comes a short pause after an
+  answer, or else after the time of a step. So late answers slow the node down.
+* In a large cluster, sharing saves many steps. The node spends half of the saved time waiting before its first round,
+  so that its questions do not compete with the gossip about the change. Its rounds are further apart too. Neither
+  applies if the members change quickly, or if an eighth of them have gone: the old voters would soon cost the quorum.
+* Sharing ends after four answers in a row from nodes that are not collecting. It ends immediately if a voter of the
+  oldest generation sends no tally at all, which means that it is not blind, or of version 0.6 or earlier. The next
+  round is then twice as large, to make up for the lost time.
 """
 
 from __future__ import annotations
@@ -34,7 +48,7 @@ from .standings import MAX_DIGESTS, MAX_TALLIED, NO_ANSWER, AskStanding, Standin
 from .voters import Voters
 
 MOST_QUESTIONS = 4
-"""Per step of a node."""
+"""How many members a node asks in one step, unless it is sharing."""
 # From these numbers of voters on, so few questions with tallies reach a majority as soon as four without them do.
 _TWO_QUESTIONS_FROM = 17
 _ONE_QUESTION_FROM = 48
@@ -44,7 +58,7 @@ _EXTRA_PAUSE_PER_VOTER = 0.01
 _MOST_WAITING_STEPS = 14
 _MANY_GONE = 1 / 8
 _PATIENCE = 4
-_LEAST_UNIT = 0.001
+_LEAST_UNIT = 0.001  # The finest unit for the ages in a tally, in seconds.
 
 
 class Confirmations:
@@ -53,16 +67,19 @@ class Confirmations:
     def __init__(self, voters: Voters, strategy: QuorumStrategy | None) -> None:
         self._voters = voters
         self._strategy = strategy
-        self._answers: dict[tuple[str, int], float] = {}  # see Generations.confirmed_until
+        self._answers: dict[tuple[str, int], float] = {}
+        """The latest time at which each process is known to have been on this side, by (node id, boot id)."""
         self.wanted: tuple[bytes, ...] = ()
         """The digests of the newest generations that await a quorum of answers, the oldest first."""
-        self._patience = _PATIENCE  # how many more answers may come from nodes that do not collect
-        self._n_saved = 0  # questions to make up for when sharing ends
+        self._patience = _PATIENCE
+        """How many more answers may come from nodes that are not collecting, before sharing ends."""
+        self._n_saved = 0
+        """The questions that sharing has saved in the last round, which are made up for when sharing ends."""
         self._pause = _LEAST_PAUSE
         self._round_at = self._until = -math.inf
 
     def until(self) -> float:
-        """Return when the last generation began whose predecessors are all confirmed."""
+        """Return the start of the newest generation whose predecessors are all confirmed."""
         voters = self._voters
         self._until = voters.generations.confirmed_until(self._strategy, self._answers, voters.nodes, self._until)
         return self._until
@@ -71,8 +88,9 @@ class Confirmations:
 
     @property
     def _is_sharing(self) -> bool:
-        most = MAX_TALLIED if isinstance(self._strategy, KeepOldest) else 2 * MAX_TALLIED - 1  # a tally lists a quorum
-        return self._patience > 0 and _TWO_QUESTIONS_FROM <= len(self._voters.boots) <= most
+        # A tally has room for ``MAX_TALLIED`` voters, and only helps if they can be a quorum.
+        max_voters = MAX_TALLIED if isinstance(self._strategy, KeepOldest) else 2 * MAX_TALLIED - 1
+        return self._patience > 0 and _TWO_QUESTIONS_FROM <= len(self._voters.boots) <= max_voters
 
     @property
     def round_at(self) -> float:
@@ -85,23 +103,25 @@ class Confirmations:
         self._answers = {process: at for process, at in self._answers.items() if at >= live[1].since}
         self._answers[voters.local_id, voters.nodes[voters.local_id].boot_id] = now
         until = self.until()
-        unconfirmed = [each for each in live[1:] if each.since > until]
-        self.wanted = tuple(each.roll.digest for each in unconfirmed[-MAX_DIGESTS:])
+        unconfirmed = [generation for generation in live[1:] if generation.since > until]
+        self.wanted = tuple(generation.roll.digest for generation in unconfirmed[-MAX_DIGESTS:])
         if not self.wanted:
             return 0
+
         wait, self._pause = self._timing(unconfirmed, now, interval)
         if not self._is_sharing:
-            self._round_at = now + 2 * interval  # the next step comes first
+            self._round_at = now + 2 * interval  # Late enough that the next step comes first, and asks again.
             n_questions = MOST_QUESTIONS + self._n_saved
             self._n_saved = 0
             return n_questions
+
         if now < unconfirmed[0].since + wait:
-            self._round_at = now + 2 * interval  # the next step decides again
+            self._round_at = now + 2 * interval  # Too early for the first round; the next step decides again.
         if now < self._round_at:
             return 0
         self._round_at = now + max(interval, self._pause)
         self._n_saved = MOST_QUESTIONS
-        is_fresh = now < unconfirmed[0].since + interval  # the others have hardly any answers yet
+        is_fresh = now < unconfirmed[0].since + interval  # The other nodes have hardly any answers yet.
         return 1 if is_fresh or len(voters.boots) >= _ONE_QUESTION_FROM else 2
 
     def _timing(self, unconfirmed: list[Generation], now: float, interval: float) -> tuple[float, float]:
@@ -127,6 +147,7 @@ class Confirmations:
         return [node for node in voters.alive() if self._answers.get((node.id, node.boot_id), -math.inf) < since]
 
     def stop(self) -> None:
+        """Stop asking, and forget all answers."""
         self._answers.clear()
         self.wanted = ()
         self._n_saved = 0
@@ -144,26 +165,31 @@ class Confirmations:
             self._pace(node, standing.tally, now)
 
     def _pace(self, sender: NodeInfo, tally: Tally | None, now: float) -> None:
+        """Decide from an answer whether sharing goes on, and when the next round is."""
         was_sharing = self._is_sharing
         if tally is not None and tally.is_collecting:
             self._patience = _PATIENCE
         elif tally is not None or sender.id not in self._voters.generations.live[0].boots:
-            self._patience = max(self._patience - 1, 0)  # it has finished, may not have begun yet, or is new
+            # The sender has finished collecting, has not begun yet, or is a new node.
+            self._patience = max(self._patience - 1, 0)
         else:
-            self._patience = 0
+            self._patience = 0  # An old voter without any tally does not collect at all.
         if was_sharing or self._is_sharing:
             self._round_at = min(self._round_at, now + self._pause)
 
     def _credit(self, process: tuple[str, int], at: float) -> None:
+        """Record that a process was on this side at the time ``at``."""
         if at > self._answers.get(process, -math.inf):
             self._answers[process] = at
 
     def _merge(self, tally: Tally, asked_at: float) -> None:
+        """Count the answers in another node's tally as answers to this node."""
         live = self._voters.generations.live[-2 * MAX_DIGESTS :]
         roll = next((each.roll for each in live if each.roll.digest == tally.generations[0][0]), None)
         if roll is None:
             return
-        # The latest time that an answer of each age confirms: the end of the newest generation that the sender had.
+        # ``limits[age]`` is the latest time that an answer of that age may confirm. That is when, on this node, the
+        # newest generation ended that the sender had already begun when it got the answer.
         limits = [-math.inf] * (NO_ANSWER + 1)
         ages = dict(tally.generations)
         ends = [*(math.nextafter(each.since, -math.inf) for each in live[1:]), math.inf]
@@ -172,10 +198,14 @@ class Confirmations:
             limits[:age] = [end] * age
         for process, age in zip(roll.processes(), tally.answers, strict=False):
             if age != NO_ANSWER:
+                # The sender has rounded the age down, so one unit more is safe.
                 self._credit(process, min(asked_at - (age + 1) * tally.unit, limits[age]))
 
     def tally(self, question: AskStanding, now: float) -> Tally | None:
-        """Return the answers that may help the asker; a blind node without any returns an empty tally."""
+        """Return the collected answers that may help the asker; None if there are none.
+
+        A blind node returns an empty tally instead of None, so that the asker does not stop sharing immediately.
+        """
         if not question.generations:
             return None
         own = {each.roll.digest: each for each in self._voters.generations.live[-2 * MAX_DIGESTS :]}
@@ -185,7 +215,7 @@ class Confirmations:
             return empty if self._voters.follower.is_blind else None
         since = min(each.since for each in common)
         unit = max((now - since) / (NO_ANSWER - 1), _LEAST_UNIT)
-        # This node always counts its own vote. For the asker it only counts if it is sure, which the standing tells.
+        # This node's own answer is left out. It only counts for the asker if this node is sure, which ``note`` checks.
         ages = {
             process: int((now - at) / unit)
             for process, at in self._answers.items()

@@ -1,19 +1,24 @@
-"""When a node that has drained says goodbye.
+"""Decides how long a node that is shutting down delays its departure, because the cluster still needs its vote.
 
-A voter that leaves is removed from all generations. After a few quick departures, one lost host is half of an old
-generation, and halts the cluster. The others cannot keep counting a node that has left: another side may have heard of
-its departure too. So the node stays, and votes for its side, until such generations have expired.
+The *voters* are the nodes whose majority decides whether the cluster is *writable* or *halted*. Each change of the
+members begins a new *generation* of voters, and the cluster needs a quorum in every generation that has not yet expired
+(``generations.py``). A voter that leaves is removed from all generations.
+
+That is dangerous during a scale-in. Suppose that an old generation is ``a b c d``, and that the host of a has vanished.
+If c and d now leave, the lost node is half of that generation, and the cluster may halt. The other nodes cannot simply
+keep counting c and d, because the other side of a partition may have heard of their departure too. So c and d stay, and
+vote for their side, until the old generation has expired.
 
 The rules of this file:
 
-* A node stays if voters are missing, and its side needs its vote. It then stays until they have no vote, because other
-  nodes may be waiting to leave as well.
-* A host may have vanished unnoticed. So a node also stays while an old generation could not bear a loss without it,
-  and the newest one could.
-* It stays a second longer, because the generations of other nodes expire at slightly different times.
-* It does not stay if that cannot help: if it is halted or alone, or if the voters have no generations.
-* It stays for twelve seconds at most.
-* Nothing here changes how votes are counted. To all nodes, this is a node that was stopped later.
+* A node stays if voters are missing, and some generation would have no quorum without the node. It then stays until the
+  missing voters have no vote any more, because other nodes may be waiting to leave as well.
+* A host may have vanished unnoticed. So a node also stays while an old generation could not bear a loss without the
+  node, although the newest generation could.
+* The node stays a second longer than needed, because generations expire at slightly different times on other nodes.
+* The node does not stay if that cannot help: if it is halted or alone, or if the voters have no generations.
+* The node stays for twelve seconds at most.
+* Nothing here changes how votes are counted. To all nodes, this is just a node that was stopped later.
 """
 
 from __future__ import annotations
@@ -28,19 +33,21 @@ CHECK_INTERVAL = 0.25
 """Seconds between two calls of :meth:`Departure.must_wait`."""
 _MARGIN = 1.0
 _LONGEST = 12.0  # fits into the documented limit of a shutdown, without taking time from service objects
-_BEARS_A_LOSS = 3
+_BEARS_A_LOSS = 3  # The fewest voters that keep their quorum whichever of them is lost.
 
 
 class Departure:
-    """Decides for one node that wants to leave since ``now``."""
+    """Decides when a node may leave that has wanted to since ``now``."""
 
     def __init__(self, local_id: str, strategy: QuorumStrategy | None, now: float) -> None:
         self._local_id = local_id
         self._strategy = strategy
         self._deadline = now + _LONGEST
         self._needed_at = -math.inf
+        """When the node's vote was last needed."""
 
     def must_wait(self, seen: PartitionSnapshot, now: float) -> bool:
+        """Return whether the node must stay longer, given the current state of its partition machine."""
         missing = [*seen.suspected, *(node.id for node in seen.lost)]
         is_alone = len(seen.voters) - len(missing) <= 1
         if is_alone or not (seen.writable and seen.is_renewing) or now >= self._deadline:

@@ -1,21 +1,33 @@
 """Generations of voters: how the votes follow the members without giving two sides a quorum.
 
-This is dynamic voting (Jajodia and Mutchler, 1990). Nodes do not agree on the moment of a change, so old and new voters
-both decide for a while, as in Raft's joint consensus (Ongaro and Ousterhout, 2014).
+The *voters* are the nodes whose majority, a *quorum*, decides which side of a partition may continue. That side is
+*writable*, and the other sides are *halted*. A cluster grows and shrinks, so its voters must change. This is dynamic
+voting (Jajodia and Mutchler, 1990). Nodes do not agree on the moment of a change, so old and new voters both decide for
+a while, the *overlap*, as in Raft's joint consensus (Ongaro and Ousterhout, 2014). For example::
+
+    members          generations that have not expired     a quorum is
+    a b c            (a b c)                               two of a b c
+    d and e join     (a b c), (a b c d e)                  two of a b c, and three of all five
+    after overlap    (a b c d e)                           three of all five
+
+This file has the generations as immutable values; ``renewal.py`` decides when they begin and expire. A *process* is a
+node id together with a boot id, so a node that restarts is a new process.
 
 The rules of this file:
 
-* When the members of a writable node change, they become its next *generation*. A halted node begins none.
+* When the members of a writable node change, they become its next *generation*. A halted node begins no generation.
 * A side needs a quorum in every generation that has not expired. Generations overlap for longer than it takes to
-  notice a cut, so two sides have one in common, in which only one of them has a quorum.
-* A generation expires only if a quorum of it has stayed writable throughout the overlap, and so has begun a later one.
-  Any other quorum of the expired generation contains such a node, which stops it (``halt_follower.py``).
-* A node can only do so while it runs. So a voter that was *away* from a halted node, and then leaves, dies or restarts,
-  still counts as lost there until no other voter is.
+  notice a cut. So two sides always have a generation in common, and only one side has a quorum in that generation.
+* A generation expires only if a quorum of it has stayed writable throughout the overlap, and so has begun a later
+  generation. Any other quorum of the expired generation contains one of these nodes, which knows the newer voters and
+  makes that side halt (``halt_follower.py``).
+* A node can only pass on that knowledge while its process runs. So a halted node marks the voters that may have
+  continued without it as *away*. If such a voter then leaves, dies or restarts, it still counts as missing, until no
+  other voter is missing.
 * Any other voter that leaves or is known to be dead is removed from all generations.
-* A node that cannot notice a cut needs evidence instead of time. A generation is *confirmed* when a quorum of its
-  processes, or all that still run, have answered since the next one began. Until then, all of its voters are away, and
-  it does not expire.
+* A node that cannot notice a cut, because it keeps stalling, needs evidence instead of time. A generation is
+  *confirmed* when a quorum of its processes, or all that still run, have answered since the next generation began.
+  Until then, all of its voters are away, and it does not expire.
 """
 
 from __future__ import annotations
@@ -36,17 +48,17 @@ from rpcnet.quorum import KeepMajority, QuorumStrategy
 from .sides import Side, decide
 
 MAX_GENERATIONS = 256
-"""Beyond this number, a generation replaces the newest one."""
+"""The most generations that a node keeps. At this limit, a new generation replaces the newest one."""
 
 
 class Roll:
-    """The voters with which a generation began, in a form that nodes can compare."""
+    """The voters with which a generation began, in a fixed order and with a digest, so that nodes can compare them."""
 
     def __init__(self, boots: Mapping[str, int]) -> None:
         self._boots = boots
 
     def processes(self) -> list[tuple[str, int]]:
-        """Return their node ids and boot ids, sorted."""
+        """Return the node id and the boot id of each voter, sorted by node id."""
         return list(zip(self._ids, self._sorted_boots, strict=True))
 
     @cached_property
@@ -59,32 +71,35 @@ class Roll:
 
     @cached_property
     def digest(self) -> bytes:
+        """Eight bytes by which nodes name this generation to each other."""
         boots = struct.pack(f"!{len(self._ids)}Q", *self._sorted_boots)
         return blake2b("".join(self._ids).encode() + boots, digest_size=8).digest()
 
 
 @attrs.frozen
 class Generation:
-    """The members at one moment."""
+    """The members at one moment, as voters."""
 
     boots: Mapping[str, int]
-    """Their boot ids, by node id."""
+    """The boot ids of the voters, by node id."""
     since: float
-    """Trio time."""
+    """When the generation began, in Trio time."""
     roll: Roll = attrs.field(default=attrs.Factory(lambda self: Roll(self.boots), takes_self=True), eq=False)
-    """Unlike ``boots``, it keeps the voters that have ended."""
+    """The original voters. Unlike ``boots``, the roll keeps the voters that have left or died."""
 
     def has_quorum(self, strategy: QuorumStrategy | None, missing: Collection[str]) -> bool:
+        """Return whether the voters without the ``missing`` ones are a quorum of this generation."""
         if isinstance(strategy, KeepMajority) and 2 * len(missing) < len(self.boots):
             return True  # a fast path: during a partition, each of many events asks each of many generations
         lost = self.boots.keys() & missing
         return not lost or bool(decide(strategy, Side(self.boots, lost)))
 
     def answered(self, answers: Mapping[tuple[str, int], float], since: float) -> set[str]:
-        """Return the voters whose processes have confirmed this time."""
+        """Return the voters whose processes have answered at or after ``since``."""
         return {node_id for (node_id, boot), at in answers.items() if at >= since and self.boots.get(node_id) == boot}
 
     def is_confirmed(self, strategy: QuorumStrategy | None, answered: set[str], nodes: Mapping[str, NodeInfo]) -> bool:
+        """Return whether the voters that have ``answered`` are a quorum, or are all voters that still run."""
         if all(node_id in answered or has_ended(node_id, boot, nodes) for node_id, boot in self.boots.items()):
             return True
         if isinstance(strategy, KeepMajority) and 2 * len(answered) != len(self.boots):
@@ -93,14 +108,18 @@ class Generation:
 
 
 class _Union:
-    """Caches the voters of some generations, because a blind node needs them in every step."""
+    """Caches the union of the voters of several generations, because a stalling node needs it in every step."""
 
     def __init__(self) -> None:
         self._generations: list[Generation] = []
         self._boots: Mapping[str, int] = {}
 
     def of(self, generations: list[Generation]) -> Mapping[str, int]:
-        """Return the first boot id of each of their voters; the same object for the same generations."""
+        """Return all voters of these generations, each with the boot id that it has in the earliest of them.
+
+        The same generations give the same object, so callers can compare the result by identity.
+        """
+        # The cache can only be extended, so its generations must be the beginning of the requested ones.
         if len(generations) < len(self._generations) or not all(map(is_, generations, self._generations)):
             self._generations = []
             self._boots = {}
@@ -124,16 +143,20 @@ class Generations:
 
     @classmethod
     def of(cls, boots: Mapping[str, int], now: float) -> Generations:
+        """Return a single generation with these voters."""
         return cls((Generation(boots, now),))
 
     @property
     def newest(self) -> Mapping[str, int]:
+        """The boot ids of the voters of the newest generation, by node id."""
         return self.live[-1].boots
 
     def has_vote(self, node_id: str) -> bool:
+        """Return whether a node is a voter in any generation."""
         return any(node_id in generation.boots for generation in self.live)
 
     def followed_by(self, boots: Mapping[str, int], now: float) -> Generations:
+        """Return the generations with a new one of these voters added, unless the newest already has these voters."""
         if boots == self.newest:
             return self
         return attrs.evolve(self, live=(*self.live[: MAX_GENERATIONS - 1], Generation(boots, now)))
@@ -145,10 +168,13 @@ class Generations:
         nodes: Mapping[str, NodeInfo],
         until: float,
     ) -> float:
-        """Return when the last generation began whose predecessors are all confirmed.
+        """Return the start of the newest generation whose predecessors are all confirmed.
 
-        ``answers`` has the latest time that each process has confirmed, by node id and boot id. ``until`` is an earlier
-        result.
+        Args:
+            strategy: decides what a quorum is.
+            answers: the time of the latest answer of each process, by (node id, boot id).
+            nodes: the nodes that are still remembered, by id.
+            until: an earlier result of this method. Generations that began by then are not checked again.
         """
         for old, new in pairwise(self.live):
             if new.since <= until:
@@ -159,27 +185,40 @@ class Generations:
         return until
 
     def expired(self, strategy: QuorumStrategy | None, missing: Collection[str], before: float) -> Generations:
-        """Return these without the ones that had a successor at ``before``, and have a quorum without ``missing``."""
+        """Return the generations that remain when the old ones expire.
+
+        The oldest generation expires if its successor began at ``before`` or earlier, and if it has a quorum without
+        the ``missing`` voters. The same is then asked of the next generation.
+        """
         live = self.live
         while len(live) > 1 and live[1].since <= before and live[0].has_quorum(strategy, missing):
             live = live[1:]
         return Generations(live, self.away, self._unconfirmed)
 
     def with_away(self, nodes: Iterable[NodeInfo]) -> Generations:
+        """Return the generations with these nodes marked as away. A node that is already away keeps its boot id."""
         return attrs.evolve(self, away={**{node.id: node.boot_id for node in nodes}, **self.away})
 
     def with_unconfirmed_away(self, confirmed_until: float) -> Generations:
-        """Return these with the voters of all unconfirmed generations away, each as the first of its processes."""
+        """Return the generations with the voters of every unconfirmed generation marked as away.
+
+        A voter that has restarted is marked with the boot id of its earliest process.
+        """
         away = self._voters_since(confirmed_until)
         if away is self.away or away.keys() <= self.away.keys():
             return self
         return attrs.evolve(self, away={**away, **self.away})
 
     def _voters_since(self, time: float) -> Mapping[str, int]:
+        """Return the voters of all generations that began at or after ``time``."""
         return self._unconfirmed.of([generation for generation in self.live if generation.since >= time])
 
     def reunited(self, nodes: Collection[str], until: float = math.inf) -> Generations:
-        """Return these after the node has become sure that no voter continued without it before ``until``."""
+        """Return the generations after the node has become sure that no voter continued without it before ``until``.
+
+        Only the voters of later generations remain away. The others lose that mark, and lose their vote too if they are
+        no longer among the ``nodes``, because only the mark had kept it for them.
+        """
         away = self._voters_since(until)
         if away is self.away:
             return self
@@ -187,6 +226,7 @@ class Generations:
         return kept.without([node_id for node_id in self.away if node_id not in nodes])
 
     def without(self, ended: Iterable[str]) -> Generations:
+        """Return the generations without the voters that have left or died. Voters that are away keep their vote."""
         gone = frozenset(node_id for node_id in ended if node_id not in self.away and self.has_vote(node_id))
         if not gone:
             return self

@@ -1,18 +1,25 @@
 """What ``LeaseQuorum`` adds to a proof (``prover.py``): the outside lease can replace the answers of all witnesses.
 
+With ``LeaseQuorum``, a node may write while it has a *proof*: all *witnesses* have answered recently. The witnesses are
+the members, and the *lost* nodes, which have failed but may still run beyond a cut. In a partition, no side gets all
+answers. Each node then calls the application's ``acquire``, which requests a lease from a third system, such as a
+database. All nodes of a side must get the same result, so they all request the lease for the side's *owner*: the lowest
+id that they list as alive. A successful request is a *grant*.
+
 The rules of this file:
 
 * A grant is as old as its request, and lasts for ``renew_interval`` and ``timeout`` together.
-* The application claims the lease for its side's *owner*, the lowest id that is listed as alive. A late node may not
-  notice that the owner is beyond a cut, and would renew the other side's lease as its own. So a grant only counts
-  while the owner's latest answer is as recent as a proof must be.
-* The age of that answer is passed on like a proof, so a node whose link to the owner is broken asks other nodes.
+* A node whose event loop is late may not notice that the owner is beyond a cut, and would renew the other side's lease
+  as its own. So a grant only counts while the owner's latest answer is as recent as a proof must be.
+* Answers pass on the age of the owner's latest answer. So a node whose link to the owner is broken asks other nodes.
 * A node wants the lease before its proof expires, even if no member has failed. It first waits for an answer of the
   owner: a lease for a node that has just vanished would lock out the survivors.
-* Every process starts alone, and so presumes a quorum. The first answer of a node that does not presume ends that,
-  because the process may have joined a side without the lease.
+* Every process starts alone, and so *presumes* a quorum: it may write for a while without a proof. The presumption ends
+  with the first answer of a node that does not presume, because the process may have joined a side without the lease.
 * A lost witness is forgotten after ``dead_reap_after``, but only by a node that may continue. Otherwise a side would
   become writable by waiting.
+* A node *knocks* at lost witnesses: it sends them empty datagrams. If a host reports that the port is closed, the
+  witness is dead, and its answer is no longer needed.
 """
 
 from __future__ import annotations
@@ -69,9 +76,11 @@ class LeaseProver(Prover):
         self._forget_after = gossip.dead_reap_after
         self._requested: _Claim | None = None
         self._granted: _Claim | None = None
-        self._owners: dict[str, float] = {}  # the latest answer of the owner, and of those in the two claims
+        self._owners: dict[str, float] = {}
+        """The time of the latest answer of the current owner, and of the owners in the two claims above, by id."""
         self._asked_around_at = NEVER
-        self._knocked_at: dict[str, float] = {}  # by the id of a lost witness
+        self._knocked_at: dict[str, float] = {}
+        """When this node last knocked at each lost witness, by id."""
         self._knocks: list[str] = []
         self.leased_until = NEVER
         """The Trio time until which the lease counts."""
@@ -92,6 +101,7 @@ class LeaseProver(Prover):
         super().handle(event, now)
 
     def answer(self, question: AskProof, now: float) -> ProofAnswer:
+        """Return the answer to a question, with news of the owner, and with some witnesses if the asker has others."""
         answer = super().answer(question, now)
         if not answer.has_same_strategy:
             return answer
@@ -106,11 +116,13 @@ class LeaseProver(Prover):
         if answer.owner in self._owners:
             self._owners[answer.owner] = max(self._owners[answer.owner], answer.asked_at - answer.owner_age)
         if self._needs_proof and not answer.is_presuming:
+            # The sender needs a real proof, so this node has joined a cluster, and may no longer presume a quorum.
             self._presumed_at = NEVER
 
     def step(self, now: float) -> None:
         self._witnesses.drop_ended()
         if now < self.valid_until:
+            # Only a node that may continue forgets lost witnesses.
             self._witnesses.forget(before=now - self._forget_after)
         super().step(now)
         self._extend_lease(now)
@@ -120,7 +132,7 @@ class LeaseProver(Prover):
             self._ask_around(_SELDOM, now)  # Another node may know that they are dead.
 
     def _ask_around(self, interval: float, now: float) -> None:
-        """Ask the other members in turns, one in each interval, which is a share of a proof's duration."""
+        """Ask the member that was asked longest ago, once per ``interval``, which is a share of a proof's duration."""
         present = self._witnesses.present
         others = [node_id for node_id in present if node_id != self._roster().local.id]
         if others and now >= self._asked_around_at + interval * self._duration:
@@ -128,7 +140,7 @@ class LeaseProver(Prover):
             self._ask([min(others, key=lambda node_id: present[node_id].asked_at)], now)
 
     def _knock(self, now: float) -> None:
-        """Send to the lost witnesses, with exponential backoff, so that the host of a dead one reports its port."""
+        """Knock at the lost witnesses, with exponential backoff, so that the host of a dead one reports its port."""
         knocked_at = {}
         for node_id, lost in self._witnesses.lost.items():
             member = self._roster().get(node_id)
@@ -141,7 +153,8 @@ class LeaseProver(Prover):
                 self._knocks.append(member.record.address)
         for record in self._roster().failed():
             if record.id in self._knocked_at and record.id not in knocked_at:
-                # If another node has named it as dead, it is still a voter here until its host reports that too.
+                # The witness has just been dropped, perhaps because another node has named it as dead. It remains a
+                # voter here until this node hears that from the witness's host too.
                 self._knocks.append(record.address)
         self._knocked_at = knocked_at
 
@@ -154,6 +167,7 @@ class LeaseProver(Prover):
     # --- the lease
 
     def _owner(self) -> str:
+        """Return the id for which this side requests the lease: the lowest id that is listed as alive."""
         roster = self._roster()
         return next((record.id for record in roster.records() if record.state is NodeState.ALIVE), roster.local.id)
 
@@ -162,20 +176,23 @@ class LeaseProver(Prover):
         return max(self._witnesses.answered_at(owner), self._owners.get(owner, NEVER))
 
     def _follow_owners(self, now: float) -> None:
-        """Decide whether the lease is wanted, and keep the answers of its owners recent."""
+        """Decide whether the lease is wanted, and keep asking the owners on whose answers a grant depends."""
         owner = self._owner()
         claimed = [node_id for claim in (self._requested, self._granted) if claim for node_id in claim.owners]
         self._owners = {node_id: self._heard_at(node_id) for node_id in [owner, *claimed]}
 
+        # The lease is wanted when the proof is getting old, but only if the owner has answered since then.
         stale_at = max(self._proven_at, self._presumed_at) + _STALE * self._duration
         is_stale = now >= stale_at
         self.wants_lease = is_stale and self._heard_at(owner) > stale_at
         if not (self._needs_proof and (is_stale or claimed)):
             return
+
         self.next_step_at = min(self.next_step_at, now + _OFTEN * self._duration)
         self._renew_answers(list(self._owners), now)
         awaits_owner = is_stale and not self.wants_lease
         if awaits_owner or now >= self._heard_at(owner) + _OWNER_OVERDUE * self._duration:
+            # The link to the owner may be broken, so other members are asked for its latest answer too.
             self._ask([owner], now)
             self._ask_around(_OFTEN, now)
 
@@ -184,7 +201,7 @@ class LeaseProver(Prover):
         self._requested = _Claim(now + self._lease_duration, [self._owner()])
 
     def end_request(self, now: float, *, has_lease: bool) -> None:
-        """Process the application's answer."""
+        """Process the result of the application's ``acquire``."""
         if has_lease:
             self._granted = self._requested
             self._extend_lease(now)
@@ -195,6 +212,7 @@ class LeaseProver(Prover):
         self._hasten(now)
 
     def _extend_lease(self, now: float) -> None:
+        """Move ``leased_until`` forward, as far as both the grant and the answers of its owners allow."""
         if self._granted is None or now >= self._granted.expires_at:
             self._granted = None
             return

@@ -1,36 +1,55 @@
 """Partition detection: whether the cluster has split, into which parts, and whether this side may continue.
 
-The rules of this file:
+:class:`PartitionMachine` receives the events of membership, and does no I/O. It has two results: events that report a
+partition, and the flag ``writable``, which says that this node's side may continue. A node that is not writable is
+*halted*. The docstring of this package follows five nodes through a partition. The words used here:
 
-* A *stable point* comes ``stable_after`` seconds after the last change: a join, a failure, a recovery or a departure.
-  For a node that is halted or not sure, it is also a change when another node is no longer halted by its own count, or
-  when different nodes count towards a static quorum. For a new node, it is also a change when another node becomes
-  halted. Changes postpone a stable point by a minute at most.
-* With ``KeepMajority`` and ``KeepOldest``, the *voters* of a writable node follow the members (``renewal.py``).
-  Otherwise they are the members of the last stable point without a partition.
-* A voter is *lost* while it is failed, or suspect for longer than a refutation takes (``voters.py``). Departures,
-  restarts and confirmed deaths are not losses: if the host reports that the process is gone, the network is not cut. So
-  only nodes with silent hosts can cost a quorum, and only while these are silent.
-* If enough voters are lost within twice the duration of a suspicion (``least_lost`` and ``lost_share``), it looks like
-  a partition, and ``PartitionSuspected`` is emitted once. If they return, that ends without an event.
-* At the next stable point, it is a partition if the loss is still that large, or if it costs this side its quorum. With
+* The *voters* are the nodes whose majority, or whatever the strategy requires, is a *quorum*.
+* A voter is *lost* while it is failed, or suspect for longer than a refutation takes (``voters.py``).
+* A *stable point* comes when the members have not changed for ``stable_after`` seconds. Conclusions wait for it,
+  because the failures of one partition are noticed one by one.
+* A node is *new* at first, and *sure* of its own count once it has been writable for a while. A node that is not sure
+  *follows* halted members: it halts too, because they may remember voters that it does not (``halt_follower.py``).
+
+Who votes:
+
+* With ``KeepMajority`` and ``KeepOldest``, the voters of a writable node follow the members, in *generations*
+  (``renewal.py``). Otherwise the voters are the members of the last stable point without a partition.
+* Departures, restarts and confirmed deaths are not losses: if a host reports that the process is gone, the network is
+  not cut. So only nodes with silent hosts can cost a quorum, and only while these hosts are silent.
+* When membership forgets (reaps) a voter, a side that may continue drops it. A halted side keeps counting it, unless a
+  member that may continue is present. Otherwise the side would become writable by waiting.
+
+What postpones a stable point, by a minute at most:
+
+* On every node: a join, a failure, a recovery or a departure.
+* On a node that is halted or not sure, also: another node is no longer halted by its own count, or different nodes
+  count towards a static quorum.
+* On a new node, also: another node becomes halted.
+* A node that was paused itself (its timer fires late) has seen nothing in the meantime, and starts to wait again.
+
+What is reported:
+
+* If enough voters (``least_lost`` and ``lost_share``) are lost within twice the duration of a suspicion, the loss is
+  *large*, and ``PartitionSuspected`` is emitted once. If the voters return, that suspicion ends without an event.
+* At the next stable point, it is a partition if the loss is still large, or if it costs this side its quorum. With
   ``LeaseQuorum``, any failed voter is enough. ``PartitionDetected`` is emitted. Any other loss is a few nodes that
   died. A stable point waits for suspects that could change the outcome.
 * If a partition has changed by a later stable point, it is reported again. It has healed when every voter has returned
   or left, or when so few are missing at a stable point that it would not be a partition.
-* When membership forgets (reaps) a voter, a side that may continue drops it. A halted side keeps counting it, or it
-  would become writable by waiting, unless a member that may continue is present.
-* ``writable`` is lost with the voters, before they are declared failed. If voters then fail, it returns only at a
-  stable point or when all voters are back: a node between two sides must not make both writable in turns.
-* A node whose detector reports that it is cut off makes no accusations for a while. It has no quorum until its detector
-  reports the end of that, and would have given up the others if it were punctual; then the normal rules apply.
-* A node that was paused itself (its timer fires late) has seen nothing in the meantime, and starts to wait again.
-* Each node publishes whether it is *halted*, which means that it may not continue. A node that started inside a part of
-  the cluster, or was cut off since it last saw the cluster whole, follows the halted nodes (``halt_follower.py``).
-  ``StaticQuorum`` does not need this: its number decides. With ``LeaseQuorum``, a new node that follows others requests
-  the lease itself and obeys the answer.
-* With ``StaticQuorum`` and ``LeaseQuorum``, a node is also halted while it has no valid proof (``prover.py``). The
-  rules above can then only halt it earlier, or for longer.
+
+When a node is halted:
+
+* As soon as too many voters are lost, even before they are declared failed. If they then fail, the node is *held back*:
+  it becomes writable only at a stable point, or when all voters are back. Otherwise a node that moves between two sides
+  would make both writable in turns.
+* While its failure detector reports that the node itself is cut off. The detector then accuses nobody, so the count of
+  lost voters means nothing. The halt lasts until the detector reports the end of the isolation, and has had the time to
+  give up the other nodes; then the normal rules apply.
+* While it follows halted members; each node publishes whether it is halted. ``StaticQuorum`` does not need this: its
+  number decides. With ``LeaseQuorum``, a new node that follows others requests the lease itself and obeys the answer.
+* With ``StaticQuorum`` and ``LeaseQuorum``, also while it has no valid *proof* that a quorum has answered recently
+  (``prover.py``). The rules above can then only halt it earlier, or for longer.
 
 The outcome for N members of which k are lost, with ``KeepMajority``:
 
@@ -85,11 +104,11 @@ from .sides import Side, decide
 from .standings import AskStanding, Standing
 from .voters import Voters
 
-_LAN_PAUSE = 5.0
+_LAN_PAUSE = 5.0  # The ``pause_tolerance`` for which the times below hold; they scale with it.
 _LEAST_STABLE = 5.0
-_LATE = 1.0
+_LATE = 1.0  # A stable point whose timer fires later than this shows that the node was paused.
 _MINUTE = 60.0
-_UNREACHED = 1e-4
+_UNREACHED = 1e-4  # Gossip counts as spread when it has reached all but this share of the voters.
 _ROUNDING = 1e-9
 _MOST_NAMES = 20
 _LAST_RESORT = "If the network is whole and no node becomes writable, stop all nodes, and only then start them again"
@@ -118,7 +137,7 @@ class PartitionSnapshot:
     generations: Generations
     """Which of them decide."""
     lost: tuple[NodeInfo, ...]
-    """The voters that are failed, or suspect for longer than a refutation takes; sorted by id."""
+    """The generations of voters; with ``KeepMajority`` and ``KeepOldest``, each of them must have a quorum."""
     detected: tuple[str, ...]
     """The ids that were unreachable when the partition was last detected; empty if there is none."""
     is_suspected: bool
@@ -132,7 +151,7 @@ class PartitionSnapshot:
     is_halted: bool
     """What this node publishes: whether it may not continue. Always False without a strategy."""
     is_following: bool
-    """Whether it is halted only because others are."""
+    """Whether the node is halted only because others are."""
     follower: HaltFollower
     """Whether this node must follow others, and why."""
     isolated_until: float | None = None
@@ -190,8 +209,11 @@ class PartitionSnapshot:
 
 @attrs.frozen
 class _Finding:
+    """What a stable point would conclude from a set of lost voters."""
+
     is_partition: bool
     quorum: bool | None
+    """Whether this side has a quorum; None if the strategy cannot decide."""
 
 
 class PartitionMachine:
@@ -221,7 +243,7 @@ class PartitionMachine:
         prover: Prover | None = None,
     ) -> None:
         self.prover = prover
-        self._now = now  # the time of the latest input
+        self._now = now  # The time of the latest input. ``PartitionSnapshot`` explains the attributes that it copies.
         self._config = config
         self._detector = detector
         self._gossip = gossip
@@ -236,6 +258,7 @@ class PartitionMachine:
             pause_tolerance=pause,
             now=now,
         )
+        # These settings ask that every failed member keeps its vote, so the voters must not follow the members.
         keeps_votes = (config.least_lost, config.lost_share) == (1, 0)
         self._has_generations = isinstance(strategy, KeepMajority | KeepOldest) and not keeps_votes
         self._detected: tuple[str, ...] = ()
@@ -243,14 +266,18 @@ class PartitionMachine:
         self._since = now
         self._is_suspected = self._is_held_back = self._waits_for_suspects = False
         self._lease: bool | None = None
+        """Whether this side holds the lease; None if that is unknown or the lease is not wanted."""
         self._changed_at: float | None = now
+        """The time of the last change, from which the next stable point counts; None if that point has passed."""
         self._unstable_since = now
+        """The time of the first change after the last stable point."""
         self._isolated_until: float | None = None
         if last is not None:
             self._adopt(last, now)
         self._hold_back()
 
     def _adopt(self, last: PartitionSnapshot, now: float) -> None:
+        """Continue from the state of an earlier machine of this process."""
         self._voters.boots = last.voters
         self._detected = last.detected
         self._voters.generations = last.generations
@@ -266,6 +293,7 @@ class PartitionMachine:
     # --- reading
 
     def snapshot(self) -> PartitionSnapshot:
+        """Return the current state, including whether this node is writable."""
         voters = self._voters
         counts_enough = self._counts_enough()
         has_quorum = counts_enough and not self._follows
@@ -294,6 +322,7 @@ class PartitionMachine:
         )
 
     def _valid_until(self) -> float:
+        """Return when this node's proof expires; never if the strategy needs no proof."""
         if self.prover is None:
             return math.inf
         if isinstance(self.prover, LeaseProver) and self._depends_on_lease:
@@ -301,6 +330,7 @@ class PartitionMachine:
         return self.prover.valid_until
 
     def _counts_enough(self) -> bool:
+        """Return whether this side has a quorum by this node's own count, and the node is not cut off."""
         return self._quorum(self._missing()) is True and self._isolated_until is None
 
     def _voters_allow(self) -> bool:
@@ -309,10 +339,11 @@ class PartitionMachine:
 
     @property
     def _is_renewing(self) -> bool:
+        """Whether the voters follow the members in generations: the settings allow it, and all nodes support it."""
         return self._has_generations and self._renewal.is_active
 
     def take_messages(self) -> list[tuple[str, AskStanding | Standing]]:
-        """Return the messages to send, each after the id of its receiver."""
+        """Return the messages to send, as pairs of the receiver's id and the message."""
         messages = self._renewal.outbox
         self._renewal.outbox = []
         return messages
@@ -324,6 +355,7 @@ class PartitionMachine:
 
     @property
     def _depends_on_lease(self) -> bool:
+        """Whether only the lease can make this node writable: voters have failed, or the node follows others."""
         is_by_lease = isinstance(self._config.strategy, LeaseQuorum)
         return is_by_lease and (self._voters.follower.follows or bool(self._voters.failed()))
 
@@ -346,6 +378,7 @@ class PartitionMachine:
         return earlier(first, next(iter(suspected.values())) + self._spreading_time()) if suspected else first
 
     def _stable_at(self) -> float | None:
+        """Return when the next stable point is due; None if none is pending, or if it waits for suspects."""
         if self._changed_at is None or self._waits_for_suspects:
             return None
         n_members = max(len(self._voters.boots), len(self._voters.nodes))
@@ -363,19 +396,20 @@ class PartitionMachine:
     # --- events
 
     def handle(self, event: ClusterEvent, now: float) -> list[ClusterEvent]:
-        """Process an event about a node, or that this one is cut off or slow; return the resulting partition events."""
+        """Process an event of membership or of the failure detector; return the resulting partition events."""
         self._advance(now)
         if self.prover is not None:
             self.prover.handle(event, now)
         if isinstance(event, ProbesSlowed):
             self._renewal.notice_slow_probes(now, by_mass_join=event.by_mass_join)
             if event.by_mass_join:
-                return []  # it comes in every period, and the joins themselves cause steps
+                return []  # This event comes in every probe period, and the joins themselves cause steps.
         self._renewal.hasten(now)
         if isinstance(event, SelfIsolated):
             self._isolated_until = math.inf
             self._become_unsure()
         if isinstance(event, IsolationEnded) and self._isolated_until == math.inf:
+            # The detector needs some more time to give up the nodes that are really gone.
             suspicion = self._suspicion_time()
             self._isolated_until = max(event.since + _SUSPICIONS_OF_ISOLATED * suspicion, now + suspicion)
         if isinstance(event, DeathConfirmed) and self._voters.drop_dead(event.node_id):
@@ -384,6 +418,7 @@ class PartitionMachine:
             return self._conclude(now, event.cause)
         if not isinstance(event, NodeEvent):
             return []
+
         may_wait = not isinstance(event, NodeUpdated) or self._waits_for(event.node)
         is_change = self._voters.apply(event, now, keeps_forgotten=self._is_held_back) and may_wait
         if is_change:
@@ -391,7 +426,7 @@ class PartitionMachine:
             if not isinstance(event, NodeFailed | NodeUpdated | NodeReaped):
                 self._renewal.resized_at = now
             if isinstance(event, NodeJoined) and self._is_whole and not event.node.is_halted:
-                return []  # a new node changes no conclusion, and when a cluster starts, there are very many
+                return []  # A new node changes no conclusion, and when a cluster starts, there are very many.
         return self._conclude(now, event.cause)
 
     @property
@@ -402,11 +437,12 @@ class PartitionMachine:
         return not (has_past or voters.lost or voters.suspected)
 
     def _waits_for(self, node: NodeInfo) -> bool:
-        """Return whether a change that a node reports of itself postpones the next stable point.
+        """Return whether a change that ``node`` reports about itself postpones this node's next stable point.
 
-        One more halted node does not, except for a new node, which counts them: any other node waits until the last of
-        them continues, no matter when it heard of that node. Such reports may arrive late, because many nodes that
-        would relay them are lost.
+        It never does while this node is sure and not held back. Otherwise it does, with one exception: the report that
+        one more node is halted. This node waits anyway until the last halted node continues, no matter when it heard of
+        that node. And such reports may arrive late, because many of the nodes that would relay them are lost. A new
+        node makes no exception, because it compares the number of halted nodes with the number of the others.
         """
         if self._voters.follower.trust is Trust.SURE and not self._is_held_back:
             return False
@@ -438,6 +474,7 @@ class PartitionMachine:
         if self._voters_allow():
             self._renewal.confirmations.note(message, now)
         elif self._renewal.take(message, now):
+            # This halted node has adopted the voters of a writable one.
             self._is_held_back = False
             self._postpone(now)
         return self._conclude(now, 0)
@@ -460,40 +497,46 @@ class PartitionMachine:
         if due is None or now < due:
             return events
         if now > due + _LATE:
+            # This node was paused, so it cannot know that nothing has changed.
             self._restart_clock(now)
             return events
         return events + self._settle(now, 0)
 
     def _restart_clock(self, now: float) -> None:
+        """Begin the wait for a stable point anew."""
         self._changed_at = now
         self._unstable_since = now
         self._waits_for_suspects = False
 
     def _postpone(self, now: float) -> None:
+        """Postpone the next stable point after a change; by a minute at most, if all nodes support generations."""
         if self._stable_at() is None or not self._renewal.is_active:
             self._restart_clock(now)
         elif now < self._unstable_since + _MINUTE:
             self._changed_at = now
 
     def _advance(self, now: float) -> None:
+        """Take note of the time, and of a pause of this process that the time reveals."""
         self._now = now
         if self._has_generations:
             self._renewal.notice_pause(now)
 
     def _renew(self, now: float) -> None:
+        """Let generations of voters begin and expire."""
         voters = self._voters
         is_large = self._is_large(sum(map(voters.generations.has_vote, voters.lost)))
-        hold = _MINUTE if is_large else 0.0
+        hold = _MINUTE if is_large else 0.0  # After a large loss, the old generation is kept for longer.
         is_isolated = self._isolated_until is not None
         self._renewal.step(now, is_writable=self._voters_allow(), is_isolated=is_isolated, hold=hold)
         if not self._is_suspected:
             voters.drop_expired(frozenset(self._detected))
         if self._follows and self._changed_at is None and not voters.halt_counts().n_halted:
-            self._restart_clock(now)  # the nodes that it followed have turned out to be older
+            self._restart_clock(now)  # The nodes that this node followed have turned out to have older voters.
 
     # --- conclusions
 
     def _conclude(self, now: float, cause: int) -> list[ClusterEvent]:
+        """Draw the conclusions that do not wait for a stable point; runs after every input."""
         events: list[ClusterEvent] = []
         voters = self._voters
         voters.count_lost(now - self._spreading_time() + _ROUNDING)
@@ -522,6 +565,7 @@ class PartitionMachine:
         return sum(lost_at >= since and node_id not in detected for node_id, lost_at in self._voters.lost.items())
 
     def _is_large(self, n_lost: int) -> bool:
+        """Return whether the loss of so many voters looks like a partition."""
         config = self._config
         return n_lost >= max(config.least_lost, config.lost_share * len(self._voters.boots) - _ROUNDING)
 
@@ -546,25 +590,32 @@ class PartitionMachine:
         return self._config.strategy is not None and not isinstance(self._config.strategy, StaticQuorum)
 
     def _become_unsure(self) -> None:
+        """Stop trusting this node's own count, because the other nodes may have continued without it."""
         if not isinstance(self._config.strategy, LeaseQuorum):
             self._voters.follower = self._voters.follower.without_quorum()
 
     # --- stable points
 
     def _settle(self, now: float, cause: int) -> list[ClusterEvent]:
+        """Process a stable point: decide whether there is a partition, and whether this side may continue."""
         voters = self._voters
         is_renewing = self._is_renewing
         if not is_renewing and self._is_held_back and voters.forgotten and voters.n_not_halted():
+            # A member that may continue is present, so dropping the forgotten voters cannot make a minority writable.
             voters.drop_forgotten()
         failed = voters.failed()
         finding = self._assess(failed)
+        # If the outcome would differ were all suspects to fail, the stable point waits for them.
         self._waits_for_suspects = finding != self._assess(self._missing(with_suspected=True))
         if self._waits_for_suspects:
             return []
         if is_renewing and self._status is PartitionStatus.MAJORITY and finding.quorum and not self._is_suspected:
+            # A known partition of a writable side only lasts while enough of its original nodes are missing.
             # Hosts that vanish one by one would otherwise prolong the partition for ever.
             failed = {node_id: failed[node_id] for node_id in self._detected if node_id in failed}
             finding = attrs.evolve(finding, is_partition=self._is_large(len(failed)))
+
+        # The stable point is reached.
         self._changed_at = None
         self._is_suspected = False
         if not (is_renewing and voters.follower.trust is Trust.NEW):
@@ -573,20 +624,24 @@ class PartitionMachine:
         if finding.is_partition:
             return self._detect(self._status_of(quorum=finding.quorum), tuple(sorted(failed)), now, cause)
         if not (self._follows or is_renewing):
+            # Without generations, this is the only moment at which the voters change.
             self._voters.reset_votes(now)
             if len(self._voters.boots) > 1 and self._isolated_until is None and not self._is_held_back:
                 self._voters.follower = self._voters.follower.sure()
         return self._heal(now, cause)
 
     def _assess(self, lost: Mapping[str, float]) -> _Finding:
+        """Return what a stable point would conclude if these voters were lost."""
         quorum = self._quorum(lost)
         is_large = (self._is_suspected or bool(self._detected)) and self._is_large(len(lost))
+        # A loss only costs the quorum if the side would have a quorum without the loss.
         could_continue = self._has_generations or self._quorum({}) is True
         is_costly = self._config.strategy is not None and quorum is not True and could_continue
         is_by_lease = isinstance(self._config.strategy, LeaseQuorum)
         return _Finding(bool(lost) and (is_large or is_costly or is_by_lease), quorum)
 
     def _quorum(self, lost: Mapping[str, float]) -> bool | None:
+        """Return whether this side has a quorum without the ``lost`` voters; None if the strategy cannot decide."""
         if self._has_generations:
             voters, strategy = self._voters, self._config.strategy
             return not voters.follower.is_outdated and voters.has_quorum(strategy, lost)
@@ -610,6 +665,7 @@ class PartitionMachine:
     def _detect(
         self, status: PartitionStatus, unreachable: tuple[str, ...], now: float, cause: int
     ) -> list[ClusterEvent]:
+        """Report a partition, unless exactly this one has been reported already."""
         if (status, unreachable) == (self._status, self._detected):
             return []
         self._status = status
@@ -627,6 +683,7 @@ class PartitionMachine:
         return [detected]
 
     def _heal(self, now: float, cause: int) -> list[ClusterEvent]:
+        """Report the end of the partition, if one was reported."""
         if not self._detected:
             return []
         voters = self._voters

@@ -1,6 +1,10 @@
 """The questions and answers from which a node gets its proof (``prover.py``).
 
-Nodes share no clock. An answer repeats the time of its question, and gives all other times as ages.
+With ``StaticQuorum`` and ``LeaseQuorum``, a node may only write while it has a *proof*: a recent time since which a
+quorum has answered it. The nodes whose answers count are its *witnesses*. With ``LeaseQuorum``, a witness that has
+failed but may still run is *lost*, and the *owner* is the node for which a side requests the outside lease.
+
+Nodes share no clock. So an answer repeats the time of its question, and gives all other times as ages.
 
 Layout, strings of a datagram's user section, with the size of each part in bytes::
 
@@ -36,6 +40,8 @@ _NAMED = struct.Struct("!16sQf?")
 
 @attrs.frozen
 class AskProof:
+    """A question, which any node answers with a :class:`ProofAnswer`."""
+
     sender: str
     boot_id: int
     asked_at: float
@@ -48,6 +54,8 @@ class AskProof:
 
 @attrs.frozen
 class NamedWitness:
+    """A witness that an answer mentions, because the asker may not know it."""
+
     id: str
     boot_id: int
     lost_for: float
@@ -64,10 +72,11 @@ class ProofAnswer:
     boot_id: int
     asker_boot_id: int
     asked_at: float
+    """The time in the question, by the asker's clock."""
     proof_age: float = math.inf
     """Seconds since the time of the sender's proof; infinite if it has none."""
     has_same_strategy: bool = False
-    """Whether the sender's strategy is that of the question. If not, the other fields have their defaults."""
+    """Whether the sender has the same strategy as the asker. If not, the following fields have their defaults."""
     is_witness: bool = True
     """Whether the sender counts towards the quorum. The asker may not have heard that its tags have changed."""
     is_presuming: bool = True
@@ -75,7 +84,7 @@ class ProofAnswer:
     owner: str = "0" * 32
     """The id for which the sender would claim the lease."""
     owner_age: float = math.inf
-    """The age of that node's latest answer in seconds; infinite if there is none."""
+    """The age of the owner's latest answer in seconds; infinite if there is none."""
     named: tuple[NamedWitness, ...] = ()
     """Witnesses that the asker may not know."""
 

@@ -1,25 +1,31 @@
 """The proof without which a node with ``StaticQuorum`` or ``LeaseQuorum`` is not writable.
 
-A failure detector that is late or paused reports nothing, so its silence cannot guarantee a quorum. Answers can.
+In a partition, only the side with a quorum may write. A failure detector that is late or paused reports nothing, so
+its silence cannot guarantee a quorum. Answers can. :class:`Prover` therefore keeps asking the *witnesses*, which are
+the nodes whose answers count (``witnesses.py``). For example, with ``StaticQuorum(3)``, a node asks at 100 s, and two
+other nodes answer. It now has a proof from 100 s, and may write until 120 s, by when it must have a newer proof.
 
 The rules that make it safe:
 
-* A *proof* is a time since which a quorum of witnesses (``witnesses.py``) has answered. It is valid for a fixed
-  duration. Readers compare its end with the clock, so it also expires on a node that does not run.
+* A *proof* is a time since which a quorum of witnesses has answered. It is valid for a fixed duration. Whoever reads
+  ``writable`` compares the proof's end with the clock, so a proof also expires on a node that is paused.
 * An answer is as old as its question. No delay can therefore make a proof look newer than it is.
-* An answer contains the age of its sender's proof, and the asker adopts that proof if it is newer. On a side without a
-  quorum, no node has a proof from after the cut, so none can pass one on.
-* While a rollout changes the strategy, nodes with different ones answer each other, but share no proofs.
-* A node *presumes* a quorum while it is one by itself, and while a witness is of version 0.7 or earlier, which cannot
-  answer. Afterwards, it has the duration of a proof to get one. A presumption is never passed on.
+* An answer contains the age of its sender's proof, and the asker adopts that proof if it is newer than its own. On a
+  side without a quorum, no node has a proof from after the cut, so no node can pass one on.
+* While a rollout changes the strategy, nodes with different strategies answer each other, but share no proofs.
+* A node needs no proof, and *presumes* a quorum, in two cases: while the node alone is a quorum, and while a witness is
+  of version 0.7 or earlier, which cannot answer. Afterwards, the node has the duration of a proof to get its first
+  proof. A presumption is never passed on.
 
-The rules that make it cheap, although all nodes need the answers of up to all others:
+The rules that make it cheap, although every node may need the answers of all others:
 
-* The witness with the lowest id asks all others. The other nodes ask only that *source*, a little less often.
-* If that does not renew its proof, a node asks three sources: the lowest witnesses that are not silent. Only a node
-  with fewer than three of them below itself asks all witnesses. So nothing here waits for the failure detector.
-* With few witnesses, a node skips that stage, and asks them all.
-* If too few witnesses are members, a node only keeps in touch with its first source.
+* The witness with the lowest id asks all others. The other nodes ask only that witness, a little less often, and adopt
+  its proof. A witness that is asked for its proof is called a *source*.
+* If that does not renew its proof, a node asks three sources: the witnesses with the lowest ids that are not silent.
+  Only a node with fewer than three such witnesses below its own id asks all witnesses. So a dead source is replaced
+  without waiting for the failure detector.
+* In a cluster with few witnesses, a node skips the three sources, and asks all witnesses.
+* If too few witnesses are members to make a quorum, a node only keeps in touch with its first source.
 """
 
 from __future__ import annotations
@@ -113,6 +119,7 @@ class Prover:
     # --- reading
 
     def proof(self) -> Proof:
+        """Return the current state as an immutable value."""
         return Proof(self._proven_at, self._presumed_at, self._witnesses.lost, self._duration)
 
     @property
@@ -125,7 +132,7 @@ class Prover:
         return self._presumed_at < math.inf
 
     def take_questions(self) -> list[tuple[str, AskProof]]:
-        """Return the questions to send, each after the address of its receiver."""
+        """Return the questions to send, as pairs of the receiver's address and the question."""
         questions = self._questions
         self._questions = []
         return questions
@@ -149,7 +156,7 @@ class Prover:
             return answer
         asker = self._witnesses.present.get(question.sender)
         if asker is not None:
-            asker.silent_since = math.inf
+            asker.silent_since = math.inf  # A question shows that the asker is alive, too.
         return attrs.evolve(
             answer,
             has_same_strategy=True,
@@ -159,7 +166,7 @@ class Prover:
         )
 
     def hear(self, answer: ProofAnswer, now: float) -> None:
-        """Process an answer, if it is that of a witness to a question of this process."""
+        """Process an answer. It is ignored unless it comes from a witness, and answers a question of this process."""
         witness = self._witnesses.present.get(answer.sender)
         if witness is None or witness.boot_id != answer.boot_id:
             return
@@ -169,6 +176,7 @@ class Prover:
             self._accept(answer, now)
 
     def _accept(self, answer: ProofAnswer, now: float) -> None:
+        """Count a valid answer, and adopt the sender's proof if that is newer."""
         witness = self._witnesses.present[answer.sender]
         witness.silent_since = math.inf
         witness.can_be_source = answer.has_same_strategy
@@ -178,6 +186,7 @@ class Prover:
         self._hasten(now)
 
     def _hasten(self, now: float) -> None:
+        """Take the next step as soon as possible. Steps keep a distance, because each one visits all members."""
         earliest = self._stepped_at + _PAUSE_PER_MEMBER * self._roster().n_present
         self.next_step_at = min(self.next_step_at, max(now, earliest))
 
@@ -192,6 +201,7 @@ class Prover:
             return
         self._proven_at = self._witnesses.count(self._proven_at)
         sources = self._sources(now)
+        # The first source renews its proof earlier than the other nodes, so that they find a fresh proof to adopt.
         due_at = self._proven_at + (_ADOPT if sources else _COLLECT) * self._duration
         if now < due_at:
             self._due_since = math.inf
@@ -202,6 +212,7 @@ class Prover:
         self._seek_proof(sources, now)
 
     def _review_presumption(self, now: float) -> None:
+        """Begin or end presuming a quorum. ``_presumed_at`` is infinite during a presumption, and then has its end."""
         present = self._witnesses.present
         has_old_witness = any(_is_old(record) and record.id in present for record in self._roster().records())
         if has_old_witness or self._witnesses.is_own_quorum:
@@ -210,7 +221,10 @@ class Prover:
             self._presumed_at = min(self._presumed_at, now)
 
     def _sources(self, now: float) -> list[str]:
-        """Return the first witnesses that are likely to answer; for a witness, only those with lower ids."""
+        """Return up to three witnesses that are likely to answer, the lowest ids first.
+
+        If this node is a witness itself, only lower ids than its own are sources. So the lowest witness has no source.
+        """
         roster = self._roster()
         sources: list[str] = []
         for record in roster.records():
@@ -228,6 +242,7 @@ class Prover:
         return sources
 
     def _seek_proof(self, sources: list[str], now: float) -> None:
+        """Ask for answers, because the proof is due for renewal; the file's header explains whom a node asks."""
         witnesses = self._witnesses
         has_valid_proof = now < self._proven_at + self._duration
         is_first_attempt = has_valid_proof and now < self._due_since + _RETRY * self._duration
@@ -244,7 +259,10 @@ class Prover:
             self._renew_answers(longest_unasked, now)
 
     def _renew_answers(self, node_ids: list[str], now: float) -> None:
-        """Ask those of these witnesses whose answers are old, or precede a new witness and cannot count with it."""
+        """Ask these witnesses, except for the ones whose latest answer is recent.
+
+        An answer from before the newest witness was added cannot count together with that witness, so it is not recent.
+        """
         stale = []
         for node_id in node_ids:
             answered_at = self._witnesses.answered_at(node_id)
@@ -253,6 +271,7 @@ class Prover:
         self._ask(stale, now)
 
     def _ask(self, node_ids: list[str], now: float) -> None:
+        """Queue a question to each of these witnesses that was not asked just now, up to one batch."""
         present = self._witnesses.present
         roster = self._roster()
         question = AskProof(
@@ -264,7 +283,7 @@ class Prover:
             witness.asked_at = now
             witness.silent_since = min(witness.silent_since, now)
             member = roster[node_id]
-            if member.record.vitals.epoch >= PROVING_EPOCH:
+            if member.record.vitals.epoch >= PROVING_EPOCH:  # Older versions do not understand the question.
                 self._questions.append((member.reached_at(now), question))
 
     def _may_ask(self, node_id: str, now: float) -> bool:
@@ -281,6 +300,7 @@ def _is_old(record: MemberRecord) -> bool:
     """Return whether a member is known to be of version 0.7 or earlier."""
     if record.vitals.epoch >= PROVING_EPOCH:
         return False
-    # An accusation has no epoch, so the version of a process that is only known from one is open.
+    # The epoch tells the version, but an accusation has no epoch. If this node has only heard of a process through an
+    # accusation, its version is unknown.
     was_accused = record.state is not NodeState.ALIVE or record.incarnation > 0
     return not (was_accused and record.vitals == NO_VITALS)

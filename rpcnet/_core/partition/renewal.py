@@ -1,23 +1,46 @@
-"""When a node begins, expires and adopts generations of voters (``generations.py``).
+"""Decides when a node begins, expires and adopts generations of voters (``generations.py``).
 
-The rules of this file:
+The *voters* are the nodes whose majority, a *quorum*, decides which side of a partition is *writable*; the other sides
+are *halted*. When the members change, a writable node begins a new *generation* of voters. For a time called the
+*overlap*, it needs a quorum of the old generation too; then the old generation *expires*. This is safe as long as a
+node notices a cut within one overlap. Most of this file is about the cases in which a node might not.
 
-* Generations overlap for the stable time. After a large loss they overlap for a minute, unless nodes join or leave:
-  then the next loss may not be far.
-* A node is sure after it has been writable for one overlap. A node that was paused is not.
-* A node is blind once its short stalls add up to a pause or slow its probes, and until it has caught up and is sure.
-  It may miss a cut, so it asks its voters to confirm each generation. That replaces the minute after a large loss.
-* During a mass join the detector suspects nobody. Until one overlap after it, no node becomes sure, and only confirmed
-  generations expire. No voter is away, because a scale-in with one vanished host would then halt the cluster.
-  A node that is not sure can use no answers in that time, so it only asks in the second half of that overlap.
-* A new node also starts blind if members stall: what they have told it may be stale, and they report a halt late.
-* The lost voters of a halted node are away. If it was paused or is isolated, all are: it cannot tell which are lost.
-* In a cluster of three, none is away, so that one restarted host restores the quorum. A cluster that has only just
+``partition.py`` calls :meth:`Renewal.step` on a timer, and soon after every change. Two more words:
+
+* A node is *sure* when it trusts its own count of the voters (``halt_follower.py``). Until it has first been sure, it
+  is *new*. Only a sure node lets generations expire.
+* A voter is *away* if it may have continued without this node. If it then restarts, it has forgotten that, so it goes
+  on counting as missing.
+
+On a writable node:
+
+* The overlap is ``stable_after``, or at least its default. After a large loss, the old generation is kept for a minute,
+  unless nodes are joining or leaving, because then the next loss may not be far.
+* A node becomes sure after it has been writable for one overlap. A node that was paused is no longer sure.
+* A new node has only one generation until it misses a voter: it does not know in which order the others have joined.
+
+On a node that might miss a cut:
+
+* A node is *blind* once its short stalls add up to ``pause_tolerance`` or slow its probes. It stays blind until it has
+  caught up and is sure. A blind node asks its voters to *confirm* each generation by answering (``confirmations.py``),
+  and only confirmed generations expire. That replaces the minute after a large loss.
+* A new node is also blind if other members stall: what they have told it may be stale, and they report a halt late.
+* While many nodes join at once, a *mass join*, the failure detector suspects nobody. Until one overlap after it, no
+  node becomes sure, and only confirmed generations expire. Unlike on a blind node, unconfirmed voters are not away,
+  because a scale-in with one vanished host would then halt the cluster. A node that is not sure can use no answers in
+  that time, so it only asks in the second half of that overlap.
+
+On a halted node:
+
+* The lost voters are away. If the node was paused or is cut off, all voters are away: it cannot tell which are lost.
+* In a cluster of three, no voter is away, so that one restarted host restores the quorum. A cluster that has only just
   shrunk to three does not count: the other side may not have heard of that.
-* A new node has one generation until it misses a voter: it does not know in which order the others have joined.
-* A node that has been halted for one overlap adopts the voters of a node that vouches for it (``standings.py``).
-* Nodes up to version 0.3 keep their voters. While one of them is a member or a lost voter, the voters only change at
-  the stable points of a whole cluster, as theirs do. Only outdated voters are then replaced by adoption.
+* After it has been halted for one overlap, the node *adopts* the voters of a sure node that *vouches* for it, by
+  answering that the node is in all of its generations (``standings.py``).
+
+Nodes up to version 0.3 have no generations. While such a node is a member or a lost voter, the voters only change at
+the stable points of a whole cluster, as they do on that node. Adoption then only replaces voters that are known to be
+outdated.
 """
 
 from __future__ import annotations
@@ -36,14 +59,16 @@ from .halt_follower import Trust
 from .standings import AskStanding, Standing, hash_of
 from .voters import Voters
 
-_PROMPTLY = 0.25
+_PROMPTLY = 0.25  # Seconds from a change to the next step. A step that is later than this also counts as a stall.
 _STEPS_PER_OVERLAP = 14
-_OVERLAPS_TO_OUTDATE = 3
-_FEW = 3
+_OVERLAPS_TO_OUTDATE = (
+    3  # If another node was sure this many overlaps after this node, this node's voters are outdated.
+)
+_FEW = 3  # In a cluster with at most this many voters, no voter is ever away.
 
 
 class Renewal:
-    """Changes the generations and the follower of ``voters`` as time passes.
+    """Changes ``voters.generations`` and ``voters.follower`` as time passes.
 
     Args:
         overlap: returns the overlap in seconds, for a number of voters.
@@ -73,16 +98,21 @@ class Renewal:
         self.resized_at = -math.inf
         """When a node last joined, returned or left."""
         self.outbox: list[tuple[str, AskStanding | Standing]] = []
-        """Messages to send, each after the id of its receiver."""
+        """The messages to send, as pairs of the receiver's id and the message."""
         self._has_news = True
         self._writable_at = self._halted_at = now
         self._many_at = -math.inf  # when there were last more than a few voters
         self._mass_join_at = -math.inf
-        self._lag = 0.0  # the delays of late steps, less the time that punctual ones cover
+        """When the failure detector last reported a mass join."""
+        self._lag = 0.0
+        """Seconds by which this node is behind. Late steps add their delay, and punctual steps pay it off."""
         self._seen_halted: dict[str, float] = {}
+        """The members that were halted during the last overlap, each with the time at which it last was."""
         self.confirmations = Confirmations(voters, strategy)
         self._confirmed_until = -math.inf
-        self._turn = int.from_bytes(hash_of([voters.local_id]))  # so that nodes do not all ask the same one
+        """On a blind node, the generations that began before this time are confirmed."""
+        self._turn = int.from_bytes(hash_of([voters.local_id]))
+        """Selects the members that are asked next. It starts at a hash, so that nodes do not all ask the same one."""
 
     @property
     def _overlap(self) -> float:
@@ -96,37 +126,44 @@ class Renewal:
 
     @property
     def _needs_confirmation(self) -> bool:
+        """Whether generations must be confirmed because this node is blind; a cluster of three is exempt."""
         voters = self._voters
         if not (self.is_active and voters.follower.is_blind):
             return False
         return self._has_many or any(len(generation.boots) > _FEW for generation in voters.generations.live)
 
     def _is_after_mass_join(self, now: float) -> bool:
+        """Return whether a mass join is going on, or has ended less than one overlap ago."""
         return self.is_active and now < self._mass_join_at + self._overlap
 
     def notice_pause(self, now: float) -> None:
+        """If the next step is long overdue, this process was paused, and any node may have continued without it."""
         if now > self.at + self._pause_tolerance:
             self.at = now
             self._doubt(self._voters.nodes, now)
 
     def notice_slow_probes(self, now: float, *, by_mass_join: bool) -> None:
-        """Note a mass join, or be blind for long enough that the detector can report its next slow period."""
+        """Note that the failure detector has slowed down, because of a mass join or because this node is overloaded.
+
+        Overload makes the node blind for long enough that the detector can report its next slow period.
+        """
         if by_mass_join:
             self._mass_join_at = now
         else:
             self._lag = max(self._lag, self._pause_tolerance + self._overlap)
 
     def _notice_stalls(self, now: float) -> None:
+        """Update the lag from the lateness of this step, and make the node blind if the lag is large."""
         late = now - self.at
         change = late if late > _PROMPTLY else -self._overlap / _STEPS_PER_OVERLAP
         if self._voters.follower.trust is Trust.NEW and any(node.stall for node in self._voters.nodes.values()):
-            change = math.inf
+            change = math.inf  # A new node among stalling members starts with the greatest possible lag.
         self._lag = min(max(self._lag + change, 0.0), _OVERLAPS_TO_OUTDATE * self._overlap)
         if self._lag >= self._pause_tolerance and self.is_active:
             self._voters.follower = self._voters.follower.blind(now - self._lag)
 
     def _doubt(self, away: Iterable[str], now: float) -> None:
-        """Assume that these nodes may be continuing without this one."""
+        """Stop being sure, and assume that the nodes with the ids in ``away`` may be continuing without this node."""
         voters = self._voters
         self._halted_at = now
         voters.follower = voters.follower.without_quorum()
@@ -141,14 +178,22 @@ class Renewal:
         self._has_news = True
 
     def step(self, now: float, *, is_writable: bool, is_isolated: bool, hold: float) -> None:
-        """Do what is due; unless the cluster is being resized, generations overlap for at least ``hold`` seconds."""
+        """Do what is due, and schedule the next step.
+
+        Args:
+            now: Trio time.
+            is_writable: whether the voters allow this node to continue.
+            is_isolated: whether the failure detector reports that this node is cut off.
+            hold: the least number of seconds for which generations overlap, unless the cluster is being resized.
+        """
         voters = self._voters
         overlap = self._overlap
         if self._has_news:
             self.is_active = voters.all_renew(self._renews)
         self._notice_stalls(now)
-        lately = {node_id: at for node_id, at in self._seen_halted.items() if at > now - overlap}
-        self._seen_halted = lately | dict.fromkeys(voters.halted, now)
+        lately_halted = {node_id: at for node_id, at in self._seen_halted.items() if at > now - overlap}
+        self._seen_halted = lately_halted | dict.fromkeys(voters.halted, now)
+
         if is_writable:
             self._writable_at = now
             if self.is_active:
@@ -162,20 +207,24 @@ class Renewal:
         if self._needs_confirmation:
             voters.generations = voters.generations.with_unconfirmed_away(self._confirmed_until)
         self.ask_to_confirm(now, is_writable=is_writable)
+
+        # A node with nothing to wait for only needs enough steps to notice that it was paused.
         is_settled = (voters.follower.trust is Trust.SURE and not self._lag) or len(voters.nodes) == 1
         is_idle = is_writable and is_settled and len(voters.generations.live) == 1 and not voters.suspected
         self.at = now + min(self._pause_tolerance, math.inf if is_idle else overlap / _STEPS_PER_OVERLAP)
 
     def _begin(self, now: float) -> None:
+        """Begin a generation if the members have changed."""
         voters = self._voters
         if voters.follower.trust is Trust.NEW and len(voters.generations.newest) == 1:
-            self._halted_at = now  # time that it has spent alone proves nothing
+            self._halted_at = now  # Time that a node has spent alone does not count towards being sure.
         if self._has_news:
             boots = voters.admit(now)
             is_first = voters.follower.trust is Trust.NEW and not (voters.lost or voters.suspected)
             voters.generations = Generations.of(boots, now) if is_first else voters.generations.followed_by(boots, now)
 
     def _expire(self, now: float, hold: float) -> None:
+        """If this node has been writable for one overlap, make it sure, and let old generations expire."""
         voters = self._voters
         overlap = self._overlap
         if now < self._halted_at + overlap or not self._is_unchallenged():
@@ -192,9 +241,11 @@ class Renewal:
         else:
             voters.generations = generations = generations.reunited(voters.nodes)
             if len(generations.live) > 1 and self.resized_at < generations.live[1].since - 2 * overlap:
+                # No node has joined or left around the change, so the longer overlap after a large loss applies.
                 before = min(before, now - hold)
             if self._is_after_mass_join(now):
                 before = min(before, self.confirmations.until())
+        # Only the voters that have stayed writable throughout the overlap count towards the expiry.
         missing = voters.lost | voters.suspected | self._seen_halted
         voters.generations = generations.expired(self._strategy, missing, before)
 
@@ -206,6 +257,7 @@ class Renewal:
     # --- standings
 
     def _ask(self, now: float) -> None:
+        """On a halted node: ask halted members whose voters are newer, and ask one writable member to vouch."""
         voters = self._voters
         others = [node for node in voters.alive() if node.id != voters.local_id and self._renews(node.id)]
         halted = [node for node in others if node.is_halted and not node.is_following and node.id not in voters.sure_at]
@@ -225,16 +277,19 @@ class Renewal:
             self._ask_some(confirmations.candidates(), most, now, confirmations.wanted)
 
     def _ask_some(self, nodes: list[NodeInfo], most: int, now: float, generations: tuple[bytes, ...] = ()) -> None:
-        for place in range(min(most, len(nodes))):
-            node = nodes[(self._turn * most + place) % len(nodes)]
+        """Queue questions to at most ``most`` of these nodes; each turn takes the next ones."""
+        for offset in range(min(most, len(nodes))):
+            node = nodes[(self._turn * most + offset) % len(nodes)]
             self.outbox.append((node.id, AskStanding(self._voters.local_id, now, generations)))
 
     def answer(self, question: AskStanding, now: float, *, is_writable: bool) -> None:
+        """Tell another node when this node was last sure, and vouch for the asker if this node can."""
         voters = self._voters
         asker = question.sender
         fields = voters.local_id, question.asked_at, max(0.0, now - voters.follower.sure_at)
         is_voter = all(asker in generation.boots for generation in voters.generations.live)
-        # A blind node that has heard of the asker's halt is writable only if it need not follow the asker.
+        # A blind node may have missed a cut, so it only vouches once it has heard that the asker is halted. If it is
+        # still writable then, it has found that it need not follow the asker.
         is_informed = not voters.follower.is_blind or (asker in voters.halted and asker not in voters.lost)
         is_sure = voters.follower.trust is Trust.SURE
         vouches = is_voter and is_writable and is_sure and is_informed and self._is_unchallenged()
@@ -248,7 +303,7 @@ class Renewal:
         overlap = self._overlap
         sure_at = now - standing.age
         if not 0 <= now - standing.asked_at <= overlap / 2:
-            return False
+            return False  # The answer is late.
         may_adopt = (self.is_active or voters.follower.is_outdated) and now >= self._writable_at + overlap
         if may_adopt and standing.voters == hash_of(voters.present()):
             voters.generations, voters.follower = Generations.of(voters.admit(now), now), voters.follower.adopted(now)

@@ -1,12 +1,16 @@
-"""Whether a strategy lets one side of a set of voters continue.
+"""Decides whether a quorum strategy lets one side of a partition continue.
+
+The *voters* are the nodes that count (``voters.py``). A *side* is the voters that a node still reaches; the other
+voters are *lost*.
 
 The rules of this file:
 
-* If two nodes have the same voters, ``KeepMajority`` and ``KeepOldest`` never allow two sides without a common node to
-  continue: this takes more than half of the members, or the half with the lowest id, or the oldest member and at least
-  one other, or all but the oldest.
-* Nodes that heard of a member's departure no longer count it. That cannot give both sides a majority: the departure
-  takes a vote from the member's own side, and half a vote from the required number.
+* If two nodes have the same voters, ``KeepMajority`` and ``KeepOldest`` never let two sides without a common node
+  continue. ``KeepMajority`` needs more than half of the voters, or exactly half including the lowest id. ``KeepOldest``
+  needs the oldest voter. With ``down_if_alone``, it needs the oldest and at least one other, or all but the oldest.
+* Nodes that have heard of a member's departure no longer count it, while the other side may still count it. That cannot
+  give both sides a majority: the departure takes a whole vote from the member's own side, but lowers the required
+  number only by half a vote.
 * ``StaticQuorum`` counts all present nodes, whether or not they are voters: its number is the safeguard.
 """
 
@@ -21,7 +25,7 @@ from rpcnet.quorum import KeepMajority, KeepOldest, LeaseQuorum, QuorumStrategy,
 
 @attrs.frozen
 class Side:
-    """The input of a strategy."""
+    """What a strategy needs to know about one side."""
 
     voters: Mapping[str, int]
     """The boot ids of the voters, by node id."""
@@ -30,7 +34,7 @@ class Side:
     n_matching: int = 0
     """How many nodes on this side count towards a static quorum, including those that joined since."""
     has_lease: bool | None = None
-    """None while unknown."""
+    """Whether this side holds the outside lease of ``LeaseQuorum``; None while that is unknown."""
 
     @property
     def n_kept(self) -> int:
@@ -50,6 +54,7 @@ def decide(strategy: QuorumStrategy | None, side: Side) -> bool | None:
         case LeaseQuorum():
             return side.has_lease if side.lost else True
         case _:
+            # Without a strategy, the result only says which side is reported as the majority. None is a tie.
             return None if side.n_kept * 2 == len(side.voters) else side.n_kept * 2 > len(side.voters)
 
 
@@ -63,7 +68,7 @@ def _has_oldest(strategy: KeepOldest, side: Side) -> bool:
     if not side.lost:
         return True
     oldest = min(side.voters, key=lambda node_id: (side.voters[node_id], node_id))
-    may_give_way = strategy.down_if_alone and len(side.voters) > 2
+    may_give_way = strategy.down_if_alone and len(side.voters) > 2  # Whether the oldest stops if it is alone.
     if oldest in side.lost:
         return may_give_way and len(side.lost) == 1
     return side.n_kept > 1 or not may_give_way

@@ -1,13 +1,23 @@
-"""How a halted node finds out whose voters are newer than its own.
+"""The messages by which a node finds out whether another node's voters are newer than its own.
 
-The rules of this file:
+The *voters* are the nodes whose majority decides whether a side of a partition is *writable* or *halted*. On a writable
+side, they change over time, in *generations* (``generations.py``). When a partition moves or heals, nodes with
+different voters meet, and the newest voters must decide. So a node asks another node for its *standing*: when that
+node was last *sure*, which means writable for long enough to trust its own count. ``renewal.py`` sends and processes
+the messages; this file defines and encodes them.
+
+The rules of the protocol:
 
 * Only a node that is sure lets generations expire. So the later a node was sure, the newer its voters are. Nodes
   exchange this time as an age, and need no common clock.
-* Halted nodes ask a few of those that are halted by their own count, and one that is not halted, in turns.
-* A writable node asks only while it may miss a cut and its voters change, to learn which of them it reaches.
-* A node that is sure *vouches* for an asker that is in all of its generations, with a hash of the newest one.
-* A halted node ignores a late answer. Any other delay makes the answering node seem newer, which halts the asker.
+* In each step, a halted node asks a few members that are halted by their own count, and one member that is not halted.
+  It asks different members each time.
+* A writable node only asks while it might miss a cut and its voters change, to learn which voters it still reaches. The
+  answer may then include a *tally*: the answers that its sender has collected itself (``confirmations.py``).
+* A node that is sure *vouches* for an asker that is in all of its generations, by sending a hash of its newest
+  generation. The asker may then adopt these voters, which ends its halt.
+* A halted node ignores a very late answer. A shorter delay is safe: it makes the sender seem to have been sure more
+  recently, which can only halt the asker.
 
 Layout, strings of a datagram's user section, with the size of each part in bytes::
 
@@ -15,7 +25,7 @@ Layout, strings of a datagram's user section, with the size of each part in byte
     STANDING      9 | sender 16, the asker's time 8, seconds since the sender was sure 8, hash or zeros 8, [tally]
     tally           | is collecting 1, unit 8, count 1, (digest 8, age 1) for each generation, age 1 for each voter
 
-Nodes up to version 0.6 accept neither digests nor tallies (``confirmations.py``).
+Nodes up to version 0.6 accept neither digests nor tallies.
 """
 
 from __future__ import annotations
@@ -34,9 +44,11 @@ STANDING_KINDS = _ASK, _ANSWER = b"\x08", b"\x09"
 """The first bytes of the two strings."""
 
 MAX_DIGESTS = 24
+"""How many generations a question or a tally lists at most, so that it fits into a datagram."""
 MAX_TALLIED = 880
-"""How many generations and voters a tally lists at most, so that it fits into a datagram."""
+"""How many voters a tally lists at most, for the same reason."""
 NO_ANSWER = 255
+"""The age in a tally of a voter that has not answered."""
 
 _DIGEST = struct.Struct("8s")
 _TALLY = struct.Struct("!?dB")
@@ -47,10 +59,13 @@ _STANDING = struct.Struct("!c16sdd8s")
 
 @attrs.frozen
 class AskStanding:
+    """A question, which is answered with a :class:`Standing`."""
+
     sender: str
     asked_at: float
+    """The sender's Trio time."""
     generations: tuple[bytes, ...] = ()
-    """The digests of the generations for which it wants a tally."""
+    """The digests of the generations for which the sender wants a tally."""
 
 
 @attrs.frozen
@@ -60,25 +75,29 @@ class Tally:
     is_collecting: bool
     """Whether the node still asks for more."""
     unit: float
-    """Seconds."""
+    """The seconds that one unit of an age stands for."""
     generations: tuple[tuple[bytes, int], ...]
     """The digest and age of each requested generation that the node has; never empty."""
     answers: bytes
-    """For each voter of the first of these, the age of its answer, or ``NO_ANSWER``."""
+    """For each voter of the first generation, in the order of their ids: the age of its answer, or ``NO_ANSWER``."""
 
 
 @attrs.frozen
 class Standing:
+    """The answer to :class:`AskStanding`."""
+
     sender: str
     asked_at: float
+    """The time in the question, by the asker's clock."""
     age: float
     """Seconds since the sender was last sure and writable; infinite if it never was."""
     voters: bytes = bytes(8)
-    """The hash of its voters, if it vouches for the asker."""
+    """The hash of the sender's newest voters, if the sender vouches for the asker; otherwise zeros."""
     tally: Tally | None = None
 
 
 def hash_of(node_ids: Iterable[str]) -> bytes:
+    """Return eight bytes that identify a set of nodes."""
     return blake2b("".join(sorted(node_ids)).encode(), digest_size=8).digest()
 
 
@@ -88,7 +107,7 @@ def encode_standing(message: AskStanding | Standing) -> bytes:
     text = _STANDING.pack(_ANSWER, bytes.fromhex(message.sender), message.asked_at, message.age, message.voters)
     if (tally := message.tally) is None:
         return text
-    generations = b"".join(_GENERATION.pack(*each) for each in tally.generations)
+    generations = b"".join(_GENERATION.pack(*generation) for generation in tally.generations)
     return text + _TALLY.pack(tally.is_collecting, tally.unit, len(tally.generations)) + generations + tally.answers
 
 

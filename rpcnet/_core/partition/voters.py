@@ -1,14 +1,19 @@
 """The voters that decide the outcome of a partition, and which of them are lost.
 
+In a partition, only the side with a quorum of the *voters* may continue; the other sides are *halted*. :class:`Voters`
+is the table behind that decision. ``partition.py`` feeds it the events of membership, and ``renewal.py`` changes its
+*generations*: the old and new sets of voters, each of which must have a quorum while the members change.
+
 The rules of this file:
 
-* The *voters* are the members of the last stable point, and those of the generations since (``generations.py``). The
-  lost ones of a partition stay listed after their generation has expired, so that its healing is reported.
+* The voters are the members at the last *stable point* (a moment after which nothing had changed for a while), plus the
+  members of the generations since. The lost voters of a partition stay listed after their generation has expired, so
+  that the healing of the partition can be reported.
 * A voter is *lost* while it is failed, or suspect for longer than a refutation takes to arrive. So the suspicions that
-  circulate when two parts reconnect, and are refuted at once, are not losses.
-* A node that left has no vote, nor has one that is known to be dead, because its host reports that the process is gone
-  or another node answers at its address. A restarted node is the same voter, with the age that it had in its
-  generation.
+  circulate when two parts reconnect, and are refuted immediately, are not losses.
+* A node that has left has no vote. Neither has a node that is known to be dead, because its host reports that the
+  process is gone, or because another node answers at its address.
+* A restarted node is the same voter. For ``KeepOldest``, it keeps the age that it had when its generation began.
 """
 
 from __future__ import annotations
@@ -39,7 +44,7 @@ class Voters:
     selector: Selector
     """Which nodes count towards a static quorum."""
     generations: Generations
-    """What decides with ``KeepMajority`` and ``KeepOldest``."""
+    """The sets of voters that must each have a quorum with ``KeepMajority`` and ``KeepOldest``."""
     follower: HaltFollower = attrs.field(factory=HaltFollower)
     """Whether this node trusts its voters."""
     lost: dict[str, float] = attrs.field(factory=dict)
@@ -49,16 +54,17 @@ class Voters:
     forgotten: dict[str, None] = attrs.field(factory=dict)
     """The lost voters that membership has forgotten."""
     _matching: dict[str, None] = attrs.field(factory=dict, init=False)
+    """The nodes that match the selector."""
     halted: dict[str, bool] = attrs.field(factory=dict, init=False)
-    """The other nodes that are halted, each with whether it only follows."""
+    """The other nodes that are halted, by id: True if a node only follows others, False if it counts too few voters."""
     sure_at: dict[str, float] = attrs.field(factory=dict, init=False)
-    """When halted nodes were last sure, if they have answered that since their last event."""
+    """When each halted node last trusted its own count. Known only if it has answered that since its last event."""
     _present: dict[str, int] = attrs.field(factory=dict, init=False)
     """The boot ids of the nodes that were not declared failed."""
     _unsettled: dict[str, None] = attrs.field(factory=dict, init=False)
-    """All nodes except those that are alive and known to have generations. A step looks only at these."""
+    """All nodes except the ones that are alive and known to support generations. Only these need to be checked again."""
     _ended: tuple[Mapping[str, int], list[str]] | None = attrs.field(default=None, init=False)
-    """A cache: the voters that are away, and which of them have ended."""
+    """A cache: the value of ``generations.away``, and the ids in it whose processes have ended."""
 
     def __attrs_post_init__(self) -> None:
         for node in list(self.nodes.values()):
@@ -88,6 +94,8 @@ class Voters:
         missing = list(lost)
         if not any(map(generations.has_vote, missing)):
             return True
+        # While any voter is missing, so are the voters that may have continued without this node and have since left,
+        # died or restarted: they can no longer tell what they knew.
         if self._ended is None or self._ended[0] is not generations.away:
             away = generations.away
             self._ended = away, [node_id for node_id, boot in away.items() if has_ended(node_id, boot, self.nodes)]
@@ -95,7 +103,10 @@ class Voters:
         return all(generation.has_quorum(strategy, missing) for generation in generations.live)
 
     def all_renew(self, renews: Callable[[str], bool]) -> bool:
-        """Return whether all nodes have generations. For one that is alive, this only changes with an event."""
+        """Return whether all nodes support generations, which ``renews`` tells for one id.
+
+        For a node that is alive, the answer only changes with an event, so that node is not checked again until then.
+        """
         self._unsettled = {
             node_id: None
             for node_id in self._unsettled
@@ -114,8 +125,10 @@ class Voters:
         return tuple(sorted(zone for zone in gone - kept if zone is not None))
 
     def halt_counts(self) -> HaltCounts:
-        """Return the halts published by the other nodes that are neither failed nor lost, nor have older voters."""
-        confirmed_at = self.generations.live[0].since  # even a blind node has reached a quorum since then
+        """Count the halted members that this node may have to follow: they are reachable, and have no older voters."""
+        # The later a node was sure of its count, the newer its voters are. A stalling (blind) node cannot claim the
+        # time since it became blind, but even that node has reached a quorum since its oldest generation began.
+        confirmed_at = self.generations.live[0].since
         follower = self.follower
         sure_at = min(follower.sure_at, max(follower.blind_since, confirmed_at))
         own = -math.inf if follower.trust is Trust.UNTRIED else sure_at
@@ -136,6 +149,7 @@ class Voters:
     # --- changing
 
     def put(self, node: NodeInfo) -> None:
+        """Store the latest information about a node, without changing any vote."""
         if self._present.get(node.id) != node.boot_id:
             self._ended = None
         self.nodes[node.id] = node
@@ -168,7 +182,7 @@ class Voters:
         """Process one event; with ``keeps_forgotten``, lost voters that membership forgets keep their votes.
 
         Returns:
-            Whether it is a change: a stable point comes some time after the last one.
+            Whether the event is a change that postpones the next stable point.
         """
         node, has_counted = event.node, event.node.id in self._matching
         if node.id == self.local_id:
@@ -223,22 +237,27 @@ class Voters:
             self._account(node, now)
 
     def _account(self, node: NodeInfo, now: float) -> None:
+        """Store a node's new state, and update whether it is a lost or a suspected voter."""
         self.put(node)
         self.forgotten.pop(node.id, None)
         if self.lost and node.state is NodeState.ALIVE:
+            # A lost voter whose address now belongs to another node is dead.
             self._drop([lost for lost in self.lost if lost != node.id and self.nodes[lost].address == node.address])
         if node.id not in self.boots:
             if not node.is_usable:
+                # A failed node without a vote need not be remembered.
                 self._remove(node.id)
         elif node.state is NodeState.ALIVE:
             self.lost.pop(node.id, None)
             self.suspected.pop(node.id, None)
         elif node.state is NodeState.FAILED:
+            # The voter counts as lost from the time of its suspicion, if there was one.
             self.lost.setdefault(node.id, self.suspected.pop(node.id, now))
         elif node.id not in self.lost:
             self.suspected.setdefault(node.id, now)
 
     def _drop(self, gone: list[str]) -> None:
+        """Forget these nodes, and remove their votes."""
         dropped = {node_id: None for node_id in gone if node_id != self.local_id}
         for node_id in dropped:
             self._remove(node_id)
@@ -261,7 +280,9 @@ class Voters:
 
     def drop_expired(self, reported: Container[str]) -> None:
         """Remove the failed nodes that are in no generation, except the ``reported`` ones."""
-        self._drop([each for each in self.failed() if each not in reported and not self.generations.has_vote(each)])
+        self._drop(
+            [node_id for node_id in self.failed() if node_id not in reported and not self.generations.has_vote(node_id)]
+        )
 
     def reset_votes(self, now: float) -> None:
         """Make exactly the present members the voters."""
@@ -270,7 +291,10 @@ class Voters:
         self.generations = Generations.of(self.boots, now)
 
     def admit(self, now: float) -> Mapping[str, int]:
-        """Add the present members to the voters, and return them; suspects that had no vote may refute from now on."""
+        """Add the present members to the voters, and return the boot ids of these members.
+
+        A suspect that had no vote before gets the full time for its refutation from now on.
+        """
         present = self._present.copy()
         self.boots = {**self.boots, **present} if self.lost else present
         for node_id in self._unsettled:

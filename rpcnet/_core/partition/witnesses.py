@@ -1,21 +1,24 @@
 """The nodes whose answers make a proof (``prover.py``), and how many of them must answer.
 
-The voters of ``voters.py`` will not do: a node only becomes one at a stable point, and a new process starts without the
-lost ones.
+With ``StaticQuorum`` and ``LeaseQuorum``, a node may only write while it has a *proof*: a recent time since which a
+quorum has answered it. The nodes that are asked are the *witnesses*. The voters of ``voters.py`` cannot serve as
+witnesses: a node only becomes a voter once the members have stopped changing, and a new process does not know the lost
+voters.
 
 The rules for ``StaticQuorum``:
 
-* The *witnesses* are the members that match the selector, and ``n`` of them must answer.
-* A witness only counts for times at which it was known as one. Otherwise a node and its replacement, which never ran
-  together, would count as two.
+* The witnesses are the members that match the selector, and ``n`` of them must answer.
+* A witness only counts for times at which it was already known as a witness. Otherwise a node and its replacement,
+  which never ran together, would count as two.
 
 The rules for ``LeaseQuorum``:
 
 * Every member is a witness, and all must answer.
-* A witness that fails may still run beyond a cut, so it stays one, as *lost*. That ends when it returns, or is known to
-  have left or died.
-* A new process has not seen these failures. So if two nodes have different witnesses, an answer names those that its
-  sender has not heard of for longest. One lost witness is enough to make the asker depend on the lease.
+* A witness that fails may still run beyond a cut, so it remains a witness, and is called *lost*. That ends when it
+  returns, or is known to have left or died.
+* A new process has not seen these failures. So if the asker has different witnesses, an answer *names* the witnesses
+  that its sender has not heard of for longest. It need not name all: one lost witness is enough to make the asker
+  depend on the lease.
 * Such an answer also names the latest deaths. Otherwise one node that has missed a death would pass it on as a loss.
 """
 
@@ -43,18 +46,19 @@ _NAMED_FOR = 0.5  # seconds for which all askers get the same names, because cho
 
 @attrs.define(eq=False)
 class Witness:
-    """A process that is a member. All times are this node's Trio time."""
+    """A witness that is a member. All times are this node's Trio time."""
 
     boot_id: int
     known_since: float
+    """When this process became a witness."""
     asked_at: float = NEVER
     """The time of the latest question to it."""
     answered_at: float = NEVER
     """The time of the latest question that it has answered; infinite for this node itself."""
     silent_since: float = math.inf
-    """The time of the first question since its last message."""
+    """The time of the first question since its last message; infinite if it owes no answer."""
     can_be_source: bool = True
-    """False once it has answered that its strategy is another one."""
+    """Whether its proof can be adopted; False once it has answered that it has a different strategy."""
 
 
 @attrs.frozen
@@ -75,7 +79,7 @@ class Witnesses(abc.ABC):
 
     def __init__(self, roster: Callable[[], Roster], rule: str) -> None:
         self.strategy = hash_of([rule])
-        """Equal on the nodes whose proofs mean the same."""
+        """A hash of the rule. It is equal on the nodes whose proofs mean the same."""
         self._roster = roster
         self.present: dict[str, Witness] = {}
         """The witnesses that are members, by id; this node may be one."""
@@ -140,6 +144,8 @@ class StaticWitnesses(Witnesses):
     def count(self, proven_at: float) -> float:
         answered = [witness for witness in self.present.values() if witness.answered_at > proven_at]
         times = sorted((witness.answered_at for witness in answered), reverse=True)
+        # The answer of the n-th most recent witness gives the best possible time. If some of the witnesses were not yet
+        # known at that time, earlier times are tried.
         for time in dict.fromkeys(times[self._needed - 1 :]):
             if sum(witness.known_since <= time <= witness.answered_at for witness in answered) >= self._needed:
                 return time
@@ -158,7 +164,7 @@ class LeaseWitnesses(Witnesses):
     """The witnesses of ``LeaseQuorum``.
 
     Args:
-        lost: the lost witnesses of an earlier machine of this process.
+        lost: the lost witnesses of an earlier prover of this process.
         max_lost: beyond this number of lost witnesses, no further one is recorded.
     """
 
@@ -206,6 +212,7 @@ class LeaseWitnesses(Witnesses):
         self._dead = {node_id: boot_id for node_id, boot_id in self._dead.items() if roster.get(node_id) is not None}
         if not self.lost:
             return
+        # A failed node whose address now belongs to a live node is dead.
         taken_addresses = {record.address for record in roster.records() if record.state is NodeState.ALIVE}
         for record in roster.failed():
             if record.address in taken_addresses:
@@ -217,6 +224,7 @@ class LeaseWitnesses(Witnesses):
         self._drop_lost([node_id for node_id, lost in self.lost.items() if lost.since <= before])
 
     def _has_ended(self, node_id: str, boot_id: int) -> bool:
+        """Return whether a process is known to have left or died."""
         member = self._roster().get(node_id)
         if member is None or member.record.boot_id < boot_id:
             return False  # This node knows nothing about that process.
@@ -255,7 +263,8 @@ class LeaseWitnesses(Witnesses):
         deaths = list(self._dead.items())[-_MAX_NAMED_DEAD:]
         named = [NamedWitness(node_id, boot_id, 0.0, is_dead=True) for node_id, boot_id in deaths]
         named += [NamedWitness(node_id, lost.boot_id, now - lost.since) for node_id, lost in self.lost.items()]
-        # A new node accepts no member that is suspect, or that nobody has heard of for long.
+        # Some members must be named too: a new node does not accept the records of members that are suspect, or that
+        # nobody has heard of for long, so it would not know them.
         doubtful = heapq.nsmallest(
             MAX_NAMED,
             (member for member in self._roster().members() if member.record.is_present),
@@ -265,7 +274,7 @@ class LeaseWitnesses(Witnesses):
         return tuple(named[:MAX_NAMED])
 
     def learn(self, named: Iterable[NamedWitness], now: float) -> None:
-        """Add the witnesses of another node. Those that are not members here are lost."""
+        """Process the witnesses that another node has named. The ones that are not members here become lost."""
         for witness in named:
             if witness.is_dead:
                 self._learn_death(witness)
