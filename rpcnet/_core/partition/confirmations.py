@@ -52,8 +52,9 @@ MOST_QUESTIONS = 4
 # From these numbers of voters on, so few questions with tallies reach a majority as soon as four without them do.
 _TWO_QUESTIONS_FROM = 17
 _ONE_QUESTION_FROM = 48
-_LEAST_PAUSE, _PAUSE_PER_VOTER = 0.25, 0.005  # seconds after an answer, in which the other nodes collect more
-_LARGE = 150
+_LEAST_PAUSE = 0.25  # Seconds after an answer, in which the other nodes collect more.
+_PAUSE_PER_VOTER = 0.005
+_LARGE = 150  # A cluster with more voters is large.
 _EXTRA_PAUSE_PER_VOTER = 0.01
 _MOST_WAITING_STEPS = 14
 _MANY_GONE = 1 / 8
@@ -76,7 +77,10 @@ class Confirmations:
         self._n_saved = 0
         """The questions that sharing has saved in the last round, which are made up for when sharing ends."""
         self._pause = _LEAST_PAUSE
-        self._round_at = self._until = -math.inf
+        """Seconds from an answer to the next round of sharing."""
+        self._round_at = -math.inf
+        self._until = -math.inf
+        """The last result of :meth:`until`."""
 
     def until(self) -> float:
         """Return the start of the newest generation whose predecessors are all confirmed."""
@@ -98,8 +102,13 @@ class Confirmations:
         return self._round_at if self.wanted else math.inf
 
     def collect(self, now: float, interval: float) -> int:
-        """Return how many members to ask now; without news, steps are ``interval`` seconds apart."""
-        voters, live = self._voters, self._voters.generations.live
+        """Return how many members to ask now, and schedule the next round.
+
+        The node must have at least two generations. ``interval`` is the regular time between two steps, in seconds.
+        """
+        voters = self._voters
+        live = voters.generations.live
+        # Answers from before the second generation began confirm nothing. This node's own answer is always fresh.
         self._answers = {process: at for process, at in self._answers.items() if at >= live[1].since}
         self._answers[voters.local_id, voters.nodes[voters.local_id].boot_id] = now
         until = self.until()
@@ -127,21 +136,29 @@ class Confirmations:
     def _timing(self, unconfirmed: list[Generation], now: float, interval: float) -> tuple[float, float]:
         """Return the seconds from a change to its first round of sharing, and from an answer to the next round."""
         n_voters = len(self._voters.boots)
-        oldest = self._voters.generations.live[0].boots
         pause = max(_LEAST_PAUSE, _PAUSE_PER_VOTER * n_voters)
-        if (
-            n_voters <= _LARGE
-            or sum(each.since > now - _MOST_WAITING_STEPS * interval for each in unconfirmed) > MAX_DIGESTS / 2
-            or len(oldest.items() - unconfirmed[-1].boots.items()) > _MANY_GONE * len(oldest)
-        ):
+        if n_voters <= _LARGE or self._is_urgent(unconfirmed, now, interval):
             return 0.0, min(pause, interval)
         saved_steps = (n_voters - _LARGE) / 2 / MOST_QUESTIONS
         wait = min(saved_steps / 2, _MOST_WAITING_STEPS) * interval
         return wait, pause + _EXTRA_PAUSE_PER_VOTER * (n_voters - _LARGE)
 
+    def _is_urgent(self, unconfirmed: list[Generation], now: float, interval: float) -> bool:
+        """Return whether the members change so quickly, or so many have gone, that waiting could cost the quorum."""
+        n_recent = sum(generation.since > now - _MOST_WAITING_STEPS * interval for generation in unconfirmed)
+        oldest = self._voters.generations.live[0].boots
+        return n_recent > MAX_DIGESTS / 2 or (
+            len(oldest.items() - unconfirmed[-1].boots.items()) > _MANY_GONE * len(oldest)
+        )
+
     def candidates(self) -> list[NodeInfo]:
-        """Return the members worth asking. Those without an answer may all be cut off, but any one can have a tally."""
-        voters, since = self._voters, self._voters.generations.live[-1].since
+        """Return the members that are worth asking.
+
+        Without sharing, these are the members that have not answered since the newest generation began. With sharing,
+        they are all other members: the silent ones may be cut off, but any member can have a useful tally.
+        """
+        voters = self._voters
+        since = voters.generations.live[-1].since
         if self._is_sharing:
             return [node for node in voters.alive() if node.id != voters.local_id]
         return [node for node in voters.alive() if self._answers.get((node.id, node.boot_id), -math.inf) < since]
@@ -156,9 +173,12 @@ class Confirmations:
     # --- answers
 
     def note(self, standing: Standing, now: float) -> None:
-        """Process an answer. A member confirms nothing that began after it was last sure."""
-        if (node := self._voters.nodes.get(standing.sender)) and standing.asked_at <= now:
-            sure_at = now if math.isinf(standing.age) else now - standing.age  # a new node has no other voters
+        """Process the answer of another node, and the tally in it."""
+        node = self._voters.nodes.get(standing.sender)
+        if node is not None and standing.asked_at <= now:
+            # A member confirms nothing that began after it was last *sure*, that is writable and trusting its voters.
+            # A new node has never been sure, but it has no other voters either, so its answer counts in full.
+            sure_at = now if math.isinf(standing.age) else now - standing.age
             self._credit((node.id, node.boot_id), min(standing.asked_at, sure_at))
             if standing.tally is not None:
                 self._merge(standing.tally, standing.asked_at)
@@ -185,14 +205,16 @@ class Confirmations:
     def _merge(self, tally: Tally, asked_at: float) -> None:
         """Count the answers in another node's tally as answers to this node."""
         live = self._voters.generations.live[-2 * MAX_DIGESTS :]
-        roll = next((each.roll for each in live if each.roll.digest == tally.generations[0][0]), None)
+        # The tally lists its answers in the order of the voters of its first generation.
+        first_digest, _ = tally.generations[0]
+        roll = next((generation.roll for generation in live if generation.roll.digest == first_digest), None)
         if roll is None:
             return
         # ``limits[age]`` is the latest time that an answer of that age may confirm. That is when, on this node, the
         # newest generation ended that the sender had already begun when it got the answer.
         limits = [-math.inf] * (NO_ANSWER + 1)
         ages = dict(tally.generations)
-        ends = [*(math.nextafter(each.since, -math.inf) for each in live[1:]), math.inf]
+        ends = [*(math.nextafter(successor.since, -math.inf) for successor in live[1:]), math.inf]
         for generation, end in zip(live, ends, strict=True):
             age = ages.get(generation.roll.digest, 0)
             limits[:age] = [end] * age
@@ -208,12 +230,15 @@ class Confirmations:
         """
         if not question.generations:
             return None
-        own = {each.roll.digest: each for each in self._voters.generations.live[-2 * MAX_DIGESTS :]}
-        common = [own[digest] for digest in question.generations if digest in own]
+        by_digest = {
+            generation.roll.digest: generation for generation in self._voters.generations.live[-2 * MAX_DIGESTS :]
+        }
+        common = [by_digest[digest] for digest in question.generations if digest in by_digest]
         if not (common and self._answers):
             empty = Tally(is_collecting=False, unit=1.0, generations=((question.generations[0], 0),), answers=b"")
             return empty if self._voters.follower.is_blind else None
-        since = min(each.since for each in common)
+        # An age is sent in one byte, so the unit is chosen such that the oldest common generation just fits.
+        since = min(generation.since for generation in common)
         unit = max((now - since) / (NO_ANSWER - 1), _LEAST_UNIT)
         # This node's own answer is left out. It only counts for the asker if this node is sure, which ``note`` checks.
         ages = {
@@ -224,6 +249,6 @@ class Confirmations:
         return Tally(
             is_collecting=bool(self.wanted),
             unit=unit,
-            generations=tuple((each.roll.digest, int((now - each.since) / unit)) for each in common),
+            generations=tuple((generation.roll.digest, int((now - generation.since) / unit)) for generation in common),
             answers=bytes([ages.get(process, NO_ANSWER) for process in common[0].roll.processes()][:MAX_TALLIED]),
         )

@@ -57,9 +57,14 @@ class Departure:
         return now < self._needed_at + _MARGIN
 
     def _is_needed(self, seen: PartitionSnapshot, missing: list[str]) -> bool:
-        own = [generation for generation in seen.generations.live if self._local_id in generation.boots]
+        """Return whether the cluster needs this node's vote now; ``missing`` are the suspect and lost voters."""
+        voted_in = [generation for generation in seen.generations.live if self._local_id in generation.boots]
         if any(map(seen.generations.has_vote, missing)):
-            is_spare = all(generation.has_quorum(self._strategy, [*missing, self._local_id]) for generation in own)
-            if self._needed_at > -math.inf or not is_spare:
+            without_this_node = [*missing, self._local_id]
+            is_spare = all(generation.has_quorum(self._strategy, without_this_node) for generation in voted_in)
+            was_needed_before = self._needed_at > -math.inf
+            if was_needed_before or not is_spare:
                 return True
-        return any(1 < len(generation.boots) <= _BEARS_A_LOSS < len(seen.generations.newest) for generation in own)
+        # Nobody is known to be missing, but a small old generation would be left too small for an unnoticed loss.
+        n_newest = len(seen.generations.newest)
+        return any(1 < len(generation.boots) <= _BEARS_A_LOSS < n_newest for generation in voted_in)

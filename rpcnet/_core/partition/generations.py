@@ -127,7 +127,8 @@ class _Union:
             boots: dict[str, int] = {}
             for generation in reversed(added):
                 boots.update(generation.boots)
-            self._generations, self._boots = generations, {**boots, **self._boots}
+            self._generations = generations
+            self._boots = {**boots, **self._boots}
         return self._boots
 
 
@@ -230,7 +231,12 @@ class Generations:
         gone = frozenset(node_id for node_id in ended if node_id not in self.away and self.has_vote(node_id))
         if not gone:
             return self
-        live = [attrs.evolve(each, boots={k: v for k, v in each.boots.items() if k not in gone}) for each in self.live]
+        live = [
+            attrs.evolve(
+                generation, boots={node_id: boot for node_id, boot in generation.boots.items() if node_id not in gone}
+            )
+            for generation in self.live
+        ]
         return attrs.evolve(self, live=tuple(live))
 
 

@@ -138,8 +138,9 @@ class HaltFollower:
         return attrs.evolve(self, follows=self.follows and (is_ignorant or has_lost))
 
     def after_stable_point(self, halt_counts: HaltCounts, n_not_halted: int) -> HaltFollower:
-        """Return the state after a stable point at which ``n_not_halted`` others are not halted."""
-        may_continue = n_not_halted > halt_counts.n_halted if self.trust is Trust.NEW else not halt_counts.n_halted
+        """Return the state after a stable point at which ``n_not_halted`` other members are not halted."""
+        is_new = self.trust is Trust.NEW
+        may_continue = n_not_halted > halt_counts.n_halted if is_new else halt_counts.n_halted == 0
         return attrs.evolve(self, follows=self.follows and not may_continue)
 
     def sure(self, *, is_lagging: bool = False) -> HaltFollower:

@@ -146,7 +146,9 @@ class LeaseProver(Prover):
             member = self._roster().get(node_id)
             if member is None:
                 continue
-            last = knocked_at[node_id] = self._knocked_at.get(node_id, NEVER)
+            last = self._knocked_at.get(node_id, NEVER)
+            knocked_at[node_id] = last
+            # Waiting as long as the witness had been lost at the last knock doubles the pause each time.
             pause = max(last - lost.since, _OFTEN * self._duration)
             if now >= last + min(pause, _LONGEST_KNOCK_PAUSE * self._duration):
                 knocked_at[node_id] = now

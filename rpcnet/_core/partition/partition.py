@@ -248,7 +248,9 @@ class PartitionMachine:
         self._detector = detector
         self._gossip = gossip
         selector = Selector.parse(config.strategy.where if isinstance(config.strategy, StaticQuorum) else None)
-        boots, strategy, pause = {local.id: local.boot_id}, config.strategy, detector.pause_tolerance
+        strategy = config.strategy
+        pause = detector.pause_tolerance
+        boots = {local.id: local.boot_id}
         self._voters = Voters(local.id, {local.id: local}, boots, selector, Generations.of(boots, now))
         self._renewal = Renewal(
             self._voters,
@@ -264,7 +266,10 @@ class PartitionMachine:
         self._detected: tuple[str, ...] = ()
         self._status = PartitionStatus.WHOLE
         self._since = now
-        self._is_suspected = self._is_held_back = self._waits_for_suspects = False
+        self._is_suspected = False
+        self._is_held_back = False
+        self._waits_for_suspects = False
+        """Whether a stable point is overdue, because its outcome depends on suspects that may still refute."""
         self._lease: bool | None = None
         """Whether this side holds the lease; None if that is unknown or the lease is not wanted."""
         self._changed_at: float | None = now
@@ -285,7 +290,8 @@ class PartitionMachine:
         self._since = last.since
         self._is_suspected = last.is_suspected
         self._is_held_back = last.is_held_back
-        self._isolated_until, self._voters.follower = last.isolated_until, last.follower
+        self._isolated_until = last.isolated_until
+        self._voters.follower = last.follower
         for node in last.lost:
             self._voters.put(node)
         self._voters.lost = {node.id: now for node in last.lost}
@@ -366,7 +372,7 @@ class PartitionMachine:
 
     def next_timer(self) -> float | None:
         """Return the Trio time at which :meth:`on_timer` is due."""
-        first, suspected = self._stable_at(), self._voters.suspected
+        first = self._stable_at()
         if self._isolated_until != math.inf:
             first = earlier(first, self._isolated_until)
         if self._has_generations:
@@ -375,7 +381,11 @@ class PartitionMachine:
             first = earlier(first, self.prover.next_step_at)
             if self._now < (expiry := self._valid_until()):
                 first = earlier(first, expiry)
-        return earlier(first, next(iter(suspected.values())) + self._spreading_time()) if suspected else first
+        suspected = self._voters.suspected
+        if suspected:
+            # The oldest suspect counts as lost when its refutation is overdue.
+            first = earlier(first, next(iter(suspected.values())) + self._spreading_time())
+        return first
 
     def _stable_at(self) -> float | None:
         """Return when the next stable point is due; None if none is pending, or if it waits for suspects."""
@@ -463,7 +473,10 @@ class PartitionMachine:
             return []
         self._lease = has_lease
         events = self._conclude(now, 0)
-        return events if self._changed_at is not None else events + self._settle(now, 0)
+        if self._changed_at is None:
+            # The stable point has already passed, so the result of the request takes effect immediately.
+            events += self._settle(now, 0)
+        return events
 
     def hear(self, message: AskStanding | Standing, now: float) -> list[ClusterEvent]:
         """Process a message of another node; see :meth:`take_messages`."""
@@ -556,7 +569,10 @@ class PartitionMachine:
         if not self.wants_lease:
             self._lease = None
         self._hold_back()
-        return events + self._settle(now, cause) if self._waits_for_suspects else events
+        if self._waits_for_suspects:
+            # The overdue stable point is tried again, because the suspects may have refuted or failed by now.
+            events += self._settle(now, cause)
+        return events
 
     def _lately_lost(self, now: float) -> int:
         """Return how many voters were lost within twice the duration of a suspicion and are not yet reported."""
@@ -643,7 +659,8 @@ class PartitionMachine:
     def _quorum(self, lost: Mapping[str, float]) -> bool | None:
         """Return whether this side has a quorum without the ``lost`` voters; None if the strategy cannot decide."""
         if self._has_generations:
-            voters, strategy = self._voters, self._config.strategy
+            voters = self._voters
+            strategy = self._config.strategy
             return not voters.follower.is_outdated and voters.has_quorum(strategy, lost)
         side = Side(self._voters.boots, lost, self._voters.n_matching(lost), self._lease)
         return decide(self._config.strategy, side)

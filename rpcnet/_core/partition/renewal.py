@@ -100,8 +100,13 @@ class Renewal:
         self.outbox: list[tuple[str, AskStanding | Standing]] = []
         """The messages to send, as pairs of the receiver's id and the message."""
         self._has_news = True
-        self._writable_at = self._halted_at = now
-        self._many_at = -math.inf  # when there were last more than a few voters
+        """Whether the members may have changed since the last step of a writable node."""
+        self._writable_at = now
+        """The time of the last step in which this node was writable."""
+        self._halted_at = now
+        """When this node was last halted, paused, or new and alone. One overlap later, it becomes sure."""
+        self._many_at = -math.inf
+        """When there were last more than ``_FEW`` voters."""
         self._mass_join_at = -math.inf
         """When the failure detector last reported a mass join."""
         self._lag = 0.0
@@ -221,7 +226,11 @@ class Renewal:
         if self._has_news:
             boots = voters.admit(now)
             is_first = voters.follower.trust is Trust.NEW and not (voters.lost or voters.suspected)
-            voters.generations = Generations.of(boots, now) if is_first else voters.generations.followed_by(boots, now)
+            if is_first:
+                # A new node does not know in which order the members have joined, so it keeps no history.
+                voters.generations = Generations.of(boots, now)
+            else:
+                voters.generations = voters.generations.followed_by(boots, now)
 
     def _expire(self, now: float, hold: float) -> None:
         """If this node has been writable for one overlap, make it sure, and let old generations expire."""
@@ -233,13 +242,16 @@ class Renewal:
             voters.follower = voters.follower.established(now)
             return
         voters.follower = voters.follower.sure(is_lagging=self._lag > 0)
-        generations = voters.generations
+
+        # A generation may expire if its successor began at ``before`` or earlier.
         before = now - overlap
         if self._needs_confirmation:
-            self._confirmed_until = until = max(self.confirmations.until(), self._confirmed_until)
-            generations, before = generations.reunited(voters.nodes, until), min(before, until)
+            self._confirmed_until = max(self.confirmations.until(), self._confirmed_until)
+            generations = voters.generations.reunited(voters.nodes, self._confirmed_until)
+            before = min(before, self._confirmed_until)
         else:
-            voters.generations = generations = generations.reunited(voters.nodes)
+            generations = voters.generations.reunited(voters.nodes)
+            voters.generations = generations  # ``confirmations.until`` reads them below.
             if len(generations.live) > 1 and self.resized_at < generations.live[1].since - 2 * overlap:
                 # No node has joined or left around the change, so the longer overlap after a large loss applies.
                 before = min(before, now - hold)
@@ -266,7 +278,10 @@ class Renewal:
         self._ask_some([node for node in others if not node.is_halted], 1, now)
 
     def ask_to_confirm(self, now: float, *, is_writable: bool) -> None:
-        voters, live, confirmations = self._voters, self._voters.generations.live, self.confirmations
+        """On a writable node that might miss a cut: send the next round of questions, or stop if none is needed."""
+        voters = self._voters
+        live = voters.generations.live
+        confirmations = self.confirmations
         is_sure = voters.follower.trust is Trust.SURE
         needs_answers = self._needs_confirmation or (is_sure and self._is_after_mass_join(now))
         is_too_early = not is_sure and now < self._mass_join_at + self._overlap / 2
@@ -286,14 +301,15 @@ class Renewal:
         """Tell another node when this node was last sure, and vouch for the asker if this node can."""
         voters = self._voters
         asker = question.sender
-        fields = voters.local_id, question.asked_at, max(0.0, now - voters.follower.sure_at)
         is_voter = all(asker in generation.boots for generation in voters.generations.live)
         # A blind node may have missed a cut, so it only vouches once it has heard that the asker is halted. If it is
         # still writable then, it has found that it need not follow the asker.
         is_informed = not voters.follower.is_blind or (asker in voters.halted and asker not in voters.lost)
         is_sure = voters.follower.trust is Trust.SURE
         vouches = is_voter and is_writable and is_sure and is_informed and self._is_unchallenged()
-        standing = Standing(*fields, hash_of(voters.generations.newest)) if vouches else Standing(*fields)
+        standing = Standing(voters.local_id, question.asked_at, age=max(0.0, now - voters.follower.sure_at))
+        if vouches:
+            standing = attrs.evolve(standing, voters=hash_of(voters.generations.newest))
         tally = self.confirmations.tally(question, now) if is_writable else None
         self.outbox.append((asker, attrs.evolve(standing, tally=tally)))
 
@@ -306,9 +322,12 @@ class Renewal:
             return False  # The answer is late.
         may_adopt = (self.is_active or voters.follower.is_outdated) and now >= self._writable_at + overlap
         if may_adopt and standing.voters == hash_of(voters.present()):
-            voters.generations, voters.follower = Generations.of(voters.admit(now), now), voters.follower.adopted(now)
+            # The sender vouches for this node, and its voters are exactly the members that this node lists.
+            voters.generations = Generations.of(voters.admit(now), now)
+            voters.follower = voters.follower.adopted(now)
             return True
-        if self.is_active and voters.halted.get(standing.sender) is False:
+        is_halted_by_own_count = voters.halted.get(standing.sender) is False  # True would mean that it only follows.
+        if self.is_active and is_halted_by_own_count:
             voters.sure_at[standing.sender] = sure_at
             if sure_at > voters.follower.sure_at + _OVERLAPS_TO_OUTDATE * overlap:
                 voters.follower = voters.follower.outdated()

@@ -62,7 +62,7 @@ class Voters:
     _present: dict[str, int] = attrs.field(factory=dict, init=False)
     """The boot ids of the nodes that were not declared failed."""
     _unsettled: dict[str, None] = attrs.field(factory=dict, init=False)
-    """All nodes except the ones that are alive and known to support generations. Only these need to be checked again."""
+    """All nodes except the ones that are alive and known to support generations. Only these are checked again."""
     _ended: tuple[Mapping[str, int], list[str]] | None = attrs.field(default=None, init=False)
     """A cache: the value of ``generations.away``, and the ids in it whose processes have ended."""
 
@@ -99,7 +99,8 @@ class Voters:
         if self._ended is None or self._ended[0] is not generations.away:
             away = generations.away
             self._ended = away, [node_id for node_id, boot in away.items() if has_ended(node_id, boot, self.nodes)]
-        missing += self._ended[1]
+        _, ended = self._ended
+        missing += ended
         return all(generation.has_quorum(strategy, missing) for generation in generations.live)
 
     def all_renew(self, renews: Callable[[str], bool]) -> bool:
@@ -131,13 +132,15 @@ class Voters:
         confirmed_at = self.generations.live[0].since
         follower = self.follower
         sure_at = min(follower.sure_at, max(follower.blind_since, confirmed_at))
-        own = -math.inf if follower.trust is Trust.UNTRIED else sure_at
-        halts = [
+        if follower.trust is Trust.UNTRIED:
+            sure_at = -math.inf  # This node may have joined beyond a cut, so no voters count as older than its own.
+        only_follows = [
             follows
             for node_id, follows in self.halted.items()
-            if self._is_reachable(node_id) and self.sure_at.get(node_id, math.inf) >= own
+            if self._is_reachable(node_id) and self.sure_at.get(node_id, math.inf) >= sure_at
         ]
-        return HaltCounts(n_halted=len(halts) - sum(halts), n_following=sum(halts))
+        n_following = only_follows.count(True)
+        return HaltCounts(n_halted=len(only_follows) - n_following, n_following=n_following)
 
     def n_not_halted(self) -> int:
         """Return how many other present nodes are not halted."""
@@ -184,7 +187,8 @@ class Voters:
         Returns:
             Whether the event is a change that postpones the next stable point.
         """
-        node, has_counted = event.node, event.node.id in self._matching
+        node = event.node
+        has_counted = node.id in self._matching  # Whether the node has counted towards a static quorum so far.
         if node.id == self.local_id:
             self.put(attrs.evolve(node, state=NodeState.ALIVE))
             return has_counted != (node.id in self._matching)
@@ -225,8 +229,12 @@ class Voters:
         others = [node_id for node_id in self.nodes if node_id not in known and node_id not in self.boots]
         self._drop(others)
         rest = [node for node in known.values() if node.id != self.local_id and node.state is not NodeState.LEFT]
-        if not self.lost:  # a fast path: most nodes are alive and new, and there may be very many
-            new = {n.id: n for n in rest if n.state is NodeState.ALIVE and not n.is_halted and n.id not in self.nodes}
+        if not self.lost:  # A fast path for what ``_account`` does: most nodes are alive and new, and may be very many.
+            new = {
+                node.id: node
+                for node in rest
+                if node.state is NodeState.ALIVE and not node.is_halted and node.id not in self.nodes
+            }
             self.nodes.update(new)
             self._present.update({node.id: node.boot_id for node in new.values()})
             self._unsettled.update(dict.fromkeys(new))

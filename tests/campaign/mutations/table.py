@@ -238,8 +238,8 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="voters are never adopted",
         file="rpcnet/_core/partition/renewal.py",
-        text="if vouches else Standing(*fields)",
-        replacement="if False else Standing(*fields)",
+        text="        if vouches:\n",
+        replacement="        if False:\n",
         why="nodes stay halted next to writable ones",
         workload="quorum",
     ),
