@@ -1,17 +1,21 @@
 """Affinity: calls with the same key go to the same node and the same worker process, whichever client makes them.
 
+A service that keeps state for each key, such as a cache or a session, needs all calls of a key in one place, the key's
+*owner*. Clients do not talk to each other, so each client must compute the same owner from the list of workers alone.
+
 The rules of this file:
 
-* A key maps to one of 65,536 slots, and a slot to the worker with the highest score for it (rendezvous hashing; Thaler
-  and Ravishankar, "Using name-based mappings to increase hit rates", 1998). Clients that see the same workers agree.
-  When the workers change, only keys that lost their worker, or that a new one wins, move.
+* A key is hashed to one of 65,536 *slots*. Each worker has a pseudo-random *score* for each slot, and the worker with
+  the highest score owns the slot (rendezvous hashing; Thaler and Ravishankar, "Using name-based mappings to increase
+  hit rates", 1998). When the workers change, a key only moves if its owner has gone, or if a new worker scores higher.
 * A score depends only on slot and node id. Like a wire format, the formula must never change, because clients must
   agree on it.
-* A slot is computed when first used. After a change, its last winner is compared only with the new workers, if it is
-  still there.
-* Worker processes are ranked in the same way, by their index.
-* The scores also order the further owners of a key. A call goes to the first one that is not crowded, so a hot key
-  spreads over as few as it needs (Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded Loads", 2018).
+* The owner of a slot is computed when the slot is first used. After the workers have changed, the previous owner, if it
+  is still there, only has to be compared with the new workers.
+* The worker processes of a node are ranked in the same way, with their index in place of the node id.
+* The scores also give a key a second owner, a third, and so on. If the first owner is crowded, a call *spills over* to
+  the next owner that is not. So a hot key spreads over as few workers as it needs (Mirrokni, Thorup and Zadimoghaddam,
+  "Consistent Hashing with Bounded Loads", 2018).
 """
 
 from __future__ import annotations
@@ -40,7 +44,7 @@ _UNKNOWN = -1
 _MAX_SETS = 32
 """How many sets of candidates are cached, at a quarter of a megabyte each."""
 _MAX_ORDERS = 16
-"""For how many slots of a set the order of all nodes is cached; only those with a crowded owner need it."""
+"""For how many slots of a set the order of all nodes is cached. Only slots with a crowded owner need that order."""
 _MAX_PROCESS_ORDERS = 4096
 
 
@@ -49,7 +53,7 @@ def _hash_of(node_id: str) -> int:
 
 
 def slot_of(key: str) -> int:
-    """Return the slot of a key, which is all that a node learns of it."""
+    """Return the slot of a key. A call carries only the slot to its node, not the key itself."""
     return crc32(key.encode("utf-8", "surrogatepass")) % _SLOTS
 
 
@@ -60,8 +64,9 @@ def _score(mixed: int) -> int:
 
 
 def _order(slot: int, hashes: Sequence[int]) -> array[int]:
+    """Return the indices of ``hashes``, by their score for a slot, the highest first."""
     salt = slot * _GOLDEN & _WORD
-    scores = [_score(salt ^ each) for each in hashes]
+    scores = [_score(salt ^ worker_hash) for worker_hash in hashes]
     return array("i", sorted(range(len(scores)), key=scores.__getitem__, reverse=True))
 
 
@@ -77,15 +82,19 @@ def _process_hashes(count: int) -> tuple[int, ...]:
 
 
 def first_uncrowded(loads: Sequence[int], spill_over: int) -> int:
-    """Return the position of the first owner with fewer calls than ``spill_over`` plus twice the others' average."""
+    """Return the position of the first owner that is not crowded, given the loads of a key's owners in order.
+
+    An owner is crowded if it has at least ``spill_over`` calls more than twice the average of the other owners.
+    """
     if spill_over == NEVER or loads[0] < spill_over or len(loads) == 1:
         return 0
     total = sum(loads)
     others = len(loads) - 1
-    return next(place for place, load in enumerate(loads) if _has_room(load, total, others, spill_over))
+    return next(position for position, load in enumerate(loads) if _has_room(load, total, others, spill_over))
 
 
 def _has_room(load: int, total: int, others: int, spill_over: int) -> bool:
+    """Return whether ``load < spill_over + 2 * (the average load of the others)``, computed without a division."""
     return (load - spill_over) * others < 2 * (total - load)
 
 
@@ -108,26 +117,30 @@ class _Slots:
         self._orders: BoundedDict[int, array[int]] = BoundedDict(_MAX_ORDERS)
         self._all = tuple([(node_hash, place) for place, node_hash in enumerate(self.hashes.values())])
         self._before: tuple[array[int], tuple[int, ...]] | None = None
+        """The winners of the previous set, and for each index there the index in this set, or ``_UNKNOWN``."""
         self._new: tuple[tuple[int, int], ...] = ()
+        """The entries of ``_all`` that were not in the previous set."""
         if before is not None:
             places = {node.id: place for place, node in enumerate(nodes)}
             self._before = before.winners, tuple([places.get(node_id, _UNKNOWN) for node_id in before.hashes])
             self._new = tuple([self._all[place] for node_id, place in places.items() if node_id not in known])
 
     def of(self, slot: int) -> NodeInfo:
-        place = self.winners[slot]
-        if place == _UNKNOWN:
-            place = self.winners[slot] = self._decide(slot)
-        return self._nodes[place]
+        """Return the owner of a slot."""
+        index = self.winners[slot]
+        if index == _UNKNOWN:
+            index = self.winners[slot] = self._decide(slot)
+        return self._nodes[index]
 
     def in_order(self, slot: int) -> list[NodeInfo]:
         """Return all candidates, the owner of a slot first."""
         order = self._orders.get(slot)
         if order is None:
             order = self._orders[slot] = _order(slot, list(self.hashes.values()))
-        return [self._nodes[place] for place in order]
+        return [self._nodes[index] for index in order]
 
     def _decide(self, slot: int) -> int:
+        """Return the index of the candidate with the highest score for a slot."""
         former = _UNKNOWN
         if self._before is not None:
             winners, places = self._before
@@ -152,12 +165,13 @@ class Owners:
         if spill_over == NEVER or (load := workers.load(owner.id)) < spill_over:
             return owner
         total = sum([sum(map(calls.get, slots.hashes, repeat(0))) for calls in (workers.active, workers.loads.others)])
-        if _has_room(load, total, len(slots.hashes) - 1, spill_over):  # ordering all nodes takes far longer
+        if _has_room(load, total, len(slots.hashes) - 1, spill_over):
             return owner
         nodes = slots.in_order(slot)
         return nodes[first_uncrowded([workers.load(node.id) for node in nodes], spill_over)]
 
     def _divide(self, nodes: tuple[NodeInfo, ...]) -> _Slots:
+        """Create the table of slots for a new set of candidates, which builds on the table of the previous set."""
         self._latest = _Slots(nodes, self._latest)
         return self._latest
 
@@ -193,5 +207,5 @@ class ConsistentHash:
 
 
 def threshold_in(strategy: LoadBalancingStrategy | None) -> int | None:
-    """Return the threshold for spill-over that a strategy sets for all keys, if it does."""
+    """Return the threshold for spill-over that a strategy sets for all keys; None if it sets none."""
     return strategy._spill_over if isinstance(strategy, ConsistentHash) else None  # noqa: SLF001 - of this file

@@ -1,10 +1,14 @@
 """Load balancing: choosing the worker for each call.
 
+A client finds the *candidates* for a call, which are the workers that offer its service and match its selector, and
+passes them to a *strategy* in a :class:`WorkerView`. This file has that interface and the three simplest strategies;
+``strategies.py`` and ``affinity.py`` have more.
+
 The rules of this file:
 
 * A strategy makes one pure decision over an immutable view. It never waits, and its memory is bounded.
 * One instance serves every service and selector of a client, and is fair within each set of candidates.
-* The load of a worker includes the calls of this client, and those of others as far as they are known
+* The load of a worker includes the calls of this client, and the calls of other clients as far as they are known
   (``load_estimator.py``).
 """
 
@@ -52,13 +56,13 @@ class WorkerView:
     rtt_of: Callable[[str], float | None] = _unknown
     """Returns the estimated round-trip time to a node id in seconds, or None if it is unknown."""
     key: str | None = None
-    """The key of the call: that of ``stub(Service, key=...)`` or, if the strategy ``uses_keys``, a declared one."""
+    """The key of the call: from ``stub(Service, key=...)`` or, if the strategy ``uses_keys``, from the method."""
     own_tags: Callable[[], Mapping[str, str]] = dict
     """Returns the tags of the calling node; empty for clients that are not nodes."""
     loads: Loads = NO_LOADS
     """What is known about the load of the nodes, apart from the calls of this client."""
     capacity_of: Callable[[str], float] = _unlimited
-    """Returns the :meth:`load` from which calls queue on a node; infinity if none has recently."""
+    """Returns the :meth:`load` at which calls begin to queue on a node; infinity if no call has queued recently."""
 
     def active_calls(self, node_id: str) -> int:
         """Return the number of calls from this client in flight on a node."""
@@ -86,8 +90,9 @@ class WorkerView:
 class ByCandidates(Generic[_V]):
     """A cache of what a strategy computes for each set of candidates.
 
-    Snapshots return the same tuple repeatedly, so a tuple is recognized by identity. A tuple that was made for one
-    call, without unreachable nodes, is recognized by the identities of its nodes. The oldest set is dropped first.
+    The registry returns the same tuple of candidates again and again, so a tuple is first looked up by its identity.
+    A tuple that was made for just one call, for example to leave out unreachable nodes, is looked up by the identities
+    of its nodes. The oldest set is dropped first.
 
     Args:
         make: computes the value for a set.
@@ -96,7 +101,7 @@ class ByCandidates(Generic[_V]):
 
     def __init__(self, make: Callable[[tuple[NodeInfo, ...]], _V], most: int = _MAX_SETS) -> None:
         self._make = make
-        # Holding the tuples keeps their ids, and those of their nodes, from being reused.
+        # Each entry is (nodes, value). Holding the tuple keeps its id, and the ids of its nodes, from being reused.
         self._tuples: BoundedDict[int, tuple[tuple[NodeInfo, ...], _V]] = BoundedDict(most)
         self._sets: BoundedDict[tuple[int, ...], tuple[tuple[NodeInfo, ...], _V]] = BoundedDict(most)
 
@@ -110,6 +115,7 @@ class ByCandidates(Generic[_V]):
         return known[1] if known is not None else self._find(nodes)
 
     def _find(self, nodes: tuple[NodeInfo, ...]) -> _V:
+        """Return the value for a tuple that has not been seen, and compute it if its set of nodes is new too."""
         members = tuple([id(node) for node in nodes])
         known = self._sets.get(members)
         if known is None:
@@ -121,8 +127,8 @@ class ByCandidates(Generic[_V]):
 class LoadBalancingStrategy(Protocol):
     """Chooses a worker for one call. Any object with this method is a strategy.
 
-    One that chooses by ``workers.key`` says so with the attribute ``uses_keys = True``. Otherwise the calls of methods
-    that declare a key go to its owner without the strategy.
+    A strategy that chooses by ``workers.key`` must say so with the attribute ``uses_keys = True``. Otherwise the calls
+    of methods that declare a key go to the key's owner, and the strategy is not asked.
     """
 
     def select(self, workers: WorkerView) -> NodeInfo:
@@ -177,6 +183,7 @@ class LeastConnections:
                 best = node
                 fewest = count
         if len(active) < len(nodes) and not others:
+            # An idle worker must exist. Take the first one after a random position, wrapping around at the end.
             ids = self._ids.of(nodes)
             start = int(random() * len(nodes))
             busy = list(takewhile(active.__contains__, ids[start:] + ids[:start]))

@@ -1,11 +1,14 @@
 """Circuit breakers: fixed numbers of failures that eject a node for all methods, whatever its peers do.
 
+A client with a :class:`CircuitBreaker` policy *ejects* a node that keeps failing: it sends the node no calls for a
+pause, and then a *trial* call. This file decides when; ``ejections.py`` keeps the ejected nodes and times their trials.
+
 The rules of this file:
 
 * A node is ejected after a number of failures in a row, or when too large a share of its calls fails within a window.
 * Only errors that concern the node count as failures: it is gone, full, or too slow. Errors from handlers do not count,
   not even ``Internal``: otherwise one call that crashes every handler would eject all nodes.
-* A successful trial brings the node back; a failed one ejects it for twice as long. See ``ejections.py``.
+* A successful trial brings the node back; a failed one ejects it for twice as long.
 * Only nodes that failed recently are tracked, by boot id, so a restarted process has a clean record.
 """
 
@@ -77,7 +80,7 @@ class Verdict(enum.Enum):
 
 
 def verdict_on(error: StatusError | None) -> Verdict:
-    """Return what the outcome of an attempt says about the node; None stands for a result."""
+    """Return what the outcome of an attempt says about the node; ``error`` is None if the attempt had a result."""
     if isinstance(error, (Unavailable, DeadlineExceeded)):
         return Verdict.FAILED
     if isinstance(error, CallCancelled) or (error is not None and error.is_local):
@@ -89,14 +92,19 @@ def verdict_on(error: StatusError | None) -> Verdict:
 
 @attrs.define(eq=False)
 class _Record:
+    """The recent outcomes of a node that has failed."""
+
     window_begun: float
+    """When the current half of the window began."""
     failed_at: float
     in_a_row: int = 0
+    # The counts of the current half of the window, and of the half before it.
     calls: int = 0
     failures: int = 0
     earlier_calls: int = 0
     earlier_failures: int = 0
     ejections: int = 0
+    """How often the node was ejected; each time doubles the pause."""
 
 
 class Breakers:
@@ -108,7 +116,7 @@ class Breakers:
         self._records: dict[_Key, _Record] = {}
 
     def end(self, node: NodeInfo, verdict: Verdict, begun: float, now: float) -> None:
-        """Record how an attempt ended."""
+        """Record the outcome of an attempt that began at ``begun``, and eject or restore its node."""
         if verdict is Verdict.UNKNOWN or (verdict is Verdict.SUCCEEDED and not self._records):
             return
         key = (node.id, node.boot_id)
@@ -119,15 +127,17 @@ class Breakers:
         elif (known := self._records.get(key)) is not None:
             record = known
         else:
-            return
+            return  # A success of a node without recent failures.
+
         ejection = self._ejections.get(node, ALL_METHODS)
         if ejection is not None and (begun < ejection.since or ejection.restored_at == math.inf):
-            return  # the call began before the ejection, or had no other worker to go to
+            return  # The call is no trial: it began before the ejection, or had no other worker to go to.
         self._count(record, verdict, now)
         if verdict is Verdict.SUCCEEDED:
             if ejection is not None:
                 self._ejections.restore(ejection, now)
         elif ejection is not None or self._fails_too_often(record):
+            # A trial has failed, or the breaker trips. The counts start again.
             record.ejections += 1
             record.in_a_row = record.calls = record.failures = record.earlier_calls = record.earlier_failures = 0
             pause = self._time_of(record)
@@ -138,7 +148,7 @@ class Breakers:
     def _count(self, record: _Record, verdict: Verdict, now: float) -> None:
         """Count a call in the window, which is kept in two halves so that old calls expire."""
         half = self._policy.window / 2
-        passed = int((now - record.window_begun) / half)
+        passed = int((now - record.window_begun) / half)  # How many halves have ended.
         if passed:
             is_next = passed == 1
             record.earlier_calls = record.calls if is_next else 0
@@ -161,11 +171,12 @@ class Breakers:
         )
 
     def _time_of(self, record: _Record) -> float:
+        """Return the seconds for which a node is ejected this time."""
         policy = self._policy
         return min(policy.max_ejection, policy.ejection * 2.0 ** min(record.ejections - 1, _MAX_DOUBLINGS))
 
     def _forget(self, now: float) -> None:
-        """Drop nodes whose last failure is long ago, and if there are still too many, those that failed longest ago."""
+        """Drop the nodes whose last failure is long ago, and the least recent ones if there are still too many."""
         latest = now - self._policy.window - 2 * self._policy.max_ejection
         while self._records:
             key, record = next(iter(self._records.items()))

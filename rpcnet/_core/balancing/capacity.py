@@ -1,11 +1,16 @@
-"""Estimates how many calls a node serves without queueing, so that a zone can spill over when it is full.
+"""Estimates the *capacity* of nodes: how many calls a node serves concurrently before calls begin to queue.
+
+``PreferZone`` uses the estimate to send calls to other zones when the worker in the caller's zone is full. A client
+infers the capacity from the durations of its own calls. For example, a method usually takes 10 ms. If it takes 40 ms
+on a node that has 20 calls in progress, that node works at a quarter of the speed, so its capacity is 5.
 
 The rules of this file:
 
-* The usual duration of a method is the median of a few calls. It falls quickly, and rises over minutes.
-* A node queues if several calls in a row take twice as long. By Little's law, its capacity is then its load, divided by
-  that factor (as TCP Vegas estimates a window). A node that refuses a call is taken to have twice its capacity.
-* An estimate expires, because the calls may only have become longer.
+* The usual duration of a method follows the median of a few calls. It falls quickly, but rises only over minutes.
+* A node queues if three calls in a row take more than twice as long as usual. By Little's law, its capacity is then its
+  load divided by the slowdown (as TCP Vegas estimates a window).
+* If a node refuses a call, its capacity is taken to be half of its load.
+* An estimate expires after ten seconds, because the calls may just have become longer.
 """
 
 from __future__ import annotations
@@ -28,8 +33,12 @@ _MAX_REMEMBERED = 4096
 
 @attrs.define(eq=False)
 class _Usual:
+    """The usual duration of one method."""
+
     seconds: float = math.inf
+    """Infinite until the first samples are complete."""
     at: float = 0.0
+    """When ``seconds`` was last updated."""
     samples: list[float] = attrs.Factory(list)
 
     def add(self, seconds: float, now: float) -> None:
@@ -37,6 +46,7 @@ class _Usual:
         if len(self.samples) == _SAMPLES:
             latest = median(self.samples)
             before = latest if self.seconds in (0.0, math.inf) else self.seconds
+            # Go half of the way to the new median, but limit the rise by the time that has passed.
             self.seconds = min((before + latest) / 2, before * (1 + (now - self.at) / _DOUBLES_AFTER))
             self.at = now
             self.samples = []
@@ -48,10 +58,12 @@ class Capacities:
     def __init__(self) -> None:
         self._usual: BoundedDict[str, _Usual] = BoundedDict(_MAX_REMEMBERED)
         self._slow: BoundedDict[str, list[float]] = BoundedDict(_MAX_REMEMBERED)
+        """By node id: the speeds of its latest slow calls in a row, as shares of the usual speed."""
         self._known: BoundedDict[str, tuple[float, float]] = BoundedDict(_MAX_REMEMBERED)
+        """By node id: its capacity, and when that estimate expires."""
 
     def of(self, node_id: str, now: float) -> float:
-        """Return the load from which a node queues; infinity if it has not done so recently."""
+        """Return the capacity of a node; infinity if calls have not queued there recently."""
         calls, until = self._known.get(node_id, (math.inf, now))
         return calls if now < until else math.inf
 
@@ -60,7 +72,7 @@ class Capacities:
         usual = self._usual.get(method)
         if usual is None:
             usual = self._usual[method] = _Usual()
-        before = self._slow.pop(node_id, [])
+        before = self._slow.pop(node_id, [])  # A call of normal speed ends the row.
         if seconds > _SLOW_FACTOR * usual.seconds + _SLOW_MARGIN:
             speeds = self._slow[node_id] = [*before, usual.seconds / seconds][-_IN_A_ROW:]
             if len(speeds) == _IN_A_ROW:
@@ -68,5 +80,5 @@ class Capacities:
         usual.add(seconds, now)
 
     def overloaded(self, node_id: str, load: int, now: float, speed: float = 1 / _SLOW_FACTOR) -> None:
-        """Record that a node queues or refuses calls at this load."""
+        """Record that a node queues or refuses calls at this load; ``speed`` is a share of its usual speed."""
         self._known[node_id] = (max(load * speed, 1.0), now + _LIFETIME)

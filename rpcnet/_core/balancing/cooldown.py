@@ -1,17 +1,21 @@
 """Keeps a short outage of something that all nodes share, such as a database, from using up the attempts of a batch.
 
-A job fails in milliseconds then, so one free slot on each node can fail all waiting jobs, in all their attempts. A row
-of bad inputs looks the same, and must not slow a batch down. So retries only wait while that costs next to nothing.
+A *job* is a call of a method with ``concurrency``, and a *place* is a node that runs jobs. During such an outage, a job
+fails in milliseconds. So one free slot on each node can fail all waiting jobs, in all their attempts. The remedy is to
+let retries wait for a moment, which is called a *cooldown*. But a row of bad inputs looks just like an outage, and must
+not slow a batch down. So retries only wait while that costs next to nothing. ``_clients/job_places.py`` watches the
+jobs, and begins and ends the cooldown.
 
 The rules of this file:
 
-* A *cooldown* begins when all places keep failing, and several jobs are being retried. A single caller with bad
+* A cooldown begins when all places keep failing, and several jobs are being retried. So a single caller with bad
   requests gets its errors as quickly as ever.
-* It only holds retries. New jobs go on, and the first result of one ends it. That a job lasts proves nothing,
-  because it may be waiting inside a pool.
-* It also ends with the jobs that were running before, because until then the batch could not have ended anyway.
-* It delays the errors of bad inputs, so it is short, and happens once for the same failures. A ``RetryPolicy`` with
-  more attempts is the remedy for longer outages.
+* A cooldown only holds back retries. New jobs go on, and the first result of a new job ends the cooldown. A new job
+  that merely keeps running proves nothing, because it may be waiting inside a pool.
+* A cooldown also ends when the jobs that were running before the failures have ended. Until then, the batch could not
+  have finished anyway, so the wait is free.
+* A cooldown delays the errors of bad inputs, so it is short, and happens only once for the same run of failures. A
+  ``RetryPolicy`` with more attempts is the remedy for longer outages.
 """
 
 from __future__ import annotations
@@ -19,10 +23,12 @@ from __future__ import annotations
 from math import inf
 
 _MIN_RETRIES = 4
-"""With fewer, a single caller with bad requests would wait. With more, an outage loses more jobs before it."""
+"""The jobs that must be waiting for a retry. With fewer, a single caller with bad requests would wait. With more, an
+outage would lose more jobs before the cooldown begins."""
 _MAX_JOBS = 3
 _MAX_SECONDS = 5.0
-"""A longer one outlasts more outages, and delays the errors of bad inputs."""
+"""A cooldown lasts for three average jobs, but at most this long. A longer cooldown would outlast more outages, but
+delay the errors of bad inputs more."""
 
 
 class Cooldown:
@@ -30,13 +36,20 @@ class Cooldown:
 
     def __init__(self) -> None:
         self.until: float | None = None
-        """When it ends at the latest; None if retries do not wait."""
+        """When the cooldown ends at the latest; None if retries do not wait."""
         self.failing_since: float = -inf
-        """When the failures began that have caused the latest one."""
+        """The start of the failures that have caused the latest cooldown."""
         self._begun = -inf
 
     def consider(self, failing_since: float, retries: int, job_seconds: float, now: float) -> None:
-        """Begin it if the rules allow that, given how many jobs are being retried, and their usual length."""
+        """Begin a cooldown if these failures have not had one yet, and enough jobs are being retried.
+
+        Args:
+            failing_since: since when all places keep failing.
+            retries: how many jobs are being retried.
+            job_seconds: the average length of a job.
+            now: the time.
+        """
         if failing_since > self._begun and retries >= _MIN_RETRIES:
             self.failing_since = failing_since
             self._begun = now

@@ -1,19 +1,30 @@
-"""The nodes that one client avoids, and their way back.
+"""The table of the nodes that one client avoids, and their way back.
 
-``outliers.py``, ``places.py``, ``failing.py``, ``breaker.py`` and silence all eject nodes into this one table.
+To *eject* a node is to send it no calls for a *pause*, either for one method or for all. After the pause, the node gets
+a *trial* call, which either restores it or ejects it again::
+
+    ejected --(pause is over)--> trial offered --(a call begins)--> on trial --(success)--> restored
+       ^                                                               |
+       +--------------------------(failure)----------------------------+
+
+``outliers.py``, ``places.py``, ``failing.py``, ``breaker.py`` and ``_clients/silence.py`` decide which nodes to eject,
+and judge their trials. This table times the pauses, and tells the client which nodes it may call.
 
 The rules of this file:
 
-* An ejected node gets no calls during a pause, and then a trial call. If that does not end, as with a stream or a long
-  job, the node gets further ones, and is restored when none has failed for a while.
-* Trials should cost nothing. So while a method whose calls can be repeated is ejected too, the others wait for it.
-* When a node recovers, its other methods and the method's other nodes are tried at once: they may have shared a cause,
-  and it must not get all calls.
-* If all nodes are ejected, none is. For reasons that overload can cause, only a share of them is skipped, the earliest
-  first ("panic threshold" and "outlier detection" in Envoy's documentation).
-* Bad requests can eject healthy nodes. So when the others are overloaded, the ejected ones are tried at once.
-* A key has state at its owner, so most ejections do not apply to its calls; see :class:`Tie`.
-* A record belongs to a boot id, so a restarted process has none.
+* A trial may not end for a long time, as with a stream or a long job. The node then gets further trials, and is
+  restored when none has failed during a *probation* time.
+* A failed trial should cost nothing, which is the case if its call can be repeated on another node. So if a node is
+  ejected for several methods, the trial of a method with repeatable calls comes first, and the other methods wait.
+* When a node recovers for a method, trials begin immediately for its other methods, and for the other nodes of that
+  method. Their failures may have had the same cause, and the recovered node must not get all calls.
+* If all nodes are ejected, all are called. Overload can make healthy nodes slow, so of the nodes that are ejected for
+  such reasons, only a share is skipped, the earliest first ("panic threshold" and "outlier detection" in Envoy's
+  documentation).
+* Bad requests can eject healthy nodes. So when the remaining nodes are overloaded, the ejected nodes get their trials
+  immediately.
+* A call with a key needs the state at the key's owner, so most ejections do not apply to it; see :class:`Tie`.
+* An ejection belongs to a boot id, so a restarted process begins without one.
 """
 
 from __future__ import annotations
@@ -53,15 +64,18 @@ class Reason(enum.StrEnum):
 
 
 _BROKEN = (Reason.ERRORS, Reason.REFUSALS, Reason.ANNOUNCED)
+"""The reasons that overload cannot explain. All nodes that are ejected for them are skipped, not just a share."""
 
 
 class Tie(enum.IntEnum):
-    """How firmly a call belongs to one node."""
+    """How firmly a call belongs to one node. An ejection only diverts the calls whose tie it ``breaks``."""
 
     NONE = 0
+    """The call has no key, so any node will do."""
     KEY = 1
+    """The call has a key, which may spill over to another node when its owner is crowded."""
     STRICT_KEY = 2
-    """Its key never spills over."""
+    """The call has a key that never spills over."""
 
 
 @attrs.define(eq=False)
@@ -72,23 +86,25 @@ class Ejection:
     method: str
     reason: Reason
     since: float
-    """When it was ejected, or has last failed a trial. Attempts that began earlier say nothing new."""
+    """When the node was ejected, or has last failed a trial. Attempts that began earlier say nothing new."""
     pause: float
+    """Seconds until the node's trial; infinite if this table does not time it."""
     is_repeatable: bool = False
     """Whether a failed trial is repeated on another node."""
     fails_after: float = 0.0
     """The seconds that the last attempt took to fail."""
     breaks: Tie = Tie.NONE
-    """The strongest tie of the calls that avoid the node."""
+    """The strongest tie of the calls that avoid the node. Calls with a stronger tie still go to it."""
     due: float = attrs.Factory(lambda self: self.since + self.pause, takes_self=True)
+    """When :meth:`Ejections.on_time` must look at this ejection next."""
     trials: int = 0
-    """How many calls it may get now."""
+    """How many calls the node may get now."""
     restored_at: float = math.inf
-    """When it is restored unless a trial fails; infinity until one has begun."""
+    """The end of the probation, when the node is restored unless a trial fails; infinite until a trial has begun."""
 
     @property
     def is_timed(self) -> bool:
-        """Whether the table grants its trials and ends it; otherwise the machine that has added it does."""
+        """Whether this table grants the trials and ends the ejection. Otherwise the code that has added it does so."""
         return self.pause != math.inf
 
 
@@ -97,38 +113,44 @@ class Ejections:
 
     Args:
         trials: how many calls a node gets after a pause.
-        max_share: of the workers that are skipped for reasons that overload can cause.
+        max_share: the largest share of the workers that is skipped for reasons that overload can cause.
     """
 
     def __init__(self, trials: int, max_share: float) -> None:
         self._trials = trials
         self._max_share = max_share
         self._usable: BoundedDict[tuple[int, str, Tie], tuple[Nodes, Nodes]] = BoundedDict(_MAX_SETS)
+        """Cached results of :meth:`usable`: by (id of the tuple of nodes, method, tie), that tuple and the result."""
         self.current: BoundedDict[tuple[str, int, str], Ejection] = BoundedDict(_MAX_EJECTIONS)
         """By node id, boot id and method, in order of ejection."""
         self.count = 0
         """How often a node was ejected, or has failed a trial."""
         self.has_changed = False
-        """Set by every change, and cleared by the owner."""
+        """Set by every change, and cleared by the client when it has reacted."""
 
     def get(self, node: NodeInfo, method: str) -> Ejection | None:
         return self.current.get((node.id, node.boot_id, method))
 
     def excludes(self, node: NodeInfo, method: str, tie: Tie) -> bool:
-        """Return whether calls with such a tie avoid a node, unless they have no other."""
-        return any(each is not None and each.breaks >= tie and not each.trials for each in self._of(node, method))
+        """Return whether calls with this tie avoid a node, as long as they have another node to go to."""
+        return any(
+            ejection is not None and ejection.breaks >= tie and not ejection.trials
+            for ejection in self._of(node, method)
+        )
 
     def _of(self, node: NodeInfo, method: str) -> tuple[Ejection | None, Ejection | None]:
+        """Return the ejections that may apply to a call: the one for its method, and the one for all methods."""
         return self.get(node, method), self.get(node, ALL_METHODS)
 
     def usable(self, method: str, nodes: Nodes, tie: Tie = Tie.NONE) -> Nodes:
         """Return the nodes that may be called; the same tuple as long as nothing changes."""
         known = self._usable.get((id(nodes), method, tie))
-        if known is None:  # holding the tuple keeps its id from being reused
+        if known is None:  # The entry holds the tuple, which keeps its id from being reused.
             known = self._usable[id(nodes), method, tie] = (nodes, self._without_ejected(method, nodes, tie))
         return known[1]
 
     def _without_ejected(self, method: str, nodes: Nodes, tie: Tie) -> Nodes:
+        """Return the nodes without the ejected ones, but never an empty tuple in place of some nodes."""
         here = {(node.id, node.boot_id) for node in nodes}
         shut = [
             each
@@ -165,18 +187,18 @@ class Ejections:
                     each.due = min(now + each.pause, each.restored_at)
 
     def set_trials(self, ejection: Ejection, trials: int) -> None:
-        """Say how many calls a node may get, if its ejection is not timed."""
+        """Set how many calls a node may get now; for an ejection that this table does not time."""
         if trials != ejection.trials:
             ejection.trials = trials
             self._note_change()
 
     def restore(self, ejection: Ejection, now: float) -> None:
-        """End an ejection because the node has recovered."""
+        """End an ejection because the node has recovered, and offer trials where the cause may have been the same."""
         self.remove(ejection)
-        for each in self.current.values():
-            is_related = each.method == ejection.method or each.node.id == ejection.node.id
-            if is_related and each.is_timed and each.method != ALL_METHODS:
-                self._offer_trial(each, now)
+        for other in self.current.values():
+            is_related = other.method == ejection.method or other.node.id == ejection.node.id
+            if is_related and other.is_timed and other.method != ALL_METHODS:
+                self._offer_trial(other, now)
 
     def reconsider(self, method: str, now: float, *, after: float = 0.0) -> None:
         """Try the nodes of a method again, because they may be healthy; only ``after`` this share of their pause."""
@@ -198,7 +220,7 @@ class Ejections:
 
     def due(self) -> float:
         """Return when :meth:`on_time` has something to do."""
-        return min([each.due for each in self.current.values()], default=math.inf)
+        return min([ejection.due for ejection in self.current.values()], default=math.inf)
 
     def on_time(self, now: float) -> None:
         """End the pauses that are over."""

@@ -1,12 +1,18 @@
 """A node announces the methods that fail for all its callers, so that not every client has to find that out.
 
+Without this, each of a thousand clients would lose a few calls to a broken node before it avoids the node.
+:class:`FailingMethods` runs on the node, and decides what to announce. :class:`Announcements` runs on each client, and
+*ejects* the node: it sends no calls of that method there for a pause, and then a *trial* call (``ejections.py``).
+
 The rules of this file:
 
-* A method is failing after a run of failures for several callers, which its earlier failures do not explain. A caller
-  counts twice at most, so its poison calls take no node from the others.
-* The node says so in a tag, like readiness, until a call succeeds or none has failed for a while. It refuses nothing.
-* Clients eject such a node for a random time. The first one to try it again does so for all: a success removes the tag,
-  and a failure changes its number, which restarts the pauses of the others (as IGMP suppresses duplicate reports).
+* A method is failing after a *run* of failures, without a success between them, that has hit at least three callers,
+  and is too long to be chance, given how often the method has failed before. A caller counts twice at most, so the bad
+  requests of one caller cannot take a node away from the others.
+* The node says so in a gossiped tag, until a call succeeds or none has failed for a while. It still accepts all calls.
+* Each client ejects the node for a random pause, and the first client to try it again does so for all. If the trial
+  succeeds, the node removes the tag. If it fails, the node changes a number in the tag, which restarts the pauses of
+  the other clients (as IGMP suppresses duplicate reports).
 """
 
 from __future__ import annotations
@@ -29,13 +35,14 @@ FAILING_TAG = "rpcnet.failing"
 """Its value is ``service.method:number`` for each method, with commas between them."""
 _MIN_CALLERS = 3
 _MAX_PER_CALLER = 2
-_MAX_RUN = 20
-_LEAST_SHARE = 0.02
-_BY_CHANCE = 1e-6
-_KEPT = 0.95
+_MAX_RUN = 20  # A run of this length is announced however often the method has failed before.
+_LEAST_SHARE = 0.02  # Even a method that has never failed is assumed to fail in this share of its calls.
+_BY_CHANCE = 1e-6  # A run is announced if it is less probable than this.
+_KEPT = 0.95  # The weight that the average share of failures keeps with each call.
 _TRIAL_GAP = 2.0
-"""A failure after so many seconds without one is that of a trial."""
-_LIFETIME = 45.0
+"""A failure that comes after this many seconds without any failure is taken to be a client's trial."""
+_LIFETIME = 45.0  # An announcement is withdrawn after this many seconds without a failure.
+# A client's pause is ``_MIN_PAUSE`` plus a random part of a spread, which is shorter if the trial can be repeated.
 _MIN_PAUSE = 3.0
 _REPEATABLE_SPREAD = 10.0
 _SPREAD = 37.0
@@ -49,19 +56,22 @@ def failing_in(tags: Mapping[str, str]) -> dict[str, str]:
 
 @attrs.define(eq=False)
 class _Failures:
+    """The recent failures of one method."""
+
     share: float = 0.0
-    """Of the calls before the current run."""
+    """A moving average of the share of calls that have failed, before the current run."""
     run: Counter[object] = attrs.Factory(Counter)
     """The failures since the last success, by caller."""
     latest: float = 0.0
+    """The time of the latest failure."""
 
 
 class FailingMethods:
-    """The node's side. Methods are identified by their numbers."""
+    """Decides which methods a node announces as failing. Methods are identified by their numbers on that node."""
 
     def __init__(self) -> None:
         self.watched: dict[int, _Failures] = {}
-        """The methods that have failed recently; the successes of others need not be counted."""
+        """The methods that have failed recently. The successes of other methods need not be counted."""
         self.announced: dict[int, int] = {}
         """The failing methods, each with the number for the tag."""
         self._serial = 0
@@ -69,6 +79,7 @@ class FailingMethods:
     def succeeded(self, method: int) -> bool:
         """Count a success of a watched method; return whether ``announced`` has changed."""
         failures = self.watched[method]
+        # Add the failures of the run that ends here, and then this success, to the moving average.
         failures.share = (1 - (1 - failures.share) * _KEPT ** failures.run.total()) * _KEPT
         failures.run.clear()
         if failures.share < _LEAST_SHARE / 10:
@@ -97,13 +108,14 @@ class FailingMethods:
 
 
 class Announcements:
-    """The client's side, for one method."""
+    """Ejects, for one client and one method, the nodes that announce that the method is failing."""
 
     def __init__(self, method: str, ejections: Ejections, rng: Random) -> None:
         self._method = method
         self._ejections = ejections
         self._rng = rng
         self._numbers: BoundedDict[str, str] = BoundedDict(_MAX_REMEMBERED)
+        """The number that each announcing node had in its tag when it was last read, by node id."""
 
     def read(self, nodes: Nodes, now: float, *, is_repeatable: bool) -> None:
         """Eject and restore the nodes whose announcements have changed."""
@@ -114,7 +126,8 @@ class Announcements:
                 self._numbers[node.id] = number
             if number == before:
                 continue
-            if number is not None:  # the root makes short pauses rare, so that few of many clients try together
+            if number is not None:
+                # The square root makes short pauses rare, so that few of many clients try the node at the same time.
                 pause = _MIN_PAUSE + (_REPEATABLE_SPREAD if is_repeatable else _SPREAD) * math.sqrt(self._rng.random())
                 self._ejections.add(Ejection(node, self._method, Reason.ANNOUNCED, now, pause, is_repeatable))
             elif (ejection := self._ejections.get(node, self._method)) is not None:

@@ -1,13 +1,16 @@
 """Hedging: repeating a slow call on a second worker.
 
+A *hedge* is a second attempt that starts while the first one still runs; the first answer wins. This cuts the tail of
+the latency, at the price of a few extra calls. This file decides when to hedge, and ``_clients/hedging.py`` does it.
+
 The rules of this file:
 
 * Only idempotent methods are hedged, and only on workers that do not have the call yet ("The Tail at Scale", Dean and
   Barroso, Communications of the ACM, 2013).
-* The delay is fixed, or a percentile of the times that the client measured for the method. With the 95th, one call in
-  twenty is hedged under normal conditions.
-* Only first attempts are measured. One that was cancelled after the delay counts with the time it had taken, which is a
-  lower bound, so hedging does not distort the percentile.
+* The delay is fixed, or a percentile of the times that the client measured for the method. With the 95th percentile,
+  one call in twenty is hedged under normal conditions.
+* Only first attempts are measured. A first attempt that was cancelled after the delay counts with the time that it had
+  taken so far. Leaving it out would hide exactly the slow calls, and so distort the percentile.
 * Hedges have a budget. When all workers are slow, hedging does not help and must not double the load.
 """
 
@@ -30,7 +33,7 @@ _GROWTH = math.log(1.1)
 _BUCKETS = 200
 """Each bucket is a tenth wider than the one before, from 10 microseconds to half an hour."""
 _LEAST = 20
-"""Answers that are needed before a percentile is known."""
+"""The number of answers that are needed before a percentile is known."""
 _REMEMBERED = 1000
 """Once this many new answers have arrived, older ones count half."""
 _MAX_METHODS = 1024
@@ -80,8 +83,8 @@ class ResponseTimes:
 
     def add(self, seconds: float) -> None:
         """Add the response time of one call."""
-        place = math.ceil(math.log(max(seconds, _SHORTEST) / _SHORTEST) / _GROWTH)
-        self._counts[min(place, _BUCKETS - 1)] += 1
+        bucket = math.ceil(math.log(max(seconds, _SHORTEST) / _SHORTEST) / _GROWTH)
+        self._counts[min(bucket, _BUCKETS - 1)] += 1
         self._total += 1
         if self._total >= 2 * _REMEMBERED:
             self._counts = [count / 2 for count in self._counts]
@@ -91,8 +94,8 @@ class ResponseTimes:
         """Return a percentile in seconds, at most a tenth too high; None if there are too few answers."""
         if self._total < _LEAST:
             return None
-        place = bisect_left(list(accumulate(self._counts)), self._total * share / 100)
-        return _SHORTEST * math.exp(place * _GROWTH)
+        bucket = bisect_left(list(accumulate(self._counts)), self._total * share / 100)
+        return _SHORTEST * math.exp(bucket * _GROWTH)
 
 
 class Hedging:
@@ -128,6 +131,6 @@ class Hedging:
         times.add(seconds)
 
     def abandoned(self, method: tuple[str, str], seconds: float, delay: float) -> None:
-        """Record a first attempt that was cancelled after this many seconds without an answer."""
+        """Record a first attempt that was cancelled without an answer; it only counts if it outlasted ``delay``."""
         if seconds > delay:
             self.answered(method, seconds)

@@ -1,17 +1,22 @@
 """Estimates how busy and how fast other nodes are, for load balancing strategies.
 
+A client knows its own calls, but not the calls that other clients make to the same node. It has two sources for these:
+a count in every answer from that node, and the loads that nodes report by gossip (``load_gossip.py``).
+:class:`LoadEstimator` combines the two, and also measures latencies. Strategies read the result as :class:`Loads`.
+
 The rules of this file:
 
-* Every answer reports how many calls its node has in progress for others. That is exact, but soon out of date: it
-  counts half after four seconds.
-* Gossiped loads fill in the other half. They are seconds old and the same for every caller, so if all relied on them,
-  all would pick the node that was idle then, which is worse than knowing nothing (Mitzenmacher, "How Useful Is Old
-  Information?", 2000). Therefore only the excess over twice the average of the others counts.
-* The latency of a node is a geometric mean, since answers may differ by a factor of a hundred. An answer counts half
-  after a minute. The average of all nodes is mixed in with the weight of ten answers, so a node without answers is
-  average.
-* A call that has waited for longer than the latency replaces it: a node that does not answer is slow.
-* Estimates are computed at most twice a second and when an answer arrives, so strategies only read.
+* The count in an answer is exact, but soon out of date. Its weight halves every four seconds, and the gossiped load
+  takes over the rest of the weight.
+* Gossiped loads are seconds old and the same for every caller. If all callers relied on them, all would pick the node
+  that was idle then, which is worse than knowing nothing (Mitzenmacher, "How Useful Is Old Information?", 2000).
+  Therefore a gossiped load only counts as far as it exceeds twice the average of the other nodes.
+* The latency of a node is a geometric mean, because answers may differ by a factor of a hundred. The weight of an
+  answer halves every minute. The mean of all nodes is mixed in with the weight of ten answers, so a node without
+  answers is average.
+* If a call has been waiting for longer than its node's latency, the waiting time replaces the latency: a node that does
+  not answer is slow.
+* Estimates are computed when an answer arrives, and otherwise at most twice a second, so strategies only read.
 """
 
 from __future__ import annotations
@@ -48,7 +53,7 @@ class Loads:
     latencies: Mapping[str, float] = MappingProxyType({})
     """Seconds that calls from this program take, by node id; nodes that have not answered recently are missing."""
     usual_latency: float = 0.0
-    """The same for all nodes together; 0 until one has answered."""
+    """The latency of all nodes together; 0 until a node has answered."""
 
 
 NO_LOADS = Loads()
@@ -76,7 +81,7 @@ class ReportedLoads:
     """Reports by node id; idle nodes are missing."""
 
     def crowded(self, n_workers: int, now: float) -> dict[str, float]:
-        """Return how far nodes exceed twice the average of the other workers, by node id; other nodes are missing."""
+        """Return by how many calls each node exceeds twice the average of the other workers, if it does; by node id."""
         calls = {node_id: load.calls for node_id, load in self.by_node.items() if load.until >= now}
         total = sum(calls.values())
         part = _CROWDED / max(n_workers - 1, 1)
@@ -106,7 +111,7 @@ NO_REPORTS = ReportedLoads()
 
 
 class _Answers:
-    """The response times of one node."""
+    """The response times of one node: the weighted sum of their logarithms, and the total weight, as of ``at``."""
 
     __slots__ = ("at", "logarithms", "weight")
 
@@ -120,13 +125,16 @@ class LoadEstimator:
 
     def __init__(self) -> None:
         self._reports: dict[str, tuple[int, float]] = {}
+        """By node id: the count of other clients' calls in its latest answer, and the time of that answer."""
         self._others: dict[str, int] = {}
+        """Strategies see this and ``_latencies`` through ``_loads``, so a change of an entry shows immediately."""
         self._answers: dict[str, _Answers] = {}
         self._waiting: dict[str, float] = {}
+        """By node id: when the measured call was sent that has not been answered yet."""
         self._latencies: dict[str, float] = {}
-        self._logarithms = self._weight = 0.0
+        self._logarithms = self._weight = 0.0  # As in ``_Answers``, but for all nodes together.
         self._loads = NO_LOADS
-        self._refreshed_at = self._faded_at = -1.0e9
+        self._refreshed_at = self._faded_at = -1.0e9  # Long ago.
 
     # --- input from connections
 
@@ -173,12 +181,13 @@ class LoadEstimator:
             crowded: returns :meth:`ReportedLoads.crowded` for a time; called only when the estimates are refreshed.
             now: Trio time.
         """
-        is_first = not self._loads.usual_latency and self._weight > 0.0
+        is_first = not self._loads.usual_latency and self._weight > 0.0  # The very first answer has arrived.
         if is_first or now >= self._refreshed_at + _REFRESH_INTERVAL:
             self._refresh(crowded(now), now)
         return self._loads
 
     def _refresh(self, crowded: Mapping[str, float], now: float) -> None:
+        """Compute new estimates; ``crowded`` are the gossiped loads, as far as they count."""
         if now >= self._faded_at + _FORGET_INTERVAL:
             self._faded_at = now
             self._fade(now)
@@ -186,8 +195,8 @@ class LoadEstimator:
         self._reports = {node_id: last for node_id, last in self._reports.items() if last[1] > now - _REPORT_LIFETIME}
         estimated = dict(crowded)
         for node_id, (count, at) in self._reports.items():
-            part = 0.5 ** ((now - at) / _HALF_LIFE)
-            estimated[node_id] = count * part + crowded.get(node_id, 0.0) * (1.0 - part)
+            weight = 0.5 ** ((now - at) / _HALF_LIFE)
+            estimated[node_id] = count * weight + crowded.get(node_id, 0.0) * (1.0 - weight)
         self._others = {node_id: round(count) for node_id, count in estimated.items() if count > _HALF}
         for node_id, since in self._waiting.items():
             self._latencies[node_id] = max(self._latencies.get(node_id, 0.0), now - since)
@@ -201,6 +210,7 @@ class LoadEstimator:
         self._latencies = {node_id: self._latency(answers, now) for node_id, answers in self._answers.items()}
 
     def _latency(self, answers: _Answers, now: float) -> float:
+        """Return the geometric mean of a node's response times, with the mean of all nodes mixed in."""
         faded: float = 0.5 ** ((now - answers.at) / _LATENCY_HALF_LIFE)
         usual = self._logarithms / self._weight
         logarithms = answers.logarithms * faded + _PRIOR_ANSWERS * usual

@@ -1,21 +1,33 @@
 """Outlier detection: finds the nodes that serve one method worse than their peers do.
 
-A node that fails at once has no calls in flight, so least connections prefers it. A fixed number of failures cannot
-tell it from a call that fails everywhere. So nodes are compared with their peers: the others that are not ejected.
+A node that fails every call immediately has no calls in flight, so least connections prefers it. A fixed number of
+failures cannot tell such a node from a call that fails everywhere. So each node is compared with its *peers*: the other
+nodes that are not ejected. To *eject* a node is to send it no calls for a pause, and then a *trial* call
+(``ejections.py``). The client reports the outcome of every attempt to :class:`Outliers`, which decides on ejections.
 
-The rules of this file:
+The main test collects *evidence* against a node (Page's CUSUM test):
 
-* A failure is evidence against its node as far as failures are rare on its peers, and a success is evidence for it
-  (Page's CUSUM test). Two failures suffice if the peers have none; no number does if half of their attempts fail.
+* A failure adds evidence, and the more so the rarer failures are on the peers. A success removes some evidence. For
+  example, if the peers never fail, each failure adds ln(0.5 / 0.01) = 3.9, so two failures reach the threshold of 6. If
+  half of the attempts on the peers fail, a failure adds nothing.
 * Frequent calls have more runs of bad luck. So they need more evidence, and their first pause is shorter.
-* Each ejected node raises the evidence needed for the next. But one that only fails joins them, so that the last nodes
-  of a shared outage do not get all calls.
-* A key counts once, or it would eject one owner after another. Moving keys loses their state, so a node keeps them
-  until it has only failed for a while, in which its peers have worked.
-* Other errors of a handler, such as ``ResourceExhausted``, are answers. They eject a node only if it has nothing else.
-* When a node that has failed too recovers or misses a deadline, bad requests or overload may explain the ejections.
-* An attempt is late after three times the longest recent one on the peers, apart from the rarest. If that has taken
-  over a second, the calls are jobs, which differ in length and are never late.
+* Each ejected node raises the evidence that is needed for the next one. But once a node is ejected, a further node that
+  fails six times in a row is ejected too, so that the last nodes of a shared outage do not get all calls.
+
+Two kinds of calls have their own tests:
+
+* A call with a key goes to the key's owner, which has its state. Each failing key counts only once, or one bad key
+  would eject one owner after another. Moving keys loses their state. So a node keeps its keys until several different
+  keys have failed there for a while, without a success, while its peers have worked.
+* A *refusal* is any other status from a handler, such as ``ResourceExhausted``. It is a regular answer, so refusals
+  only eject a node that gives nothing else.
+
+The other rules of this file:
+
+* Two signs suggest that bad requests or overload, and not the nodes, have caused the ejections: a node that has failed
+  repeatedly recovers by itself, or a remaining node misses a deadline. The pauses are then cut short.
+* An attempt is *late*, and counts as failed, after three times the longest recent attempt on the peers, ignoring the
+  slowest 2 %. If that attempt has taken over a second, the calls are *jobs*, which differ in length and are never late.
 * Only the latest attempts are kept, so no cost depends on the number of nodes.
 """
 
@@ -31,20 +43,20 @@ from rpcnet.events import NodeInfo
 
 from .ejections import ALL_METHODS, KEYS_STAY, MAX_PAUSE, Ejection, Ejections, Reason, Tie
 
-_WINDOW = 128
+_WINDOW = 128  # How many of the latest attempts are kept.
 _LATE_WINDOW = 16
-_LEAST_SHARE = 0.01
-_RARE_SHARE = 0.1
-_UNKNOWN_SHARE = 0.15
-_BROKEN_SHARE = 0.5
-"""Shares of failed attempts."""
+# Shares of failed attempts:
+_LEAST_SHARE = 0.01  # Even peers that have never failed are assumed to fail this often.
+_RARE_SHARE = 0.1  # Below this share, the method counts as working.
+_UNKNOWN_SHARE = 0.15  # This is assumed of peers without any attempts.
+_BROKEN_SHARE = 0.5  # This is assumed of a broken node.
 _EVIDENCE = 6.0
+"""The evidence that ejects a node: the logarithm of how much likelier its outcomes are if it is broken."""
 _EVIDENCE_PER_EJECTED = 2.0
-"""Logarithms of how much likelier the outcomes are on a broken node than on a healthy one."""
 _HOPELESS_RUN = 6
 _BY_CHANCE = 1e-6
 _DOUBTED_PAUSE = 1 / 16
-"""The share of its pause that is left to an ejection with another explanation."""
+"""The share to which a pause is cut if the ejection may have another explanation."""
 _LOW_RATE = 10.0
 """The calls per second up to which ``_EVIDENCE`` and ``_FIRST_PAUSE`` apply unchanged."""
 _MIN_PAUSE = 0.5
@@ -58,28 +70,32 @@ _JOB_SECONDS = 1.0
 _MAX_REMEMBERED = 1024
 
 _Outcome = tuple[NodeInfo, float, float | None]
-"""The node of an attempt, its end, and its seconds; None if it failed."""
+"""An attempt: its node, when it ended, and how many seconds it took, which is None if it failed."""
 
 
 @attrs.define(eq=False)
 class _Suspect:
+    """A node that has failed recently."""
+
     evidence: float = 0.0
     in_a_row: int = 0
+    """The failures of calls without a key since the last success."""
     pause: float = 0.0
+    """The length of its latest pause; 0 if it has not been ejected."""
     keys: int = 0
-    """How many different ones have failed since the last success."""
+    """How many different keys have failed since the last success."""
     keys_fail_since: float = math.inf
     refusals: int = 0
-    """Since the last success."""
+    """The refusals since the last success."""
 
 
 class Outliers:
-    """How the nodes serve one method for one client.
+    """Compares how the nodes serve one method for one client, and ejects the outliers.
 
     Args:
-        method: its full name.
-        ejections: the client's table.
-        pauses: the first and the longest pause, if a policy sets them.
+        method: the full name of the method.
+        ejections: the client's table of ejected nodes.
+        pauses: the first and the longest pause in seconds, if a policy sets them.
     """
 
     def __init__(self, method: str, ejections: Ejections, pauses: tuple[float, float] | None = None) -> None:
@@ -87,31 +103,37 @@ class Outliers:
         self._ejections = ejections
         self._pauses = pauses
         self._recent: deque[_Outcome] = deque(maxlen=_WINDOW)
+        """The latest successes and failures on all nodes."""
         self._late: deque[_Outcome] = deque(maxlen=_LATE_WINDOW)
+        """The latest attempts that were late, but have succeeded in the end."""
         self._refused: deque[_Outcome] = deque(maxlen=_WINDOW)
         self._suspects: BoundedDict[tuple[str, int], _Suspect] = BoundedDict(_MAX_REMEMBERED)
+        """By node id and boot id."""
         self._failed_keys: BoundedDict[str, float] = BoundedDict(_MAX_REMEMBERED)
+        """When each key was last counted as failed."""
 
     def succeeded(self, node: NodeInfo, begun: float, now: float) -> None:
         """Count an attempt that its node has answered in time."""
         self._recent.append((node, now, now - begun))
+        # This runs for every call, so the usual case of no ejections and no suspects is checked first.
         if self._ejections.current and (ejection := self._ejections.get(node, self._method)) is not None:
             if begun < ejection.since:
                 return
             self._ejections.restore(ejection, now)
         if self._suspects and (suspect := self._suspects.get((node.id, node.boot_id))) is not None:
             if max(suspect.in_a_row, suspect.refusals) > 1:
+                # This node has recovered by itself, so the requests may have been bad, also on the ejected nodes.
                 self._ejections.reconsider(self._method, now, after=_DOUBTED_PAUSE)
             suspect.in_a_row = 0
             suspect.keys = 0
             suspect.refusals = 0
             suspect.keys_fail_since = math.inf
-            suspect.evidence += math.log(1 - _BROKEN_SHARE)
+            suspect.evidence += math.log(1 - _BROKEN_SHARE)  # The logarithm is negative.
             if suspect.evidence <= 0:
                 del self._suspects[node.id, node.boot_id]
 
     def succeeded_late(self, node: NodeInfo, begun: float, now: float) -> None:
-        """Record the duration of an attempt that has counted as failed, because such calls may be normal."""
+        """Record the duration of a late attempt that has succeeded after all, because such durations may be normal."""
         self._late.append((node, now, now - begun))
 
     def failed(
@@ -123,19 +145,22 @@ class Outliers:
         tie = Tie.NONE if key is None else Tie.STRICT_KEY
         if ejection is not None and ejection.breaks >= tie:
             if begun < ejection.since or ejection.restored_at == math.inf:
-                return  # it is not a trial
+                return  # The attempt is no trial: it began before the ejection, or had no other node to go to.
+            # A failed trial ejects the node again, without any further evidence.
             suspect.pause = ejection.pause
             tie = ejection.breaks
         elif not self._convicts(node, suspect, reason, key, now):
             if reason is Reason.TIMEOUTS:
+                # The remaining nodes may be overloaded, and the ejected ones may have been too.
                 self._ejections.reconsider(self._method, now, after=_DOUBTED_PAUSE)
             return
+
         first, longest = self._pauses or (max(_FIRST_PAUSE / self._pace(now), _MIN_PAUSE), MAX_PAUSE)
         suspect.pause = min(2 * suspect.pause or first, longest)
         self._ejections.add(Ejection(node, self._method, reason, now, suspect.pause, is_repeatable, now - begun, tie))
 
     def failed_job(self, node: NodeInfo, now: float) -> None:
-        """Record a failure that ``places.py`` judges."""
+        """Record the failure of a job, without judging its node: ``places.py`` does that."""
         self._recent.append((node, now, None))
 
     def refused(self, node: NodeInfo, begun: float, now: float) -> None:
@@ -144,18 +169,22 @@ class Outliers:
         if ejection is None or ejection.reason is Reason.REFUSALS:
             self.failed(node, Reason.REFUSALS, begun, now, key=None, is_repeatable=False)
         else:
+            # The node was ejected for errors or slowness, and has now given a regular answer.
             self.succeeded(node, begun, now)
 
     def _suspect(self, node: NodeInfo) -> _Suspect:
+        """Return the record of a node's failures, and create it if there is none."""
         suspect = self._suspects[node.id, node.boot_id] = self._suspects.get((node.id, node.boot_id)) or _Suspect()
         return suspect
 
     def _convicts(self, node: NodeInfo, suspect: _Suspect, reason: Reason, key: str | None, now: float) -> bool:
+        """Count a failure with the test for its kind, and return whether the node must be ejected."""
         if reason is Reason.REFUSALS:
             return self._only_refuses(node, suspect, now)
         return self._fails_more(node, suspect, now) if key is None else self._fails_all_keys(node, suspect, key, now)
 
     def _only_refuses(self, node: NodeInfo, suspect: _Suspect, now: float) -> bool:
+        """Count a refusal; return whether the node's run of refusals is too long to be chance, given its peers."""
         self._refused.append((node, now, None))
         suspect.refusals += 1
         if suspect.refusals % _HOPELESS_RUN:  # such errors can be frequent, so the windows are seldom read
@@ -166,6 +195,7 @@ class Outliers:
         return share <= _BROKEN_SHARE and share**suspect.refusals < _BY_CHANCE
 
     def _fails_all_keys(self, node: NodeInfo, suspect: _Suspect, key: str, now: float) -> bool:
+        """Count the failure of a key; return whether the node keeps failing different keys while its peers work."""
         if now >= self._failed_keys.get(key, -math.inf) + MAX_PAUSE:
             self._failed_keys.renew(key, now)
             self._recent.append((node, now, None))
@@ -173,11 +203,12 @@ class Outliers:
         if suspect.keys < _MIN_KEYS or now < suspect.keys_fail_since + KEYS_STAY:
             return False
         # Peers in the same state do not count, or two broken nodes would excuse each other.
-        alike = {node_id for (node_id, _), each in self._suspects.items() if each.keys >= _MIN_KEYS}
+        alike = {node_id for (node_id, _), record in self._suspects.items() if record.keys >= _MIN_KEYS}
         outcomes = [took for peer, end, took in self._recent if end >= suspect.keys_fail_since and peer.id not in alike]
         return len(outcomes) >= _MIN_RESULTS and outcomes.count(None) < _RARE_SHARE * min(len(outcomes), suspect.keys)
 
     def _fails_more(self, node: NodeInfo, suspect: _Suspect, now: float) -> bool:
+        """Add the evidence of a failure; return whether the node fails clearly more often than its peers."""
         self._recent.append((node, now, None))
         ejected = sum([method == self._method for _, _, method in self._ejections.current])
         needed = _EVIDENCE + math.log(self._pace(now)) + _EVIDENCE_PER_EJECTED * min(ejected, 3)
@@ -193,7 +224,7 @@ class Outliers:
         return max(_WINDOW / max(now - self._recent[0][1], 0.001) / _LOW_RATE, 1.0)
 
     def fails_several_keys(self, node: NodeInfo) -> bool:
-        """Return whether the state of one key cannot explain the failures of a node since its last success."""
+        """Return whether a node has failed for several keys since its last success, so one key is not the cause."""
         return self._suspect(node).keys > 1
 
     def is_ejected(self, node: NodeInfo) -> bool:
@@ -201,6 +232,10 @@ class Outliers:
         return bool(self._ejections.get(node, self._method) or self._ejections.get(node, ALL_METHODS))
 
     def _on_peers(self, node: NodeInfo, outcomes: deque[_Outcome], since: float = -math.inf) -> list[float | None]:
+        """Return the durations of the attempts on a node's peers that ended at ``since`` or later; None is a failure.
+
+        Nodes that are ejected for silence still count as peers.
+        """
         methods = (self._method, ALL_METHODS)
         ejected = self._ejections.current.values()
         others = {
@@ -210,11 +245,12 @@ class Outliers:
         return [seconds for peer, end, seconds in outcomes if peer.id not in others and end >= since]
 
     def _share_on_peers(self, node: NodeInfo) -> float:
+        """Return the estimated share of attempts that fail on a node's peers."""
         outcomes = self._on_peers(node, self._recent)
         return max((outcomes.count(None) + _UNKNOWN_SHARE) / (len(outcomes) + 1), _LEAST_SHARE)
 
     def works_elsewhere(self, node: NodeInfo, *, if_unknown: bool = False) -> bool:
-        """Return whether an attempt on another node will probably succeed."""
+        """Return whether an attempt on another node will probably succeed; ``if_unknown`` if none had an attempt."""
         outcomes = self._on_peers(node, self._recent)
         return outcomes.count(None) < _RARE_SHARE * len(outcomes) if outcomes else if_unknown
 
@@ -224,8 +260,11 @@ class Outliers:
         return bool(times) and times[len(times) * 9 // 10] <= _JOB_SECONDS
 
     def late_after(self, node: NodeInfo, now: float, running: float = 0.0) -> float:
-        """Return the seconds after which an attempt is late, given those of the oldest one that runs on a peer."""
-        while self._late and self._late[0][1] < now - MAX_PAUSE:
+        """Return the seconds after which an attempt on a node is late; infinite if it never is.
+
+        ``running`` is the age in seconds of the oldest attempt that still runs on a peer.
+        """
+        while self._late and self._late[0][1] < now - MAX_PAUSE:  # [0][1] is the end of the oldest attempt.
             self._late.popleft()
         outcomes = self._on_peers(node, self._recent) + self._on_peers(node, self._late)
         times = sorted([seconds for seconds in outcomes if seconds is not None])

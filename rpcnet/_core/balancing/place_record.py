@@ -1,13 +1,22 @@
 """The state of one place that runs jobs, and the evidence behind it.
 
+A *job* is a call of a method with ``concurrency``, and a *place* is a node or a worker process that runs jobs. A broken
+place fails jobs quickly, but so does a healthy place that gets a row of bad inputs. :class:`PlaceRecord` keeps the
+evidence about one place. ``places.py`` compares the places with each other, and ``retry_choice.py`` ranks them for
+retries. A place moves between these states, and returns to ``HEALTHY`` from any of them as soon as it works::
+
+    HEALTHY --(a job fails)--> SUSPECT --(it is to blame)--> PAUSED <--(the trial fails)-- ON_TRIAL
+                                                                +-----(the pause is over)----->
+
 The rules of this file:
 
-* Only ``TRANSITIONS`` changes a state. A place finds out itself whether it works, and ``places.py`` compares it with
-  the others.
-* A place works unless its latest job has failed. Jobs count in the order of their start, and one that outlasts
-  failures counts as a success while it runs.
-* A place is *proven broken* if a job that has failed there has succeeded elsewhere, since its failures began. A job
-  that fails elsewhere too is a *bad input*.
+* Only ``TRANSITIONS`` changes a state. The record finds out itself whether its place works. Whether the place is to
+  blame depends on the other places, so ``places.py`` decides that.
+* A place *works* unless its latest job has failed, where jobs count in the order of their start.
+* A running job that has already lasted much longer than the failures took has *outlasted* them. It counts as a success
+  for as long as it runs.
+* A place is *proven broken* if a job that has failed there has succeeded elsewhere, since the place's failures began.
+  A job that fails elsewhere too is a *bad input*.
 """
 
 from __future__ import annotations
@@ -18,36 +27,39 @@ from math import inf
 import attrs
 
 FEW_FAILURES = 4
-"""So many in a row may be chance. More would spend attempts on broken places, and fewer would idle unlucky ones."""
+"""Up to this many failures in a row may be chance. More would spend attempts on broken places, and fewer would leave
+unlucky places idle."""
 BAD_INPUTS_FOR_TRUST = 3
-"""Fewer would send good jobs back to a flaky place, and more would queue bad inputs for a small one."""
+"""After this many of its failures have turned out to be bad inputs, a place is trusted with retries. Fewer would send
+good jobs back to a flaky place, and more would make bad inputs queue for a small place."""
 _PROOF_LIFETIME = 600.0
-"""Seconds for which a proof prevents trust; the same trade."""
+"""Seconds for which a place is not trusted after it was proven broken. The trade-off is the same."""
 _IDLE_JOBS = 3
 _MIN_IDLE = 5.0
-"""The rest before a retry tests a failing place. A shorter one finds a repair sooner, and costs more attempts."""
+"""A failing place rests for three average jobs, and at least this many seconds, before a retry tests it. A shorter rest
+finds a repair sooner, but costs more attempts."""
 
 
 class State(enum.Enum):
     """Which new jobs a place gets."""
 
     HEALTHY = enum.auto()
-    """As many as it has slots."""
+    """The place gets as many jobs as it has slots."""
     SUSPECT = enum.auto()
-    """The same, because the inputs may be to blame for its failures. But retries avoid it."""
+    """It still gets new jobs, because the inputs may be to blame for its failures. But retries avoid it."""
     PAUSED = enum.auto()
-    """None."""
+    """It gets no jobs."""
     ON_TRIAL = enum.auto()
-    """One at a time."""
+    """It gets one job at a time."""
 
 
 class Finding(enum.Enum):
-    """What is true of a place now. Each is one of a pair."""
+    """What is true of a place now. The findings come in three pairs of opposites."""
 
     WORKS = enum.auto()
     FAILS = enum.auto()
     TO_BLAME = enum.auto()
-    """It keeps failing while another place does better, and no proof is outstanding."""
+    """The place keeps failing while another place does better, and no proof of that is still awaited."""
     NOT_TO_BLAME = enum.auto()
     PAUSE_RUNS = enum.auto()
     PAUSE_IS_OVER = enum.auto()
@@ -69,53 +81,59 @@ TRANSITIONS = {
 
 @attrs.define(eq=False)
 class FailureRun:
-    """The failures of a place since its latest success."""
+    """The failures of a place since its latest success, which are called a *run*."""
 
     since: float
-    """The start of the first one."""
+    """When the first failed job began."""
     tried_at: float = -inf
-    """The end of the latest one, apart from retries that seem to be bad inputs."""
+    """When the latest failed job ended. Retries that seem to be bad inputs do not count."""
     length: int = 0
+    """The number of failures."""
     allowed: int = 1
-    """The length up to which it costs no pause."""
+    """Up to this length, the run costs no pause."""
     doubted: int = 0
-    """The length at which it has last caused extra trials elsewhere."""
+    """The length at which this run has last caused extra trials of other places."""
     hangs: bool = False
-    """Whether the latest one was a timeout."""
+    """Whether the latest failure was a timeout."""
     fails_after: float = 0.0
-    """The seconds that the latest one has taken."""
+    """The seconds that the latest job took to fail."""
     quickest: float = inf
-    """The fewest seconds that one of them has taken."""
+    """The fewest seconds that a job took to fail."""
     pause: float = 0.0
+    """The length of the latest pause in seconds; 0 if there was none."""
     resumes_at: float = -inf
-    """These two only hold a place back while it is to blame."""
+    """The end of that pause. A pause only holds a place back while the place is to blame."""
     lacks_proof: bool = False
-    """Whether its jobs are repeated, and none has succeeded elsewhere since the latest bad input."""
+    """Whether a proof is awaited: the failed jobs are retried, and none has succeeded since the latest bad input."""
 
     def cancel_pause(self) -> None:
-        """End the pause, and let the next one be a first one."""
+        """End the pause, and reset the backoff, so that the next pause is as short as a first one."""
         self.pause = 0.0
         self.resumes_at = -inf
 
 
 @attrs.define(eq=False)
 class PlaceRecord:
-    """One place. :meth:`check_health` must follow each change of ``succeeded``, ``lasting`` or ``run``."""
+    """What is known about one place. Call :meth:`check_health` after changing ``succeeded``, ``lasting`` or ``run``.
+
+    All floats are times, and ``-inf`` means never.
+    """
 
     state: State = State.HEALTHY
     succeeded: float = -inf
-    """The start of its latest job that has succeeded."""
+    """The start of the latest job that has succeeded here."""
     lasting: float = -inf
-    """The start of its latest running job that has outlasted failures."""
+    """The start of the latest running job that has outlasted the failures, even allowing for jitter."""
     hopeful: float = -inf
-    """The same without allowing for jitter, during which hundreds of jobs can fail."""
+    """Like ``lasting``, but without waiting out the allowance for jitter, during which hundreds of jobs can fail."""
     ended_at: float = -inf
-    """When its latest job has ended."""
+    """When the latest job has ended here."""
     run: FailureRun = attrs.Factory(lambda: FailureRun(-inf))
+    """The current run of failures, or the last one if the place is healthy."""
     blamed_at: float = -inf
     """When a job that had failed here has last succeeded elsewhere."""
     bad_inputs: int = 0
-    """How many have failed elsewhere too."""
+    """How many jobs that have failed here have failed elsewhere too."""
 
     def apply(self, finding: Finding) -> None:
         self.state = TRANSITIONS.get((self.state, finding), self.state)
@@ -139,15 +157,17 @@ class PlaceRecord:
 
     @property
     def hangs(self) -> bool:
+        """Whether the place is failing, and its latest failure was a timeout."""
         return self.run.hangs and not self.is_healthy
 
     @property
     def standing(self) -> float:
-        """The start of its latest job that has not failed; infinity if it is healthy."""
+        """How recently the place may have worked: the start of its latest job that has not failed; inf if healthy."""
         return inf if self.is_healthy else max(self.hopeful, self.worked)
 
     @property
     def is_proven_broken(self) -> bool:
+        """Whether a job that failed here has succeeded elsewhere since the current failures began."""
         return self.blamed_at > self.run.since
 
     @property
@@ -162,5 +182,5 @@ class PlaceRecord:
         return inf if self.is_healthy or self.hangs else self.run.tried_at + least
 
     def is_trusted(self, now: float) -> bool:
-        """Return whether it is healthy, and the jobs that it has failed were bad inputs."""
+        """Return whether the place is healthy, and the jobs that it has failed lately were bad inputs."""
         return self.is_healthy and self.bad_inputs >= BAD_INPUTS_FOR_TRUST and now >= self.blamed_at + _PROOF_LIFETIME

@@ -1,18 +1,26 @@
 """Keeps a broken place from using up a batch, without taking bad inputs for a broken place.
 
-A *place* runs jobs, the calls of a method with ``concurrency``. For a client it is a node, and for a node a worker
-process. A broken place fails in milliseconds, so it always has a free slot, and ``outliers.py``, which compares
-finished attempts, takes its failures for universal. But a healthy place fails a row of bad inputs just as quickly. Only
-running the same job elsewhere tells them apart.
+A *job* is a call of a method with ``concurrency``, and a *place* runs jobs. For a client, the places are the nodes; for
+a node, they are its worker processes. A broken place fails in milliseconds, so it always has a free slot, and gets most
+jobs of a batch. ``outliers.py`` compares finished attempts, and would conclude that nearly all jobs fail. But a healthy
+place fails a row of bad inputs just as quickly. Only running the same job elsewhere tells the two cases apart.
 
-``place_record.py`` has the states of a place, and ``retry_choice.py`` chooses places for retries. The rules of this
-file:
+For example, node b lacks a package. It fails the jobs 1, 2 and 3, which are retried on node a. Until one of them
+succeeds there, they may be bad inputs, and b goes on getting jobs. The first success on a is the *proof* that b is
+broken. Now b *pauses*, and afterwards gets one job as a *trial*. If that fails too, the pause doubles.
 
-* A place that fails jobs in a row is *to blame* while another one does better. It pauses, and the pause doubles.
-* Blame needs proof. If the failed jobs are repeated, the place only pauses once one of them has succeeded elsewhere.
-* If a long job may be delaying a proof, many quick failures count as one, so that retries probe their place.
-* When a place recovers, its failures had another cause. So the others get a trial immediately.
-* The place that does best may break too. While it keeps failing, those that have failed less get extra trials.
+``place_record.py`` has the states of a place, and ``retry_choice.py`` chooses places for retries. A *run* is the
+failures of a place since its latest success. A running job has *outlasted* the failures if it has lasted twice as long
+as they took, and then counts as a success. The rules of this file:
+
+* A place that fails jobs in a row is *to blame* while another place does better. Only a place that is to blame pauses.
+* Blame needs proof, if proof can be had. So if the failed jobs are retried, the place only pauses once one of them has
+  succeeded elsewhere.
+* The retries may be waiting behind a long job, which delays the proof. Many quick failures then stand in for the proof,
+  so that retries may test whether the place has been repaired.
+* When a place recovers by itself, its failures had some other cause, which may also explain the failures of the other
+  places. So these places get a trial immediately.
+* The place that does best may break too. While it keeps failing, places that have failed less get extra trials.
 * The processes of a pool share a machine and its code, so at most half of them pause without proof.
 """
 
@@ -31,45 +39,50 @@ from .retry_choice import RetryChoice
 
 K = TypeVar("K", bound=Hashable)
 _JITTER = 0.05
-"""Seconds that the network and the event loops may add to a failure. Shorter pauses are skipped."""
+"""Seconds that the network and the event loops may add to a failure. A pause that would be shorter is skipped."""
 _PAUSE_PER_JOB = 0.2
-"""The first pause is at least this share of a job, or of a second. That costs little, and saves several trials."""
+"""The first pause is at least this share of an average job, or of a second if jobs are longer. That costs little, and
+saves several trials."""
 _FORGET_AFTER = 3 * MAX_PAUSE
 """Seconds without a job after which a pause is forgotten. That may cost a job, but an idle client needs no timer."""
 _STEADY_WEIGHT = 10
-"""No later job moves the average by more than a tenth of its difference, so that pauses and patience are steady."""
+"""One job moves the average length by at most a tenth of the difference, so that pauses and waits are steady."""
 _FAR_MORE = 6
-"""Failures of the best place for each trial elsewhere. Fewer find a working place sooner, and feed broken ones more."""
+"""A run that is this many times longer than another is clearly worse. Also, the best place fails this many jobs for
+each extra trial elsewhere: fewer would find a working place sooner, but feed more jobs to broken places."""
 _MAX_PLACES = 4096
 
 
 class Failure(NamedTuple, Generic[K]):
-    """An earlier attempt of a job."""
+    """An earlier attempt of a job: where it failed, and when it began."""
 
     place: K
     begun: float
 
 
 class Places(Generic[K]):
-    """How some places run the jobs of one method. :meth:`review` applies what the other methods record.
+    """Judges the places that run the jobs of one method. ``K`` is the type of the key that names a place.
+
+    The owner reports the outcome of each job, then calls :meth:`review`, and reads :attr:`paused`.
 
     Args:
-        share_one_machine: whether they are the processes of one pool.
+        share_one_machine: whether the places are the processes of one pool.
     """
 
     def __init__(self, *, share_one_machine: bool = False) -> None:
         self._share_one_machine = share_one_machine
         self._places: BoundedDict[K, PlaceRecord] = BoundedDict(_MAX_PLACES)
         self._fails_after = 0.0
+        """The seconds that the latest failure in any place took."""
         self.failing: dict[K, PlaceRecord] = {}
         """The places that have failed recently. Without any, no review is needed."""
         self.paused: dict[K, int] = {}
-        """The places that were paused or on trial at the last review, and how many new jobs they may get."""
+        """The places that were paused or on trial at the last review, and how many new jobs each may get: 0 or 1."""
         self._durations = Durations(_STEADY_WEIGHT)
 
     @property
     def job_seconds(self) -> float | None:
-        """The moving average of the jobs that have succeeded."""
+        """The moving average of the length of successful jobs; None before the first result."""
         return self._durations.mean
 
     def _place(self, key: K) -> PlaceRecord:
@@ -81,7 +94,7 @@ class Places(Generic[K]):
     # --- outcomes
 
     def succeeded(self, key: K, begun: float, now: float, earlier: Iterable[Failure[K]] = ()) -> None:
-        """Count a job with a result, given its earlier attempts."""
+        """Count a job that has succeeded. Each other place where it has failed ``earlier`` is now proven broken."""
         place = self._place(key)
         place.succeeded = max(place.succeeded, begun)
         place.ended_at = now
@@ -90,23 +103,25 @@ class Places(Generic[K]):
         self._durations.record(now - begun, now)
         for failure in earlier:
             if failure.place != key:
-                other = self._place(failure.place)
-                other.blamed_at = now
-                if failure.begun >= other.run.since:
-                    other.run.lacks_proof = False
+                blamed = self._place(failure.place)
+                blamed.blamed_at = now
+                if failure.begun >= blamed.run.since:
+                    blamed.run.lacks_proof = False
 
     def failed(
         self, key: K, begun: float, now: float, earlier: Collection[Failure[K]] = (), *, hangs: bool = False
     ) -> int:
-        """Count a job that has failed or timed out; return how many have done so in a row in its place."""
+        """Count a job that has failed, or timed out if ``hangs``; return the length of the run in its place."""
         place = self._place(key)
         place.ended_at = now
         if begun in (place.lasting, place.hopeful):
+            # This job has counted as a success while it ran.
             place.lasting = place.hopeful = -inf
             place.check_health()
         for failure in [each for each in earlier if each.place != key]:
             self._place(failure.place).bad_inputs += 1
-            self._demand_proof(failure)  # again, since an older one may have come from an error that has passed
+            self._demand_proof(failure)  # An older proof may have come from an error that has passed.
+
         if place.is_healthy:
             place.run = FailureRun(begun)
             place.check_health()
@@ -115,6 +130,8 @@ class Places(Generic[K]):
         got_further = earlier and now - begun > max(2 * run.quickest + _JITTER, (self.job_seconds or 0.0) / 2)
         if run.length == 1 or not (got_further or len({each.place for each in earlier} - {key}) > 1):
             run.tried_at = now
+
+        # Only a job that began after the last pause doubles the pause, so jobs that were sent together count once.
         if run.length > run.allowed and (begun >= run.resumes_at or run.pause < _JITTER):
             # Jobs that were sent together count once.
             first = max(now - begun, _PAUSE_PER_JOB * min(self.job_seconds or 1.0, 1.0))
@@ -133,11 +150,12 @@ class Places(Generic[K]):
             self._demand_proof(failure)
 
     def _demand_proof(self, failure: Failure[K]) -> None:
+        """Let a place wait for a proof before it pauses, if this failure belongs to its current run."""
         run = self._place(failure.place).run
         run.lacks_proof |= failure.begun >= run.since
 
     def reconsider(self, now: float) -> bool:
-        """Let each place have its next trial now, because a job cannot wait; return whether one had to wait."""
+        """End all pauses with a trial now, because a job cannot wait; return whether any pause was still running."""
         waiting = [
             place.run for key, place in self.failing.items() if key in self.paused and place.run.resumes_at > now
         ]
@@ -153,6 +171,7 @@ class Places(Generic[K]):
         for key, place in list(self.failing.items()):
             run = place.run
             if place.is_healthy and run.length > 1:
+                # The place has recovered. Shortening its run keeps the next review from excusing the others again.
                 self._excuse(run.length, now)
                 run.length = 1
                 run.doubted = 0
@@ -163,6 +182,8 @@ class Places(Generic[K]):
                 place.apply(Finding.NOT_TO_BLAME)
             else:
                 due = min([due, *[at for at in (run.resumes_at, forget_at) if at > now]])
+
+        # Decide which of the remaining places pause.
         blamed = self._to_blame(keys, now)
         self.paused = {}
         for key, place in self.failing.items():
@@ -184,6 +205,7 @@ class Places(Generic[K]):
             if now < (rested_at := place.rested_at(usual or 0.0)):
                 due = min(due, rested_at)
             elif any(-inf < self._place(key).lasting <= run.tried_at for key in keys):
+                # Some place is still busy with a job that it had begun before the latest of these failures.
                 place.blamed_at = now
         return due
 
@@ -191,7 +213,8 @@ class Places(Generic[K]):
         """Note the jobs that have outlasted failures.
 
         Returns:
-            The places that run a job from after the start of their failures, and when the next job will outlast one.
+            The places that run a job which began during their current run of failures, and the next time at which a
+            job will have outlasted the failures.
         """
         with_job = set[K]()
         due = inf
@@ -214,7 +237,10 @@ class Places(Generic[K]):
         return with_job, due
 
     def _excuse(self, length: int, now: float) -> None:
-        """Try the other places, because one has recovered from so many failures. Processes may fail as often."""
+        """End the pauses of all places that do not hang, because one place has recovered from ``length`` failures.
+
+        The processes of a pool are alike, so each of them may then fail that many jobs too before it pauses.
+        """
         for run in [place.run for place in self.failing.values() if not place.run.hangs]:
             run.resumes_at = min(run.resumes_at, now)
             if self._share_one_machine and run.length <= length:
@@ -222,7 +248,10 @@ class Places(Generic[K]):
                 run.pause = 0.0
 
     def _doubt(self, run: FailureRun, now: float) -> None:
-        """Try the places that pause without proof and after fewer failures, whenever this run has grown by a few."""
+        """Give other places extra trials, because the place that does best keeps failing: ``run`` is its run.
+
+        This happens once in ``_FAR_MORE`` failures, for the places that pause without proof and after fewer failures.
+        """
         if run.length < run.doubted + _FAR_MORE:
             return
         run.doubted = run.length
@@ -232,7 +261,7 @@ class Places(Generic[K]):
                 place.run.pause, place.run.resumes_at = place.run.pause / 2, now  # a failure doubles it again
 
     def _to_blame(self, keys: Collection[K], now: float) -> set[K]:
-        """Return the places that pause. Those that do no worse than the others start afresh."""
+        """Return the places that are to blame, and so pause. Places that are no worse than the others start afresh."""
         places = [self._place(key) for key in keys]
         best = max([each.standing for each in places], default=-inf)
         all_hang = all(each.hangs for each in places)
@@ -274,9 +303,9 @@ class Places(Generic[K]):
             tried: the place of each earlier attempt.
             waits_since: when the job began to wait.
             now: the time.
-            is_last: whether it may have no attempt after this one.
+            is_last: whether the coming attempt may be the job's last.
             is_busy: returns whether a place is known to run a job.
-            slots_of: returns the size of a place.
+            slots_of: returns how many slots a place has.
             are_urgent: whether the wait for the safest places may cost all retries their deadlines.
         """
         key_of = {self._place(key): key for key in keys}
@@ -294,7 +323,10 @@ class Places(Generic[K]):
         return [key_of[place] for place in choice.among(list(key_of))]
 
     def all_fail_since(self, keys: Iterable[K]) -> float | None:
-        """Return since when all places keep failing jobs quickly, while earlier jobs still run; None if they do not."""
+        """Return since when all places keep failing jobs quickly, while earlier jobs still run; None if they do not.
+
+        That is the sign of an outage of something that all places share; see ``cooldown.py``.
+        """
         places = [self._place(key) for key in keys]
         quick = (self.job_seconds or 0.0) / 2
         if any(each.is_healthy or each.run.length < 2 or each.run.fails_after >= quick for each in places):
@@ -316,10 +348,12 @@ class Places(Generic[K]):
         return self._place(key).blamed_at > -inf
 
     def delay_after(self, earlier: Sequence[Failure[K]]) -> float:
-        """Return how long a job rests if it has met a broken place, and then one that may just have broken.
+        """Return the seconds for which a job waits before its third attempt, given its ``earlier`` attempts.
 
-        Others may have broken at the same moment. Other jobs find that out meanwhile, so one rest is enough.
+        A job waits for the time of one average job if it has failed first on a broken place, and then on a place that
+        used to work. Further places may have broken at the same moment. Other jobs find that out in the meantime, so
+        one wait is enough.
         """
-        places = [self._place(each.place) for each in earlier]
+        places = [self._place(failure.place) for failure in earlier]
         is_at_risk = len(places) == 2 and places[0].is_proven_broken and places[1].has_worked
         return (self.job_seconds or 0.0) if is_at_risk else 0.0

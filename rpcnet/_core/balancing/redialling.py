@@ -1,5 +1,8 @@
 """Redialling: when to connect to an unreachable address again.
 
+To *dial* is to open a connection. A client that dialled a dead address for every call would waste time and datagrams,
+so it waits with exponential backoff, and prefers other nodes in the meantime.
+
 The rules of this file:
 
 * An address is unreachable from a failed dial until the next successful one. The pause after each failure doubles from
@@ -37,7 +40,9 @@ class _Failure:
     """The latest failure to reach an address."""
 
     count: int
+    """How many dials have failed in a row."""
     again_at: float
+    """When the address may be dialled again."""
     error: RpcNetError
 
 
@@ -46,7 +51,7 @@ class Redialling:
 
     Args:
         shortest: the longest pause after the first failure, in seconds.
-        longest: the limit to which it grows, in seconds.
+        longest: the limit to which the pause grows, in seconds.
         rng: the source of jitter.
     """
 
@@ -58,14 +63,15 @@ class Redialling:
         self.unreachable: Collection[DialKey] = self._failures
         """A live view of the addresses whose last dial failed; usually empty."""
         self._divided: BoundedDict[int, tuple[Nodes, Nodes, Nodes]] = BoundedDict(_MAX_SETS)
+        """Cached results of :meth:`divide`, by the id of a tuple: (that tuple, its reachable nodes, the others)."""
 
     def divide(self, nodes: Nodes) -> tuple[Nodes, Nodes]:
         """Return the reachable and the unreachable nodes; the same tuples as long as nothing changes."""
         known = self._divided.get(id(nodes))
-        if known is None:  # holding the tuple keeps its id from being reused
+        if known is None:  # The entry holds the tuple, which keeps its id from being reused.
             lost = tuple([node for node in nodes if (node.address, node.name) in self._failures])
-            others = tuple([node for node in nodes if (node.address, node.name) not in self._failures])
-            known = self._divided[id(nodes)] = (nodes, others if lost else nodes, lost)
+            reachable = tuple([node for node in nodes if (node.address, node.name) not in self._failures])
+            known = self._divided[id(nodes)] = (nodes, reachable if lost else nodes, lost)
         return known[1:]
 
     def pause(self, key: DialKey, now: float) -> float:

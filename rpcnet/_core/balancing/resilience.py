@@ -1,20 +1,28 @@
 """Retries: when a failed call is repeated, and how long it waits first.
 
-The rules of this file:
+:class:`RetryPolicy` has the user's settings, :class:`RetryBudget` limits the retries of a whole client, and
+:class:`RetryState` decides for one call. A *job* is a call of a method with ``concurrency``, and a *place* is a node or
+worker process that runs jobs.
+
+Which failures are retried:
 
 * A call is repeated only if nothing can run twice: it reached no handler, or its method is idempotent.
 * Only failures that may not recur are retried: a node that is gone or full. A declared error is an answer.
-* ``Internal`` may be caused by the call. So it is retried once, and only while the method works on other nodes.
-* ``Unavailable`` from a deeper tier was already retried there. Once such retries have failed too, it is treated like
-  ``Internal`` for a minute, so that they do not multiply along a chain of services.
-* A job is also retried after ``Internal``, once for each further place; see ``places.py``. A policy with more attempts
-  than the default was chosen to outlast an outage, so it uses them all.
+* ``Internal`` may be caused by the call itself. So it is retried once, and only while the method works on other nodes.
+* A handler may fail with ``Unavailable`` because a service that it calls is down. That inner call was already retried.
+  Once the retries of the outer call have failed too, this error is treated like ``Internal`` for a minute, so that
+  retries do not multiply along a chain of services.
+* After ``Internal``, a job is retried once for each further place; see ``places.py``. A policy with more attempts than
+  the default was chosen to outlast an outage, so a job then uses all attempts, even on the same places.
+* A message that is too large for one worker is not retried on others, because they share one configuration.
+
+How often, and when:
+
 * Waits are exponential with full jitter ("Exponential Backoff and Jitter", AWS Architecture Blog, 2015), so that
   callers that failed together do not return together.
-* While a call waits for workers, attempts on nodes that are down but not declared failed yet do not count: they send
-  nothing, and dials have pauses of their own.
-* The refusal of a draining node does not count, once per node: an autoscaler stops many nodes at the same moment.
-* A message that is too large for one worker is not retried on others, because they share one configuration.
+* A call may wait for workers to appear. During that time, attempts on nodes that are down but not yet declared failed
+  do not count towards ``max_attempts``: they send nothing, and connecting has a backoff of its own.
+* The refusal of a draining node does not count either, once per node: an autoscaler stops many nodes at the same time.
 * All calls of a client share a budget, so retries stay a small part of the traffic when many calls fail at once (as in
   Finagle's RetryBudget and gRPC's retry throttling).
 """
@@ -129,21 +137,25 @@ def may_retry(error: BaseException, *, idempotent: bool) -> bool:
 
 
 class Prospect(enum.Enum):
-    """Whether another attempt can help after an error that :func:`is_doubtful`."""
+    """Whether another attempt can help after an error for which :func:`is_doubtful` is true."""
 
     NONE = enum.auto()
+    """Another attempt would fail too."""
     ONCE = enum.auto()
-    """The method works on other nodes."""
+    """The method works on other nodes, so one retry is worthwhile."""
     GOOD = enum.auto()
-    """The error is retried like that of a lost node."""
+    """The call is retried as if its node had been lost."""
     JOB = enum.auto()
-    """The same, for a job that has run. Slots bound such retries, so bad inputs must not use up the budget."""
+    """Like ``GOOD``, for a job that has run. Slots already bound these retries, so they take nothing from the budget,
+    which bad inputs would otherwise use up."""
 
 
 def is_doubtful(error: BaseException) -> bool:
     """Return whether only a comparison with other nodes can tell if a retry after this error is useful."""
     if isinstance(error, Internal):
+        # Neither an error of this client, nor a declared error, which has fields.
         return not error.is_local and error.wire_fields is None
+    # ``hops`` shows that the error comes from a call that the handler has made.
     return isinstance(error, Unavailable) and bool(error.hops)
 
 
@@ -165,18 +177,23 @@ class RetryState:
         self._budget = budget
         self._wait_for_worker = wait_for_worker
         self._waits_until = -math.inf
+        """The end of the wait for workers."""
         self._uncounted = 0
+        """The attempts that have reached no node during that wait."""
         self._avoided: list[str] = []
+        """The id of the node of each attempt, in order."""
         self._draining: list[str] = []
+        """The nodes that have refused this call because they are draining."""
         self._has_doubted = False
+        """Whether an attempt has already failed with a doubtful error."""
         self.failures: int = 0
         self.hedges = 0
-        """Attempts that were made beside another. A race of attempts counts as one failure."""
+        """The attempts that were started while another one still ran. Such a race counts as one failure."""
 
     def has_attempts_left(self) -> bool:
         """Return whether the policy and the budget allow an attempt after the current ones."""
-        made = self.failures - len(self._draining) - self._uncounted + self.hedges + 1
-        return made < self._policy.max_attempts and self._budget.tokens >= 1
+        n_attempts = self.failures - len(self._draining) - self._uncounted + self.hedges + 1
+        return n_attempts < self._policy.max_attempts and self._budget.tokens >= 1
 
     def on_failure(
         self,
@@ -191,12 +208,12 @@ class RetryState:
         """Decide what follows a failed attempt, on the node that was last passed to :meth:`avoid`.
 
         Args:
-            error: how it ended.
+            error: the error with which the attempt ended.
             idempotent: whether the method may run twice.
             rng: the source of jitter.
             now: the time, on the clock of ``deadline``.
             deadline: when the caller stops waiting.
-            prospect: that of another attempt.
+            prospect: how likely another attempt is to succeed, if the error is doubtful.
 
         Returns:
             Seconds to wait before the next attempt, or None to raise the error. If the wait would end after the
@@ -205,6 +222,8 @@ class RetryState:
         if not self.failures:
             self._waits_until = now + self._wait_for_worker
         self.failures += 1
+
+        # Decide whether this attempt counts towards ``max_attempts``.
         has_reached = not (isinstance(error, (Unavailable, Unauthenticated)) and error.never_ran)
         is_uncounted = not has_reached and now < self._waits_until
         if _is_from_drain(error) and self._avoided and self._avoided[-1] not in self._draining:
@@ -222,6 +241,8 @@ class RetryState:
             is_useful = may_retry(error, idempotent=idempotent)
         if counted + self.hedges >= policy.max_attempts or policy.max_attempts == 1 or not is_useful:
             return None
+
+        # Choose the backoff, and pay for the retry from the budget.
         delay = rng.random() * policy.backoff(self.failures)
         is_free = is_uncounted or (prospect is Prospect.JOB and policy.budget_burst > 0)
         if now + delay >= deadline or not (is_free or self._budget.withdraw()):
@@ -233,7 +254,7 @@ class RetryState:
         self._avoided.append(node_id)
 
     def forget(self, node_id: str) -> None:
-        """Stop avoiding a node, because its attempt was not sent, or says nothing about it."""
+        """Stop avoiding a node, because the attempt was not sent, or says nothing about the node."""
         self._avoided = [avoided for avoided in self._avoided if avoided != node_id]
 
     @property

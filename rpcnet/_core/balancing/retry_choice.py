@@ -1,12 +1,18 @@
 """Chooses the places for whose slots a failed job waits. A late job is better than a lost one.
 
+A *job* is a call of a method with ``concurrency``, and a *place* is a node or a worker process that runs jobs. A job
+has only a few attempts. The places with a free slot are often the broken ones, because they fail quickly. So a retry
+does not take any free slot, but waits for a place that is likely to work, even if that place is busy.
+``place_record.py`` has the evidence about each place, and explains *proven broken*, *bad input* and *run*.
+
 The rules of this file:
 
-* A retry waits for the untried places that come first in one ranking, :meth:`RetryChoice._rank`.
-* Those may be small or busy. So after the time of a job, it also takes a *second choice*, which probably works.
-* With an attempt to spare, it then also *probes* places that may work. One that has failed the whole batch gets no new
-  job that could show its repair.
-* It stops waiting for a place on which its caller has had no job for long: the slots there may be stuck.
+* A retry waits for the best of the places that it has not tried; :meth:`RetryChoice._rank` orders them.
+* The best places may be small or busy. So when the retry has waited for the time of an average job, it also accepts a
+  *second choice*: a place that probably works too.
+* If the job would have another attempt afterwards, it then also *probes* places that only may work. Without such
+  probes, a place that has failed the whole batch would get no new job that could show its repair.
+* A retry stops waiting for a place on which its caller has had no job for a long time: the slots there may be stuck.
 """
 
 from __future__ import annotations
@@ -18,28 +24,34 @@ import attrs
 
 from .place_record import FEW_FAILURES, PlaceRecord
 
+# The patience is the time for which a retry waits for slots that may be stuck. A shorter one spends attempts on broken
+# places while the good places are only busy.
 _PATIENCE_IN_JOBS = 10
 _MIN_PATIENCE = 60.0
-"""The wait for slots that may be stuck. A shorter one spends attempts on broken places while others are only busy."""
-_UNKNOWN_PATIENCE = 600.0
-_HUNG_PATIENCE = 2.0
-"""The same before the first result, when jobs may be long, and after a timeout, when slots probably are stuck."""
+_UNKNOWN_PATIENCE = 600.0  # Before the first result, when jobs may be long.
+_HUNG_PATIENCE = 2.0  # After a timeout, when the slots probably are stuck.
 _NEGLIGIBLE_SHARE = 1 / 6
-"""The share of all slots that may stay idle after a repair, so that no job risks an attempt for it."""
+"""If rested places have no more than this share of all slots, no job risks an attempt to test them."""
 
 
 @attrs.frozen(kw_only=True)
 class RetryChoice:
-    """A failed job at one moment. ``Places.for_retry`` describes the fields."""
+    """The choice of places for one failed job, at one moment."""
 
     tried: Collection[PlaceRecord]
+    """The place of each earlier attempt."""
     waits_since: float
+    """When the job began to wait for this attempt."""
     now: float
     is_last: bool
+    """Whether this attempt may be the job's last."""
     is_urgent: bool
+    """Whether the wait for the safest places may cost all retries their deadlines."""
     is_busy: Callable[[PlaceRecord], bool]
+    """Returns whether a place is known to run a job."""
     slots_of: Callable[[PlaceRecord], int]
     job_seconds: float | None
+    """The average length of a successful job; None before the first result."""
     fails_after: float
     """The seconds that the latest failure in any place has taken."""
 
@@ -60,7 +72,11 @@ class RetryChoice:
         return [each for each in places if each in chosen]
 
     def _rank(self, place: PlaceRecord) -> tuple[bool, float, int]:
-        """Return how safe a place is: the healthy ones first, then the one that has worked last, and hung ones last."""
+        """Return how safe a place is, as a sort key in which greater is safer.
+
+        Healthy places come first, then failing places by how recently they have worked, and hung places last. The
+        merit only breaks ties.
+        """
         if not place.is_healthy:
             merit = int(place.run.length <= FEW_FAILURES)
         elif len(self.tried) > 1 and place.has_worked:  # machines often break together, so a recent success counts more
@@ -70,6 +86,7 @@ class RetryChoice:
         return not place.hangs, place.standing, merit
 
     def _seems_stuck(self, place: PlaceRecord) -> bool:
+        """Return whether the job has waited for too long for a place on which nothing is known to run or end."""
         if place.hangs:
             patience = _HUNG_PATIENCE
         elif self.job_seconds is None:
@@ -105,5 +122,6 @@ class RetryChoice:
         return found
 
     def _may_have_had_bad_inputs(self, place: PlaceRecord) -> bool:
+        """Return whether bad inputs could explain the failures of a place, and its pause, if it has one, is over."""
         may_work = place.has_worked or place.run.length <= FEW_FAILURES
         return may_work and place.may_be_innocent and self.now >= place.run.resumes_at

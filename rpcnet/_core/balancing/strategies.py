@@ -1,5 +1,7 @@
 """More load balancing strategies: by latency, by two random choices, by capacity, and by zone.
 
+A strategy chooses one of the *candidates* for a call; ``balancing.py`` has the interface and the simplest strategies.
+
 The rules of this file:
 
 * A choice takes the same time for ten workers as for ten thousand, once a set of candidates is known: anything that
@@ -27,7 +29,8 @@ _MOST_WEIGHT = 1e9
 _LOOKED_AT = 12
 """How many workers ``LatencyAware`` samples."""
 _AS_GOOD = 0.8
-"""A worker is better if its time is below this part of the other's; otherwise the best one would get all calls."""
+"""A worker only replaces the best one so far if its cost is below this share of the best one's. Otherwise a worker that
+is just slightly faster would get all calls."""
 
 
 class LatencyAware:
@@ -50,6 +53,7 @@ class LatencyAware:
         best = nodes[start]
         good = math.inf
         for look in range(looks):
+            # Many workers are sampled. A few are all visited, from a random start.
             node = nodes[int(random() * count)] if count > looks else nodes[(start + look) % count]
             node_id = node.id
             cost = (active(node_id, 0) + others(node_id, 0) + 1) * latency(node_id, usual)
@@ -84,7 +88,9 @@ class PowerOfTwoChoices:
 @attrs.frozen(eq=False)
 class _Weights:
     of: tuple[float, ...]
+    """The weight of each candidate."""
     sums: tuple[float, ...]
+    """The running totals of the weights."""
 
 
 class Weighted:
@@ -120,6 +126,7 @@ class Weighted:
         return nodes[one] if busy <= (load(nodes[other].id) + 1) / weights.of[other] else nodes[other]
 
     def _draw(self, weights: _Weights, workers: WorkerView) -> int:
+        """Return the index of a random candidate, with a probability in proportion to its weight."""
         sums = weights.sums
         return min(bisect_right(sums, workers.rng.random() * sums[-1]), len(sums) - 1)
 
@@ -142,7 +149,7 @@ class PreferZone:
     Args:
         tag: the tag that names the zone of a worker, and of the calling node.
         then: chooses among the workers of the zone, or among all; :class:`LeastConnections` by default.
-        zone: the caller's zone; by default, that in the tag of its node. Needed for clients that are not nodes.
+        zone: the caller's zone; by default, the value of the tag on its node. Needed for clients that are not nodes.
         spill_over: the average number of calls in progress per worker of the zone from which on other zones are used,
             too; a choice then takes longer the more workers the zone has. By default, they are used when calls queue on
             the chosen worker. With ``math.inf``, they are only used if the zone has no usable worker.
@@ -179,6 +186,7 @@ class PreferZone:
             return self._then.select(workers)
         node = near[0] if len(near) == 1 else self._then.select(attrs.evolve(workers, nodes=near))
         if self._spill_over is None and workers.key is None and workers.load(node.id) >= workers.capacity_of(node.id):
+            # Calls queue on the chosen worker, so choose again among all zones.
             return self._then.select(workers)
         return node
 
@@ -190,9 +198,10 @@ class PreferZone:
         return calls >= limit or (bool(others) and calls + sum([others.get(node.id, 0) for node in near]) >= limit)
 
     def _divide(self, nodes: tuple[NodeInfo, ...]) -> dict[str, tuple[NodeInfo, ...]]:
+        """Group the candidates by their zone."""
         zones: dict[str, list[NodeInfo]] = {}
         for node in nodes:
             zone = node.tags.get(self._tag)
             if zone is not None:
                 zones.setdefault(zone, []).append(node)
-        return {zone: tuple(found) for zone, found in zones.items()}
+        return {zone: tuple(members) for zone, members in zones.items()}

@@ -1,12 +1,17 @@
 """Tracks which workers can handle which calls while several versions of a service are running.
 
+During a rolling upgrade, some workers may not understand a client's call. A *contract* describes the parameters and the
+result of a method as the client knows it. When a worker turns out to be incompatible with a contract, the client
+records a :class:`Limit` here, and sends such calls to other workers from then on.
+
 The rules of this file:
 
 * Gossip contains the names of services, not their contracts. A worker counts as compatible until a connection shows
-  otherwise: through the table in its HELLO or, if hashes differ, through its own description of the method.
+  otherwise: through the table of methods in its first message (HELLO) or, if the hashes of the contracts differ,
+  through its own description of the method.
 * Each result applies to one contract and one boot of one worker, so it expires when the worker restarts.
 * A worker may serve a method with fewer parameters than the caller knows. It then gets only the calls that do not use
-  the others.
+  the additional parameters.
 * The table holds ``MAX_CONTRACTS`` contracts, and for each at most as many workers as the cluster has.
 """
 
@@ -42,7 +47,7 @@ class Limit:
     reason: str
     """The incompatibility, described for people."""
     status: Status = Status.UNIMPLEMENTED
-    """The status with which the worker rejects such calls: ``INVALID_ARGUMENT`` if it accepts others to the method."""
+    """The status with which the worker rejects such calls: ``INVALID_ARGUMENT`` if it accepts the method at all."""
 
 
 @attrs.define(eq=False)
@@ -83,6 +88,7 @@ class Compatibility:
         known = self.known.get(contract)
         if known is None:
             known = self.known[contract] = _KnownLimits()
+        # Workers of one version have equal limits, which share one object.
         same = next((other for _, other in known.limits.values() if other == limit), limit)
         known.limits[node.id] = (max(boot_id, node.boot_id), same)
         present = frozenset(here)
@@ -100,15 +106,15 @@ class Compatibility:
         key = (id(nodes), n_arguments)
         selected = known.selections.get(key)
         if selected is None or selected[0] is not nodes:
-            found = tuple([node for node in nodes if known.limit_of(node, n_arguments) is None])
-            selected = known.selections[key] = (nodes, nodes if len(found) == len(nodes) else found)
+            compatible = tuple([node for node in nodes if known.limit_of(node, n_arguments) is None])
+            selected = known.selections[key] = (nodes, nodes if len(compatible) == len(nodes) else compatible)
         return selected[1]
 
     def limits(self, contract: Contracted, n_arguments: int, nodes: Iterable[NodeInfo]) -> dict[str, Limit]:
         """Return which of these workers do not accept a call, by name, with their limits."""
         known = self.known.get(contract)
-        found = {} if known is None else {node.name: known.limit_of(node, n_arguments) for node in nodes}
-        return {name: limit for name, limit in found.items() if limit is not None}
+        by_name = {} if known is None else {node.name: known.limit_of(node, n_arguments) for node in nodes}
+        return {name: limit for name, limit in by_name.items() if limit is not None}
 
 
 def explain(limits: Mapping[str, Limit]) -> str:
@@ -133,7 +139,8 @@ _JSON_HEAD = 0x42
 def count_arguments(body: bytes) -> int:
     """Return the number of arguments in an encoded request, which is one CBOR array (RFC 8949, 3)."""
     if body[0] == _JSON_HEAD:
-        body = body[3:8]
+        body = body[3:8]  # Skip that string. The head of the array has at most five bytes.
+    # The low five bits are the length of the array, or say that the length follows in 1, 2 or 4 bytes.
     short = body[0] & 0x1F
     size = {24: 1, 25: 2, 26: 4}.get(short)
     return short if size is None else int.from_bytes(body[1 : 1 + size], "big")
