@@ -115,15 +115,16 @@ class _Slots:
         """The index of the winning candidate, by slot."""
         self._nodes = nodes
         self._orders: BoundedDict[int, array[int]] = BoundedDict(_MAX_ORDERS)
-        self._all = tuple([(node_hash, place) for place, node_hash in enumerate(self.hashes.values())])
+        self._all = tuple([(node_hash, index) for index, node_hash in enumerate(self.hashes.values())])
+        """The hash and the index of each candidate."""
         self._before: tuple[array[int], tuple[int, ...]] | None = None
         """The winners of the previous set, and for each index there the index in this set, or ``_UNKNOWN``."""
         self._new: tuple[tuple[int, int], ...] = ()
         """The entries of ``_all`` that were not in the previous set."""
         if before is not None:
-            places = {node.id: place for place, node in enumerate(nodes)}
-            self._before = before.winners, tuple([places.get(node_id, _UNKNOWN) for node_id in before.hashes])
-            self._new = tuple([self._all[place] for node_id, place in places.items() if node_id not in known])
+            indices = {node.id: index for index, node in enumerate(nodes)}
+            self._before = before.winners, tuple([indices.get(node_id, _UNKNOWN) for node_id in before.hashes])
+            self._new = tuple([self._all[index] for node_id, index in indices.items() if node_id not in known])
 
     def of(self, slot: int) -> NodeInfo:
         """Return the owner of a slot."""
@@ -143,11 +144,14 @@ class _Slots:
         """Return the index of the candidate with the highest score for a slot."""
         former = _UNKNOWN
         if self._before is not None:
-            winners, places = self._before
-            former = _UNKNOWN if winners[slot] == _UNKNOWN else places[winners[slot]]
+            old_winners, new_indices = self._before
+            if old_winners[slot] != _UNKNOWN:
+                former = new_indices[old_winners[slot]]
+        # A former winner that is still here has already beaten all candidates but the new ones.
         rivals = self._all if former == _UNKNOWN else (self._all[former], *self._new)
         salt = slot * _GOLDEN & _WORD
-        return max([(_score(salt ^ node_hash), place) for node_hash, place in rivals])[1]
+        _, winner = max([(_score(salt ^ node_hash), index) for node_hash, index in rivals])
+        return winner
 
 
 class Owners:
@@ -162,8 +166,13 @@ class Owners:
         slots = self._slots.of(workers.nodes)
         slot = slot_of(key)
         owner = slots.of(slot)
-        if spill_over == NEVER or (load := workers.load(owner.id)) < spill_over:
+        if spill_over == NEVER:
             return owner
+        load = workers.load(owner.id)
+        if load < spill_over:
+            return owner
+        # The calls on all candidates, from this client and from others. Checking the first owner against this total is
+        # far cheaper than ordering all nodes.
         total = sum([sum(map(calls.get, slots.hashes, repeat(0))) for calls in (workers.active, workers.loads.others)])
         if _has_room(load, total, len(slots.hashes) - 1, spill_over):
             return owner

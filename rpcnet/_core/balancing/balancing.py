@@ -120,8 +120,9 @@ class ByCandidates(Generic[_V]):
         known = self._sets.get(members)
         if known is None:
             known = self._sets[members] = (nodes, self._make(nodes))
-        self._tuples[id(nodes)] = (nodes, known[1])
-        return known[1]
+        _, value = known
+        self._tuples[id(nodes)] = (nodes, value)
+        return value
 
 
 class LoadBalancingStrategy(Protocol):
@@ -171,7 +172,10 @@ class LeastConnections:
         """Return one of ``workers.nodes``."""
         if len(workers.nodes) <= _FEW:
             return self._select_exactly(workers)
-        nodes, active, others, random = workers.nodes, workers.active, workers.loads.others, workers.rng.random
+        nodes = workers.nodes
+        active = workers.active
+        others = workers.loads.others
+        random = workers.rng.random
         best = nodes[0]
         fewest = math.inf
         for _ in range(_TRIES):
@@ -191,7 +195,10 @@ class LeastConnections:
         return best
 
     def _select_exactly(self, workers: WorkerView) -> NodeInfo:
-        active, others, fewest = workers.active, workers.loads.others, math.inf
+        """Compare all workers, and return a random one of the least loaded."""
+        active = workers.active
+        others = workers.loads.others
+        fewest = math.inf
         best: list[NodeInfo] = []
         for node in workers.nodes:
             count = active.get(node.id, 0) + (others.get(node.id, 0) if others else 0)

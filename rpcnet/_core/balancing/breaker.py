@@ -165,7 +165,8 @@ class Breakers:
 
     def _fails_too_often(self, record: _Record) -> bool:
         policy = self._policy
-        calls, failures = record.calls + record.earlier_calls, record.failures + record.earlier_failures
+        calls = record.calls + record.earlier_calls
+        failures = record.failures + record.earlier_failures
         return record.in_a_row >= policy.failures or (
             calls >= policy.min_calls and failures >= policy.failure_ratio * calls
         )

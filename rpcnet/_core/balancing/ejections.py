@@ -152,19 +152,29 @@ class Ejections:
     def _without_ejected(self, method: str, nodes: Nodes, tie: Tie) -> Nodes:
         """Return the nodes without the ejected ones, but never an empty tuple in place of some nodes."""
         here = {(node.id, node.boot_id) for node in nodes}
-        shut = [
-            each
-            for key, each in self.current.items()
-            if key[:2] in here and each.method in (method, ALL_METHODS) and each.breaks >= tie and not each.trials
+        in_force = [
+            ejection
+            for (node_id, boot_id, _), ejection in self.current.items()
+            if (node_id, boot_id) in here
+            and ejection.method in (method, ALL_METHODS)
+            and ejection.breaks >= tie
+            and not ejection.trials
         ]
-        silent = {each.node.id for each in shut if each.reason is Reason.SILENT}
+
+        # Sort the ejected nodes into three groups. An untimed ejection for one method is a pause from ``places.py``.
+        silent = {ejection.node.id for ejection in in_force if ejection.reason is Reason.SILENT}
         broken = {
-            each.node.id for each in shut if each.reason in _BROKEN or (each.method == method and not each.is_timed)
+            ejection.node.id
+            for ejection in in_force
+            if ejection.reason in _BROKEN or (ejection.method == method and not ejection.is_timed)
         }
         useless = broken | silent
-        slow = list(dict.fromkeys([each.node.id for each in shut if each.node.id not in useless]))
-        # A silent node may only be computing, so it is better than a broken one, which would fail a whole backlog.
-        for skipped in (broken, silent, set(slow[: max(1, int((len(nodes) - len(useless)) * self._max_share))])):
+        slow = list(dict.fromkeys([ejection.node.id for ejection in in_force if ejection.node.id not in useless]))
+        max_slow = max(1, int((len(nodes) - len(useless)) * self._max_share))
+
+        # Skip one group after the other, the worst first, unless that would leave no node. A silent node may only be
+        # computing, so it is better than a broken node, which would fail a whole backlog.
+        for skipped in (broken, silent, set(slow[:max_slow])):
             if skipped:
                 nodes = tuple([node for node in nodes if node.id not in skipped]) or nodes
         return nodes
@@ -177,14 +187,15 @@ class Ejections:
 
     def begin(self, node: NodeInfo, method: str, now: float) -> None:
         """Record that a node gets a call, which is a trial if its pause is over."""
-        for each in self._of(node, method):
-            if each is not None and each.trials:
-                each.trials -= 1
+        for ejection in self._of(node, method):
+            if ejection is not None and ejection.trials:
+                ejection.trials -= 1
                 self._note_change()
-                if each.is_timed:
-                    probation = min(max(2 * each.fails_after, _MIN_PROBATION), _MAX_PROBATION)
-                    each.restored_at = min(each.restored_at, now + probation)
-                    each.due = min(now + each.pause, each.restored_at)
+                if ejection.is_timed:
+                    # The probation lasts long enough for a failure like the last one to show.
+                    probation = min(max(2 * ejection.fails_after, _MIN_PROBATION), _MAX_PROBATION)
+                    ejection.restored_at = min(ejection.restored_at, now + probation)
+                    ejection.due = min(now + ejection.pause, ejection.restored_at)
 
     def set_trials(self, ejection: Ejection, trials: int) -> None:
         """Set how many calls a node may get now; for an ejection that this table does not time."""
@@ -201,12 +212,13 @@ class Ejections:
                 self._offer_trial(other, now)
 
     def reconsider(self, method: str, now: float, *, after: float = 0.0) -> None:
-        """Try the nodes of a method again, because they may be healthy; only ``after`` this share of their pause."""
-        for each in self.current.values():
-            if each.method == method and each.is_timed and not each.trials and each.restored_at == math.inf:
-                each.due = min(each.due, each.since + after * each.pause)
-                if each.due <= now:
-                    self._offer_trial(each, now)
+        """Cut the pauses of a method's nodes to the share ``after`` of their length, because they may be healthy."""
+        for ejection in self.current.values():
+            is_pausing = not ejection.trials and ejection.restored_at == math.inf
+            if ejection.method == method and ejection.is_timed and is_pausing:
+                ejection.due = min(ejection.due, ejection.since + after * ejection.pause)
+                if ejection.due <= now:
+                    self._offer_trial(ejection, now)
                 self._note_change()
 
     def move_keys(self, ejection: Ejection) -> None:
@@ -223,16 +235,20 @@ class Ejections:
         return min([ejection.due for ejection in self.current.values()], default=math.inf)
 
     def on_time(self, now: float) -> None:
-        """End the pauses that are over."""
-        has_free_trials = {each.node.id for each in self.current.values() if each.is_repeatable}
-        for each in [each for each in self.current.values() if each.due <= now]:
-            can_wait = each.node.id in has_free_trials and not each.is_repeatable and each.method != ALL_METHODS
-            if each.trials or now >= each.restored_at:
-                self.remove(each)
-            elif can_wait and now < each.since + MAX_PAUSE:
-                each.due = each.since + MAX_PAUSE
+        """Offer trials to the nodes whose pause is over, and end the ejections that are over."""
+        has_free_trials = {ejection.node.id for ejection in self.current.values() if ejection.is_repeatable}
+        for ejection in [ejection for ejection in self.current.values() if ejection.due <= now]:
+            can_wait = (
+                ejection.node.id in has_free_trials and not ejection.is_repeatable and ejection.method != ALL_METHODS
+            )
+            if ejection.trials or now >= ejection.restored_at:
+                # The offered trial was never used, or the probation has passed without a failure.
+                self.remove(ejection)
+            elif can_wait and now < ejection.since + MAX_PAUSE:
+                # Another method can test this node at no risk, and its success will bring this trial forward.
+                ejection.due = ejection.since + MAX_PAUSE
             else:
-                self._offer_trial(each, now)
+                self._offer_trial(ejection, now)
         self._note_change()
 
     def _offer_trial(self, ejection: Ejection, now: float) -> None:

@@ -51,7 +51,8 @@ _MAX_REMEMBERED = 4096
 
 def failing_in(tags: Mapping[str, str]) -> dict[str, str]:
     """Return the methods that a node announces as failing, with their numbers."""
-    return dict([entry.partition(":")[::2] for entry in tags.get(FAILING_TAG, "").split(",") if entry])
+    entries = [entry.partition(":") for entry in tags.get(FAILING_TAG, "").split(",") if entry]
+    return {method: number for method, _, number in entries}
 
 
 @attrs.define(eq=False)
@@ -89,22 +90,26 @@ class FailingMethods:
     def failed(self, method: int, caller: object, now: float) -> bool:
         """Count a failure; return whether ``announced`` has changed."""
         failures = self.watched.setdefault(method, _Failures())
-        run, before, failures.latest = failures.run, failures.latest, now
+        run = failures.run
+        previous_failure_at = failures.latest
+        failures.latest = now
         if method in self.announced:
-            is_news = now >= before + _TRIAL_GAP
+            is_news = now >= previous_failure_at + _TRIAL_GAP  # A client's trial has failed.
         else:
             run[caller] = min(run[caller] + 1, _MAX_PER_CALLER)
             is_unlikely = max(failures.share, _LEAST_SHARE) ** run.total() < _BY_CHANCE
             is_news = len(run) >= _MIN_CALLERS and (is_unlikely or run.total() >= _MAX_RUN)
         if is_news:
-            self.announced[method] = self._serial = self._serial % 999 + 1
+            self._serial = self._serial % 999 + 1
+            self.announced[method] = self._serial
         return is_news
 
     def expire(self, now: float) -> float:
-        """Withdraw what no recent call has confirmed, and return when to do so again."""
-        for method in [each for each in self.announced if self.watched[each].latest + _LIFETIME <= now]:
+        """Withdraw the announcements that no recent failure has confirmed; return when the next one expires."""
+        expired = [method for method in self.announced if self.watched[method].latest + _LIFETIME <= now]
+        for method in expired:
             del self.announced[method], self.watched[method]
-        return min([self.watched[each].latest + _LIFETIME for each in self.announced], default=math.inf)
+        return min([self.watched[method].latest + _LIFETIME for method in self.announced], default=math.inf)
 
 
 class Announcements:

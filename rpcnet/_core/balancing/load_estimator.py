@@ -95,10 +95,12 @@ class ReportedLoads:
         for event in events:
             match event:
                 case LoadReported(node_id=node_id):
-                    changed[node_id], now = ReportedLoad(event.load, event.until), event.at
+                    changed[node_id] = ReportedLoad(event.load, event.until)
+                    now = event.at
                 case NodeJoined(node=node) | NodeReplaced(node=node) | NodeFailed(node=node) | NodeLeft(node=node):
                     if node.id in self.by_node or node.id in changed:
-                        changed[node.id], now = _IDLE, event.at
+                        changed[node.id] = _IDLE
+                        now = event.at
         if not changed:
             return self
         kept = {known: load for known, load in self.by_node.items() if load.until >= now and known not in changed}
@@ -192,7 +194,9 @@ class LoadEstimator:
             self._faded_at = now
             self._fade(now)
         self._refreshed_at = now
-        self._reports = {node_id: last for node_id, last in self._reports.items() if last[1] > now - _REPORT_LIFETIME}
+        self._reports = {
+            node_id: (count, at) for node_id, (count, at) in self._reports.items() if at > now - _REPORT_LIFETIME
+        }
         estimated = dict(crowded)
         for node_id, (count, at) in self._reports.items():
             weight = 0.5 ** ((now - at) / _HALF_LIFE)

@@ -156,8 +156,10 @@ class Outliers:
             return
 
         first, longest = self._pauses or (max(_FIRST_PAUSE / self._pace(now), _MIN_PAUSE), MAX_PAUSE)
-        suspect.pause = min(2 * suspect.pause or first, longest)
-        self._ejections.add(Ejection(node, self._method, reason, now, suspect.pause, is_repeatable, now - begun, tie))
+        suspect.pause = min(2 * suspect.pause if suspect.pause else first, longest)
+        self._ejections.add(
+            Ejection(node, self._method, reason, now, suspect.pause, is_repeatable, fails_after=now - begun, breaks=tie)
+        )
 
     def failed_job(self, node: NodeInfo, now: float) -> None:
         """Record the failure of a job, without judging its node: ``places.py`` does that."""
@@ -187,9 +189,11 @@ class Outliers:
         """Count a refusal; return whether the node's run of refusals is too long to be chance, given its peers."""
         self._refused.append((node, now, None))
         suspect.refusals += 1
-        if suspect.refusals % _HOPELESS_RUN:  # such errors can be frequent, so the windows are seldom read
-            return False
-        since = max([each[0][1] for each in (self._recent, self._refused) if len(each) == _WINDOW], default=-math.inf)
+        if suspect.refusals % _HOPELESS_RUN:
+            return False  # Refusals can be frequent, so the windows are only read for every sixth one.
+        # A full window has lost its older entries. Both windows are cut to the time that both of them cover.
+        full_windows = [window for window in (self._recent, self._refused) if len(window) == _WINDOW]
+        since = max([_oldest_end(window) for window in full_windows], default=-math.inf)
         outcomes = self._on_peers(node, self._recent, since) + self._on_peers(node, self._refused, since)
         share = (outcomes.count(None) + 1) / (len(outcomes) + 1)
         return share <= _BROKEN_SHARE and share**suspect.refusals < _BY_CHANCE
@@ -199,7 +203,8 @@ class Outliers:
         if now >= self._failed_keys.get(key, -math.inf) + MAX_PAUSE:
             self._failed_keys.renew(key, now)
             self._recent.append((node, now, None))
-            suspect.keys, suspect.keys_fail_since = suspect.keys + 1, min(suspect.keys_fail_since, now)
+            suspect.keys += 1
+            suspect.keys_fail_since = min(suspect.keys_fail_since, now)
         if suspect.keys < _MIN_KEYS or now < suspect.keys_fail_since + KEYS_STAY:
             return False
         # Peers in the same state do not count, or two broken nodes would excuse each other.
@@ -210,18 +215,20 @@ class Outliers:
     def _fails_more(self, node: NodeInfo, suspect: _Suspect, now: float) -> bool:
         """Add the evidence of a failure; return whether the node fails clearly more often than its peers."""
         self._recent.append((node, now, None))
-        ejected = sum([method == self._method for _, _, method in self._ejections.current])
-        needed = _EVIDENCE + math.log(self._pace(now)) + _EVIDENCE_PER_EJECTED * min(ejected, 3)
+        n_ejected = [method for _, _, method in self._ejections.current].count(self._method)
+        needed = _EVIDENCE + math.log(self._pace(now)) + _EVIDENCE_PER_EJECTED * min(n_ejected, 3)
         step = math.log(_BROKEN_SHARE / min(self._share_on_peers(node), _BROKEN_SHARE))
         suspect.evidence = min(suspect.evidence + step, needed)
         suspect.in_a_row += 1
-        return (step > 0 and suspect.evidence == needed) or (ejected > 0 and suspect.in_a_row >= _HOPELESS_RUN)
+        has_enough_evidence = step > 0 and suspect.evidence == needed
+        is_in_shared_outage = n_ejected > 0 and suspect.in_a_row >= _HOPELESS_RUN
+        return has_enough_evidence or is_in_shared_outage
 
     def _pace(self, now: float) -> float:
         """Return the rate of attempts as a multiple of ``_LOW_RATE``, and at least 1."""
         if len(self._recent) < _WINDOW:
             return 1.0
-        return max(_WINDOW / max(now - self._recent[0][1], 0.001) / _LOW_RATE, 1.0)
+        return max(_WINDOW / max(now - _oldest_end(self._recent), 0.001) / _LOW_RATE, 1.0)
 
     def fails_several_keys(self, node: NodeInfo) -> bool:
         """Return whether a node has failed for several keys since its last success, so one key is not the cause."""
@@ -237,12 +244,13 @@ class Outliers:
         Nodes that are ejected for silence still count as peers.
         """
         methods = (self._method, ALL_METHODS)
-        ejected = self._ejections.current.values()
-        others = {
-            node.id,
-            *[each.node.id for each in ejected if each.method in methods and each.reason is not Reason.SILENT],
+        excluded = {
+            ejection.node.id
+            for ejection in self._ejections.current.values()
+            if ejection.method in methods and ejection.reason is not Reason.SILENT
         }
-        return [seconds for peer, end, seconds in outcomes if peer.id not in others and end >= since]
+        excluded.add(node.id)
+        return [seconds for peer, end, seconds in outcomes if peer.id not in excluded and end >= since]
 
     def _share_on_peers(self, node: NodeInfo) -> float:
         """Return the estimated share of attempts that fail on a node's peers."""
@@ -268,5 +276,15 @@ class Outliers:
             self._late.popleft()
         outcomes = self._on_peers(node, self._recent) + self._on_peers(node, self._late)
         times = sorted([seconds for seconds in outcomes if seconds is not None])
-        longest = max(times[len(times) * 49 // 50], running) if len(times) >= _MIN_RESULTS else math.inf
-        return max(_LATE_FACTOR * longest + _LATE_MARGIN, _MIN_LATE) if longest <= _JOB_SECONDS else math.inf
+        if len(times) < _MIN_RESULTS:
+            return math.inf
+        longest = max(times[len(times) * 49 // 50], running)  # The 98th percentile.
+        if longest > _JOB_SECONDS:
+            return math.inf
+        return max(_LATE_FACTOR * longest + _LATE_MARGIN, _MIN_LATE)
+
+
+def _oldest_end(outcomes: deque[_Outcome]) -> float:
+    """Return when the oldest of these attempts ended."""
+    _, end, _ = outcomes[0]
+    return end

@@ -139,7 +139,9 @@ class PlaceRecord:
         self.state = TRANSITIONS.get((self.state, finding), self.state)
 
     def check_health(self) -> None:
-        if (works := self.worked >= self.run.since) != self.is_healthy:
+        """Update the state: the place works if a job that counts as a success began no earlier than its failures."""
+        works = self.worked >= self.run.since
+        if works != self.is_healthy:
             self.apply(Finding.WORKS if works else Finding.FAILS)
 
     @property
@@ -176,10 +178,15 @@ class PlaceRecord:
         return not (self.hangs or self.is_proven_broken)
 
     def rested_at(self, job_seconds: float, *, is_urgent: bool = False) -> float:
-        """Return when its failures will have ended longer ago than they have lasted, and than a few jobs take."""
-        idle = job_seconds if is_urgent else max(_IDLE_JOBS * job_seconds, _MIN_IDLE)
-        least = max(self.run.tried_at - self.run.since, idle)
-        return inf if self.is_healthy or self.hangs else self.run.tried_at + least
+        """Return when this failing place will have rested enough for a retry to test it; inf if no retry should.
+
+        The rest begins with the latest failure. It lasts as long as the failures have lasted, and at least for a few
+        average jobs of ``job_seconds``, or for one if retries are urgent.
+        """
+        if self.is_healthy or self.hangs:
+            return inf
+        shortest_rest = job_seconds if is_urgent else max(_IDLE_JOBS * job_seconds, _MIN_IDLE)
+        return self.run.tried_at + max(self.run.tried_at - self.run.since, shortest_rest)
 
     def is_trusted(self, now: float) -> bool:
         """Return whether the place is healthy, and the jobs that it has failed lately were bad inputs."""

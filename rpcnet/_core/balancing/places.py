@@ -118,7 +118,10 @@ class Places(Generic[K]):
             # This job has counted as a success while it ran.
             place.lasting = place.hopeful = -inf
             place.check_health()
-        for failure in [each for each in earlier if each.place != key]:
+
+        # The job seems to be a bad input, which speaks for the places where it has failed before.
+        failed_elsewhere = [failure for failure in earlier if failure.place != key]
+        for failure in failed_elsewhere:
             self._place(failure.place).bad_inputs += 1
             self._demand_proof(failure)  # An older proof may have come from an error that has passed.
 
@@ -126,20 +129,26 @@ class Places(Generic[K]):
             place.run = FailureRun(begun)
             place.check_health()
         run = place.run
-        run.length, run.quickest = run.length + 1, min(run.quickest, now - begun)
-        got_further = earlier and now - begun > max(2 * run.quickest + _JITTER, (self.job_seconds or 0.0) / 2)
-        if run.length == 1 or not (got_further or len({each.place for each in earlier} - {key}) > 1):
+        took = now - begun
+        run.length += 1
+        run.quickest = min(run.quickest, took)
+
+        # A retry says little about this place if it got much further than the other failures here, or if it has already
+        # failed in two other places. It then does not restart the place's rest.
+        got_further = bool(earlier) and took > max(2 * run.quickest + _JITTER, (self.job_seconds or 0.0) / 2)
+        seems_bad_input = got_further or len({failure.place for failure in failed_elsewhere}) > 1
+        if run.length == 1 or not seems_bad_input:
             run.tried_at = now
 
         # Only a job that began after the last pause doubles the pause, so jobs that were sent together count once.
         if run.length > run.allowed and (begun >= run.resumes_at or run.pause < _JITTER):
-            # Jobs that were sent together count once.
-            first = max(now - begun, _PAUSE_PER_JOB * min(self.job_seconds or 1.0, 1.0))
-            run.pause = min(2 * run.pause or first, MAX_PAUSE)
+            first = max(took, _PAUSE_PER_JOB * min(self.job_seconds or 1.0, 1.0))
+            run.pause = min(2 * run.pause if run.pause else first, MAX_PAUSE)
             run.resumes_at = now + run.pause
         run.hangs = hangs
-        run.fails_after = now - begun
-        self._fails_after, self.failing[key] = run.fails_after, place
+        run.fails_after = took
+        self._fails_after = took
+        self.failing[key] = place
         if earlier:
             self.repeats(Failure(key, begun))
         return run.length
@@ -152,7 +161,8 @@ class Places(Generic[K]):
     def _demand_proof(self, failure: Failure[K]) -> None:
         """Let a place wait for a proof before it pauses, if this failure belongs to its current run."""
         run = self._place(failure.place).run
-        run.lacks_proof |= failure.begun >= run.since
+        is_in_current_run = failure.begun >= run.since
+        run.lacks_proof = run.lacks_proof or is_in_current_run
 
     def reconsider(self, now: float) -> bool:
         """End all pauses with a trial now, because a job cannot wait; return whether any pause was still running."""
@@ -166,8 +176,16 @@ class Places(Generic[K]):
     # --- new jobs
 
     def review(self, keys: Collection[K], running: Iterable[tuple[K, float]], now: float) -> float:
-        """Update the states, given the usable places and the starts of running jobs; return when to do so again."""
-        with_job, due = self._follow(keys, running, now)
+        """Update the states of the places and :attr:`paused`; return when the next review is due.
+
+        Args:
+            keys: the usable places.
+            running: the place and the start of each running job.
+            now: the time.
+        """
+        with_job, due = self._note_running_jobs(keys, running, now)
+
+        # Forget the runs that have ended, and find the next time at which a pause ends or is forgotten.
         for key, place in list(self.failing.items()):
             run = place.run
             if place.is_healthy and run.length > 1:
@@ -190,27 +208,38 @@ class Places(Generic[K]):
             place.apply(Finding.TO_BLAME if key in blamed else Finding.NOT_TO_BLAME)
             place.apply(Finding.PAUSE_IS_OVER if now >= place.run.resumes_at else Finding.PAUSE_RUNS)
             if place.state in (State.PAUSED, State.ON_TRIAL):
-                self.paused[key] = int(place.state is State.ON_TRIAL and key not in with_job)
+                needs_trial = place.state is State.ON_TRIAL and key not in with_job
+                self.paused[key] = 1 if needs_trial else 0
         return min(due, self._presume_outage(keys, now))
 
     def _presume_outage(self, keys: Collection[K], now: float) -> float:
-        """Blame places with many quick failures if a long job may delay a proof; return when that may next be due."""
+        """Treat nodes with many quick failures as proven broken, if a long job may be delaying the real proof.
+
+        Returns:
+            When that may next be due, because a place will have rested.
+        """
+        if self._share_one_machine:
+            return inf
         due = inf
         usual = self.job_seconds
-        for place in () if self._share_one_machine else self.failing.values():
+        for place in self.failing.values():
             run = place.run
-            is_likely = run.lacks_proof and run.length > 2 * FEW_FAILURES and 2 * run.fails_after < (usual or inf)
-            if not is_likely or place.is_proven_broken or place.bad_inputs >= BAD_INPUTS_FOR_TRUST:
+            fails_quickly = 2 * run.fails_after < (usual or inf)
+            is_likely_broken = run.lacks_proof and run.length > 2 * FEW_FAILURES and fails_quickly
+            if not is_likely_broken or place.is_proven_broken or place.bad_inputs >= BAD_INPUTS_FOR_TRUST:
                 continue
-            if now < (rested_at := place.rested_at(usual or 0.0)):
+            rested_at = place.rested_at(usual or 0.0)
+            if now < rested_at:
                 due = min(due, rested_at)
             elif any(-inf < self._place(key).lasting <= run.tried_at for key in keys):
                 # Some place is still busy with a job that it had begun before the latest of these failures.
                 place.blamed_at = now
         return due
 
-    def _follow(self, keys: Iterable[K], running: Iterable[tuple[K, float]], now: float) -> tuple[set[K], float]:
-        """Note the jobs that have outlasted failures.
+    def _note_running_jobs(
+        self, keys: Iterable[K], running: Iterable[tuple[K, float]], now: float
+    ) -> tuple[set[K], float]:
+        """Count the running jobs that have outlasted the failures as successes of their places.
 
         Returns:
             The places that run a job which began during their current run of failures, and the next time at which a
@@ -223,7 +252,9 @@ class Places(Generic[K]):
             place.lasting = place.hopeful = -inf
         for key, begun in running:
             place = changed[key] = self._place(key)
-            lasts_at = begun + 2 * (place.run.fails_after if key in self.failing else self._fails_after)
+            # A job is measured against the failures of its own place, or else against the latest failure anywhere.
+            fails_after = place.run.fails_after if key in self.failing else self._fails_after
+            lasts_at = begun + 2 * fails_after
             if now >= lasts_at:
                 place.hopeful = max(place.hopeful, begun)
             if now >= lasts_at + _JITTER:
@@ -258,28 +289,35 @@ class Places(Generic[K]):
         for key, place in self.failing.items():
             may_work = place.run.length < run.length and place.may_be_innocent
             if may_work and key in self.paused and place.run.resumes_at > now:
-                place.run.pause, place.run.resumes_at = place.run.pause / 2, now  # a failure doubles it again
+                place.run.pause /= 2  # If the extra trial fails, the pause doubles back to its present length.
+                place.run.resumes_at = now
 
     def _to_blame(self, keys: Collection[K], now: float) -> set[K]:
         """Return the places that are to blame, and so pause. Places that are no worse than the others start afresh."""
         places = [self._place(key) for key in keys]
-        best = max([each.standing for each in places], default=-inf)
-        all_hang = all(each.hangs for each in places)
-        fewest = min([each.run.length for each in places if not (each.run.pause or each.hangs)], default=inf)
-        found = []
+        best_standing = max([place.standing for place in places], default=-inf)
+        all_hang = all(place.hangs for place in places)
+        shortest_run = min([place.run.length for place in places if not (place.run.pause or place.hangs)], default=inf)
+        blamed = []
         for key, place in self.failing.items():
             run = place.run
-            is_worse = not all_hang if place.hangs else best >= run.since or run.length > _FAR_MORE * fewest
+            # Whether another place has worked since these failures began, or has failed far fewer jobs.
+            is_outdone = best_standing >= run.since or run.length > _FAR_MORE * shortest_run
+            is_worse = not all_hang if place.hangs else is_outdone
             if key in keys and not (is_worse and len(places) > 1):
                 run.cancel_pause()
                 self._doubt(run, now)
             elif run.pause >= _JITTER and not place.is_healthy and (place.hangs or not run.lacks_proof):
-                found.append(key)
-        if keys and set(found).issuperset(keys):  # all would get jobs then, so keep the one whose trial is going well
-            found = [key for key in found if self.failing[key].hopeful < best]
+                blamed.append(key)
+
+        if keys and set(blamed).issuperset(keys):
+            # If all places paused, all would get jobs again. So the place whose trial is going well is spared.
+            blamed = [key for key in blamed if self.failing[key].hopeful < best_standing]
         if not self._share_one_machine:
-            return set(found)
-        worst = sorted([key for key in found if key in keys], key=lambda key: self.failing[key].worked)
+            return set(blamed)
+
+        # Without proof, only half of a pool pauses: the processes whose last success is longest ago.
+        worst = sorted([key for key in blamed if key in keys], key=lambda key: self.failing[key].worked)
         return {key for rank, key in enumerate(worst) if rank < len(keys) // 2 or self.failing[key].is_proven_broken}
 
     # --- retries
@@ -329,9 +367,10 @@ class Places(Generic[K]):
         """
         places = [self._place(key) for key in keys]
         quick = (self.job_seconds or 0.0) / 2
-        if any(each.is_healthy or each.run.length < 2 or each.run.fails_after >= quick for each in places):
+        if any(place.is_healthy or place.run.length < 2 or place.run.fails_after >= quick for place in places):
             return None
-        return max([each.run.since for each in places]) if any(each.lasting > -inf for each in places) else None
+        has_earlier_job = any(place.lasting > -inf for place in places)
+        return max([place.run.since for place in places]) if has_earlier_job else None
 
     def works(self, key: K) -> bool:
         """Return whether a place has had a result since its latest failures, if there were any."""

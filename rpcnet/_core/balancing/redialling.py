@@ -105,5 +105,6 @@ class Redialling:
 
     def forget(self, name: str) -> None:
         """Forget every failure to reach the node with this name, because another node may use the name from now on."""
-        for key in [key for key in self._failures if key[1] == name]:
-            self.succeeded(key)
+        addresses = [address for address, node_name in self._failures if node_name == name]
+        for address in addresses:
+            self.succeeded((address, name))

@@ -229,10 +229,14 @@ class RetryState:
         if _is_from_drain(error) and self._avoided and self._avoided[-1] not in self._draining:
             self._draining.append(self._avoided[-1])
             is_uncounted = True
-        else:
-            self._uncounted += is_uncounted
+        elif is_uncounted:
+            self._uncounted += 1
+        counted = self.failures - len(self._draining)
+        if now < self._waits_until:
+            counted -= self._uncounted  # Once the wait for workers is over, these attempts count after all.
+
+        # Decide whether another attempt is allowed, and can help.
         policy = self._policy
-        counted = self.failures - len(self._draining) - (self._uncounted if now < self._waits_until else 0)
         if is_doubtful(error):
             is_hopeless = prospect is Prospect.NONE or (prospect is Prospect.ONCE and self._has_doubted)
             is_useful = idempotent and not is_hopeless

@@ -56,20 +56,22 @@ class RetryChoice:
     """The seconds that the latest failure in any place has taken."""
 
     def among(self, places: list[PlaceRecord]) -> list[PlaceRecord]:
-        """Return those of the usable places for which it waits."""
-        # A job that times out is lost, so a place that keeps hanging only gets its trials.
-        places = [each for each in places if not (each.hangs and each.run.pause)] or places
-        untried = [each for each in places if each not in self.tried] or places
-        awaited = {each: self._rank(each) for each in untried if not self._seems_stuck(each)}
+        """Return the places, out of these usable ones, in which the job would take a free slot now."""
+        # A job that times out is lost, so a place that keeps hanging gets no retries, unless there is no other place.
+        places = [place for place in places if not (place.hangs and place.run.pause)] or places
+        # A job that has tried all places chooses among all of them again.
+        untried = [place for place in places if place not in self.tried] or places
+        awaited = {place: self._rank(place) for place in untried if not self._seems_stuck(place)}
         if not awaited:
             return places
         best = max(awaited.values())
-        chosen = {each for each, rank in awaited.items() if rank == best}
-        if self.now >= self.waits_since + max(self.job_seconds or 0.0, self.fails_after):
+        chosen = {place for place, rank in awaited.items() if rank == best}
+        has_waited_for_a_job = self.now >= self.waits_since + max(self.job_seconds or 0.0, self.fails_after)
+        if has_waited_for_a_job:
             chosen.update(self._second_choices(places, awaited))
             if not self.is_last:
                 chosen.update(self._probes(places, awaited))
-        return [each for each in places if each in chosen]
+        return [place for place in places if place in chosen]
 
     def _rank(self, place: PlaceRecord) -> tuple[bool, float, int]:
         """Return how safe a place is, as a sort key in which greater is safer.
@@ -78,9 +80,11 @@ class RetryChoice:
         merit only breaks ties.
         """
         if not place.is_healthy:
-            merit = int(place.run.length <= FEW_FAILURES)
-        elif len(self.tried) > 1 and place.has_worked:  # machines often break together, so a recent success counts more
-            merit = 1 + all(place.worked >= each.run.since for each in self.tried)
+            merit = 1 if place.run.length <= FEW_FAILURES else 0
+        elif len(self.tried) > 1 and place.has_worked:
+            # Machines often break together, so a success since the tried places began to fail counts most.
+            has_worked_since = all(place.worked >= tried.run.since for tried in self.tried)
+            merit = 2 if has_worked_since else 1
         else:
             merit = 0
         return not place.hangs, place.standing, merit
@@ -96,13 +100,18 @@ class RetryChoice:
         return self.now >= max(place.ended_at, self.waits_since) + patience and not self.is_busy(place)
 
     def _second_choices(self, places: list[PlaceRecord], awaited: Collection[PlaceRecord]) -> list[PlaceRecord]:
-        found = [each for each in places if each.is_trusted(self.now)]
+        """Return the places that probably work, although they are not the best. ``awaited`` are the untried places."""
+        # A trusted place may be used even if the job has failed there: its other failures were bad inputs.
+        choices = [place for place in places if place.is_trusted(self.now)]
         if self.is_urgent:
-            found += filter(self._seems_unlucky, awaited)
-        if 2 * self.fails_after >= (self.job_seconds or inf):  # one place would need long for all such failures
-            latest = max([each.standing for each in awaited])
-            found += [each for each in awaited if each.has_worked and each.run.since > latest]
-        return found
+            choices += filter(self._seems_unlucky, awaited)
+        failures_are_slow = 2 * self.fails_after >= (self.job_seconds or inf)
+        if failures_are_slow:
+            # One place alone would need a long time for all such retries. So also use the places that have worked,
+            # and only began to fail after the best place had started its last good job.
+            best_standing = max([place.standing for place in awaited])
+            choices += [place for place in awaited if place.has_worked and place.run.since > best_standing]
+        return choices
 
     def _seems_unlucky(self, place: PlaceRecord) -> bool:
         """Return whether a place has worked, and has since failed only a few jobs, none of them quickly."""
@@ -110,16 +119,20 @@ class RetryChoice:
         return is_mild and place.has_worked and place.may_be_innocent
 
     def _probes(self, places: list[PlaceRecord], awaited: Collection[PlaceRecord]) -> list[PlaceRecord]:
-        """Return the places that are repaired, and the idle ones that may be."""
-        blamed = {each for each in places if each.is_proven_broken or each.blamed_at > self.waits_since}
-        idle = [each for each in places if not self.is_busy(each)]
+        """Return the places that are worth a spare attempt, because they have been repaired, or may have been."""
+        blamed = {place for place in places if place.is_proven_broken or place.blamed_at > self.waits_since}
+        idle = [place for place in places if not self.is_busy(place)]
+
+        # Places that were broken and work again, and idle places whose failures may have been bad inputs.
+        probed = [place for place in places if place in blamed and place.is_healthy]
+        probed += [place for place in idle if place in awaited and self._may_have_had_bad_inputs(place)]
+
+        # Failing places that have rested for a while, if they have enough slots to be worth the risk.
         usual = self.job_seconds or 0.0
-        found = [each for each in places if each in blamed and each.is_healthy]
-        found += [each for each in idle if each in awaited and self._may_have_had_bad_inputs(each)]
-        rested = [each for each in idle if self.now >= each.rested_at(usual, is_urgent=self.is_urgent)]
+        rested = [place for place in idle if self.now >= place.rested_at(usual, is_urgent=self.is_urgent)]
         if rested and sum(map(self.slots_of, rested)) > _NEGLIGIBLE_SHARE * sum(map(self.slots_of, places)):
-            found += [each for each in rested if each in blamed or each in awaited]
-        return found
+            probed += [place for place in rested if place in blamed or place in awaited]
+        return probed
 
     def _may_have_had_bad_inputs(self, place: PlaceRecord) -> bool:
         """Return whether bad inputs could explain the failures of a place, and its pause, if it has one, is over."""

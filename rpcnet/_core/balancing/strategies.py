@@ -44,22 +44,27 @@ class LatencyAware:
 
     def select(self, workers: WorkerView) -> NodeInfo:
         """Return one of ``workers.nodes``."""
-        nodes, random, loads = workers.nodes, workers.rng.random, workers.loads
-        active, others, latency = workers.active.get, loads.others.get, loads.latencies.get
+        nodes = workers.nodes
+        random = workers.rng.random
+        loads = workers.loads
+        # The methods are looked up once, outside the loop.
+        active = workers.active.get
+        others = loads.others.get
+        latency = loads.latencies.get
         count = len(nodes)
         usual = loads.usual_latency or 1.0
         start = int(random() * count)
         looks = min(count, _LOOKED_AT)
         best = nodes[start]
-        good = math.inf
+        cost_to_beat = math.inf
         for look in range(looks):
             # Many workers are sampled. A few are all visited, from a random start.
             node = nodes[int(random() * count)] if count > looks else nodes[(start + look) % count]
             node_id = node.id
             cost = (active(node_id, 0) + others(node_id, 0) + 1) * latency(node_id, usual)
-            if cost < good:
+            if cost < cost_to_beat:
                 best = node
-                good = cost * _AS_GOOD
+                cost_to_beat = cost * _AS_GOOD
         return best
 
 
@@ -72,17 +77,22 @@ class PowerOfTwoChoices:
 
     def select(self, workers: WorkerView) -> NodeInfo:
         """Return one of ``workers.nodes``."""
-        nodes, active, others = workers.nodes, workers.active, workers.loads.others
+        nodes = workers.nodes
+        active = workers.active
+        others = workers.loads.others
         random = workers.rng.random
         count = len(nodes)
-        first = int(random() * count)
-        one = nodes[first]
-        calls = active.get(one.id, 0) + others.get(one.id, 0)
+        first_index = int(random() * count)
+        first = nodes[first_index]
+        calls = active.get(first.id, 0) + others.get(first.id, 0)
         if count == 1 or not calls:
-            return one
-        second = int(random() * (count - 1))
-        other = nodes[second + (second >= first)]
-        return one if calls <= active.get(other.id, 0) + others.get(other.id, 0) else other
+            return first
+        # Draw from the remaining workers, by skipping the index of the first one.
+        second_index = int(random() * (count - 1))
+        if second_index >= first_index:
+            second_index += 1
+        second = nodes[second_index]
+        return first if calls <= active.get(second.id, 0) + others.get(second.id, 0) else second
 
 
 @attrs.frozen(eq=False)
@@ -116,14 +126,16 @@ class Weighted:
 
     def select(self, workers: WorkerView) -> NodeInfo:
         """Return one of ``workers.nodes``."""
-        nodes, load = workers.nodes, workers.load
+        nodes = workers.nodes
         weights = self._weights.of(nodes)
-        one = self._draw(weights, workers)
-        other = self._draw(weights, workers)
-        if one == other:
-            return nodes[one]
-        busy = load(nodes[one].id) / weights.of[one]  # with the new call, an idle small worker would always lose
-        return nodes[one] if busy <= (load(nodes[other].id) + 1) / weights.of[other] else nodes[other]
+        first = self._draw(weights, workers)
+        second = self._draw(weights, workers)
+        if first == second:
+            return nodes[first]
+        # Only the second worker is charged for the new call. Otherwise an idle small worker would always lose.
+        first_load = workers.load(nodes[first].id) / weights.of[first]
+        second_load = (workers.load(nodes[second].id) + 1) / weights.of[second]
+        return nodes[first] if first_load <= second_load else nodes[second]
 
     def _draw(self, weights: _Weights, workers: WorkerView) -> int:
         """Return the index of a random candidate, with a probability in proportion to its weight."""
@@ -191,9 +203,12 @@ class PreferZone:
         return node
 
     def _is_busy(self, near: tuple[NodeInfo, ...], workers: WorkerView) -> bool:
-        limit, active, others = (self._spill_over or math.inf) * len(near), workers.active, workers.loads.others
+        """Return whether the workers of the caller's zone have reached an explicit ``spill_over``."""
+        limit = (self._spill_over or math.inf) * len(near)
         if limit == math.inf:
             return False
+        active = workers.active
+        others = workers.loads.others
         calls = sum([active.get(node.id, 0) for node in near])
         return calls >= limit or (bool(others) and calls + sum([others.get(node.id, 0) for node in near]) >= limit)
 

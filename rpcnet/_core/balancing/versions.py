@@ -64,8 +64,11 @@ class _KnownLimits:
     def limit_of(self, node: NodeInfo, n_arguments: int) -> Limit | None:
         """Return the limit that rules out a call to a worker; None if there is none, or nothing is known."""
         boot_id, limit = self.limits.get(node.id, (-1, None))
-        # A connection may have shown a later boot than the registry knows.
-        return None if limit is None or node.boot_id > boot_id or n_arguments <= limit.most_arguments else limit
+        # The limit ends when the worker restarts. An earlier boot id is no restart: a connection may have shown a later
+        # boot than the registry knows.
+        if limit is None or node.boot_id > boot_id:
+            return None
+        return None if n_arguments <= limit.most_arguments else limit
 
 
 class Compatibility:
@@ -129,7 +132,8 @@ def _describe_limit(names: list[str], limit: Limit) -> str:
     more = len(names) - _MAX_NAMED
     listed = ", ".join(names[:_MAX_NAMED]) + (f" and {more} more" if more > 0 else "")
     verb = "serves" if len(names) == 1 else "serve"
-    return f"{listed} {verb} {'no version' if limit.version is None else f'version {limit.version}'}: {limit.reason}"
+    version = "no version" if limit.version is None else f"version {limit.version}"
+    return f"{listed} {verb} {version}: {limit.reason}"
 
 
 _JSON_HEAD = 0x42

@@ -342,15 +342,15 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="ejection outlives a restart",
         file="rpcnet/_core/balancing/ejections.py",
-        text="if key[:2] in here and",
-        replacement="if key[0] in dict(here) and",
+        text="if (node_id, boot_id) in here",
+        replacement="if node_id in dict(here)",
         why="a repaired process is avoided",
         workload="ejection",
     ),
     Mutation(
         name="unlimited trials",
         file="rpcnet/_core/balancing/ejections.py",
-        text="                each.trials -= 1\n",
+        text="                ejection.trials -= 1\n",
         replacement="",
         why="a node that still hangs gets its full share after each pause",
         workload="ejection",
@@ -414,7 +414,7 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="pause never grows",
         file="rpcnet/_core/balancing/places.py",
-        text="2 * run.pause or first",
+        text="2 * run.pause if run.pause else first",
         replacement="first",
         why="a broken machine fails most jobs that are not idempotent",
         workload="places",
