@@ -66,6 +66,12 @@ async def test_hello_prints_its_greeting(environment: dict[str, str]) -> None:
 
 
 @pytest.mark.slow
+async def test_the_small_cache_keeps_the_value_of_a_node_that_has_left(environment: dict[str, str]) -> None:
+    with trio.fail_after(PATIENCE):
+        assert await output_of(environment, "examples/small_cache.py") == "b'blue'\n"
+
+
+@pytest.mark.slow
 async def test_the_cache_can_be_used_from_the_command_line(environment: dict[str, str]) -> None:
     with trio.fail_after(PATIENCE):
         async with running(environment, *CACHE, "--name", "n1") as (_, seed):
