@@ -195,8 +195,8 @@ def test_the_native_engine_installs_and_runs_without_rust(version: str, native_w
 
 def check_served_example(place: Place) -> None:
     """Run the README's script, and its two nodes and its gateway on free ports, and call them with curl."""
-    readme = README.partition("## Run a script")[2]
-    script, greeter, servers, curl = re.findall(r"```(?:python|sh)\n(.*?)```", readme, re.DOTALL)
+    readme = README.partition("## Serve a class")[2]
+    greeter, servers, curl, script = re.findall(r"```(?:python|sh)\n(.*?)```", readme, re.DOTALL)
     (place.directory / "greeter.py").write_text(greeter, encoding="utf-8")
     variables = {"RPCNET_SECRET": secrets.token_urlsafe(32), "no_proxy": "127.0.0.1"}
     with contextlib.ExitStack() as stack:
