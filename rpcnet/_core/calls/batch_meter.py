@@ -20,9 +20,9 @@ class BatchStatistics:
     sizes: tuple[int, ...]
     """How many batches had at most 1, 2, 4 and so on up to 1,024 calls, and how many had more."""
     calls: int
-    """The calls in all of them."""
+    """The calls in all of these batches."""
     waits: tuple[int, ...]
-    """How many calls waited for a time in each bucket of the durations of calls."""
+    """How many calls waited for a time in each bucket; the buckets are the ones for durations of calls, up to 30 s."""
     wait_seconds: float
     """The total time that calls waited for their batches."""
     waiting: int

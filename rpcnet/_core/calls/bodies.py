@@ -1,5 +1,9 @@
 """The bodies of control frames and ERROR frames, and the metadata before a call's arguments.
 
+``framing.py`` splits a stream into frames, and this file encodes and decodes what is inside some of them. The most
+important is HELLO, with which each side of a connection announces its limits, its features and its services. Arguments
+and results are encoded by ``codec/``. docs/protocol.md has the layouts.
+
 The rules of this file:
 
 * A body is one CBOR item, decoded with limits. Additions by newer versions are ignored by older ones.
@@ -48,7 +52,7 @@ _AFFINITY = struct.Struct(">HH")
 _int_from_bytes = int.from_bytes  # Each look-up would create a bound method.
 
 Affinity: TypeAlias = tuple[int, int]
-"""The slot of a call's key, and its threshold for spill-over. Every pair of 16-bit numbers is valid."""
+"""The hash slot of a call's key, and its threshold for spill-over (``affinity.py``). Any 16-bit numbers are valid."""
 
 
 # --- sizes
@@ -123,6 +127,7 @@ def decode_error(status: int, body: bytes, *, never_ran: bool) -> StatusError:
         case _:
             raise ProtocolError("ERROR frame: the body must be [message, call id] or [message, call id, details]")
     error = error_for_status(status, message[:MAX_MESSAGE_CHARS], call_id=_short(call_id), never_ran=never_ran)
+    # Each detail is optional, and one with an unknown form is ignored.
     match more:
         case {"hops": list() as hops}:
             error.hops = tuple(_decode_hop(hop) for hop in hops[:_MAX_HOPS])
@@ -210,12 +215,12 @@ def split_metadata(body: bytes | bytearray | ReceivedParts) -> tuple[bytes, byte
 
 
 def join_key(slot: int, spill_over: int, metadata: bytes, arguments: bytes | Parts) -> bytes:
-    """Return the body of CALL_WITH_KEY: that of CALL_WITH_METADATA, with the two numbers before the metadata."""
+    """Return the body of CALL_WITH_KEY: like CALL_WITH_METADATA, but with the two numbers before the metadata."""
     return join_metadata(_AFFINITY.pack(slot, spill_over) + metadata, arguments)
 
 
 def split_key(metadata: bytes) -> tuple[Affinity, bytes]:
-    """Split what :func:`split_metadata` has found in a CALL_WITH_KEY frame into the numbers and the metadata.
+    """Split the first part that :func:`split_metadata` returns for CALL_WITH_KEY into the numbers and the metadata.
 
     Raises:
         ProtocolError: it is too short.
@@ -267,12 +272,12 @@ class SlotKind(enum.Enum):
 
 @attrs.frozen
 class SlotRule:
-    """The slots of a method, when all processes of its node are ready."""
+    """How many calls of a method a node runs concurrently (its *slots*), when all of its processes are ready."""
 
     kind: SlotKind
     slots: int
     queue_timeout: float = math.inf
-    """Seconds for which a call may wait for one."""
+    """Seconds for which a call may wait for a slot."""
 
 
 @attrs.frozen
@@ -288,15 +293,15 @@ class MethodEntry:
     shape: Shape = Shape.UNARY
     """How many messages go each way."""
     schema: str = ""
-    """The hash of its schema; empty if the sender does not report it."""
+    """The hash of the method's schema; empty if the sender does not report it."""
     key: KeyRule | None = None
-    """Where its calls have their key."""
+    """Where the key of a call is found in its arguments; None if the method declares no key."""
     takes_key: bool = False
     """Whether calls with a key should be CALL_WITH_KEY frames, because the sender chooses among worker processes."""
     slots: SlotRule | None = None
-    """Its slots, if calls may wait for them at the caller."""
+    """The method's slots, if calls may wait for them at the caller."""
     processes: int = 1
-    """How many worker processes share the memory of its repeated arguments."""
+    """How many worker processes share the memory of the method's repeated arguments; see ``sharing.py``."""
 
     @property
     def concurrency(self) -> bool:
@@ -347,11 +352,11 @@ class Hello:
     knows_unset: bool = True
     """Whether the sender knows the key that lists the unset fields of a model."""
     knows_slots: bool = True
-    """Whether the sender announces the slots of its methods, so that one without them takes every call."""
+    """Whether the sender announces the slots of its methods, so that a method without slots takes every call."""
     knows_notes: bool = True
-    """Whether the sender reads notes, and can send its own calls to another node unless their notes deny that."""
+    """Whether the sender reads notes (``notes.py``), and can move its own calls unless their notes say otherwise."""
     keeps_parts: bool = True
-    """Whether the sender accepts SHARE, SPLICED_CALL and KEEP."""
+    """Whether the sender keeps parts of requests for later calls: SHARE, SPLICED_CALL and KEEP (``sharing.py``)."""
     services: tuple[ServiceEntry, ...] = ()
     """The services that the sender offers."""
     max_silence: float | None = None
@@ -361,7 +366,9 @@ class Hello:
 @lru_cache(maxsize=_TABLES_KEPT)
 def encode_hello(hello: Hello) -> bytes:
     """Encode the body of a HELLO frame."""
-    services = [[each.name, each.version, list(map(_encode_method, each.methods))] for each in hello.services]
+    services = [
+        [service.name, service.version, list(map(_encode_method, service.methods))] for service in hello.services
+    ]
     fields = {
         "min": hello.protocol_min,
         "max": hello.protocol_max,
@@ -457,18 +464,21 @@ def _decode_silence(milliseconds: object) -> float | None:
 
 
 _decode_short_hello = lru_cache(maxsize=_TABLES_KEPT)(_decode_hello)
-"""A node that connects again says the same."""
+"""Short bodies are cached, because a node that connects again sends the same HELLO."""
 
 
 @lru_cache(maxsize=_TABLES_KEPT)
 def methods_of(services: tuple[ServiceEntry, ...]) -> Mapping[tuple[str, str], MethodEntry]:
-    """Return all methods, by the names of their service and of themselves."""
+    """Return all methods, by (name of the service, name of the method)."""
     return {(service.name, method.name): method for service in services for method in service.methods}
 
 
 @lru_cache(maxsize=_TABLES_KEPT)
 def _shared(services: tuple[ServiceEntry, ...]) -> tuple[ServiceEntry, ...]:
-    """Return the first of all equal tables, since each takes half a KiB per method."""
+    """Return the first object that was seen with this content, so that equal tables are stored only once.
+
+    A table takes half a KiB per method.
+    """
     return services
 
 

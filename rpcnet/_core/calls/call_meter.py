@@ -42,14 +42,16 @@ class MethodCalls:
     seconds: float
     """The total duration of all calls."""
     waits: tuple[int, ...] = ()
-    """On a server, the same buckets for the time from arrival to the start of the handler, or to the refusal."""
+    """On a server: a histogram with the same buckets, of the time from arrival to the handler's start or a refusal."""
     runs: tuple[int, ...] = ()
-    """The same for the time from the start of the handler to its end."""
+    """On a server: such a histogram of the time from the start of the handler to its end."""
     run_seconds: float = 0.0
     """The part of ``seconds`` in which handlers ran."""
 
 
 class _Method:
+    """The counters of one method; :class:`MethodCalls` explains them."""
+
     __slots__ = ("durations", "run_seconds", "runs", "seconds", "statuses", "waits")
 
     def __init__(self) -> None:
@@ -87,7 +89,7 @@ class CallMeter(Generic[K]):
         """Count how long a finished call waited and ran; None if its handler never started."""
         counted = self._methods.get(method) or self._meet(method)
         if ran is not None:
-            ran = min(ran, seconds)  # a worker process rounds up
+            ran = min(ran, seconds)  # A worker process rounds up.
             counted.runs[bisect_left(DURATIONS, ran)] += 1
             counted.run_seconds += ran
             seconds -= ran

@@ -5,8 +5,10 @@ The rules of this file:
 * The client numbers its calls, and does not reuse a number while the server may still refer to it.
 * Each call ends once at both ends: by RESULT, ERROR, CANCEL, or with the connection. A RESULT or ERROR for a cancelled
   call only says that its handler has ended. A CANCEL for a call that has ended is ignored.
-* A server never runs more calls of one peer than it advertised. Others are answered with ``ResourceExhausted`` and do
-  not run. A cancelled call on a lane counts until the server has answered it, which it does when the handler has ended.
+* A server never runs more calls of one peer than it advertised. Further calls are answered with ``ResourceExhausted``
+  and do not run.
+* Small calls share a long-lived stream, a *lane*. A cancelled call on a lane counts towards that limit until the server
+  has answered it, which the server does when the handler has ended.
 """
 
 from __future__ import annotations
@@ -23,21 +25,21 @@ from .framing import Frame, FrameKind
 T = TypeVar("T")
 _MAX_ID = 0xFFFF_FFFF
 RETURNED = 2
-"""The number ``b`` of an ERROR frame that returns a loose call."""
+"""In the header field ``b`` of an ERROR frame: the node has no free slot, and returns the call to its caller."""
 MISSING_PART = 3
-"""That of one that refuses a reference to a shared part."""
+"""In the same field: the call refers to a shared part of its arguments that the server does not have."""
 
 
 class Returned(ResourceExhausted):
-    """A node has no room for a loose call, which goes back into its caller's queue. That is no failure."""
+    """A node has no room for a call that could go elsewhere. This is no failure: the call goes back into its queue."""
 
     def __init__(self, message: str = "the node has no free slot") -> None:
         super().__init__(message, never_ran=True)
-        self.is_local = True  # so that it counts against no node
+        self.is_local = True  # So that it counts against no node.
 
 
 class MissingPart(Unavailable):
-    """A server does not have a part to which a call refers. Its client sends that again."""
+    """A server does not have a shared part to which a call refers (``sharing.py``). The client sends it again."""
 
     def __init__(self, message: str = "the call refers to a part that this connection has not shared") -> None:
         super().__init__(message, never_ran=True)
@@ -65,6 +67,7 @@ class OutgoingCalls(dict[int, T | None]):
 
     def __init__(self, first: int = 1) -> None:
         super().__init__()
+        # The numbers count up to the greatest one, and then start again at 1, for ever.
         self._numbers = chain(range(first, _MAX_ID + 1), chain.from_iterable(repeat(range(1, _MAX_ID + 1))))
 
     def begin(self, waiter: T) -> int:

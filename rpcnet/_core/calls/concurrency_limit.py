@@ -1,22 +1,31 @@
 """Limits the concurrent calls of a method whose handlers wait for each other, at a lock, a pool or the processor.
 
-That queue is inside the handlers, so the node only sees how long calls take, and how many others ran at their start.
+Suppose that each handler holds a lock for 10 ms, and that calls have a timeout of 1 s. With 200 calls running, a new
+call would take 2 s, so it is better refused immediately. But that queue is inside the handlers, where the node cannot
+see it. The node only knows how long each call took, and its *company*: how many other calls were running at its start.
+From these two numbers, :class:`ConcurrencyLimit` infers whether there is a queue. It keeps the average duration for
+each *octave* of company: 0, 1, 2 to 3, 4 to 7, and so on.
 
-The rules of this file:
+When a call is refused:
 
 * Nothing is refused without evidence of a queue: recent calls took a good part of the timeout, and clearly longer than
   calls that had less company. A method that is merely slow, or whose calls differ, gives no such evidence.
-* With evidence, a call is expected to take as long per call ahead of it as the recent ones did (Little's law), plus
-  twice the mean deviation, as for TCP's retransmission timer (RFC 6298). It is refused if it has less time.
-* A call that missed its deadline may have been cut short, and counts twice its time. Many of them in a row are
-  evidence too, if they could not be cancelled and the node ran out of threads. Otherwise they may be long polls.
-* Starting to refuse needs strong evidence, and going on only weak evidence. If fewer calls turn out to be no faster,
-  the evidence disappears. The limit then rises by a third with each round of calls, until it refuses none.
-* The first refusal must also follow from the latest call alone, and only comes when more calls run than have just been
-  served in time. So bursts pass. So does any call if those with as much company needed less than half its time.
-* A method that slowly becomes slower also gets more company. So unless the company has doubled, the first refusal waits
-  until a call has nearly missed its deadline.
-* A method is only limited if its calls can explain the queue, by the time that they take apart from their longest wait.
+* With evidence, the expected duration of a new call is the number of running calls, including itself, times the recent
+  seconds per running call (Little's law). Twice the mean deviation is added, as for TCP's retransmission timer
+  (RFC 6298). The call is refused if it has less time than that.
+* A call that has missed its deadline may have been cut short, so its duration counts twice. Many such calls in a row
+  are evidence too, if they could not be cancelled and the node ran out of threads. Otherwise they may be long polls.
+* Starting to refuse needs strong evidence, but going on needs only weak evidence. If fewer calls turn out to be no
+  faster, the evidence disappears. The limit then rises by a third with each round of calls, until it refuses none.
+
+When a call is admitted nevertheless:
+
+* Calls with as much company have needed less than half of this call's time.
+* Before the first refusal: the latest call alone does not predict a miss, or as many concurrent calls have just been
+  served in time. So bursts pass.
+* Before the first refusal: the company has not doubled, and no call has nearly missed its deadline. A method that
+  slowly becomes slower also gets more company, which only looks like a queue.
+* The method's own calls cannot explain the queue, judging by their *work*: their duration without their longest wait.
   That exempts long polling, and cheap methods that wait behind expensive ones.
 """
 
@@ -26,9 +35,11 @@ import math
 
 import attrs
 
-_GAIN = 1 / 8
+_GAIN = 1 / 8  # The weight of the latest call in a moving average.
 _MIN_RUNNING = 2
 """So many calls are always admitted: one uses the resource, and the next is ready for it."""
+# Strong evidence of a queue: recent calls take this share of the timeout, and exceed calls with less company both by
+# this ratio and by this many standard errors.
 _LATE_SHARE = 1 / 3
 _STRONG_RATIO = 1.5
 _WEAK_RATIO = 1.2
@@ -39,15 +50,15 @@ _GROWTH = 1.3
 _SURGE = 2.0
 _NEARLY_LATE = 0.9
 _SLOWER = 4.0
-_OWN_SHARE = 1 / 4
+_OWN_SHARE = 1 / 4  # The work of the running calls must amount to this share of the timeout.
 _WORK_DECAY = 1 / 256
-_FORGET_AFTER = 5.0
+_FORGET_AFTER = 5.0  # Seconds without a call after which the recent averages are void.
 _RECENT_CALLS = 32
 
 
 @attrs.define(eq=False)
 class _Average:
-    """A moving average, which is a plain average of its first values."""
+    """A moving average with its mean deviation. Until it has ``most_weight`` values, it is their plain average."""
 
     mean: float = 0.0
     deviation: float = 0.0
@@ -66,7 +77,7 @@ class ConcurrencyLimit:
 
     def __init__(self) -> None:
         self.running = 0
-        """Calls that have started and not ended; counted by the owner."""
+        """The calls that have started and not ended. The owner of this object keeps the count."""
         self._by_octave: dict[int, _Average] = {}
         self._seconds, self._concurrency, self._per_call = _Average(), _Average(), _Average()
         self._ended_at = self._limited_until = -math.inf
@@ -82,27 +93,30 @@ class ConcurrencyLimit:
         """Record a call that has ended.
 
         Args:
-            ahead: the calls that were running when it started.
-            seconds: how long it ran.
+            ahead: the number of other calls that were running when the call started.
+            seconds: how long the call ran.
             now: the time.
-            work: the seconds without its longest wait; all of them if that is unknown.
-            is_late: whether it missed its deadline.
-            was_full: whether it ran in a thread, and all threads were in use at some time.
+            work: these seconds without the call's longest wait; all of them if that wait is unknown.
+            is_late: whether the call missed its deadline.
+            was_full: whether the call ran in a thread, and all threads were in use at some time.
         """
         if is_late and seconds < self._seconds.mean / 2:
-            return  # its timeout was unusually short, which says nothing about the others
+            return  # Its timeout was unusually short, which says nothing about other calls.
         if now - self._ended_at > _FORGET_AFTER + 2 * seconds or self._has_become_faster(ahead, seconds, now):
             self._seconds, self._concurrency, self._per_call = _Average(), _Average(), _Average()
             self._late_in_a_row = self._most_served = 0
+
         self._ended_at = now
         self._running_at_end = self.running
         self._late_in_a_row = self._late_in_a_row + 1 if is_late and was_full else 0
         self._most_served = 0 if is_late else max(self._most_served, ahead + 1)
-        # A call that did not have to wait shows no work, because its work was its longest wait.
+        # The estimate of the work rises quickly and falls slowly. A call that did not have to queue shows too little
+        # work, because the work itself, such as one query, was then its longest wait.
         self._work += (work - self._work) * (_GAIN if work > self._work else _WORK_DECAY)
         per_call = seconds / (ahead + 1)
         self._add_to_octave(ahead.bit_length(), seconds, per_call)
-        if self._seconds.weight:  # unlike the deviation, this does not grow with a trend
+        if self._seconds.weight:
+            # Unlike the deviation from the mean, the difference from the previous call does not grow with a trend.
             self._noise.add(abs(seconds - self._last), _RECENT_CALLS / 2)
         self._last = seconds
         self._seconds.add(seconds)
@@ -111,14 +125,18 @@ class ConcurrencyLimit:
         self._per_call.add(self._last_per_call)
 
     def _has_become_faster(self, ahead: int, seconds: float, now: float) -> bool:
-        """Return whether a call with little company makes the recent ones look queued, only because it is newer."""
+        """Return whether the method itself has become faster: this call is much quicker than earlier ones like it.
+
+        The call has little company, so it would otherwise make the recent calls look as if they had queued.
+        """
         if ahead + 1 > _LESS_CONCURRENCY * self._concurrency.mean or now < self._limited_until:
             return False
         similar = self._by_octave.get(ahead.bit_length())
         return similar is not None and similar.mean > _STRONG_RATIO * seconds
 
     def _add_to_octave(self, octave: int, seconds: float, per_call: float) -> None:
-        # If no queue can explain the difference to earlier calls, the method itself has become slower.
+        """Add a call's duration to the average of the calls with similar company."""
+        # Forget the octaves that are so much faster that no queue explains it: the method itself has become slower.
         self._by_octave = {known: old for known, old in self._by_octave.items() if old.mean * _SLOWER >= per_call}
         if octave not in self._by_octave:
             self._by_octave[octave] = _Average()
@@ -126,9 +144,9 @@ class ConcurrencyLimit:
         self._by_octave[octave].add(seconds, max((1 << octave) / 4, 1))
 
     def refusal(self, time_left: float, now: float) -> float | None:
-        """Return the seconds that a new call would take if it is to be refused; None if it may start."""
+        """Decide about a new call: return the seconds that it would take if it must be refused, or None to admit it."""
         if self.running < _MIN_RUNNING or self._work * self.running < _OWN_SHARE * time_left:
-            return None
+            return None  # The calls of this method cannot explain a queue.
         expected = (self._per_call.mean + 2 * self._per_call.deviation) * (self.running + 1)
         similar = self._by_octave.get(self.running.bit_length())
         if expected <= time_left * (1 - _MARGIN) or (similar is not None and similar.mean < time_left / 2):
@@ -142,12 +160,14 @@ class ConcurrencyLimit:
         return expected if now < self._limited_until and self.running >= _GROWTH * self._concurrency.mean else None
 
     def _may_be_in_time(self, time_left: float) -> bool:
+        """Return whether there is any reason to spare a call the first refusal."""
         has_served_as_many = self.running < self._most_served and self._seconds.mean < time_left
         usual = min(self._concurrency.mean, self._running_at_end)
         is_gradual = self.running < _SURGE * usual and self._last < _NEARLY_LATE * time_left
         return has_served_as_many or is_gradual or self._last_per_call * (self.running + 1) <= time_left * (1 - _MARGIN)
 
     def _has_queue(self, time_left: float, now: float) -> bool:
+        """Return whether there is evidence of a queue: recent calls are slower than calls with less company."""
         recent = self._seconds
         if now - self._ended_at > _FORGET_AFTER + 2 * recent.mean:
             return False

@@ -1,11 +1,14 @@
-"""How long the calls of a method take, for the queues in which they wait, and for the places that run jobs.
+"""Estimates how long the calls of a method take, from its recent calls.
 
-The rules of this file:
+Queues, schedulers and the judges of failing nodes all need this, but a wrong estimate harms them in different ways. So
+:class:`Durations` has several estimates:
 
-* ``mean`` is for planning, such as when to make an offer. ``usual`` is the same, but only after a few calls.
-* ``cost`` is for refusing calls, so doubt favours the call. It is 0 until a few calls have been measured, and again
-  after an idle minute. The slowest call is ignored. If the latest calls were much faster, only they count.
-* ``longest`` is for deciding whether a call will end before its node stops.
+* ``mean`` is a moving average, for planning, such as when to offer a slot to a caller.
+* ``usual`` is the same average, but it is None until a few calls have been measured.
+* ``cost`` is for refusing calls that would be late. A needless refusal is worse than a late call, so this estimate is
+  low. It is 0 until a few calls have been measured, and again after an idle minute. The slowest call is ignored. If the
+  latest calls were much faster than the rest, only they count.
+* ``longest`` is high. It is for deciding whether a call will end before its node stops.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ _USUAL_AFTER = 4
 
 
 class Cost(NamedTuple):
-    """A cautious estimate of the seconds of a call: their average, and those of a fast one; 0 if they are unknown."""
+    """A low estimate of the seconds of a call: the average, and the time of a fast call; 0 if they are unknown."""
 
     mean: float = 0.0
     least: float = 0.0
@@ -34,7 +37,8 @@ class Durations:
     """The seconds that the recent calls of one method have taken.
 
     Args:
-        first_weight: for how many calls the first one counts. From 8, that is the span of the average for good.
+        first_weight: for how many calls the first call counts. The weight grows with each call, up to 8. A higher first
+            weight stays as it is, and makes the average steadier for good.
     """
 
     def __init__(self, first_weight: int = 1) -> None:
@@ -63,18 +67,18 @@ class Durations:
         self.mean = None
 
     def assume(self, seconds: float, now: float) -> None:
-        """Take the :meth:`cost` from somebody who sees the calls run."""
+        """Make :meth:`cost` return these seconds; for an owner that sees no calls, but is told their duration."""
         self._samples = deque([seconds] * _MIN_SAMPLES, _SAMPLES)
         self._ended_at = now
 
     @property
     def usual(self) -> float | None:
-        """The average, once it counts for four calls."""
+        """The average, once it has the weight of four calls; None before that."""
         return self.mean if self._weight >= _USUAL_AFTER else None
 
     @property
     def longest(self) -> float:
-        """The longest recent call, apart from those above twice the median; 0 without one."""
+        """The longest recent call, ignoring calls that took more than twice the median; 0 if there was no call."""
         samples = sorted(self._samples) or [0.0]
         return samples[bisect_right(samples, 2 * samples[len(samples) // 2]) - 1]
 
@@ -83,7 +87,7 @@ class Durations:
         samples = list(self._samples)
         if len(samples) < _MIN_SAMPLES or now - self._ended_at > _FORGET_AFTER + samples[-1]:
             return Cost()
-        kept = sorted(samples)[:-1]
+        kept = sorted(samples)[:-1]  # Without the slowest call.
         latest = samples[-_LATEST_SAMPLES:]
         if max(latest) < sum(kept) / len(kept) / 2:
             kept = sorted(latest)

@@ -1,12 +1,17 @@
 """Flow control: how many bytes of a stream may be in transit, counted alike at both ends.
 
+In a streaming call, a fast sender must not fill the memory of a slow reader. So the receiver has a *window*, the bytes
+that it is willing to hold, and *grants* the sender *credit* for them. :class:`SendCredit` is the sender's side, and
+:class:`ReceiveWindow` the receiver's.
+
 The rules of this file:
 
 * A sender needs credit. Each value costs its length plus a fixed overhead, so the receiver holds at most its window and
   one more value, however small the values are.
-* The receiver grants new credit for what the application has read, once that is half the initial window.
-* A window doubles if it limits the rate: the application has waited for values, and has read a whole window within four
-  round trips, which it takes if lost packets have to be repeated. The sender only sees a larger grant.
+* The receiver grants new credit for what the application has read, once that amounts to half the initial window.
+* A window doubles if it limits the throughput. That is the case if the application has had to wait for values, and has
+  read a whole window within four round trips; a window takes that long if lost packets have to be repeated. The sender
+  only sees a larger grant.
 * A window grows to at most ``MAX_GROWTH_FACTOR`` times its initial size, and all windows of a connection share one
   :class:`GrowthBudget`.
 * A value that arrives without credit is a protocol error.
@@ -87,6 +92,7 @@ class ReceiveWindow:
     def __init__(self, window: int, budget: GrowthBudget | None = None) -> None:
         self._allowed = self._initial = self._size = window
         self._budget = budget
+        # The measurement for ``grow``: its start, the bytes read since, and whether the application has had to wait.
         self._since: float | None = None
         self._read = 0
         self._ran_empty = False
@@ -147,7 +153,8 @@ class ReceiveWindow:
         if self._since is not None:
             self._read += granted
             if self._read < self._size:
-                return 0
+                return 0  # The measurement goes on until a whole window has been read.
+            # The product says: one window is read in less than four round trips.
             is_limiting = self._ran_empty and (now - self._since) * self._size < 4 * rtt * self._read
             if is_limiting and self._budget is not None:
                 growth = min(self._size, MAX_GROWTH_FACTOR * self._initial - self._size, self._budget.left)

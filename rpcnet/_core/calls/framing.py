@@ -1,17 +1,23 @@
 """Frames: the encoding of calls, results, errors and cancellations in a stream of bytes.
 
+A connection has many QUIC streams. Small calls share a long-lived stream, called a *lane*; a large or streaming call
+has a stream of its own. Every stream carries frames, which arrive in pieces of any size::
+
+    | length of the body 4 | kind 1 | call id 4 | a 2 | b 4 | body ... |
+
 The rules of this file:
 
 * A stream begins with one byte, its :class:`StreamKind`; everything after it is frames.
 * A frame is a fixed header of 15 bytes and a body. The header contains the length of the body, the kind, the call id,
   and two small numbers whose meaning depends on the kind (see :class:`FrameKind`). Frames are routed without decoding
   their bodies, and no length beyond the reader's limit is accepted.
-* A length that a peer only announces takes no memory. The parts of a long body are joined when it is decoded. A very
-  long one would take its memory twice, so its parts are copied to a :class:`LongBody` while it arrives.
+* A length that a peer only announces takes no memory. The pieces of a long body are kept as they arrive, and only
+  joined when the body is decoded. Joining a very long body would need its memory twice, so from 4 MiB on, the pieces
+  are copied into one :class:`LongBody` as they arrive.
 * An invalid frame raises :class:`~rpcnet.errors.ProtocolError` with the frame's name. Its connection is closed; others
   are not affected.
-* All streams have one parser, :class:`FrameReader`. Its inner loop, :func:`split_frames`, is a pure function with a
-  twin in the native engine. Both stop before anything unusual, so that only the reader buffers and reports errors.
+* All streams have one parser, :class:`FrameReader`. Its inner loop, :func:`split_frames`, is a pure function with an
+  equivalent in the native engine. Both stop before anything unusual, so only the reader buffers and reports errors.
 """
 
 from __future__ import annotations
@@ -27,7 +33,7 @@ from rpcnet._core.codec.typed_arrays import LongBody, ReceivedParts, fill, own_b
 from rpcnet.errors import ProtocolError
 
 LONG_BYTES = 64 << 10
-"""Longer bodies are put together without being copied twice."""
+"""A body of more bytes is *long*: it is put together without being copied twice."""
 _MAX_PARTS_BYTES = 4 << 20
 _FEW_BYTES = 64
 _HEADER = struct.Struct(">IBIHI")
@@ -40,7 +46,7 @@ MAX_LANE_BYTES = 1 << 20
 MAX_TIMEOUT_MS = 0xFFFF_FFFF
 """The longest timeout on the wire, 49 days; a longer one is sent as none."""
 pack_head = _HEADER.pack
-"""What :func:`encode_head` does, for the busiest code; takes the length of the body first."""
+"""Does what :func:`encode_head` does, but faster, for the busiest code. It takes the length of the body first."""
 unpack_head = _HEADER.unpack_from
 """Returns the length of the body, and the first four fields of :class:`Frame`, at an offset into some data."""
 
@@ -68,7 +74,7 @@ class FrameKind(enum.IntEnum):
     RESULT = 1
     """``a``: how many calls the node has in progress, including this one, at most 65,535; 0 if it does not report this.
 
-    ``b``: a digest of the code that has made the result; 0 if it is unknown. Body: the result.
+    ``b``: a digest of the code that has produced the result; 0 if it is unknown. Body: the result.
     """
     ERROR = 2
     """``a``: the status; ``b``: 1 if no handler ran, or as in ``calls.py``; body: see ``bodies.encode_error``."""
@@ -96,7 +102,7 @@ class FrameKind(enum.IntEnum):
     CALL_WITH_KEY = 12
     """Like CALL, for methods whose entry in HELLO asks for it; body: see ``bodies.join_key``."""
     LOOSE_CALL = 13
-    """Like CALL, for methods with slots in HELLO: a full server may return it."""
+    """Like CALL, but the call could also go to another node, so a full server may return it; see ``slots.py``."""
     LOOSE_CALL_WITH_METADATA = 14
     """Likewise for CALL_WITH_METADATA."""
     DEMAND = 15
@@ -104,17 +110,17 @@ class FrameKind(enum.IntEnum):
     OFFER = 16
     """``a``: a method for which the server has room; ``b`` and body: see ``scheduling.messages.Offer``."""
     SHARE = 17
-    """``a`` and ``b``: the high and low bits of a number; body: a part of later requests, which the server keeps."""
+    """Body: a part of later requests, which the server keeps; ``a`` and ``b``: the high and low bits of its number."""
     SPLICED_CALL = 18
-    """Any call, without parts that the server keeps; body: see ``sharing.join_references``."""
+    """A call of any kind, with references in place of shared parts; body: see ``sharing.join_references``."""
     KEEP = 19
-    """The parts that the client still needs; body: see ``sharing.encode_keep``."""
+    """The shared parts that the client still needs; body: see ``sharing.encode_keep``."""
     TENTATIVE_CALL = 20
-    """Like LOOSE_CALL, after an early offer: the server keeps its arguments, and only starts it after CONFIRM."""
+    """Like LOOSE_CALL, but sent ahead for a busy slot: the server keeps it, and only starts it after CONFIRM."""
     TENTATIVE_CALL_WITH_METADATA = 21
     """Likewise for LOOSE_CALL_WITH_METADATA."""
     CONFIRM = 22
-    """``a``: the method. The server says that a tentative call has a slot, and the client that it may start."""
+    """``a``: the method. From the server: a tentative call has a slot now. From the client: the call may start."""
 
 
 CALL, CALL_WITH_METADATA, CALL_WITH_KEY, LOOSE_CALL, RESULT, ITEM = (
@@ -150,7 +156,7 @@ class InvalidHeader(ProtocolError):
     """The kind or the length of a frame is not allowed."""
 
     preceding: Sequence[Fields] = ()
-    """The complete frames that arrived together with it, and before it."""
+    """The valid frames that arrived in the same data, before the invalid one."""
 
 
 def split_frames(data: bytes, offset: int, max_body_bytes: int, max_kind: int, /) -> tuple[list[Fields], int]:
@@ -186,7 +192,11 @@ def timeout_to_wire(seconds: float) -> int:
 
 
 class _Assembly:
-    """A long body of which some has arrived."""
+    """A long body of which some bytes have arrived.
+
+    New pieces are collected in ``_parts``. Once they are large, they are copied into ``_body``, of which the first
+    ``_filled`` bytes are then valid.
+    """
 
     __slots__ = ("_body", "_filled", "_parts", "_parts_bytes", "_size")
 
@@ -211,6 +221,7 @@ class _Assembly:
         return memoryview(self._body)[self._filled :]
 
     def advance(self, count: int) -> None:
+        """Record that ``count`` bytes were written into the view from :meth:`room`."""
         self._filled += count
 
     def finish(self) -> ReceivedParts | LongBody:
@@ -221,12 +232,14 @@ class _Assembly:
         return self._body
 
     def _copy_parts(self) -> None:
+        """Move the collected pieces into the body, which is never allocated far beyond what has arrived."""
         needed = self._filled + self._parts_bytes
         if self._body is None:
             self._body = LongBody(min(self._size, 2 * needed))
         if needed <= len(self._body):
             fill(self._body, self._filled, self._parts)
-        else:  # appending writes each byte once, and a block of this size grows without being copied
+        else:
+            # Appending writes each byte only once, and a block of this size grows without being copied.
             del self._body[self._filled :]
             for part in self._parts:
                 self._body += part
@@ -250,11 +263,12 @@ class FrameReader:
         self._max_short = min(max_body_bytes, LONG_BYTES)
         self._split = split
         self._parts: list[bytes] = []
-        """The start of a header, or of a short frame."""
+        """The pieces of an incomplete header, or of an incomplete short frame."""
         self._long: _Assembly | None = None
+        """The incomplete body of a long frame, whose other fields are in ``_head``."""
         self._head = (0, 0, 0, 0)
         self._missing = 0
-        """How many bytes complete the parts, or the long body."""
+        """How many more bytes are needed to complete the header, the short frame or the long body."""
         self.buffered_bytes: int = 0
         """The buffered bytes of an incomplete frame."""
 
@@ -281,10 +295,13 @@ class FrameReader:
         return frames
 
     def feed_in_place(self, read_into: Callable[[memoryview], int]) -> list[Frame] | None:
-        """Let a function write the next bytes of a long body. Only for a trusted peer: this allocates all of the body.
+        """Let ``read_into`` write the next bytes directly into an incomplete long body, and return how many it wrote.
+
+        This is only for a trusted peer, because it allocates the whole announced length.
 
         Returns:
-            The frame, if it is complete now. None if no long body has begun, or the function had no bytes.
+            A list with the frame if it is complete now, otherwise an empty list. None if no long body has begun, or if
+            ``read_into`` had no bytes.
         """
         if self._long is None or not (count := read_into(self._long.room())):
             return None
@@ -305,6 +322,8 @@ class FrameReader:
             self._missing -= len(data)
             self.buffered_bytes += len(data)
             return []
+
+        # The missing bytes are here, and ``data`` may continue with further frames.
         self.buffered_bytes = 0
         if body is None:
             joined = b"".join(self._parts)
@@ -321,6 +340,7 @@ class FrameReader:
         while offset < size:
             start = offset + HEADER_BYTES
             if start > size:
+                # Even the header is incomplete.
                 self._parts = [data[offset:]]
                 self._missing = start - size
                 break
@@ -329,9 +349,10 @@ class FrameReader:
                 raise self._refusal(length, kind, frames)
             end = start + length
             if end > size:
+                # The body is incomplete.
                 self._missing = end - size
                 if length > LONG_BYTES:
-                    # A view saves a copy, but it also keeps whatever precedes the body.
+                    # A view saves a copy, but it also keeps alive whatever precedes the body in ``data``.
                     first = memoryview(data)[start:] if start <= _FEW_BYTES else data[start:]
                     self._head = (kind, call_id, a, b)
                     self._long = _Assembly(length, first)
@@ -342,6 +363,7 @@ class FrameReader:
                 frames.append((kind, call_id, a, b, cast(bytes, own_body(memoryview(data)[start:end]))))
                 offset = end
             else:
+                # Back to the fast path, until the next unusual frame.
                 short_frames, offset = self._split(data, offset, self._max_short, _MAX_KIND)
                 frames += short_frames
         self.buffered_bytes = size - offset

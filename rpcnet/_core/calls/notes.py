@@ -1,4 +1,11 @@
-"""What only its caller knows about a call; see "Notes" in docs/protocol.md."""
+"""The *note* of a call: two facts that only its caller knows; see "Notes" in docs/protocol.md.
+
+* The *depth* says how many plain ``def`` handlers have led to the call. Each of them holds a thread while it waits, so
+  a node must find threads for nested calls, which could otherwise wait for ever behind their own callers.
+* A call that *stays* would not be sent to another node, so a draining node gains nothing by handing it back.
+
+Most calls have the default values, and carry no note. Otherwise the note is sent before the call's metadata.
+"""
 
 from __future__ import annotations
 
@@ -9,22 +16,23 @@ from typing import NamedTuple
 from .bodies import Hello
 
 UNKNOWN_DEPTH = 0xFFFF
+"""The depth of a call that may be nested, but whose caller does not say so."""
 _NOTE = struct.Struct(">BH?")
 _SIZE = _NOTE.size
 _MARK = 0xFF
-"""No CBOR value begins with it."""
+"""The first byte of a note. No CBOR value begins with it, so a note cannot be mistaken for metadata."""
 NOTE_BYTES = 4 + _SIZE
-"""What precedes the arguments of a call that has a note and no metadata."""
+"""The bytes that precede the arguments of a call that has a note and no metadata."""
 _NOTES_KEPT = 64
 
 
 class Note(NamedTuple):
-    """Precedes the metadata of a call, unless it has the defaults."""
+    """What a caller tells about its call."""
 
     depth: int = 0
     """How many plain handlers, on any node, have led to the call."""
     stays: bool = False
-    """Whether its caller would not send it to another node."""
+    """Whether the caller would not send the call to another node."""
 
 
 @lru_cache(maxsize=_NOTES_KEPT)
@@ -34,14 +42,14 @@ def encode_note(depth: int, *, stays: bool) -> bytes:
 
 
 def implied_note(caller: Hello) -> Note:
-    """Return the note of a call that has none. A node of 0.4 relies on threads for nested calls, but marks none."""
+    """Return the note that applies to a caller's calls if they carry none."""
     if caller.knows_notes:
         return Note()
     return Note(UNKNOWN_DEPTH if caller.knows_slots and caller.node_id else 0, stays=True)
 
 
 def split_note(metadata: bytes, implied: Note) -> tuple[Note, bytes]:
-    """Split what a frame has in the place of metadata into the note and the rest."""
+    """Split the metadata field of a frame into the note and the real metadata; ``implied`` replaces a missing note."""
     if len(metadata) < _SIZE or metadata[0] != _MARK:
         return implied, metadata
     return _decode_note(metadata[:_SIZE], implied), metadata[_SIZE:]

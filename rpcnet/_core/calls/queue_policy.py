@@ -1,17 +1,24 @@
 """Decides which of the calls that wait for a thread, a handler slot or the event loop are refused.
 
+In an overload, a call that waits until its deadline passes is useless, and has delayed all calls behind it. It is
+better to refuse it early, while another node can still take it. So the owner of a queue regularly asks for a *review*,
+which simulates the queue. As in queueing theory, a *server* is whatever runs one call at a time, such as a thread. The
+*cost* of a method is the expected duration of its calls, and a call's *timeout* is the time from its arrival in the
+queue to its deadline.
+
 The rules of this file:
 
 * Calls start in the order of their arrival. A review predicts when each would start, from the recent costs of the
-  methods before it, and refuses those that would miss their deadline. So a burst is served as far as time allows, and
-  the rest is refused while another node can still take it.
+  calls before it, and refuses the calls that would miss their deadline. So a burst is served as far as time allows.
 * A call without a deadline is never refused. Neither is a call that hardly waits: if its deadline is too short for the
   method, that is not an overload. These calls also keep the costs up to date.
-* Doubt favours the call: see the costs in ``durations.py``. The waiting call itself is expected to be a fast one.
+* In doubt, a call is kept. The costs are low estimates (``durations.py``), and the call that is being judged is
+  expected to be one of the fast calls of its method.
 * A method may have become faster, as after a cold start. So a new queue refuses nothing for a fifth of the timeout.
-* A queue that has not been empty for a whole timeout and still refuses calls is a standing queue, which adds delay and
-  no throughput (Nichols and Jacobson, "Controlling Queue Delay", 2012). Then each method may only queue a little work.
-  The limit is per method, so an expensive method cannot crowd out a cheap one. It ends when capacity goes unused.
+* A queue that has not been empty for a whole timeout and still refuses calls is a *standing* queue, which adds delay
+  but no throughput (Nichols and Jacobson, "Controlling Queue Delay", 2012). It is then kept short: each method may only
+  queue a little work. The limit is per method, so an expensive method cannot crowd out a cheap one. The limit ends when
+  it leaves servers idle, or when no call has been refused for a while.
 * Reviews take a bounded share of the time: the longer the queue, the rarer they are.
 """
 
@@ -44,7 +51,7 @@ class WaitingCall(Protocol):
     """A call in a queue."""
 
     number: int
-    """Identifies its method."""
+    """The number of the call's method."""
     deadline: float
     waits_since: float | None
     """When it entered the queue; None for just now."""
@@ -58,7 +65,7 @@ class QueuePolicy:
 
     Args:
         servers: how many calls run at once.
-        durations: for how long the calls of each method occupy a server, if somebody else records that.
+        durations: for how long the calls of each method occupy a server, if the owner records that itself.
     """
 
     def __init__(self, servers: int, durations: defaultdict[int, Durations] | None = None) -> None:
@@ -66,9 +73,13 @@ class QueuePolicy:
         self._durations = defaultdict(Durations) if durations is None else durations
         self._reviewed_at = self._refused_at = self._counted_at = -math.inf
         self._busy_since = math.inf
+        """Since when the queue has not been empty; infinite while it is empty."""
         self._free = 0
+        """The servers that have been free since ``_counted_at``."""
         self._idle = 0.0
+        """The seconds of the whole capacity that a short queue has left unused, beyond what is tolerated."""
         self._standing_timeout = 0.0
+        """The longest timeout of the calls that a standing queue has refused; 0 if the queue is not standing."""
         self.review_at: float = -math.inf
         """The earliest time for the next review."""
 
@@ -82,7 +93,7 @@ class QueuePolicy:
         self._durations[method].record(seconds, now)
 
     def assume(self, servers: int, seconds: float, now: float) -> None:
-        """Take the servers and the cost of method 0 from others, for a queue that does not see its calls run."""
+        """Set the number of servers and the cost of method 0, for a queue at a caller, which sees no calls run."""
         self.servers = servers
         self._durations[0].assume(seconds, now)
 
@@ -114,10 +125,12 @@ class QueuePolicy:
         running = list(running)
         methods = {call.number for call in waiting} | {method for method, _ in running}
         costs = {method: self._durations[method].cost(now) for method in methods if method in self._durations}
+
+        # Simulate the queue. ``free_at`` is a heap with the time at which each server is expected to be free.
         free_at = [_expected_end(begun, costs.get(method, _UNKNOWN).mean, now) for method, begun in running]
         free_at += [now] * max(min(self.servers - len(free_at), len(waiting)), 0)
         heapq.heapify(free_at)
-        queued: dict[int, float] = {}
+        queued: dict[int, float] = {}  # By method: the seconds for which its calls so far keep all servers busy.
         refused: dict[C, float] = {}
         for call in waiting:
             cost = costs.get(call.number, _UNKNOWN)
@@ -128,6 +141,7 @@ class QueuePolicy:
             else:
                 heapq.heapreplace(free_at, free_at[0] + cost.mean)
                 queued[call.number] = ahead + cost.mean / self.servers
+
         self._reviewed_at = now
         self.review_at = now + _REVIEW_INTERVAL + _REVIEW_INTERVAL_PER_CALL * (len(waiting) + len(free_at))
         return refused
@@ -141,18 +155,30 @@ class QueuePolicy:
             self._idle = self._standing_timeout = 0.0
 
     def _refuses(self, call: WaitingCall, start: float, cost: Cost, ahead: float, now: float) -> bool:
-        """Return whether to refuse a call that would start then, behind so many seconds of calls of its own method."""
+        """Return whether to refuse a call.
+
+        Args:
+            call: the waiting call.
+            start: when it is expected to start.
+            cost: the cost of its method.
+            ahead: the seconds of queued work of its own method before it.
+            now: the time.
+        """
         since = now if call.waits_since is None else call.waits_since
         timeout = call.deadline - since
         margin = _MARGIN * timeout
         is_new = now < self._busy_since + GRACE * timeout and now - self._refused_at > _CALM_AFTER
         if is_new or start - since <= margin:
             return False
+
         if start + cost.least > call.deadline - margin:
+            # The call would be late. If the queue has lasted for a whole timeout, it is a standing queue.
             if now - self._busy_since >= timeout:
                 self._standing_timeout = max(self._standing_timeout, timeout)
             return True
-        # Callers with much more time than those that were refused are not affected by the overload.
+
+        # The call would be in time, but a standing queue is kept short by refusing the calls that have just arrived.
+        # Calls with much more time than the refused ones are not affected by the overload.
         is_affected = timeout <= self._standing_timeout * _SIMILAR_TIMEOUT
         return is_affected and since >= self._reviewed_at and ahead > _SHORT_QUEUE
 

@@ -1,21 +1,42 @@
 """The caller's side of late binding: the calls that wait, and the nodes that they ask. ``slots.py`` is the other side.
 
-The rules of this file:
+A node has a number of *slots* for a method: the calls that it can run concurrently. A call that finds no free slot
+waits at its caller, so that whichever node becomes free first can take it. The caller sends a *demand* to the nodes
+that could run the call. A node with a free slot replies with an *offer*, and keeps the slot for that caller::
 
-* A caller sends a node no more calls than it has room for. The others wait in a :class:`Backlog`, one for all calls
-  that can use the same workers. While any wait, a node's slots are only reached through its offers.
-* An offer goes to the oldest call that fits. One that no call can use is declined immediately.
-* So is one for a call with a deadline whose upload has to wait for others, or which would wait for a busy slot for an
-  unknown time, while another worker may be idle. The next review asks that node again.
+    Backlog (calls 7, 8, 9)  --- DEMAND for some calls -->  nodes a and b, which are both full
+                             <-- OFFER for one call ------  b, when a call has ended there
+    call 7 leaves            --- the call itself -------->  b
+
+A :class:`Backlog` holds the waiting calls that can use the same workers. A :class:`RemoteSlots` stands for the slots of
+one method on one node, and several backlogs may ask it. A node's *room* is its slots plus a few short calls that it
+accepts in advance. An *early* offer is for a slot that is still busy, so that large arguments can travel meanwhile.
+
+Sending calls:
+
+* A caller sends a node no more calls than it has room for. While any calls wait for a node, its slots are only reached
+  through its offers, so that a new call cannot overtake them.
+* An offer goes to the oldest waiting call. An offer that no call can use is declined immediately.
+* An offer is also declined for a call with a deadline, in two cases: the call's upload would have to wait for other
+  uploads, or the call would wait for a busy slot for an unknown time, while another worker may be idle. The next
+  *review*, which runs on a timer, asks that node again.
 * For large requests, a caller wants no more offers than its link can soon use, and says how long an upload takes.
-* A backlog first asks the worker that the strategy prefers. It asks more when they are full, as it grows, and as time
-  passes, and every worker that joins. So one call costs a few messages in a cluster of any size.
-* Calls that wait for a worker to appear, or because of a ``LoadLimit``, use the same queue and ask nobody.
-* A worker of an earlier version does not say when it is full. It gets an equal share of the calls, as it used to.
-* Each backlog is reported to one node, so that the sum over all nodes counts a call once.
-* Calls that would miss their deadline are refused by the policy of a node's own queues. It gets the best recent
-  pace: one long job, or a moment in which other callers have the slots, says little about a long wait.
-* Retries also count on the slots of broken workers, since refusing one loses a job that a repair would have saved.
+
+Asking workers:
+
+* A backlog first asks the worker that the balancing strategy prefers. It asks more workers when these are full, as the
+  backlog grows, and as time passes. It also asks every worker that joins. So one call costs only a few messages, in a
+  cluster of any size.
+* Calls that wait for a worker to appear, or because of a ``LoadLimit``, use the same queue, but send no demand.
+* A worker of an earlier version does not say when it is full. It gets an equal share of the calls.
+* The length of a backlog is reported to only one node, so that the sum over all nodes counts each call once.
+
+Refusing calls:
+
+* Calls that would miss their deadline are refused, by the same ``QueuePolicy`` that a node uses for its own queues. The
+  policy is given the best recent throughput, because one long job, or a moment in which other callers have the slots,
+  says little about a long wait.
+* For retries, the slots of broken workers count too. Refusing a retry would lose a job that a repair could have saved.
 """
 
 from __future__ import annotations
@@ -39,10 +60,12 @@ if TYPE_CHECKING:
     from random import Random
 
 _STEP = 8
+"""How many more workers are asked at each review."""
 _QUICK_WIDTH = 32
-"""How many more workers are asked at each review, and how many may be asked for a new call before that."""
+"""How many more workers may be asked for a new call before the next review."""
 REVIEW_INTERVAL = 0.1
 _CALM_INTERVAL = 0.5
+"""The seconds between reviews when all workers have been asked, and no call has a deadline."""
 
 
 class Reach(enum.Enum):
@@ -51,40 +74,48 @@ class Reach(enum.Enum):
     DIALLING = enum.auto()
     UNREACHABLE = enum.auto()
     UNLIMITED = enum.auto()
-    """It takes every call."""
+    """The worker takes every call."""
     UNANNOUNCED = enum.auto()
-    """It does not say when it is full."""
+    """The worker is of an earlier version, and does not say when it is full."""
 
 
 class Workers(Protocol):
     """The workers that the calls of one backlog can use."""
 
     def usable(self) -> tuple[NodeInfo, ...]:
-        """Return them, however busy they are."""
+        """Return the workers, however busy they are."""
 
     def reach(self, node: NodeInfo) -> RemoteSlots | Reach:
-        """Return the slots of one, and dial it if necessary."""
+        """Return the slots of a worker, or why it cannot be asked for any. Dial the worker if necessary."""
 
     def in_flight(self, node: NodeInfo) -> int:
         """Return how many calls the client has on a worker, including those that were just woken for it."""
 
     def is_at_limit(self, node: NodeInfo) -> bool:
-        """Return whether the client itself allows no further call there: by its limit, or during a cooldown."""
+        """Return whether the client itself allows no further call on a worker: by its limit, or during a cooldown."""
 
     def slots_under_repair(self) -> int:
         """Return the slots of broken workers, which the calls could still use after a repair."""
 
     def admits(self, job: Job, node: NodeInfo) -> bool:
-        """Return whether the upload of a call with a deadline may begin, which it then does."""
+        """Return whether the upload of a call with a deadline may begin now; if so, it counts as begun."""
 
     def wake(self, job: Job, outcome: NodeInfo | float | None) -> None:
-        """Take a call that has left: with its worker, its expected wait if it is late, or None to look again."""
+        """Take over a call that has left the backlog.
+
+        ``outcome`` is the worker to send the call to; or its expected wait in seconds, if it is refused because it
+        would be late; or None if it must look for workers again.
+        """
 
 
 class _Pace(NamedTuple):
+    """How fast a backlog is served. Paces are compared by their first field."""
+
     calls_per_second: float
     servers: int
+    """The slots that this caller is using."""
     cost: float
+    """The seconds that a call takes."""
 
 
 class _BestPace:
@@ -96,6 +127,7 @@ class _BestPace:
         self._before = self._current = _Pace(0.0, 0, 0.0)
 
     def including(self, pace: _Pace, now: float) -> _Pace:
+        """Record the present pace, and return the fastest one."""
         if now >= self._begun + self.period:
             self._before = self._current
             self._current = pace
@@ -108,9 +140,9 @@ class RemoteSlots:
     """The slots of one method at the other end of a connection, for all clients that share it.
 
     Args:
-        rule: what the node has announced.
-        send: sends it a demand.
-        link: the connection.
+        rule: the limit that the node has announced for the method.
+        send: sends a demand to the node.
+        link: the connection to the node.
         goes_early: whether the method can use early offers.
     """
 
@@ -119,17 +151,18 @@ class RemoteSlots:
         self._send = send
         self._link = link
         self._goes_early = goes_early
+        # These three values come from the latest offer; see ``Offer``.
         self.slots: int = rule.slots
         self.room: int = rule.slots
         self.cost: float = 0.0
-        """These three are as in the latest offer."""
         self.in_flight: int = 0
         """The calls that count against the room; see ``Job.move``."""
         self.request_bytes: int = 0
         """The size of the latest call that has got an offer."""
         self.backlogs: dict[Backlog, NodeInfo] = {}
-        """Those that wait for offers."""
+        """The backlogs that wait for offers from these slots, each with the node as that backlog knows it."""
         self._told = Demand(0)
+        """The demand that the node last got, without its one-time counts."""
 
     @property
     def has_room(self) -> bool:
@@ -137,24 +170,27 @@ class RemoteSlots:
         return self.in_flight < self.room and not self.backlogs
 
     def take(self, job: Job, *, is_large: bool) -> bool:
-        """Give room to a call without an offer, and return whether there was some. A large job needs an offer."""
+        """Give room to a call that has no offer; return whether there was room. A large job always needs an offer."""
         if self.in_flight >= self.room or self.backlogs or (is_large and self.rule.kind is not SlotKind.SHARED):
             return False
         job.move(JobState.RUNNING, self)
         return True
 
     def on_offer(self, offer: Offer) -> None:
-        """Wake the oldest calls, and decline the rest."""
-        left, self.slots, self.room, self.cost, early = offer
+        """Give the offered slots to the oldest waiting calls, and decline the rest."""
+        left, self.slots, self.room, self.cost, early = offer  # ``left`` counts the offers that are still unused.
         if not left:
             for backlog in list(self.backlogs):
                 backlog.on_full()
         for backlog in list(self.backlogs):
             backlog.check_workers()
+
+        # Each iteration either uses an offer, or removes a backlog from those that ask these slots.
         while left and self.backlogs:
             backlog = min(self.backlogs, key=Backlog.first_order)
             node = self.backlogs[backlog]
             job = backlog.oldest()
+            # The last ``early`` offers are for busy slots. Without a known cost, nobody can tell when these are free.
             is_risky = left <= early and not self.cost and backlog.has_unused_slots(besides=self)
             if backlog.workers.is_at_limit(node):
                 backlog.on_worker(node)
@@ -177,7 +213,13 @@ class RemoteSlots:
             self._send(self._told)
 
     def tell(self, *, declined: int = 0, refused: int = 0, repeats: bool = False) -> None:
-        """Send the demand if it has changed."""
+        """Send the demand of all backlogs to the node, if it has changed.
+
+        Args:
+            declined: how many offers are given back.
+            refused: how many waiting calls were refused, which the node counts in its statistics.
+            repeats: send the demand even if it is unchanged, so that the node does not forget this caller.
+        """
         wanted = min(sum([backlog.wanted for backlog in self.backlogs]), MAX_OFFERS)
         link = self._link
         upload = 0.0
@@ -197,9 +239,9 @@ class Backlog:
     """The waiting calls of one client that can use the same workers.
 
     Args:
-        workers: those workers.
-        rng: chooses the ones to ask.
-        policy: refuses late calls; None if the calls do not wait for slots, so that every worker is considered.
+        workers: the workers that the calls can use.
+        rng: chooses which of them to ask.
+        policy: refuses late calls. None if the calls do not wait for slots; all workers are then considered at once.
     """
 
     def __init__(self, workers: Workers, rng: Random, policy: QueuePolicy | None) -> None:
@@ -207,21 +249,24 @@ class Backlog:
         self._rng = rng
         self._policy = policy
         self._calls: dict[int, Job] = {}
-        """By their order."""
+        """The waiting calls, by ``Job.order``. A retried call keeps its old order, so the keys may not be sorted."""
         self._heap: list[int] = []
-        """Also has the orders of calls that have left."""
+        """The orders of the calls. An order stays here for a while after its call has left."""
         self._nodes: tuple[NodeInfo, ...] = ()
+        """All usable workers."""
         self._considered: dict[str, tuple[NodeInfo, RemoteSlots | Reach]] = {}
+        """The workers that this backlog has looked at so far, by id, and how each can be reached."""
         self._asked: dict[RemoteSlots, None] = {}
+        """The slots of the considered workers that have this backlog's demand."""
         self._direct: dict[str, tuple[NodeInfo, Reach]] = {}
         """The considered workers that take calls without offers."""
         self._with_deadline = self._quick_width = 0
         self._repeated_at = math.inf
         self._best_pace = _BestPace()
         self.wanted: int = 0
-        """The number of calls, rounded up so that it seldom changes."""
+        """The offers to ask for: the number of calls, rounded up to a power of two so that it seldom changes."""
         self.reported: int = 0
-        """The number of calls and of those that are still to be made, at the last review."""
+        """The number of waiting calls plus the calls that a batch has yet to make, at the last review."""
 
     def __len__(self) -> int:
         """Return the number of calls."""
@@ -248,13 +293,17 @@ class Backlog:
             self._with_deadline += 1
             self._best_pace.period = GRACE * (call.deadline - now)
         if not self.wanted:
+            # This is the first call.
             self._nodes = self.workers.usable()
         if preferred is not None and not any(node is preferred for node in self._nodes):
             preferred = None
+
         if self.wanted < min(len(self._calls), MAX_OFFERS):
             self.wanted = 2 * self.wanted or 1
             for slots in self._asked:
                 slots.tell()
+
+        # Each new call brings in its preferred worker, or else two random ones.
         if preferred is not None:
             self._consider(preferred)
         self._quick_width = len(self._considered) + _QUICK_WIDTH
@@ -266,32 +315,32 @@ class Backlog:
         call.move(JobState.NEW)
         self._with_deadline -= call.deadline != math.inf
         if len(self._heap) > 2 * len(self._calls):
-            self._heap = sorted(self._calls)
+            self._heap = sorted(self._calls)  # Drop the orders of the calls that have left; a sorted list is a heap.
         if not self._calls:
             self.wanted = self.reported = 0
             for node_id in reversed(list(self._considered)):
                 self.drop(node_id)
 
     def first_order(self) -> int:
-        """Return the order of the next call; there must be one."""
+        """Return the order of the oldest call. The backlog must not be empty."""
         while self._heap[0] not in self._calls:
             heapq.heappop(self._heap)
         return self._heap[0]
 
     def oldest(self) -> Job:
-        """Return that call."""
+        """Return the oldest call. The backlog must not be empty."""
         return self._calls[self.first_order()]
 
     def _in_order(self) -> list[Job]:
         return [self._calls[order] for order in sorted(self._calls)]
 
     def large_bodies(self) -> list[bytes]:
-        """Return the arguments of the oldest and the newest call, which stand for all, unless they are small."""
+        """Return the large ones among the arguments of the oldest and the newest call. These two stand for all."""
         calls = (self.oldest(), next(reversed(self._calls.values()))) if self._calls else ()
         return [call.body for call in calls if len(call.body) > SMALL_BYTES]
 
     def count_leading_small(self, most: int) -> int:
-        """Return how many small calls were queued before the first large one, up to a limit."""
+        """Return how many small calls were queued before the first large one, but no more than ``most``."""
         if not self._calls or len(self.oldest().body) > SMALL_BYTES:
             return 0
         return len(list(takewhile(lambda call: len(call.body) <= SMALL_BYTES, islice(self._calls.values(), most))))
@@ -317,8 +366,8 @@ class Backlog:
             self.refresh()
 
     def has_unused_slots(self, *, besides: RemoteSlots) -> bool:
-        """Return whether another asked worker has more slots than calls of this caller."""
-        return any(each is not besides and each.in_flight < each.slots for each in self._asked)
+        """Return whether another worker that was asked has more slots than this caller has calls on it."""
+        return any(slots is not besides and slots.in_flight < slots.slots for slots in self._asked)
 
     def refresh(self) -> None:
         """Follow changes of the workers and their connections."""
@@ -326,6 +375,7 @@ class Backlog:
         self._nodes = self.workers.usable()
         nodes = [node for node, _ in self._considered.values()]
         if self._calls and before != self._nodes:
+            # Drop the workers that have gone, and add the ones that have joined.
             known = {node.id for node in before}
             current = {node.id for node in self._nodes}
             for node in nodes:
@@ -335,6 +385,7 @@ class Backlog:
             nodes = [node for node in self._nodes if node.id in self._considered] + joined[:_QUICK_WIDTH]
         for node in nodes:
             self._consider(node)
+        # Consider at least as many workers as there are calls.
         self._widen(len(self._nodes) if self._policy is None else len(self))
 
     def on_worker(self, node: NodeInfo) -> None:
@@ -349,11 +400,12 @@ class Backlog:
         self._widen(min(len(self._considered) + 2, self._quick_width))
 
     def _widen(self, width: int) -> None:
+        """Consider random further workers until ``width`` are considered, and then serve the direct ones."""
         nodes = self._nodes
         while self._calls and len(self._considered) < min(width, len(nodes)):
             index = int(self._rng.random() * len(nodes))
             while nodes[index].id in self._considered:
-                index -= 1
+                index -= 1  # A negative index wraps around.
             self._consider(nodes[index])
         self._serve_directly()
 
@@ -380,6 +432,11 @@ class Backlog:
             reach.tell()
 
     def _serve_directly(self) -> None:
+        """Give calls to the workers that make no offers, the least loaded first.
+
+        An unlimited worker takes all calls. A worker of an earlier version takes its equal share of the calls that wait
+        or are in flight. When the last call leaves, :meth:`remove` drops all workers, which ends the loop.
+        """
         in_flight = self.workers.in_flight
         if not self._direct:
             return
@@ -404,6 +461,8 @@ class Backlog:
         self.refuse_late(now)
         if not self._calls:
             return _CALM_INTERVAL
+
+        # Repeat the demand now and then, because a node forgets a silent caller.
         self.reported = len(self) + unsent
         repeats = now >= self._repeated_at + REFRESH_INTERVAL
         self._repeated_at = now if repeats else min(now, self._repeated_at)

@@ -1,11 +1,17 @@
 """The caller's record of a job, from its call to its end. "One job's route" in docs/architecture.md has a picture.
 
+A *job* is a call that needs a *slot*: one of the limited number of calls of its method that a node runs concurrently.
+If no node has a free slot, the job waits at its caller in a *backlog* (``backlog.py``), until a node makes an *offer*:
+the promise to keep a slot for it. The caller counts how many slots of each node its jobs have taken.
+
 The rules of this file:
 
-* Only :meth:`Job.move` changes the state, and with it the count of a node's slots. So a slot cannot leak.
-* A job that leaves an offer without running gives it back, so that the node need not wait for it to expire. One that
-  gets an error from the node does not: the node would take back another offer, and give a slot away twice.
-* A job that is returned or retried gets a new record with the same ``order``, and so keeps its place.
+* Only :meth:`Job.move` changes the state of a job, and with it the count of the node's slots. So a slot cannot leak.
+* If a job had an offer but is not sent, for example because it is cancelled, the offer is declined. So the node need
+  not wait for the offer to expire.
+* If a job gets an error from the node, it has run as far as offers are concerned, and nothing is declined. The node has
+  used up that offer. It would take back another one instead, and so give a slot away twice.
+* A job that is returned or retried gets a new record with the same ``order``, and so keeps its place in the backlog.
 """
 
 from __future__ import annotations
@@ -28,43 +34,43 @@ class JobState(enum.IntEnum):
     """Where a job is. A call that needs no slot stays ``NEW``."""
 
     NEW = enum.auto()
-    """It has neither a place in a backlog nor a slot. That is decided when it is sent, at the latest."""
+    """The job has neither a place in a backlog nor a slot. It gets one of them when it is sent, at the latest."""
     BOUND = enum.auto()
-    """It waits at its node for a thread or a handler, so the caller does not count it."""
+    """The call waits at its node for a thread or a handler, so the caller does not count it."""
     WAITING = enum.auto()
-    """It is in a backlog."""
+    """The job is in a backlog."""
     OFFERED = enum.auto()
-    """A node keeps a slot for it. A large call stays so until its answer: nothing else says that it has arrived."""
+    """A node keeps a slot for the job. A large job keeps this state until its answer, the first sign of its arrival."""
     EARLY = enum.auto()
-    """The same for a slot that is still busy, so that the arguments can travel meanwhile."""
+    """Like ``OFFERED``, but the slot is still busy. The arguments can travel in the meantime."""
     RUNNING = enum.auto()
-    """It has been sent, and counts against the room of its node, which may still return it."""
+    """The job has been sent, and counts against its node, which may still return it if it has no room."""
     DONE = enum.auto()
-    """It has ended, or has found no room."""
+    """The job has ended, or has found no room."""
 
 
 OFFERS = (JobState.OFFERED, JobState.EARLY)
-_RUNNING = JobState.RUNNING  # looking up the member of an enum is slow
+_RUNNING = JobState.RUNNING  # Looking up the member of an enum is slow.
 
 
 class Job:
     """What the rules of slots know about a call."""
 
     order: int
-    """Grows with each new call."""
+    """The job's place in a backlog, where lower numbers go first. It grows with each new call."""
     deadline: float
     body: bytes
-    """Its encoded arguments."""
+    """The encoded arguments."""
     number: int = 0
-    """Its method, for a ``QueuePolicy``. A backlog has only one."""
+    """The number of the method, as a ``QueuePolicy`` requires. It is always 0, because a backlog has one method."""
     state: JobState = JobState.NEW
     slots: Slots | None = None
-    """Those against which it counts."""
+    """The slots of the node against which the job counts now."""
     waits_since: float | None = None
-    """When it has entered a backlog; None if it never has."""
+    """When the job entered a backlog; None if it never has."""
 
     def move(self, state: JobState, slots: Slots | None = None) -> None:
-        """Change the state; from now on, the job counts against these slots."""
+        """Change the state. The job stops counting against its old slots, and counts against ``slots``, if given."""
         before = self.slots
         had_offer = self.state in OFFERS
         self.state, self.slots = state, slots

@@ -1,4 +1,11 @@
-"""What callers and nodes tell each other about slots; see "Slots" in docs/protocol.md."""
+"""What callers and nodes tell each other about slots; see "Slots" in docs/protocol.md.
+
+A node has a number of *slots* for a method: the calls that it runs concurrently. Calls that find no free slot wait at
+their caller, which sends a :class:`Demand`. When slots become free, the node sends an :class:`Offer`, and keeps these
+slots for that caller. An *early* offer is for a slot that is still busy, so that large arguments can travel meanwhile.
+
+Both frames belong to no call, so they use the header's field for the call id to carry one more number.
+"""
 
 from __future__ import annotations
 
@@ -9,48 +16,52 @@ from rpcnet._core.calls.framing import Frame, FrameKind, encode_frame
 from rpcnet.errors import ProtocolError
 
 MAX_OFFERS = 1024
-"""The open offers of one method on one connection."""
+"""The most open offers that one method may have on one connection."""
 REFRESH_INTERVAL = 5.0
 """Seconds after which a waiting caller repeats its demand."""
 PATIENT_AFTER = 10.0
-"""A call with fewer seconds left is a request and no job: it waits for a thread at its node, which sheds load best."""
+"""A call with fewer seconds left does not wait for a thread at its caller, but at its node, which sheds load best."""
 _BODY = struct.Struct(">III")
 _MAX_NUMBER = 0xFFFF_FFFF
-_TICKS_PER_SECOND = 10_000
+_TICKS_PER_SECOND = 10_000  # Durations are sent in units of 0.1 ms.
 
 
 class Demand(NamedTuple):
     """The calls of one method that wait at a caller."""
 
     wanted: int
-    """How many offers it can use at a time; 0 if it no longer waits."""
+    """How many offers the caller can use at a time; 0 if it no longer waits."""
     backlog: int = 0
-    """The waiting calls that it reports to this node, and to no other."""
+    """The number of waiting calls, for statistics. The caller reports each call to only one node."""
     declined: int = 0
-    """How many offers it gives back."""
+    """How many offers the caller gives back."""
     refused: int = 0
-    """How many waiting calls it has refused since its last report."""
+    """How many waiting calls the caller has refused since its last report."""
     upload: float | None = 0.0
-    """Seconds that the arguments of its next call take; 0 if it wants no early offers, None if it measures nothing."""
+    """The seconds that the upload of the next call will take.
+
+    It is 0 if the caller wants no early offers, and None from an old caller, which does not measure its uploads.
+    """
 
 
 class Offer(NamedTuple):
     """Room that a node keeps for the next calls of one caller."""
 
     calls: int
-    """For how many calls; 0 tells a caller that has just begun to wait that the node is full."""
+    """How many calls are offered a slot; 0 tells a caller that has just begun to wait that the node is full."""
     slots: int
     """How many calls of the method the node runs concurrently."""
     room: int
-    """The slots, and the calls that the node prefetches."""
+    """How many calls the node accepts at a time: its slots, plus the short calls that it takes in advance."""
     cost: float
     """Seconds that a call usually takes; 0 if that is unknown, or if no call is to be refused for being late."""
     early: int = 0
-    """How many of the calls, the last ones, would find their slot still busy."""
+    """How many of the offered calls, the last ones, would find their slot still busy."""
 
 
 def encode_demand(method: int, demand: Demand) -> bytes:
     """Encode a DEMAND frame."""
+    # An old caller sends 0 in this field, so a measured time is sent with 1 added.
     ticks = 0 if demand.upload is None else min(1 + round(demand.upload * _TICKS_PER_SECOND), _MAX_NUMBER)
     body = _pack(demand.backlog, demand.declined, demand.refused)
     return encode_frame(FrameKind.DEMAND, ticks, method, demand.wanted, body)

@@ -1,25 +1,44 @@
 """The node's side of late binding: which call gets a free slot. ``backlog.py`` is the caller's side.
 
-A call that waits at a node cannot move to one that becomes free, and is lost with its node. So it waits at its caller
-until some node can start it, as in Sparrow (Ousterhout and others, 2013).
+A node has a number of *slots* for a method: the calls that it can run concurrently. A call that waits at a node cannot
+move to another node that becomes free, and is lost if its node dies. So a call waits at its caller until some node can
+start it, as in Sparrow (Ousterhout and others, 2013). The caller sends a *demand*, and when a slot is free, the node
+sends an *offer*, and keeps the slot for that caller. For example, a node has one slot::
+
+    A sends call 1                     the slot is free                  START
+    B sends call 2                     the slot is busy                  RETURN; B keeps the call, and sends a demand
+    call 1 ends                        B is the next waiting caller      offer to B
+    B sends call 2 again               it uses up the offer              START
+
+The kinds of calls:
+
+* A *loose* call could go to another node. If it has no offer, it is returned to its caller when there is no room, or
+  when other callers wait.
+* A *bound* call has no choice, for example because it has a key. If ``concurrency`` does not let it start, it is *held*
+  here. A bound call that only lacks a thread is not held here, because threads have a queue of their own.
+* A *tentative* call was sent ahead for a busy slot, and is not idempotent. If it simply waited here and the node died,
+  its caller could not tell whether it had run. So when it gets a slot, the node asks the caller to *confirm* it. Until
+  then, the caller knows that the call has never run. A caller of version 0.5 or earlier cannot confirm, so only its
+  idempotent jobs are sent ahead.
 
 The rules of this file:
 
-* The machine does not count running calls. It gets their :class:`Capacity` with each input, so no slot can leak.
-* A *loose* call could go to another node. It is returned to its caller if there is no room, or if other callers wait.
-* A *bound* call has no choice. It is held here for a slot of ``concurrency``; threads have a queue of their own.
-* Waiting callers get offers in turn. A caller whose offer expires gets no other until it is heard again.
-* A bound call that has to wait overtakes the waiting callers. So one of them may send a call when the next one ends.
-* Room is the slots, plus the short calls that they finish in two round trips. A prefetched call that does not start
-  soon is returned after all, and its method is measured again.
-* Large requests and results move an offer to an earlier or a later time; see ``transfers.py``.
-* A job that has come early would be lost with its node. So unless it is idempotent, it is *tentative*: when it has a
-  slot, the node asks its caller, and until that has confirmed it, the caller knows that it has never run. A
-  caller of 0.5 or earlier cannot confirm, so only its idempotent jobs come early.
-* A tentative call takes no free slot that is offered to its own caller: the call that it has overtaken would wait here,
-  and be lost with the node. It does take one that is offered to another caller, whose upload may need a minute.
-* Calls and declines do not name their offers. So after a decline or an expiry, a call may find its slot taken.
-* A method may have fewer slots than those that it shares. Its calls beyond that keep no other method waiting.
+* The scheduler does not count running calls. It gets their :class:`Capacity` with each input, so no slot can leak.
+* Waiting callers get offers in turn. A caller whose offer expires gets no other offer until it is heard again.
+* A bound call that has to wait *overtakes* the waiting callers, and a stream of such calls would starve them. So when
+  the next call ends, one waiting caller gets an offer, even if no slot is free.
+* A slot would be idle while an offer and its call travel. So a node also *prefetches* as many short calls as its slots
+  finish in two round trips. Slots and prefetched calls together are its *room*. A prefetched call that does not start
+  soon is returned after all, and the duration of its method is measured anew.
+* A call with large arguments gets an *early* offer, for a slot that is still busy. Large results delay offers while
+  they fill the link. See ``transfers.py``.
+* A tentative call does not take a free slot that is offered to its own caller. The call that is on its way to that slot
+  would have to wait here, and would be lost with the node. The tentative call does take a slot that is offered to
+  another caller, whose upload may need a minute.
+* Calls and declines do not say which offer they belong to. So after a decline or an expiry, a call may find its slot
+  taken, and is held until the next slot is free.
+* Several methods may share slots, and one of them may have a lower limit of its own. Its calls beyond that limit do not
+  keep the other methods waiting.
 """
 
 from __future__ import annotations
@@ -41,15 +60,16 @@ from .transfers import Arrivals, Distance, Sent, Throughput, early_offers, is_wo
 OFFER_TIMEOUT = 1.0
 """Seconds for which an offer holds a slot, in addition to four round trips."""
 UPLOAD_TIMEOUT = 60.0
-"""Further seconds, while a large request of its caller keeps arriving."""
+"""Further seconds for which an offer holds a slot, while a large request of its caller keeps arriving."""
 _FORGET_AFTER = 3 * REFRESH_INTERVAL
+"""A caller that has not repeated its demand for this many seconds is forgotten."""
 _MIN_HORIZON = 0.03
 _MAX_HORIZON = 1.0
 _CONFIRM_TIMEOUT = OFFER_TIMEOUT + 2 * _MAX_HORIZON
 _DISTANT = 0.05
-"""A shorter round trip may only show that a process was busy."""
+"""A caller is distant if its round trip is longer than this. A shorter one may only show that a process was busy."""
 _SHORT = 5
-"""Calls are short if they take less than so many horizons."""
+"""Calls are short, and may be prefetched, if they take less than this many horizons; see ``_horizon``."""
 
 
 class Caller(Protocol):
@@ -57,7 +77,7 @@ class Caller(Protocol):
 
     @property
     def round_trip(self) -> float:
-        """In seconds."""
+        """The round-trip time, in seconds."""
 
     @property
     def is_uploading(self) -> bool:
@@ -65,34 +85,35 @@ class Caller(Protocol):
 
     @property
     def calls_in_flight(self) -> int:
-        """Of all methods."""
+        """The calls of all methods that this caller has in flight on this node."""
 
     @property
     def throughput(self) -> Throughput:
-        """That towards the caller, as of now."""
+        """The measurements of the link towards the caller, as of now."""
 
     results: dict[int, Sent]
     """The latest large result of each method."""
     arrivals: dict[int, Arrivals]
-    """By method; empty if the caller measures its uploads itself."""
+    """How long the large requests of each method take to arrive; empty if the caller measures its uploads itself."""
     distance: Distance
+    """The round-trip time without queues and stalls."""
 
 
-C = TypeVar("C")
+C = TypeVar("C")  # A call.
 P = TypeVar("P", bound=Caller)
 
 
 class Capacity(NamedTuple):
-    """What the running calls leave for others."""
+    """What the running calls leave for further calls."""
 
     slots: int
     """How many calls can run concurrently."""
     free: int
-    """How many could start now; negative if some wait for a thread."""
+    """How many calls could start now, by all limits; negative if some already wait for a thread."""
     allowed: float = math.inf
-    """How many could start as far as ``concurrency`` is concerned."""
+    """How many calls could start by ``concurrency`` alone. This is what counts for bound calls."""
     of_method: Callable[[int], Capacity] | None = None
-    """Returns the same for one method, if the methods that share these slots also have limits of their own."""
+    """Returns the capacity of one method, if the methods that share these slots also have limits of their own."""
 
     def spare(self, method: int, *claims: Counter[int], is_bound: bool = False) -> float:
         """Return how many calls of a method could start after some others, which are counted by method."""
@@ -126,12 +147,14 @@ class Verdict(enum.Enum):
 
 
 class _Reservation(NamedTuple):
+    """An open offer for one call."""
+
     made_at: float
     expires_at: float
     binds: bool
-    """False for a prefetched call, which can still be returned."""
+    """Whether the call is promised a slot. False for a prefetched or early call, which can still be returned."""
     is_early: bool
-    """Whether only its upload is the reason for prefetching it."""
+    """Whether the offer is for a busy slot, and only made so that a long upload can begin."""
 
 
 class _Consent(enum.Enum):
@@ -139,16 +162,20 @@ class _Consent(enum.Enum):
 
     GIVEN = enum.auto()
     NEEDED = enum.auto()
+    """The call is tentative, and has no slot yet."""
     REQUESTED = enum.auto()
-    """The call counts as starting meanwhile."""
+    """The call has a slot, and its caller has been asked. Meanwhile the call counts as starting, not as held."""
 
 
 class _Held(NamedTuple):
+    """A call that waits at this node."""
+
     method: int
     returns_at: float = math.inf
+    """When the call is returned to its caller if it has not started; never, if it is bound or was promised a slot."""
     consent: _Consent = _Consent.GIVEN
     caller: Caller | None = None
-    """Set while its consent is needed."""
+    """Only set while the caller's consent is ``NEEDED``."""
 
     @property
     def is_loose(self) -> bool:
@@ -157,24 +184,33 @@ class _Held(NamedTuple):
 
 @attrs.define(eq=False)
 class _Waiter(Generic[P]):
+    """A caller that has a demand for one method, or open offers."""
+
     caller: P
     method: int
     demand: Demand
     since: float
     heard_at: float
+    """When the latest demand arrived."""
     is_idempotent: bool
+    """Whether the method is idempotent, so that the calls for its early offers are not tentative."""
     offers: deque[_Reservation] = attrs.field(factory=deque)
+    """The open offers, the oldest first."""
 
     @property
     def upload(self) -> float:
-        """The seconds that an early offer could hide."""
+        """The seconds that the next upload will take, which an early offer could hide; 0 for no early offers."""
         if self.demand.upload is not None:
             return self.demand.upload
+        # An old caller measures nothing, and cannot confirm tentative calls.
         arrivals = self.caller.arrivals.get(self.method)
         return arrivals.seconds if arrivals is not None and self.is_idempotent else 0.0
 
     def pop_offer(self, *, is_tentative: bool = False) -> _Reservation | None:
-        """Remove the oldest offer that fits. Early ones are kept for tentative calls, which use no others."""
+        """Remove and return the oldest offer that fits a call; None if there is none.
+
+        If the method is not idempotent, a tentative call only uses an early offer, and other calls use those last.
+        """
         for index, offer in enumerate(self.offers):
             if self.is_idempotent or offer.is_early == is_tentative:
                 del self.offers[index]
@@ -184,54 +220,61 @@ class _Waiter(Generic[P]):
 
 @attrs.frozen
 class Actions(Generic[C, P]):
-    """What the node has to do."""
+    """What the node has to do as the result of a decision."""
 
     start: list[C] = attrs.field(factory=list)
-    """Held calls, each of which keeps its slot until :meth:`SlotScheduler.on_started`."""
+    """The held calls to start. Each keeps its slot reserved until :meth:`SlotScheduler.on_started`."""
     ask: list[C] = attrs.field(factory=list)
-    """Tentative calls whose callers are to confirm them. They are still held."""
+    """The tentative calls whose callers must be asked to confirm them. These calls are still held."""
     give_back: list[C] = attrs.field(factory=list)
+    """The held calls to return to their callers."""
     offers: list[tuple[P, int, Offer]] = attrs.field(factory=list)
-    """Each with its caller and its method."""
+    """The offers to send, each with its caller and its method."""
 
 
 def _horizon(caller: Caller) -> float:
+    """Return for how many seconds ahead the node prefetches calls from a caller: two round trips, within limits."""
     return min(max(2 * caller.round_trip, _MIN_HORIZON), _MAX_HORIZON)
 
 
 class SlotScheduler(Generic[C, P]):
-    """The slots of one method, or of the methods that share some. :meth:`advance` follows every change."""
+    """Assigns the slots of one method, or of several methods that share their slots.
+
+    The owner reports every arrival and demand with an ``on_...`` method, and calls :meth:`advance` after every change.
+    """
 
     def __init__(self) -> None:
         self.held: OrderedDict[C, _Held] = OrderedDict()
         """The calls that wait here, the oldest first."""
         self._waiters: dict[tuple[P, int], _Waiter[P]] = {}
+        """By caller and method."""
         self._turns: OrderedDict[_Waiter[P], None] = OrderedDict()
-        """The waiters that can use another offer, the next first."""
+        """The waiters that can use another offer, in the order in which they get one."""
         self._unanswered: dict[_Waiter[P], int] = {}
         self._promised = self._offered, self._held, self._starting = Counter[int](), Counter[int](), Counter[int]()
         """By method."""
         self.durations: defaultdict[int, Durations] = defaultdict(Durations)
-        """Those of the calls with a result, by method."""
+        """The durations of the calls that had a result, by method."""
         self._ended_at = -math.inf
+        """When the latest of these calls ended."""
         self.awaits_transfers: bool = False
-        """Whether an offer may soon be due although no call arrives or ends."""
+        """Whether an offer may soon be due although no call arrives or ends, because it depends on a transfer."""
         self._overtaken_by: int | None = None
-        """The method of a bound call that has overtaken the waiting callers."""
+        """The method of a bound call that has overtaken the waiting callers; None once they have had their turn."""
 
     @property
     def is_contended(self) -> bool:
-        """Whether anybody waits. If not, a call that finds a free slot need not ask."""
+        """Whether any caller or call waits. If not, a call that finds a free slot may start without the scheduler."""
         return bool(self._waiters or self.held or self._starting.total())
 
     def backlogs(self) -> list[tuple[int, int]]:
-        """Return the method and the number of the calls that each caller has reported."""
+        """Return, for each waiting caller, the method and the number of waiting calls that it has reported."""
         return [(waiter.method, waiter.demand.backlog) for waiter in self._waiters.values()]
 
     # --- calls
 
     def on_loose_call(self, call: C, caller: P, method: int, capacity: Capacity, now: float) -> Verdict:
-        """Decide about a call that may be returned."""
+        """Decide about a small call that may be returned to its caller."""
         offer = self.settle(caller, method)
         if method in caller.arrivals:
             caller.arrivals[method].fade()
@@ -244,11 +287,15 @@ class SlotScheduler(Generic[C, P]):
         return self._on_prefetched(call, method, capacity, now + 2 * _SHORT * _horizon(caller))
 
     def on_large_call(self, call: C, caller: P, method: int, capacity: Capacity, now: float) -> Verdict | None:
-        """Decide about a loose call that should not be sent twice; None if it has no offer, which makes it bound."""
+        """Decide about a loose call that is too large to be returned and sent again without need.
+
+        Returns None if the call has no offer. It must then be treated as a bound call.
+        """
         waiter = self._waiters.get((caller, method))
         if waiter is None or (offer := self.settle(caller, method)) is None:
             return None
         if waiter.demand.upload is None:
+            # An old caller does not measure its uploads, so this node does.
             caller.arrivals.setdefault(method, Arrivals()).record(offer.made_at, now)
         if offer.binds:
             return self._on_promised(call, method, capacity)
@@ -261,22 +308,27 @@ class SlotScheduler(Generic[C, P]):
         return self._hold(call, _Held(method, now + patience, _Consent.NEEDED, caller))
 
     def on_confirm(self, call: C) -> bool:
-        """Return whether a call that its caller has confirmed has a slot. It is then like one of ``Actions.start``."""
+        """Process a caller's confirmation of a tentative call; return whether the call has a slot and must start now.
+
+        Like a call of ``Actions.start``, it then keeps its slot reserved until :meth:`on_started`.
+        """
         if call not in self.held or self.held[call].consent is not _Consent.REQUESTED:
             return False
         self._starting[self.release(call).method] += 1
         return True
 
     def _patience(self, method: int, upload: float) -> float:
-        """Return for how long a call that was sent early waits for its slot."""
+        """Return the seconds for which a call that was sent early waits for its slot, before it is returned."""
         return OFFER_TIMEOUT + (self.durations[method].mean or 0.0) + 2 * upload
 
     def _on_promised(self, call: C, method: int, capacity: Capacity) -> Verdict:
+        """Start a call that was promised a slot. If the slot is taken after all, hold the call; it is not returned."""
         if capacity.spare(method, self._starting, is_bound=True) > 0:
             return Verdict.START
         return self._hold(call, _Held(method))
 
     def _on_prefetched(self, call: C, method: int, capacity: Capacity, returns_at: float) -> Verdict:
+        """Start a loose call that was promised no slot, unless others come first; else hold it until ``returns_at``."""
         if not self._held[method] and capacity.spare(method, self._starting, self._held) > 0:
             return Verdict.START
         return self._hold(call, _Held(method, returns_at))
@@ -293,13 +345,13 @@ class SlotScheduler(Generic[C, P]):
         return Verdict.HOLD
 
     def release(self, call: C) -> _Held:
-        """Stop holding a call."""
+        """Stop holding a call, and return its record."""
         held = self.held.pop(call)
         (self._starting if held.consent is _Consent.REQUESTED else self._held)[held.method] -= 1
         return held
 
     def settle(self, caller: P, method: int, *, is_tentative: bool = False) -> _Reservation | None:
-        """Use up an offer to a caller, if there is one, because its call has arrived."""
+        """Use up and return one of a caller's offers, because its call has arrived; None if it has no offer."""
         waiter = self._waiters.get((caller, method))
         if waiter is None:
             return None
@@ -309,23 +361,30 @@ class SlotScheduler(Generic[C, P]):
         return offer
 
     def on_overtaken(self, method: int, capacity: Capacity | None = None) -> None:
-        """Record that a bound call waits for these slots or, with their capacity, for something that they may share."""
+        """Record that a bound call of a method has to wait at this node, and so overtakes the waiting callers.
+
+        Without ``capacity``, the call waits for these very slots. With ``capacity``, it waits for something that these
+        slots may need too, such as a thread. That only overtakes a caller if ``concurrency`` would allow another offer.
+        """
         if self._turns and (capacity is None or capacity.allowed > sum(map(Counter.total, self._promised))):
             self._overtaken_by = method
 
     def on_started(self, method: int) -> None:
-        """Record that a call of ``Actions.start`` counts in the capacity, or has ended."""
+        """Record that a call of ``Actions.start`` now counts in the capacity as running, or has already ended."""
         self._starting[method] -= 1
 
     def record(self, method: int, seconds: float, now: float) -> None:
-        """Record the duration of a call with a result. Errors do not count, or a broken node would prefetch most."""
+        """Record the duration of a call with a result.
+
+        Errors do not count. Otherwise a broken node, whose calls fail quickly, would prefetch the most.
+        """
         self.durations[method].record(seconds, now)
         self._ended_at = now
 
     # --- callers
 
     def on_demand(self, caller: P, method: int, demand: Demand, now: float, *, is_idempotent: bool = False) -> None:
-        """Record what a caller wants."""
+        """Record a caller's demand, and take back the offers that it declines."""
         waiter = self._waiters.setdefault((caller, method), _Waiter(caller, method, Demand(0), now, now, is_idempotent))
         if demand.wanted:
             caller.distance.record(caller.round_trip, now)
@@ -341,7 +400,7 @@ class SlotScheduler(Generic[C, P]):
         return waiter is not None and (is_large or waiter.upload > 0)
 
     def forget_callers(self) -> None:
-        """Withdraw all offers, and make no others."""
+        """Withdraw all offers, and forget all demands."""
         for waiter in list(self._waiters.values()):
             self._forget(waiter)
 
@@ -350,12 +409,14 @@ class SlotScheduler(Generic[C, P]):
         self._take_back(waiter, MAX_OFFERS)
 
     def _take_back(self, waiter: _Waiter[P], count: int) -> None:
+        """Cancel up to ``count`` of a waiter's open offers."""
         for _ in range(min(count, len(waiter.offers))):
             waiter.pop_offer()
             self._offered[waiter.method] -= 1
         self._update_turn(waiter)
 
     def _update_turn(self, waiter: _Waiter[P]) -> None:
+        """Keep a waiter in the queue while it wants more offers; forget it when it neither wants nor has any."""
         if len(waiter.offers) < waiter.demand.wanted:
             self._turns[waiter] = None
             return
@@ -370,20 +431,24 @@ class SlotScheduler(Generic[C, P]):
         for waiter in list(self._waiters.values()):
             overdue = now - waiter.offers[0].expires_at if waiter.offers else -math.inf
             if 0 <= overdue < UPLOAD_TIMEOUT and waiter.caller.is_uploading:
-                continue
+                continue  # The call for the offer is still arriving.
             if now >= waiter.heard_at + _FORGET_AFTER:
                 self._forget(waiter)
             elif overdue >= 0:
                 self._take_back(waiter, MAX_OFFERS)
                 self._turns.pop(waiter, None)
+
         stuck = [call for call, held in self.held.items() if held.returns_at <= now]
         for call in stuck:
+            # The call has not started as soon as expected, so the estimate of the method's duration was wrong.
             self.durations[self.release(call).method].restart_mean()
         return attrs.evolve(self.advance(capacity, now), give_back=stuck)
 
     def advance(self, capacity: Capacity, now: float, *, has_ended: bool = False) -> Actions[C, P]:
         """Give free slots to held calls, and offer the rest; ``has_ended`` says that a call has just ended."""
         actions: Actions[C, P] = Actions()
+
+        # Held calls come first. A tentative call keeps its slot while its caller is asked.
         while (call := self._next_to_start(capacity)) is not None:
             held = self.release(call)
             self._starting[held.method] += 1
@@ -392,44 +457,52 @@ class SlotScheduler(Generic[C, P]):
             else:
                 actions.ask.append(call)
                 self.held[call] = _Held(held.method, now + _CONFIRM_TIMEOUT, _Consent.REQUESTED)
+
+        # Reserve the remaining room for the waiting callers, one call at a time, in turn.
         counts = self._unanswered
         self._unanswered = {}
         while (waiter := self._make_offer(capacity, now, has_ended=has_ended)) is not None:
             counts[waiter] = counts.get(waiter, 0) + 1
+
+        # Each of these callers gets one message with all of its new offers.
         for waiter, count in counts.items():
             slots = capacity.slots_of(waiter.method)
             room = slots + self._prefetch(waiter.caller, waiter.method, capacity, now)
-            marked = 0 if waiter.demand.upload is None else count
-            early = sum([each.is_early for each in islice(reversed(waiter.offers), marked)])
+            # An old caller is not told which offers are early.
+            n_marked = 0 if waiter.demand.upload is None else count
+            early = sum([reservation.is_early for reservation in islice(reversed(waiter.offers), n_marked)])
             offer = Offer(count, slots, room, self.durations[waiter.method].usual or 0.0, early)
             actions.offers.append((waiter.caller, waiter.method, offer))
         return actions
 
     def _next_to_start(self, capacity: Capacity) -> C | None:
-        """Return the oldest held call that has a slot."""
-        blocked: dict[int, int] = {}
+        """Return the oldest held call that can have a slot now; None if there is none."""
+        blocked: dict[int, int] = {}  # The methods whose oldest call cannot start, and how many calls each has here.
         for call, held in self.held.items():
             if held.method not in blocked and held.consent is not _Consent.REQUESTED:
                 has_slot = capacity.spare(held.method, self._starting, is_bound=not held.is_loose) > 0
                 if has_slot and (held.consent is _Consent.GIVEN or self._has_unoffered_slot(held, capacity)):
                     return call
                 blocked[held.method] = self._held[held.method]
+                # A younger call can only start if its method has another limit, and is not blocked too.
                 if capacity.of_method is None or sum(blocked.values()) == len(self.held):
                     break
         return None
 
     def _has_unoffered_slot(self, held: _Held, capacity: Capacity) -> bool:
-        own = [each for each in self._waiters.values() if each.caller is held.caller]
-        offered = Counter([each.method for each in own for offer in each.offers if offer.binds])
+        """Return whether a tentative call can have a slot other than the ones that are promised to its own caller."""
+        waiters = [waiter for waiter in self._waiters.values() if waiter.caller is held.caller]
+        offered = Counter([waiter.method for waiter in waiters for offer in waiter.offers if offer.binds])
         return capacity.spare(held.method, self._starting, offered) > 0
 
     def _make_offer(self, capacity: Capacity, now: float, *, has_ended: bool) -> _Waiter[P] | None:
-        """Reserve room for the next waiter that can use some, and return it."""
+        """Reserve room for one call of the next waiter that can use some; return that waiter, or None."""
         self.awaits_transfers = False
         for waiter in self._turns:
             caller, method = waiter.caller, waiter.method
             if (caller.results or caller.arrivals) and self._is_link_busy(waiter, capacity, now):
                 continue
+            # There are three kinds of offers: a promised slot, else room for prefetching, else an early offer.
             spare = capacity.spare(method, *self._promised)
             binds = spare > 0 or (has_ended and self._was_overtaken(method, capacity))
             is_early = not binds and spare + self._prefetch(caller, method, capacity, now) <= 0
@@ -437,7 +510,7 @@ class SlotScheduler(Generic[C, P]):
                 self._reserve(waiter, _Reservation(now, now + OFFER_TIMEOUT + 2 * _horizon(caller), binds, is_early))
                 return waiter
             if capacity.of_method is None:
-                break
+                break  # All waiters have the same limit, and this waiter keeps its turn.
         return None
 
     def _is_link_busy(self, waiter: _Waiter[P], capacity: Capacity, now: float) -> bool:
@@ -460,7 +533,7 @@ class SlotScheduler(Generic[C, P]):
             return 0
         self.awaits_transfers = True
         if caller.calls_in_flight + len(waiter.offers) < capacity.slots and now < waiter.since + 2 * _horizon(caller):
-            return 0  # the caller did not know that this node is full, and may find an idle one
+            return 0  # The caller has only just learned that this node is full, and may still find an idle node.
         return early_offers(upload, capacity.slots_of(waiter.method), cost, now - self._ended_at)
 
     def _was_overtaken(self, method: int, capacity: Capacity) -> bool:
@@ -470,6 +543,7 @@ class SlotScheduler(Generic[C, P]):
         return capacity.of_method(method).allowed > self._offered[method] + self._held[method]
 
     def _reserve(self, waiter: _Waiter[P], offer: _Reservation) -> None:
+        """Record an offer, and move its waiter to the end of the queue."""
         waiter.offers.append(offer)
         self._offered[waiter.method] += 1
         if offer.binds:
@@ -479,13 +553,14 @@ class SlotScheduler(Generic[C, P]):
             self._turns[waiter] = None
 
     def _prefetch(self, caller: P, method: int, capacity: Capacity, now: float) -> int:
-        """Return how many calls may wait here, so that no slot is idle while an offer travels."""
+        """Return how many calls may wait here beyond the slots, so that no slot is idle while an offer travels."""
         horizon = _horizon(caller)
         cost = self.durations[method].usual
         if cost is None or max(cost, now - self._ended_at) >= _SHORT * horizon:
-            return 0
-        if cost >= 2 * _SHORT * max(caller.distance.seconds, _DISTANT):  # it only seems short after a stall
-            return 0
+            return 0  # Calls are not known to be short, or none has ended for a long time.
+        if cost >= 2 * _SHORT * max(caller.distance.seconds, _DISTANT):
+            return 0  # Calls only seem short, because a stall has inflated the round-trip time.
+        # The seconds of work that the slots finish within the horizon.
         work = capacity.slots_of(method) * horizon
         if cost / 2 < work < cost and caller.round_trip > _DISTANT:  # the slot would be idle for a fifth of the time
             return 1

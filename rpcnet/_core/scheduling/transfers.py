@@ -1,24 +1,28 @@
-"""How fast a link carries large messages, and which of them have to wait.
+"""Measures how fast a link carries large messages, and decides which jobs with large messages have to wait.
 
-An offer binds a job to a node. If it comes too late, the slot is idle during the upload. If it comes too early, the job
-queues on a slow link while other nodes have nothing to do.
+A *job* waits at its caller until a node *offers* it a *slot*, that is, room to run (``slots.py`` and ``backlog.py``).
+The offer binds the job to that node, and only then are its arguments uploaded. If the offer comes too late, the slot is
+idle during the upload. If it comes too early, the job queues on a slow link while other nodes have nothing to do.
+Below, a *moment* is a quarter of a second, and a *thin* link carries 1 MB/s.
 
-The rules of this file:
+The rules for one link:
 
 * Each direction of a connection has one estimate, the :class:`Throughput` that its sender measures: the caller for
-  arguments, the node for results. Callers up to 0.5 measure nothing, so the node times their :class:`Arrivals`.
-* A caller wants offers for one upload, and for as many more as take a moment together.
-* A busy slot is offered two upload times before it is expected to be free, because jobs and uploads vary.
-* While results queue, a job is only taken if the link will be almost free when that job ends.
+  arguments, the node for results. Callers up to version 0.5 measure nothing, so the node times their :class:`Arrivals`.
+* A caller asks for one offer, plus as many more as it can upload in a moment.
+* A node offers a busy slot two upload times before it expects the slot to be free, because jobs and uploads vary.
+* While results queue on a link, a node only takes another job if the link will be almost free when that job ends.
 
-If uploads to several nodes share a thin link, they all end late, so the caller makes them take turns:
+Uploads to several nodes may share one thin link, such as the caller's own. They would then all end late, so the caller
+makes them take turns (:class:`UploadTurns`):
 
-* That begins when an upload has taken longer than a moment, and ends after a second without uploads.
-* A job with a deadline then waits while the uploads to other nodes need over an eighth of the time that it has left.
-* An upload cannot be taken back. So before that, a job with seconds to spare does not join a burst that would be too
-  much for a thin link, unless the link has been measured to be faster. A job with less time never waits on suspicion.
-* A full link has a queue, which delays every packet. So a node that answers a demand as quickly as ever during
-  uploads is not behind the same link, and its jobs do not wait.
+* The link counts as slow once an upload has taken longer than a moment, and until a second passes without uploads.
+* On a slow link, a job with a deadline waits while the uploads to other nodes need over an eighth of its time left.
+* An upload cannot be taken back, so some caution is needed even before the link has proved slow. A job with seconds to
+  spare does not join a burst that would be too much for a thin link, unless the link has been measured to be faster. A
+  job with less time never waits on mere suspicion.
+* A full link has a queue, which delays every packet. So if a node still answers as quickly as ever during uploads, it
+  is not behind the full link, and its jobs do not wait (:class:`Path`).
 """
 
 from __future__ import annotations
@@ -32,16 +36,18 @@ import attrs
 from .messages import MAX_OFFERS
 
 SMALL_BYTES = 16 << 10
+"""A request up to this size is small: the rules of this file do not apply to it."""
 LARGE_RESULT_BYTES = 64 << 10
 _FIRST_BYTES = 250_000
-"""What a caller sends to find out how fast a link is, in addition to one request."""
+"""The bytes that a caller may upload on a link of unknown speed, in addition to one request."""
 _INSTANT = 0.001
 _MOMENT = 0.25
 _THIN_RATE = _FIRST_BYTES / _MOMENT
 _TIME_TO_SPARE = 3.0
-"""Seconds of which an eighth is enough to find out whether a link is slow, and to ask a node again."""
+"""A job with this many seconds left can wait on suspicion: an eighth of them is enough to find out whether a link is
+slow, and to ask a node again."""
 _NEGLIGIBLE = 0.03
-"""An upload that takes this share of a job is not worth binding the job early."""
+"""An upload that takes no more than this share of a job's duration is not worth binding the job early."""
 _CALM_AFTER = 1.0
 _MAX_IDLE_LINKS = 32
 _TRIPS_TO_FILL = 5
@@ -50,7 +56,7 @@ _JITTER = 0.02
 _RECOVERY = 3.0
 """Seconds for which a full link may have no queue, because its senders have slowed down after losses."""
 _ROUTE_LIFETIME = 30.0
-"""Seconds after which answers that are always late count as usual."""
+"""If round trips have been longer than usual for this many seconds, the longer time becomes the usual one."""
 
 
 class Sent(NamedTuple):
@@ -58,7 +64,7 @@ class Sent(NamedTuple):
 
     size: int
     end: int
-    """How many bytes the peer will have acknowledged in all when it has arrived."""
+    """The total of acknowledged bytes of the connection at which this message will have arrived."""
 
 
 @attrs.define(eq=False)
@@ -66,26 +72,30 @@ class Throughput:
     """How fast the peer acknowledges what one end of a connection sends. Measurements fade in about a second."""
 
     rate: float = math.inf
-    """The bytes per second while large messages are on their way; infinity until that is known."""
+    """The bytes per second while large messages are on their way; infinite until that is known."""
     busy_since: float = math.inf
-    """Since when some have been, without a gap; infinity if none is."""
+    """Since when large messages have been on their way without a gap; infinite if none is now."""
     busy_at: float = -math.inf
-    """When one last was."""
+    """When a large message was last on its way."""
     slow_at: float = -math.inf
-    """When that had last gone on for more than a moment."""
+    """When the link had last been busy for more than a moment without a gap."""
     recent_seconds: float = 0.0
-    """For how much of the last second some were."""
+    """For how much of the last second the link was busy."""
     recent_bytes: float = 0.0
-    """What was acknowledged in the last second, of messages of any size."""
+    """The bytes that were acknowledged in the last second, of messages of any size."""
     _acknowledged: int = 0
+    """The total bytes that the peer has acknowledged."""
     _unsent: int = 0
+    """The bytes that the peer has not acknowledged yet, whether or not they are in flight."""
     _end: int = 0
+    """The value of ``_acknowledged`` at which the last large message will have arrived."""
     _updated_at: float = -math.inf
     _congested_at: float = -math.inf
+    """When more than a moment's worth of results was last queued."""
 
     @property
     def queued(self) -> int:
-        """The bytes up to the end of the last large message."""
+        """The unacknowledged bytes up to the end of the last large message."""
         return max(min(self._end - self._acknowledged, self._unsent), 0)
 
     @property
@@ -94,12 +104,12 @@ class Throughput:
         return self.busy_since != math.inf
 
     def update(self, acknowledged: int, unsent: int, now: float) -> None:
-        """Record the bytes that the peer has acknowledged, and those that it has not. Other methods rely on it."""
+        """Record the total bytes that the peer has acknowledged, and how many it has not. Call this before reading."""
         arrived = acknowledged - self._acknowledged
         elapsed = max(now - self._updated_at, 0.0)
         self._unsent = unsent
         if self.is_busy and unsent and not arrived and elapsed <= _MOMENT:
-            return  # the next acknowledgement may be a round trip away
+            return  # This says nothing yet: the next acknowledgement may be a round trip away.
         fade = math.exp(-elapsed)
         self.recent_bytes = self.recent_bytes * fade + arrived / max(elapsed, 1)
         self.recent_seconds *= fade
@@ -109,13 +119,15 @@ class Throughput:
             self._record(arrived, elapsed, now)
 
     def _record(self, arrived: int, elapsed: float, now: float) -> None:
+        """Update the rate with the bytes that have arrived in ``elapsed`` seconds, during which the link was busy."""
         earlier = 0.0 if self.rate == math.inf else self.rate * self.recent_seconds
         self.recent_seconds += elapsed
         self.rate = max(earlier + arrived, 1) / max(self.recent_seconds, _INSTANT)
         self.busy_at = now
         if now > self.busy_since + _MOMENT:
             self.slow_at = now
-        if self._unsent <= SMALL_BYTES:  # ``_end`` is too high if a long message was partly sent
+        if self._unsent <= SMALL_BYTES:
+            # ``_end`` is too high if a long message was only partly sent.
             self._end = min(self._end, self._acknowledged + self._unsent)
         if not self.queued:
             self.busy_since = math.inf
@@ -133,7 +145,10 @@ class Throughput:
         return 1 + int((_FIRST_BYTES if self.rate == math.inf else (_MOMENT + round_trip) * self.rate) / size)
 
     def seconds_for(self, last: Sent, more: int, now: float) -> float:
-        """Return for how long a result and some more like it keep the link busy; 0 unless it is congested."""
+        """Return the seconds, beyond a moment, that the rest of the ``last`` result and ``more`` like it will take.
+
+        The result is 0 unless the link has been congested in the last second.
+        """
         queued = max(min(last.end - self._acknowledged, self.queued), 0)
         if queued > _MOMENT * self.rate:
             self._congested_at = now
@@ -142,16 +157,17 @@ class Throughput:
 
 @attrs.define(eq=False)
 class Arrivals:
-    """The large requests of one method from a caller that does not pace them."""
+    """Times the large requests of one method on a node, for an old caller that does not measure its uploads."""
 
     seconds: float = 0.0
-    """The moving average for one of them, from its offer or from the end of the one before it."""
+    """The time that one request takes to arrive, from its offer or from the arrival of the request before it."""
     _arrived_at: float = -math.inf
 
     def record(self, offered_at: float, now: float) -> None:
         """Record that a request has arrived."""
         seconds = now - max(offered_at, self._arrived_at)
         self._arrived_at = now
+        # The estimate rises immediately, and falls slowly.
         self.seconds = (3 * self.seconds + seconds) / 4 if seconds < self.seconds else seconds
 
     def fade(self) -> None:
@@ -159,17 +175,25 @@ class Arrivals:
         self.seconds *= 3 / 4
 
     def has_room(self, offers: int, round_trip: float) -> bool:
-        """Return whether an upload could begin soon, after those for some open offers."""
+        """Return whether another upload could begin soon, after the uploads for this many open offers."""
         return offers * self.seconds <= _MOMENT + round_trip
 
 
 def is_worth_hiding(upload: float, cost: float, since_end: float) -> bool:
-    """Return whether uploads of so many seconds would leave slots idle, and jobs of a length still end as expected."""
+    """Return whether a job should be uploaded while its slot is still busy.
+
+    That is so if the upload would leave the slot idle for a noticeable time, and jobs are still ending as expected.
+
+    Args:
+        upload: the seconds that an upload takes.
+        cost: the seconds that a job takes.
+        since_end: the seconds since a job has last ended on the node.
+    """
     return 0 < _NEGLIGIBLE * cost < upload and since_end < 2 * (cost + upload)
 
 
 def early_offers(upload: float, slots: int, cost: float, since_end: float) -> int:
-    """Return for how many busy slots a job should travel now, so many seconds after the last job has ended."""
+    """Return how many busy slots should be offered now. The other arguments are as for :func:`is_worth_hiding`."""
     lead = 2 * upload
     return min(slots, math.ceil(slots * lead / cost), int(slots * (since_end + lead) / cost))
 
@@ -180,9 +204,13 @@ class Distance:
 
     seconds: float = math.inf
     _seen_at: float = -math.inf
+    """When a round trip was last about that short."""
 
     def record(self, round_trip: float, now: float) -> bool:
-        """Return whether a round trip is as short as usual. If none has been for long, the route has changed."""
+        """Record a round trip, and return whether it is as short as usual.
+
+        If no round trip has been that short for a long time, the route has changed, and the estimate starts again.
+        """
         if now > self._seen_at + _ROUTE_LIFETIME:
             self.seconds = round_trip
         if round_trip >= 1.25 * self.seconds + _JITTER:
@@ -194,17 +222,23 @@ class Distance:
 
 @attrs.define(eq=False)
 class Path:
-    """How quickly a node answers the first demand for a method, which it does immediately."""
+    """Finds out whether the route to one node passes through a full link.
+
+    A node answers a new demand for slots immediately, with an offer. So the time until that answer shows whether
+    packets on this route wait in a queue.
+    """
 
     usual: Distance = attrs.field(factory=Distance)
     late_at: float = -math.inf
     """When an answer was last late."""
     _asked_at: dict[int, float | None] = attrs.field(factory=dict)
-    """For the methods that want offers; None once the node has answered."""
+    """When the demand for each method began; None once the node has answered it."""
     _clear_at: float = -math.inf
+    """The time of the latest demand that was answered as quickly as usual; reset by a late answer."""
     _late: int = 0
     """How many answers in a row were late."""
     _queued_at: float = -math.inf
+    """When the route last showed a queue, by several late answers in a row."""
 
     def on_demand(self, method: int, wanted: int, now: float) -> None:
         """Record a demand."""
@@ -218,7 +252,7 @@ class Path:
         if (asked_at := self._asked_at.get(method)) is None:
             return
         self._asked_at[method] = None
-        seconds = max(now - asked_at, round_trip / 2)  # the offer may answer an earlier demand
+        seconds = max(now - asked_at, round_trip / 2)  # The offer may answer an earlier demand, and seem too quick.
         if self.usual.record(seconds, now):
             self._late = 0
             if now > self._queued_at + _RECOVERY:
@@ -229,7 +263,7 @@ class Path:
                 self._queued_at = now
 
     def passes(self, since: float) -> bool:
-        """Return whether it has proved not to be delayed by uploads that have run since then."""
+        """Return whether this route has proved not to be delayed by the uploads that have been running ``since``."""
         return self._clear_at >= since + _TRIPS_TO_FILL * self.usual.seconds + _JITTER
 
 
@@ -240,11 +274,11 @@ class Link(Protocol):
 
     @property
     def round_trip(self) -> float:
-        """In seconds."""
+        """The round-trip time, in seconds."""
 
     @property
     def throughput(self) -> Throughput:
-        """That towards the node, as of now."""
+        """The measurements of the link towards the node, as of now."""
 
     def bytes_to_send(self, body: bytes) -> int:
         """Return how much of a request has to be uploaded; 0 for a small one."""
@@ -255,13 +289,14 @@ class UploadTurns:
 
     def __init__(self) -> None:
         self._latest: weakref.WeakKeyDictionary[Link, tuple[int, float]] = weakref.WeakKeyDictionary()
-        """The size and the time of the latest upload to each node, which its task begins a moment later."""
+        """The size and the time of the latest admitted upload on each link. Its task only begins it slightly later."""
         self._busy_since = -math.inf
+        """When the current burst of uploads began, after a second without any."""
         self._is_slow = False
-        """These two are about the time since the last calm second."""
+        """Whether any link has been slow during this burst."""
 
     def admit(self, link: Link, size: int, seconds: float, now: float) -> bool:
-        """Return whether a job with so many seconds left may send some bytes now, and if so, count them."""
+        """Return whether a job with ``seconds`` left may upload ``size`` bytes now; if so, count the upload."""
         if size <= SMALL_BYTES:
             return True
         recent = self._recent(now)
@@ -274,6 +309,8 @@ class UploadTurns:
         if self._is_slow:
             if passes:
                 return True
+            # The shared link has carried ``sent`` bytes in ``busy_seconds``. Concurrent uploads overlap, so their times
+            # cannot add up to more than the (faded) length of the burst.
             sent = sum([throughput.recent_bytes for throughput, _ in recent.values()])
             sending = sum([throughput.recent_seconds for throughput, _ in recent.values()])
             if ahead * min(sending, 1 - math.exp(self._busy_since - now)) > sent * seconds / 8:
@@ -286,10 +323,11 @@ class UploadTurns:
         return True
 
     def _recent(self, now: float) -> dict[Link, tuple[Throughput, int]]:
-        """Return the links with uploads in the last second, and the bytes that they still have to send."""
+        """Return the links with uploads in the last second, each with its throughput and its unsent bytes."""
         recent: dict[Link, tuple[Throughput, int]] = {}
         for link, (size, admitted_at) in list(self._latest.items()):
             throughput = link.throughput
+            # An upload that has just been admitted is not in the connection's queue yet.
             unsent = max(throughput.queued, size if now < admitted_at + _JITTER else 0)
             is_calm = now > max(throughput.busy_at, admitted_at) + _CALM_AFTER
             if not unsent and (is_calm or len(self._latest) > _MAX_IDLE_LINKS):
