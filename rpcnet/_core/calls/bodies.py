@@ -92,21 +92,22 @@ def encode_error(error: StatusError, max_bytes: int = 1 << 20) -> bytes:
 
     If it exceeds ``max_bytes``, the traceback is left out first, then fields and hops; the message is truncated.
     """
-    most = max(0, min(MAX_MESSAGE_CHARS, (max_bytes - _ERROR_OVERHEAD) // _MAX_CHAR_BYTES))
-    short = [_text(error.message)[:most], _id(error.call_id)]
-    more: dict[str, object] = {}
+    max_chars = max(0, min(MAX_MESSAGE_CHARS, (max_bytes - _ERROR_OVERHEAD) // _MAX_CHAR_BYTES))
+    short = [_text(error.message)[:max_chars], _id(error.call_id)]
+    details: dict[str, object] = {}
     if error.wire_fields is not None:
-        more["app"] = list(error.wire_fields)
+        details["app"] = list(error.wire_fields)
     if error.hops:
-        more["hops"] = [[_text(hop.node), _text(hop.method), _id(hop.call_id)] for hop in error.hops[:_MAX_HOPS]]
+        details["hops"] = [[_text(hop.node), _text(hop.method), _id(hop.call_id)] for hop in error.hops[:_MAX_HOPS]]
     if error.is_passed_on:
-        more["passed"] = True
+        details["passed"] = True
+    # Try the longest form first.
     if error.remote_traceback is not None:
-        body = cbor2.dumps([*short, {**more, "tb": _text(error.remote_traceback[-_MAX_TRACEBACK_CHARS:])}])
+        body = cbor2.dumps([*short, {**details, "tb": _text(error.remote_traceback[-_MAX_TRACEBACK_CHARS:])}])
         if len(body) <= max_bytes:
             return body
-    if more:
-        body = cbor2.dumps([*short, more])
+    if details:
+        body = cbor2.dumps([*short, details])
         if len(body) <= max_bytes:
             return body
     return cbor2.dumps(short)
@@ -396,7 +397,8 @@ def _encode_method(method: MethodEntry) -> list[object]:
     entry: list[object] = [method.name, method.number, method.idempotent, _SHAPE_NUMBERS[method.shape], method.schema]
     options: dict[str, object] = {}
     if method.key is not None or method.takes_key:
-        options = {"key": method.key and attrs.astuple(method.key), "slot": method.takes_key}
+        key = None if method.key is None else attrs.astuple(method.key)
+        options = {"key": key, "slot": method.takes_key}
     if (rule := method.slots) is not None:
         options["slots"] = [rule.kind.value, rule.slots, timeout_to_wire(rule.queue_timeout)]
     if method.processes > 1:
@@ -500,7 +502,8 @@ def _decode_method(entry: object) -> MethodEntry:
             key = _decode_key(options.get("key"))
             takes_key = options.get("slot") is True
             slots = _decode_slots(options.get("slots"))
-            processes = found if type(found := options.get("processes")) is int and 0 < found <= _MAX_SLOTS else 1
+            count = options.get("processes")
+            processes = count if type(count) is int and 0 < count <= _MAX_SLOTS else 1
             return MethodEntry(name, number, idempotent, _SHAPES[shape], schema, key, takes_key, slots, processes)
     raise ProtocolError("HELLO frame: a method must be [name, number, idempotent, shape, schema]")
 
@@ -511,7 +514,8 @@ def _decode_slots(entry: object) -> SlotRule | None:
         case [1 | 2 | 3 as kind, int() as slots, int() as milliseconds, *_] if (
             0 < slots <= _MAX_SLOTS and 0 <= milliseconds <= MAX_TIMEOUT_MS
         ):
-            return SlotRule(SlotKind(kind), slots, milliseconds / 1000 or math.inf)
+            queue_timeout = milliseconds / 1000 if milliseconds else math.inf
+            return SlotRule(SlotKind(kind), slots, queue_timeout)
     return None
 
 

@@ -80,14 +80,14 @@ class CallMeter(Generic[K]):
 
     def end(self, method: K, seconds: float, status: int) -> None:
         """Count a finished call."""
-        counted = self._methods.get(method) or self._meet(method)
+        counted = self._methods.get(method) or self._add_method(method)
         counted.durations[bisect_left(DURATIONS, seconds)] += 1
         counted.statuses[status] += 1
         counted.seconds += seconds
 
     def split(self, method: K, seconds: float, ran: float | None) -> None:
-        """Count how long a finished call waited and ran; None if its handler never started."""
-        counted = self._methods.get(method) or self._meet(method)
+        """Divide the ``seconds`` of a finished call into waiting and running; ``ran`` is None if it never started."""
+        counted = self._methods.get(method) or self._add_method(method)
         if ran is not None:
             ran = min(ran, seconds)  # A worker process rounds up.
             counted.runs[bisect_left(DURATIONS, ran)] += 1
@@ -95,7 +95,8 @@ class CallMeter(Generic[K]):
             seconds -= ran
         counted.waits[bisect_left(DURATIONS, seconds)] += 1
 
-    def _meet(self, method: K) -> _Method:
+    def _add_method(self, method: K) -> _Method:
+        """Return new counters for an unknown method, or the counters of ``OTHER`` if there is no room for more."""
         key: object = _OTHER
         if self._room:
             self._room -= 1

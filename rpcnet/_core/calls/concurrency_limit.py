@@ -42,12 +42,12 @@ _MIN_RUNNING = 2
 # this ratio and by this many standard errors.
 _LATE_SHARE = 1 / 3
 _STRONG_RATIO = 1.5
-_WEAK_RATIO = 1.2
 _STANDARD_ERRORS = 3.0
-_LESS_CONCURRENCY = 0.75
-_MARGIN = 0.05
-_GROWTH = 1.3
-_SURGE = 2.0
+_WEAK_RATIO = 1.2  # This ratio alone is weak evidence.
+_LESS_CONCURRENCY = 0.75  # Up to this share of the recent company counts as less company.
+_MARGIN = 0.05  # A call must be expected to end this share of its time before its deadline.
+_GROWTH = 1.3  # The factor by which the limit rises when the evidence has gone.
+_SURGE = 2.0  # Company that has grown by this factor is no gradual change.
 _NEARLY_LATE = 0.9
 _SLOWER = 4.0
 _OWN_SHARE = 1 / 4  # The work of the running calls must amount to this share of the timeout.
@@ -79,13 +79,27 @@ class ConcurrencyLimit:
         self.running = 0
         """The calls that have started and not ended. The owner of this object keeps the count."""
         self._by_octave: dict[int, _Average] = {}
-        self._seconds, self._concurrency, self._per_call = _Average(), _Average(), _Average()
-        self._ended_at = self._limited_until = -math.inf
-        self._work = 0.0
-        self._late_in_a_row = self._most_served = self._running_at_end = 0
-        self._last_per_call = 0.0
+        """The durations of calls, by the ``bit_length`` of their company."""
+        self._seconds = _Average()
+        """The durations of recent calls."""
+        self._concurrency = _Average()
+        """How many calls were running at the start of recent calls, including these."""
+        self._per_call = _Average()
+        """The durations of recent calls, each divided by that number."""
         self._noise = _Average()
+        """By how much the duration differs from one call to the next."""
+        self._work = 0.0
+        """The usual seconds of a call without its longest wait."""
+        self._limited_until = -math.inf
+        """Until when the method counts as limited, so that weak evidence is enough."""
+        self._late_in_a_row = 0
+        self._most_served = 0
+        """The most concurrent calls that were served in time since a call was last late."""
+        # About the latest call: its end, the calls that ran then, its duration, and its duration per running call.
+        self._ended_at = -math.inf
+        self._running_at_end = 0
         self._last = 0.0
+        self._last_per_call = 0.0
 
     def record(
         self, ahead: int, seconds: float, now: float, *, work: float, is_late: bool = False, was_full: bool = False
@@ -103,7 +117,10 @@ class ConcurrencyLimit:
         if is_late and seconds < self._seconds.mean / 2:
             return  # Its timeout was unusually short, which says nothing about other calls.
         if now - self._ended_at > _FORGET_AFTER + 2 * seconds or self._has_become_faster(ahead, seconds, now):
-            self._seconds, self._concurrency, self._per_call = _Average(), _Average(), _Average()
+            # The recent calls no longer describe the method.
+            self._seconds = _Average()
+            self._concurrency = _Average()
+            self._per_call = _Average()
             self._late_in_a_row = self._most_served = 0
 
         self._ended_at = now
@@ -151,20 +168,23 @@ class ConcurrencyLimit:
         similar = self._by_octave.get(self.running.bit_length())
         if expected <= time_left * (1 - _MARGIN) or (similar is not None and similar.mean < time_left / 2):
             return None
-        if now >= self._limited_until and self._may_be_in_time(time_left):
+        is_limited = now < self._limited_until
+        if not is_limited and self._may_be_in_time(time_left):
             return None
         if self._has_queue(time_left, now):
             self._limited_until = now + 2 * max(time_left, self._seconds.mean)
             return expected
-        # This does not prolong the limit: handlers that hang would keep it forever.
-        return expected if now < self._limited_until and self.running >= _GROWTH * self._concurrency.mean else None
+        # The evidence has gone, so the concurrency may grow, step by step. A refusal here does not prolong the limit,
+        # or handlers that hang would keep it for ever.
+        return expected if is_limited and self.running >= _GROWTH * self._concurrency.mean else None
 
     def _may_be_in_time(self, time_left: float) -> bool:
         """Return whether there is any reason to spare a call the first refusal."""
         has_served_as_many = self.running < self._most_served and self._seconds.mean < time_left
         usual = min(self._concurrency.mean, self._running_at_end)
         is_gradual = self.running < _SURGE * usual and self._last < _NEARLY_LATE * time_left
-        return has_served_as_many or is_gradual or self._last_per_call * (self.running + 1) <= time_left * (1 - _MARGIN)
+        latest_predicts_success = self._last_per_call * (self.running + 1) <= time_left * (1 - _MARGIN)
+        return has_served_as_many or is_gradual or latest_predicts_success
 
     def _has_queue(self, time_left: float, now: float) -> bool:
         """Return whether there is evidence of a queue: recent calls are slower than calls with less company."""
@@ -173,13 +193,17 @@ class ConcurrencyLimit:
             return False
         if self._late_in_a_row >= _RECENT_CALLS:
             return True
-        seconds = weight = 0.0
+
+        # Compare the recent calls with a baseline, which takes in one octave of less company after the other.
+        base_seconds = base_weight = 0.0
         for octave, average in sorted(self._by_octave.items()):
             if 1 << octave > _LESS_CONCURRENCY * self._concurrency.mean:
                 break
-            seconds, weight = seconds + average.mean * average.weight, weight + average.weight
-            base = seconds / weight
-            error = self._noise.mean * math.sqrt(1 / weight + 1 / recent.weight)
+            base_seconds += average.mean * average.weight
+            base_weight += average.weight
+            base = base_seconds / base_weight
+            error = self._noise.mean * math.sqrt(1 / base_weight + 1 / recent.weight)
             if recent.mean > max(_LATE_SHARE * time_left, _STRONG_RATIO * base, base + _STANDARD_ERRORS * error):
                 return True
-        return now < self._limited_until and recent.mean * weight > _WEAK_RATIO * seconds
+        # While the method is limited, weak evidence is enough. Multiplying avoids a division by a weight of 0.
+        return now < self._limited_until and recent.mean * base_weight > _WEAK_RATIO * base_seconds

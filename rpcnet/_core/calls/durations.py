@@ -59,7 +59,8 @@ class Durations:
             self.mean = seconds
             self._weight = self._first_weight
         else:
-            self._weight += self._weight < _AVERAGED
+            if self._weight < _AVERAGED:
+                self._weight += 1
             self.mean += (seconds - self.mean) / self._weight
 
     def restart_mean(self) -> None:
@@ -80,7 +81,8 @@ class Durations:
     def longest(self) -> float:
         """The longest recent call, ignoring calls that took more than twice the median; 0 if there was no call."""
         samples = sorted(self._samples) or [0.0]
-        return samples[bisect_right(samples, 2 * samples[len(samples) // 2]) - 1]
+        median = samples[len(samples) // 2]
+        return samples[bisect_right(samples, 2 * median) - 1]
 
     def cost(self, now: float) -> Cost:
         """Return the seconds to expect when a queue decides which calls would be late."""
@@ -90,5 +92,5 @@ class Durations:
         kept = sorted(samples)[:-1]  # Without the slowest call.
         latest = samples[-_LATEST_SAMPLES:]
         if max(latest) < sum(kept) / len(kept) / 2:
-            kept = sorted(latest)
-        return Cost(sum(kept) / len(kept), kept[len(kept) // 8])
+            kept = sorted(latest)  # The method has become much faster.
+        return Cost(mean=sum(kept) / len(kept), least=kept[len(kept) // 8])

@@ -90,15 +90,20 @@ class ReceiveWindow:
     )
 
     def __init__(self, window: int, budget: GrowthBudget | None = None) -> None:
-        self._allowed = self._initial = self._size = window
+        self._initial = window
+        self._half = window // 2
+        self._size = window
+        """The present size of the window."""
+        self._allowed = window
+        """The credit that the sender has left."""
+        self._freed = 0
+        """The cost of the values that the application has read since the last grant."""
+        self._waiting: deque[bytes] = deque()
         self._budget = budget
         # The measurement for ``grow``: its start, the bytes read since, and whether the application has had to wait.
         self._since: float | None = None
         self._read = 0
         self._ran_empty = False
-        self._half = window // 2
-        self._freed = 0
-        self._waiting: deque[bytes] = deque()
 
     def __len__(self) -> int:
         """Return how many values wait."""

@@ -45,7 +45,9 @@ def implied_note(caller: Hello) -> Note:
     """Return the note that applies to a caller's calls if they carry none."""
     if caller.knows_notes:
         return Note()
-    return Note(UNKNOWN_DEPTH if caller.knows_slots and caller.node_id else 0, stays=True)
+    # A node of version 0.4 knows slots but no notes. It relies on getting threads for nested calls, but marks none.
+    may_be_nested = caller.knows_slots and caller.node_id
+    return Note(UNKNOWN_DEPTH if may_be_nested else 0, stays=True)
 
 
 def split_note(metadata: bytes, implied: Note) -> tuple[Note, bytes]:

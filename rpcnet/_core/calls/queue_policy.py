@@ -167,8 +167,9 @@ class QueuePolicy:
         since = now if call.waits_since is None else call.waits_since
         timeout = call.deadline - since
         margin = _MARGIN * timeout
-        is_new = now < self._busy_since + GRACE * timeout and now - self._refused_at > _CALM_AFTER
-        if is_new or start - since <= margin:
+        is_new_queue = now < self._busy_since + GRACE * timeout and now - self._refused_at > _CALM_AFTER
+        hardly_waits = start - since <= margin
+        if is_new_queue or hardly_waits:
             return False
 
         if start + cost.least > call.deadline - margin:

@@ -202,7 +202,10 @@ class RemoteSlots:
                 backlog.remove(job)
                 job.move(JobState.EARLY if left < early else JobState.OFFERED, self)
                 backlog.workers.wake(job, node)
-        has_large = self.request_bytes > SMALL_BYTES or any(each.large_bodies() for each in self.backlogs)
+
+        # The node must hear of declined offers and of the end of the demand. With large requests, the demand also
+        # depends on the state of the link.
+        has_large = self.request_bytes > SMALL_BYTES or any(backlog.large_bodies() for backlog in self.backlogs)
         if left or has_large or (self._told.wanted and not self.backlogs):
             self.tell(declined=left)
 
@@ -223,9 +226,12 @@ class RemoteSlots:
         wanted = min(sum([backlog.wanted for backlog in self.backlogs]), MAX_OFFERS)
         link = self._link
         upload = 0.0
-        if size := max([link.bytes_to_send(body) for each in self.backlogs for body in each.large_bodies()], default=0):
+        sizes = [link.bytes_to_send(body) for backlog in self.backlogs for body in backlog.large_bodies()]
+        size = max(sizes, default=0)
+        if size:
+            # Ask for no more large calls than the link can soon carry, besides the small calls that wait before them.
             throughput = link.throughput
-            small = min([each.count_leading_small(self.room) for each in self.backlogs])
+            small = min([backlog.count_leading_small(self.room) for backlog in self.backlogs])
             wanted = min(wanted, small + throughput.offers_for(size, link.round_trip))
             upload = size / throughput.rate if self._goes_early else 0.0
         reported = sum([backlog.reported for backlog in self.backlogs if backlog.reports_to is self])
@@ -260,7 +266,10 @@ class Backlog:
         """The slots of the considered workers that have this backlog's demand."""
         self._direct: dict[str, tuple[NodeInfo, Reach]] = {}
         """The considered workers that take calls without offers."""
-        self._with_deadline = self._quick_width = 0
+        self._with_deadline = 0
+        """How many of the calls have a deadline."""
+        self._quick_width = 0
+        """Up to this number, more workers are considered as soon as one is full, without waiting for a review."""
         self._repeated_at = math.inf
         self._best_pace = _BestPace()
         self.wanted: int = 0
@@ -285,8 +294,9 @@ class Backlog:
     # --- calls
 
     def add(self, call: Job, now: float, preferred: NodeInfo | None = None) -> None:
-        """Queue a call, with the worker to ask first."""
-        self._calls[call.order], call.waits_since = call, now
+        """Queue a call; ``preferred`` is the worker to ask first."""
+        self._calls[call.order] = call
+        call.waits_since = now
         call.move(JobState.WAITING)
         heapq.heappush(self._heap, call.order)
         if call.deadline != math.inf:
@@ -299,7 +309,7 @@ class Backlog:
             preferred = None
 
         if self.wanted < min(len(self._calls), MAX_OFFERS):
-            self.wanted = 2 * self.wanted or 1
+            self.wanted = max(2 * self.wanted, 1)
             for slots in self._asked:
                 slots.tell()
 
@@ -307,13 +317,15 @@ class Backlog:
         if preferred is not None:
             self._consider(preferred)
         self._quick_width = len(self._considered) + _QUICK_WIDTH
-        self._widen(len(self._nodes) if self._policy is None else len(self._considered) + (0 if preferred else 2))
+        width = len(self._considered) if preferred else len(self._considered) + 2
+        self._widen(len(self._nodes) if self._policy is None else width)
 
     def remove(self, call: Job) -> None:
         """Take a call out of the queue."""
         del self._calls[call.order]
         call.move(JobState.NEW)
-        self._with_deadline -= call.deadline != math.inf
+        if call.deadline != math.inf:
+            self._with_deadline -= 1
         if len(self._heap) > 2 * len(self._calls):
             self._heap = sorted(self._calls)  # Drop the orders of the calls that have left; a sorted list is a heap.
         if not self._calls:
@@ -361,8 +373,9 @@ class Backlog:
     # --- workers
 
     def check_workers(self) -> None:
-        """Notice that a worker must no longer be used, before its offer is."""
-        if (nodes := self.workers.usable()) is not self._nodes and nodes != self._nodes:
+        """Refresh if the usable workers have changed. This precedes the use of an offer, whose worker may be gone."""
+        nodes = self.workers.usable()
+        if nodes is not self._nodes and nodes != self._nodes:
             self.refresh()
 
     def has_unused_slots(self, *, besides: RemoteSlots) -> bool:
@@ -392,7 +405,8 @@ class Backlog:
         """Look at one worker again, because a call on it or a dial has ended."""
         self.check_workers()
         if node.id in self._considered:
-            self._consider(self._considered[node.id][0])
+            known_node, _ = self._considered[node.id]
+            self._consider(known_node)
             self._serve_directly()
 
     def on_full(self) -> None:
@@ -410,9 +424,13 @@ class Backlog:
         self._serve_directly()
 
     def _consider(self, node: NodeInfo) -> None:
-        reach, is_at_limit = self.workers.reach(node), self.workers.is_at_limit(node)
-        if node.id in self._considered and (is_at_limit or self._considered[node.id][1] is not reach):
-            self.drop(node.id)
+        """Look at how a worker can be reached now, and send it the demand if it has slots."""
+        reach = self.workers.reach(node)
+        is_at_limit = self.workers.is_at_limit(node)
+        if node.id in self._considered:
+            _, old_reach = self._considered[node.id]
+            if is_at_limit or old_reach is not reach:
+                self.drop(node.id)
         self._considered[node.id] = node, reach
         if is_at_limit:
             return
@@ -420,7 +438,8 @@ class Backlog:
             if reach in (Reach.UNLIMITED, Reach.UNANNOUNCED):
                 self._direct[node.id] = node, reach
         elif reach not in self._asked:
-            self._asked[reach], reach.backlogs[self] = None, node
+            self._asked[reach] = None
+            reach.backlogs[self] = node
             reach.tell()
 
     def drop(self, node_id: str) -> None:
@@ -480,13 +499,17 @@ class Backlog:
         measured = [slots for slots in self._asked if slots.cost]
         if not measured:
             return
-        cost = sum([slots.slots or 1 for slots in measured]) / sum([(each.slots or 1) / each.cost for each in measured])
-        # Callers take turns, so this one can count on the slots that it has now.
+        # The average seconds of a call over all slots: their number, divided by the calls per second that they finish.
+        n_slots = sum([slots.slots or 1 for slots in measured])
+        cost = n_slots / sum([(slots.slots or 1) / slots.cost for slots in measured])
+        # Callers take turns, so this caller can count on the slots that it is using now.
         servers = sum([min(slots.in_flight, slots.slots) for slots in self._asked])
         servers = max(servers + sum([self.workers.in_flight(node) for node, _ in self._direct.values()]), 1)
         _, servers, cost = self._best_pace.including(_Pace(servers / cost, servers, cost), now)
         policy.assume(servers + self.workers.slots_under_repair(), cost, now)
-        late = policy.review(self._in_order(), [(0, now - cost * (n + 1) / servers) for n in range(servers)], now)
+        # The policy needs the method (always 0) and the start of each running call. Assume evenly spaced starts.
+        running = [(0, now - cost * (index + 1) / servers) for index in range(servers)]
+        late = policy.review(self._in_order(), running, now)
         for call, wait in late.items():
             self._wake(call, wait)
         measured[0].tell(refused=len(late))

@@ -73,7 +73,8 @@ class Job:
         """Change the state. The job stops counting against its old slots, and counts against ``slots``, if given."""
         before = self.slots
         had_offer = self.state in OFFERS
-        self.state, self.slots = state, slots
+        self.state = state
+        self.slots = slots
         if slots is not None:
             slots.in_flight += 1
         if before is not None:

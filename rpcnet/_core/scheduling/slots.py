@@ -116,22 +116,26 @@ class Capacity(NamedTuple):
     """Returns the capacity of one method, if the methods that share these slots also have limits of their own."""
 
     def spare(self, method: int, *claims: Counter[int], is_bound: bool = False) -> float:
-        """Return how many calls of a method could start after some others, which are counted by method."""
-        shared = left = self.allowed if is_bound else self.free
+        """Return how many more calls of a method could start after the ``claims``, which count calls by method."""
+        shared_limit = self.allowed if is_bound else self.free
         if self.of_method is None:
-            return shared - sum(map(Counter.total, claims))
-        own_left = math.inf
+            return shared_limit - sum(map(Counter.total, claims))
+
         counts = {method: 0}
-        for claim in claims:  # adding counters is several times as slow
-            for each, count in claim.items():
+        for claim in claims:  # Adding the counters would be several times as slow.
+            for claimant, count in claim.items():
                 if count:
-                    counts[each] = counts.get(each, 0) + count
-        for each, count in counts.items():
-            own = self.of_method(each).allowed if is_bound else self.of_method(each).free
-            left -= min(count, max(own, 0)) if own < shared else count
-            if each == method:
-                own_left = own - count
-        return min(left, own_left)
+                    counts[claimant] = counts.get(claimant, 0) + count
+
+        shared_left = shared_limit
+        own_left = math.inf
+        for claimant, count in counts.items():
+            own_limit = self.of_method(claimant).allowed if is_bound else self.of_method(claimant).free
+            # The calls beyond a method's own limit cannot start anyway, so they take no shared slot.
+            shared_left -= min(count, max(own_limit, 0)) if own_limit < shared_limit else count
+            if claimant == method:
+                own_left = own_limit - count
+        return min(shared_left, own_left)
 
     def slots_of(self, method: int) -> int:
         """Return how many calls of one method can run concurrently."""
@@ -251,8 +255,12 @@ class SlotScheduler(Generic[C, P]):
         self._turns: OrderedDict[_Waiter[P], None] = OrderedDict()
         """The waiters that can use another offer, in the order in which they get one."""
         self._unanswered: dict[_Waiter[P], int] = {}
-        self._promised = self._offered, self._held, self._starting = Counter[int](), Counter[int](), Counter[int]()
-        """By method."""
+        """The waiters with a new demand, each with 0 offers so far. They get an answer even if the node is full."""
+        # The slots that are spoken for, but not yet taken by a running call. All three count by method.
+        self._offered = Counter[int]()
+        self._held = Counter[int]()
+        self._starting = Counter[int]()
+        self._promised = (self._offered, self._held, self._starting)
         self.durations: defaultdict[int, Durations] = defaultdict(Durations)
         """The durations of the calls that had a result, by method."""
         self._ended_at = -math.inf
@@ -280,10 +288,11 @@ class SlotScheduler(Generic[C, P]):
             caller.arrivals[method].fade()
         if offer is not None and offer.binds:
             return self._on_promised(call, method, capacity)
-        if offer is None and (
-            self._turns or capacity.spare(method, *self._promised) + self._prefetch(caller, method, capacity, now) <= 0
-        ):
-            return Verdict.RETURN
+        if offer is None:
+            if self._turns:
+                return Verdict.RETURN  # The call must not overtake the callers that wait.
+            if capacity.spare(method, *self._promised) + self._prefetch(caller, method, capacity, now) <= 0:
+                return Verdict.RETURN  # There is no room.
         return self._on_prefetched(call, method, capacity, now + 2 * _SHORT * _horizon(caller))
 
     def on_large_call(self, call: C, caller: P, method: int, capacity: Capacity, now: float) -> Verdict | None:
@@ -347,7 +356,10 @@ class SlotScheduler(Generic[C, P]):
     def release(self, call: C) -> _Held:
         """Stop holding a call, and return its record."""
         held = self.held.pop(call)
-        (self._starting if held.consent is _Consent.REQUESTED else self._held)[held.method] -= 1
+        if held.consent is _Consent.REQUESTED:
+            self._starting[held.method] -= 1
+        else:
+            self._held[held.method] -= 1
         return held
 
     def settle(self, caller: P, method: int, *, is_tentative: bool = False) -> _Reservation | None:
@@ -356,7 +368,8 @@ class SlotScheduler(Generic[C, P]):
         if waiter is None:
             return None
         offer = waiter.pop_offer(is_tentative=is_tentative)
-        self._offered[method] -= offer is not None
+        if offer is not None:
+            self._offered[method] -= 1
         self._update_turn(waiter)
         return offer
 
@@ -499,7 +512,8 @@ class SlotScheduler(Generic[C, P]):
         """Reserve room for one call of the next waiter that can use some; return that waiter, or None."""
         self.awaits_transfers = False
         for waiter in self._turns:
-            caller, method = waiter.caller, waiter.method
+            caller = waiter.caller
+            method = waiter.method
             if (caller.results or caller.arrivals) and self._is_link_busy(waiter, capacity, now):
                 continue
             # There are three kinds of offers: a promised slot, else room for prefetching, else an early offer.
@@ -514,21 +528,26 @@ class SlotScheduler(Generic[C, P]):
         return None
 
     def _is_link_busy(self, waiter: _Waiter[P], capacity: Capacity, now: float) -> bool:
-        """Return whether another job of a caller would only queue on its connection."""
-        caller, method, offers = waiter.caller, waiter.method, len(waiter.offers)
-        if method in caller.arrivals and not caller.arrivals[method].has_room(offers, caller.round_trip):
+        """Return whether the arguments or the result of another job would only queue on a caller's connection."""
+        caller = waiter.caller
+        method = waiter.method
+        n_offers = len(waiter.offers)
+        if method in caller.arrivals and not caller.arrivals[method].has_room(n_offers, caller.round_trip):
             return True
         if method not in caller.results:
             return False
-        jobs = offers + min(caller.calls_in_flight, capacity.slots - capacity.free + len(self.held))
-        seconds = caller.throughput.seconds_for(caller.results[method], jobs, now)
+        # The results of the jobs that this caller already has here must be sent by the time that another job ends.
+        n_jobs = n_offers + min(caller.calls_in_flight, capacity.slots - capacity.free + len(self.held))
+        seconds = caller.throughput.seconds_for(caller.results[method], n_jobs, now)
         is_busy = seconds > (self.durations[method].mean or 0.0) + 2 * caller.round_trip
         self.awaits_transfers |= is_busy
         return is_busy
 
     def _early_slots(self, waiter: _Waiter[P], capacity: Capacity, now: float) -> int:
-        """Return how many busy slots may be offered, so that the uploads end before those are free."""
-        caller, upload, cost = waiter.caller, waiter.upload, self.durations[waiter.method].mean or 0.0
+        """Return how many busy slots may be offered now, so that the uploads end before these slots are free."""
+        caller = waiter.caller
+        upload = waiter.upload
+        cost = self.durations[waiter.method].mean or 0.0
         if not is_worth_hiding(upload, cost, now - self._ended_at):
             return 0
         self.awaits_transfers = True
@@ -537,9 +556,12 @@ class SlotScheduler(Generic[C, P]):
         return early_offers(upload, capacity.slots_of(waiter.method), cost, now - self._ended_at)
 
     def _was_overtaken(self, method: int, capacity: Capacity) -> bool:
-        """Return whether a bound call has taken a turn that a method could have used."""
-        if self._overtaken_by in (None, method) or capacity.of_method is None:
-            return self._overtaken_by is not None
+        """Return whether a bound call has taken a turn that a waiting caller of this method could have used."""
+        if self._overtaken_by is None:
+            return False
+        if self._overtaken_by == method or capacity.of_method is None:
+            return True
+        # Another method has taken the turn. That only matters if this method's own limit would allow another call.
         return capacity.of_method(method).allowed > self._offered[method] + self._held[method]
 
     def _reserve(self, waiter: _Waiter[P], offer: _Reservation) -> None:
@@ -562,6 +584,8 @@ class SlotScheduler(Generic[C, P]):
             return 0  # Calls only seem short, because a stall has inflated the round-trip time.
         # The seconds of work that the slots finish within the horizon.
         work = capacity.slots_of(method) * horizon
-        if cost / 2 < work < cost and caller.round_trip > _DISTANT:  # the slot would be idle for a fifth of the time
-            return 1
-        return MAX_OFFERS if work > cost * MAX_OFFERS else int(work and work / cost)
+        if cost / 2 < work < cost and caller.round_trip > _DISTANT:
+            return 1  # Rounding down to no call would leave the slot idle for a fifth of the time.
+        if work > cost * MAX_OFFERS:
+            return MAX_OFFERS
+        return int(work / cost) if work else 0

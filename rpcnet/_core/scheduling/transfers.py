@@ -135,14 +135,17 @@ class Throughput:
     def add(self, size: int, now: float) -> Sent:
         """Record that a large message is about to be sent."""
         self._unsent += size
-        self._end, self.busy_since, self.busy_at = self._acknowledged + self._unsent, min(self.busy_since, now), now
+        self._end = self._acknowledged + self._unsent
+        self.busy_since = min(self.busy_since, now)
+        self.busy_at = now
         return Sent(size, self._end)
 
     def offers_for(self, size: int, round_trip: float) -> int:
         """Return how many open offers a caller can use for requests of this size."""
         if size <= SMALL_BYTES:
             return MAX_OFFERS
-        return 1 + int((_FIRST_BYTES if self.rate == math.inf else (_MOMENT + round_trip) * self.rate) / size)
+        bytes_soon = _FIRST_BYTES if self.rate == math.inf else (_MOMENT + round_trip) * self.rate
+        return 1 + int(bytes_soon / size)
 
     def seconds_for(self, last: Sent, more: int, now: float) -> float:
         """Return the seconds, beyond a moment, that the rest of the ``last`` result and ``more`` like it will take.
@@ -152,7 +155,8 @@ class Throughput:
         queued = max(min(last.end - self._acknowledged, self.queued), 0)
         if queued > _MOMENT * self.rate:
             self._congested_at = now
-        return (queued + more * last.size) / self.rate - _MOMENT if now < self._congested_at + _CALM_AFTER else 0.0
+        is_congested = now < self._congested_at + _CALM_AFTER
+        return (queued + more * last.size) / self.rate - _MOMENT if is_congested else 0.0
 
 
 @attrs.define(eq=False)
@@ -195,7 +199,10 @@ def is_worth_hiding(upload: float, cost: float, since_end: float) -> bool:
 def early_offers(upload: float, slots: int, cost: float, since_end: float) -> int:
     """Return how many busy slots should be offered now. The other arguments are as for :func:`is_worth_hiding`."""
     lead = 2 * upload
-    return min(slots, math.ceil(slots * lead / cost), int(slots * (since_end + lead) / cost))
+    # Busy slots become free at the rate ``slots / cost``. Offer the ones that are expected within the lead time.
+    freed_in_any_lead = math.ceil(slots * lead / cost)
+    due_since_last_end = int(slots * (since_end + lead) / cost)
+    return min(slots, freed_in_any_lead, due_since_last_end)
 
 
 @attrs.define(eq=False)
@@ -257,9 +264,11 @@ class Path:
             self._late = 0
             if now > self._queued_at + _RECOVERY:
                 self._clear_at = asked_at
-        elif unsent <= SMALL_BYTES:  # or its own upload may be the cause
-            self._clear_at, self._late, self.late_at = -math.inf, self._late + 1, now
-            if self._late > 1:  # once, a process may have paused
+        elif unsent <= SMALL_BYTES:  # Otherwise an upload to this very node may have caused the delay.
+            self._clear_at = -math.inf
+            self._late += 1
+            self.late_at = now
+            if self._late > 1:  # A single late answer may only mean that a process has paused.
                 self._queued_at = now
 
     def passes(self, since: float) -> bool:
@@ -304,20 +313,23 @@ class UploadTurns:
             self._busy_since = now
             self._is_slow = False
         self._is_slow |= any(throughput.slow_at > self._busy_since for throughput, _ in recent.values())
-        passes = link.path.passes(self._busy_since)
-        ahead = sum([unsent for other, (_, unsent) in recent.items() if other is not link])
+        is_on_other_route = link.path.passes(self._busy_since)
+        bytes_ahead = sum([unsent for other, (_, unsent) in recent.items() if other is not link])
+
         if self._is_slow:
-            if passes:
+            if is_on_other_route:
                 return True
             # The shared link has carried ``sent`` bytes in ``busy_seconds``. Concurrent uploads overlap, so their times
             # cannot add up to more than the (faded) length of the burst.
             sent = sum([throughput.recent_bytes for throughput, _ in recent.values()])
             sending = sum([throughput.recent_seconds for throughput, _ in recent.values()])
-            if ahead * min(sending, 1 - math.exp(self._busy_since - now)) > sent * seconds / 8:
-                return False
-        elif seconds >= _TIME_TO_SPARE and not passes:
+            busy_seconds = min(sending, 1 - math.exp(self._busy_since - now))
+            if bytes_ahead * busy_seconds > sent * seconds / 8:
+                return False  # At that rate, the uploads ahead need more than an eighth of the job's time.
+        elif seconds >= _TIME_TO_SPARE and not is_on_other_route:
+            # Nothing has proved slow. Assume a thin link, unless one has been measured to be faster.
             rates = [throughput.rate for throughput, _ in recent.values() if throughput.rate != math.inf]
-            if ahead > max([_THIN_RATE, *rates]) * seconds / 8:
+            if bytes_ahead > max([_THIN_RATE, *rates]) * seconds / 8:
                 return False
         self._latest[link] = size, now
         return True
