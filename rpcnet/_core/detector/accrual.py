@@ -1,14 +1,15 @@
 """The phi accrual failure detector for regular streams (Hayashibara, Defago, Yared, Katayama 2004).
 
-It suits regular signals: a lease, or heartbeats on a connection. Cluster members are judged differently
-(``detector.py``), because no two of them communicate regularly.
+Instead of a fixed timeout, it learns the intervals between heartbeats, and says how improbable the present silence is.
+This public class is for the regular signals of an application, such as heartbeats on a connection. Cluster members are
+judged differently (``detector.py``), because no two of them communicate regularly.
 
 The rules of this file:
 
 * Intervals are assumed to be normally distributed. ``phi(t)`` is ``-log10`` of the probability that a heartbeat is
   still to come after ``t`` seconds of silence. The tail is exact, even where it is too small for a float.
-* Until two intervals are measured, the expected interval replaces them, as two samples a quarter below and above it
-  (Akka's bootstrap).
+* The estimate starts from two made-up intervals, a quarter below and a quarter above the expected one (Akka's
+  bootstrap).
 * An interval is not learned if it ended a silence so long that the source counted as unavailable. Otherwise the
   detector would learn to tolerate what it should detect.
 * If the clock goes backwards, phi is zero and nothing is learned.
@@ -30,8 +31,9 @@ _LOG_SQRT_2_PI = 0.5 * math.log(2.0 * math.pi)
 def normal_phi(z: float) -> float:
     """Return ``-log10`` of the probability that a standard normal variable exceeds ``z``."""
     if z < _EXACT_UNTIL:
-        return -math.log10(0.5 * math.erfc(z / _SQRT_2)) + 0.0
-    series = math.log1p(-1.0 / (z * z) * (1.0 - 3.0 / (z * z)))  # Abramowitz and Stegun, 26.2.12
+        return -math.log10(0.5 * math.erfc(z / _SQRT_2)) + 0.0  # Adding 0.0 turns -0.0 into 0.0.
+    # Far out in the tail, ``erfc`` would underflow, so use its asymptotic series (Abramowitz and Stegun, 26.2.12).
+    series = math.log1p(-1.0 / (z * z) * (1.0 - 3.0 / (z * z)))
     return (0.5 * z * z + math.log(z) + _LOG_SQRT_2_PI - series) / math.log(10.0)
 
 
@@ -113,6 +115,7 @@ class PhiAccrualDetector:
         return self.phi(now) < self._threshold
 
     def _learn(self, interval: float) -> None:
+        """Add an interval to the window, and to the running sums for the mean and the variance."""
         self._intervals.append(interval)
         self._sum += interval
         self._squares += interval * interval
@@ -121,7 +124,8 @@ class PhiAccrualDetector:
             self._sum -= gone
             self._squares -= gone * gone
         self._since_exact += 1
-        if self._since_exact >= self._window:  # running sums drift; an exact sum once per window is cheap
+        if self._since_exact >= self._window:
+            # Running sums drift, and computing them exactly once per window is cheap.
             self._since_exact = 0
             self._sum = math.fsum(self._intervals)
             self._squares = math.fsum(interval * interval for interval in self._intervals)

@@ -1,5 +1,9 @@
 """Network coordinates, which predict the round trip between two nodes (Vivaldi; Dabek et al. 2004).
 
+A node probes only a few members per minute, so it has no measurement for most members. Vivaldi places every node in a
+space in which distance predicts the round trip. Each measurement acts like a spring, which pulls the node towards the
+position that explains it. Coordinates are a tuple ``(x, y, height, error)``; the error says how uncertain they are.
+
 The rules of this file:
 
 * A node has a position in a plane and a height above it. The height is the time that its packets need to reach the
@@ -10,7 +14,7 @@ The rules of this file:
   both constants are 1/4).
 * Two nodes at the same point are moved apart in a random direction.
 * Received coordinates are validated. Invalid numbers, and those larger than any network, are ignored. No node counts as
-  more certain than ``_SUREST``, so a malicious error of zero has no more influence than others.
+  more certain than ``_SUREST``, so a node that claims an error of zero gains no special influence.
 """
 
 from __future__ import annotations
@@ -32,6 +36,8 @@ _SUREST = 0.02
 _LEAST_HEIGHT = 1e-5
 _GAIN = 0.25
 _POINT = 1e-9
+# A new position is published if it has moved by this share of a typical round trip and by this many seconds, or if its
+# error has changed by this much.
 _MOVED_PART = 0.2
 _MOVED_SECONDS = 0.0002
 _MOVED_ERROR = 0.1
@@ -41,7 +47,7 @@ _PUBLISH_INTERVAL = 1.0
 def is_sane(coordinates: Coordinates) -> bool:
     """Return whether these coordinates are plausible."""
     x, y, height, error = coordinates
-    is_near = abs(x) <= _MAX_SECONDS and abs(y) <= _MAX_SECONDS  # false for NaN
+    is_near = abs(x) <= _MAX_SECONDS and abs(y) <= _MAX_SECONDS  # This is false for NaN, too.
     return is_near and 0.0 <= height <= _MAX_SECONDS and 0.0 <= error <= _MAX_SECONDS
 
 
@@ -78,7 +84,7 @@ def updated(own: Coordinates, other: Coordinates, rtt: float, rng: random.Random
 
 
 class Position:
-    """This node's position, and the one it last published."""
+    """This node's position, and the position that it has last published."""
 
     def __init__(self) -> None:
         self.coordinates = ORIGIN
@@ -95,7 +101,10 @@ class Position:
             self.is_known = True
 
     def should_publish(self, typical: float, now: float) -> bool:
-        """Return whether to publish a change, relative to a typical round trip; at most once a second."""
+        """Return whether the position has changed enough to be published, given a ``typical`` round trip in seconds.
+
+        It is published at most once a second.
+        """
         if not self.is_known or 0.0 <= now - self._published_at < _PUBLISH_INTERVAL:
             return False
         published = self._published

@@ -1,31 +1,45 @@
 """The failure detector: which members to probe, and what their silence means (SWIM, Lifeguard, phi accrual).
 
-The rules of this file:
+:class:`DetectorMachine` connects the files of this directory. It sends nothing itself: it gets the events of membership
+(``swim.py``), and returns events that ask membership to ping a member, to accuse it, or to declare it failed. When a
+member dies, this happens:
 
-* One member is probed per period, plus a few that there is a reason to probe (``probe_schedule.py``, ``prober.py``). A
-  suspicion is checked at once by its confirmers.
-* A failed probe cycle is evidence (``evidence.py``). It starts a suspicion if it reaches ``suspicion_phi``, or if the
-  target's host reported that the port is closed (a *refusal*). Against a node that is already suspected, any evidence
-  counts. A cycle that packet loss alone can explain is repeated in the next period, at most twice, and the
-  probabilities of the silences multiply.
-* A verdict requires evidence from several accusers, and enough time for the suspect to refute (``suspicion.py``).
+1. Once per *period*, a second by default, each node probes one member. A probe is a *cycle* of several pings, some of
+   them through other nodes, the *helpers* (``probe_schedule.py``, ``prober.py``).
+2. A cycle without an answer is *evidence*, measured in *phi*: a phi of 2 means that a live member would be this silent
+   once in 10^2 times (``phi.py``, ``evidence.py``). With enough evidence, the node *accuses* the member.
+3. Gossip spreads this *suspicion*. A few other nodes, its *confirmers*, probe the suspect at once, and accuse it too.
+4. A live suspect would hear of the suspicion and *refute* it. If there is enough evidence, and the time for that has
+   passed, the *verdict* declares the member failed (``suspicion.py``).
+
+A *refusal* is the report of a member's host that the member's port is closed.
+
+Evidence:
+
+* A failed cycle starts a suspicion if its evidence reaches ``suspicion_phi``, or if it met a refusal. Against a node
+  that is already suspected, any evidence counts.
+* A cycle that packet loss alone can explain is repeated in the next period, at most twice. The probabilities of these
+  silences multiply.
 * A node that is cut off itself makes no accusations (``evidence.py``).
-* A node whose event loop lags suspends its verdicts. When its own timer fires more than T/4 late, the clocks of the
-  current cycles and of all suspicions pause, within the limits of ``prober.py`` and ``suspicion.py``. After more than
-  ``pause_tolerance``, those of suspicions restart. Before a verdict, a late node reads what has reached its socket
-  within the suspect's time.
-* Such a stall causes no additional pings: on an overloaded machine, they would keep it overloaded. Instead, it
+* A refusal only counts within a cycle, and never starts one. Otherwise each helper that is refused too would ask
+  helpers of its own.
+* If a member is suspected because of refusals and then recovers, it is alive although no process listens at its
+  advertised address. From then on its refusals are ignored: they neither start a suspicion nor hasten a verdict.
+
+When this node's own event loop stalls, answers may be waiting unread in its socket:
+
+* If a timer fires more than a quarter of a period late, the clocks of the current cycles and of all suspicions pause,
+  within the limits of ``prober.py`` and ``suspicion.py``. After a stall of more than ``pause_tolerance``, the clocks of
+  the suspicions restart. Before a verdict, a late node first reads what has reached its socket in the suspect's time.
+* Such a stall causes no additional pings: on an overloaded machine, they would keep it overloaded. Instead, the stall
   lengthens the next periods, up to fourfold. Each period without a stall halves them again.
 * On an overloaded machine, suspects have more time (``overload.py``), unless their port is closed, which no overload
-  explains. If a suspect has announced stalls, the longest one is added to its time.
-* The ages of news during a mass join are ignored: they would delay verdicts long after gossip is fast again.
-* If a member is suspected because of refusals and then recovers, no process listens at its advertised address. From
-  then on its refusals are ignored: they neither start a suspicion nor hasten a verdict.
-* A refusal counts only within a cycle and never starts one. Otherwise each helper that is refused too would ask helpers
-  of its own.
-* The detector communicates by events only. Its view of the members is what membership last reported; after lost events,
-  :meth:`DetectorMachine.reset` reloads it.
-* The cost of an event, timer or snapshot never grows with the number of members.
+  explains. If a suspect has announced stalls of its own, the longest of them is added to its time.
+* The time for a refutation depends on how fast gossip is measured to be. Measurements from a *mass join*, when many
+  nodes start at once, are ignored: they would delay verdicts long after gossip is fast again.
+
+The detector's list of members is what membership has last reported; after lost events, :meth:`DetectorMachine.reset`
+reloads it. The cost of an event, a timer or a snapshot never grows with the number of members.
 """
 
 from __future__ import annotations
@@ -86,22 +100,22 @@ if TYPE_CHECKING:
 
 __all__ = ["DetectorMachine", "DetectorSnapshot"]
 
-_LOSS_STEP = 0.03
-_FRESH_PERIODS = 2.0
-_RECHECK_LEAD = 0.75
-_ACCUSERS_FIRST = 3.0
+_LOSS_STEP = 0.03  # The measured loss is published when it has changed by this much.
+_FRESH_PERIODS = 2.0  # For a verdict, this node's own failed cycle may be this many periods old.
+_RECHECK_LEAD = 0.75  # An accuser probes the suspect once more, this many periods before the verdict.
+_ACCUSERS_FIRST = 3.0  # Other nodes wait for the accusers' verdict for this many times the spreading time of gossip.
 _MAX_REPEATS = 2
-_LONGEST_PAUSE = 60.0
-_GIVE_UP_TIMEOUTS = 4.0
+_LONGEST_PAUSE = 60.0  # Announced stalls extend a suspect's time up to this many seconds.
+_GIVE_UP_TIMEOUTS = 4.0  # A node that is cut off gives up the others after this many times a suspect's usual time.
 _MAX_SLOWDOWN = 4
-_SEVERE_STALL = 2.0
+_SEVERE_STALL = 2.0  # Seconds. A longer stall of this node means that its machine is severely overloaded.
 
 
 class DetectorMachine:
     """One node's judgement of the other members.
 
     Args:
-        gossip: how fast a refutation spreads.
+        gossip: the gossip settings, which tell how fast a refutation spreads.
     """
 
     def __init__(
@@ -114,7 +128,9 @@ class DetectorMachine:
         self._period = config.probe_interval
         self._period_at = now
         self._judge_from = now
+        """After a stall, nothing is judged before this time, so that the waiting datagrams are read first."""
         self._tick_at = math.inf
+        """When the next tick is due, which is a regular timer that only serves to notice stalls."""
         self._peers = Peers()
         self._suspicions = SuspicionTable(_RECHECK_LEAD * config.probe_interval)
         self._prober = Prober(config=config, peers=self._peers, suspicions=self._suspicions, rng=rng, now=now)
@@ -122,6 +138,7 @@ class DetectorMachine:
         self._evidence = Evidence(local_id, self._peers, self._suspicions)
         self._isolation = self._evidence.isolation
         self._refused: dict[str, tuple[int, bool]] = {}
+        """The members that were accused with a refusal: their boot id, and whether they have recovered since."""
         self._links = LinkMonitor(local_id, config.probe_interval)
         self._dissemination = DisseminationTime(gossip.gossip_interval, gossip.gossip_fanout)
         self._overload = OverloadMonitor(now)
@@ -149,7 +166,7 @@ class DetectorMachine:
 
     @property
     def period_at(self) -> float:
-        """When the next period begins, and with it a probe; past if there are no other members."""
+        """When the next period begins, and with it a probe; in the past if there are no other members."""
         return self._period_at
 
     @property
@@ -158,6 +175,7 @@ class DetectorMachine:
 
     @property
     def _spread(self) -> float:
+        """The seconds in which gossip reaches 99 % of the nodes, as measured."""
         return self._dissemination.time(self._n_members, self._prober.loss.one_way)
 
     # --- events from membership
@@ -172,11 +190,13 @@ class DetectorMachine:
         for node_id in [node_id for node_id in self._peers if node_id not in present]:
             self._remove(node_id)
         if present and not len(self._peers):
+            # The first members are loaded in bulk. The random start keeps nodes from probing in step.
             self._period_at = now + self._period * self._rng.random()
             self._peers.fill(list(present.values()))
         else:
             for node in present.values():
                 self._keep(node, now)
+
         for node_id in [node_id for node_id in self._suspicions if present[node_id].state is not NodeState.SUSPECT]:
             self._suspicions.close(node_id)
         for node in [node for node in present.values() if node.state is NodeState.SUSPECT]:
@@ -217,6 +237,7 @@ class DetectorMachine:
             case Accused():
                 self._handle_accusation(event, now)
             case PeerHeard(node_id=node_id) if node_id in self._peers:
+                # Something from the member has arrived on a connection, which is as good as an answer.
                 self._schedule.heard(node_id, now)
                 self._links.heard(node_id)
                 self._links.answered_directly(node_id)
@@ -227,14 +248,17 @@ class DetectorMachine:
         return []
 
     def _handle_signal(self, event: ClusterEvent, now: float) -> list[ClusterEvent]:
+        """Process the remaining events, which report what other tasks have observed."""
         match event:
             case ProbeNacked() if self._handle_nack(event, now) and event.helper in self._peers:
                 self._evidence.answered(event.helper)
             case ProbeRefused(node_id=node_id) if node_id in self._peers and not self._is_beyond_refusals(node_id):
                 self._prober.refuse(node_id, now)
             case LeaseExpired(node_id=node_id) if node_id in self._peers:
+                # Nothing has shown for a long time that the member is alive.
                 return self._probe_soon(node_id, now)
             case PeerUnreachable(node_id=node_id) if (node := self._peers.get(node_id)) is not None:
+                # A call could not connect to the member.
                 is_answering = node_id not in self._suspicions and not self._evidence.latest(node_id)
                 events = self._links.call_failed(node, event.reason, now, is_answering=is_answering)
                 return events or self._probe_soon(node_id, now)
@@ -255,14 +279,17 @@ class DetectorMachine:
         return member is not None and self._refused.get(node_id) == (member.boot_id, True)
 
     def _handle_nack(self, event: ProbeNacked, now: float) -> bool:
+        """Process a helper's report that it got no answer either; return whether that helper had been asked."""
         is_refused = event.refused and not self._is_beyond_refusals(event.node_id)
         return self._prober.handle_nack(attrs.evolve(event, refused=is_refused), now)
 
     def _keep(self, node: NodeInfo, now: float) -> None:
+        """Store the latest information about a member. If it has restarted, all state about its old process goes."""
         old = self._peers.get(node.id)
         if old is not None and old.boot_id != node.boot_id:
             self._remove(node.id)
         if not len(self._peers):
+            # This is the first member. The random start keeps nodes from probing in step.
             self._period_at = now + self._period * self._rng.random()
             self._overload.hold_stalls(now)
         self._peers.put(node, self._rng)
@@ -280,9 +307,10 @@ class DetectorMachine:
     # --- suspicions
 
     def _open_suspicion(self, node: NodeInfo, now: float, age: float = 0.0) -> bool:
-        """Start a suspicion of this incarnation; returns False if there is one already.
+        """Start a suspicion of a member's present incarnation; return False if there is one already.
 
-        Its clock starts when the first accuser spoke, so that all nodes reach their verdicts at the same time.
+        The clock starts when the first accuser spoke, ``age`` seconds ago, so that all nodes reach their verdicts at
+        the same time.
         """
         suspicion = self._suspicions.get(node.id)
         if suspicion is not None and (suspicion.boot_id, suspicion.incarnation) == (node.boot_id, node.incarnation):
@@ -301,6 +329,7 @@ class DetectorMachine:
         return True
 
     def _on_suspected(self, event: NodeSuspected, now: float) -> list[ClusterEvent]:
+        """Open a suspicion, and probe the suspect if this node is one of the nodes that must check it."""
         node = event.node
         if not self._open_suspicion(node, now, event.age):
             return []
@@ -313,6 +342,7 @@ class DetectorMachine:
         return [] if event.accusers and not chosen else self._probe(node.id, now)
 
     def _handle_accusation(self, event: Accused, now: float) -> None:
+        """Add an accuser's evidence to the suspicion that it belongs to."""
         suspicion = self._suspicions.get(event.node_id)
         if suspicion is None or (suspicion.boot_id, suspicion.incarnation) != (event.boot_id, event.incarnation):
             return
@@ -322,15 +352,17 @@ class DetectorMachine:
             self._refused[event.node_id] = (event.boot_id, False)
         self._suspicions.accuse(event.node_id, event.accuser, event.phi, at, refused=is_refused)
         if self._isolation.is_on:
+            # If other nodes accuse the same members, this node is not cut off after all.
             self._reconsider(now)
 
     def _reconsider(self, now: float) -> list[ClusterEvent]:
-        """Start or end an isolation episode."""
+        """Decide anew whether this node itself is cut off."""
         return self._evidence.reconsider(_GIVE_UP_TIMEOUTS * (self._config.pause_tolerance + self._spread), now)
 
     # --- answers
 
     def _handle_answer(self, event: ProbeAnswered, now: float) -> list[ClusterEvent]:
+        """Process the answer to a ping, and publish this node's coordinates and loss rate if they have changed much."""
         match self._prober.handle_answer(event, now):
             case Answer.DIRECT:
                 self._links.answered_directly(event.node_id)
@@ -339,18 +371,20 @@ class DetectorMachine:
         self._succeed(event.node_id, now)
         position = self._prober.position
         lost = self._prober.loss.recent_one_way
-        is_lossier = abs(lost - self._published_loss) > _LOSS_STEP
-        if not is_lossier and not position.should_publish(self._prober.round_trips.typical, now):
+        has_loss_changed = abs(lost - self._published_loss) > _LOSS_STEP
+        if not has_loss_changed and not position.should_publish(self._prober.round_trips.typical, now):
             return []
         return [self._own_vitals(now)]
 
     def _own_vitals(self, now: float) -> ClusterEvent:
+        """Return the event that tells membership this node's coordinates, stalls and loss rate."""
         self._published_loss = self._prober.loss.recent_one_way
         coordinates = self._prober.position.publish(now)
         stall = self._overload.announced_stall
         return OwnVitals(coordinates=coordinates, stall=stall, loss=self._published_loss, at=now)
 
     def _succeed(self, node_id: str, now: float) -> None:
+        """Record that a member has answered."""
         self._evidence.answered(node_id)
         suspicion = self._suspicions.get(node_id)
         if suspicion is not None:
@@ -361,31 +395,36 @@ class DetectorMachine:
     # --- the ends of cycles
 
     def _end(self, cycle: Cycle, now: float) -> list[ClusterEvent]:
+        """End a cycle that got no direct answer."""
         self._prober.end(cycle.node_id)
         node = self._peers[cycle.node_id]
         return self._end_helped(cycle, node, now) if cycle.is_helped else self._fail(cycle, node, now)
 
     def _end_helped(self, cycle: Cycle, node: NodeInfo, now: float) -> list[ClusterEvent]:
+        """End a cycle that only a helper got an answer to: the member is alive, but the direct link may be broken."""
         events = self._links.answered_through_others(node, cycle.started_at, now)
         if self._links.should_probe_again(node.id):
             self._prober.begin(node.id, cycle.started_at + self._period)
         return events
 
     def _fail(self, cycle: Cycle, node: NodeInfo, now: float) -> list[ClusterEvent]:
+        """End a cycle without any answer, and accuse the member if the evidence suffices."""
         self._counters.failed_probes += 1
         if self._prober.is_lenient(cycle, now):
-            return []
+            return []  # During a mass join, silence means nothing.
         silence = self._prober.silence(cycle, now)
         phi = self._evidence.failed(cycle, silence)
         events = self._reconsider(now)
         if self._isolation.is_on:
             return events
+
         suspicion = self._suspicions.get(node.id)
         if suspicion is not None:
             suspicion.missed_at = now
-        own = None if suspicion is None else suspicion.accusers.get(self._local_id)
-        if own is not None:
-            phi = max(phi, own + REPEATED_FAILURE)
+        earlier_phi = None if suspicion is None else suspicion.accusers.get(self._local_id)
+        if earlier_phi is not None:
+            # This node has accused the member before, and the new failure strengthens its accusation.
+            phi = max(phi, earlier_phi + REPEATED_FAILURE)
         elif suspicion is None and phi < self._config.suspicion_phi and not cycle.is_refused:
             if silence > 10.0**-self._config.suspicion_phi / 2 and cycle.repeats < _MAX_REPEATS:
                 self._prober.begin(node.id, cycle.started_at + self._period, after=cycle, silence=silence)
@@ -425,30 +464,40 @@ class DetectorMachine:
         return events + self._isolation.take_end(now)
 
     def _advance(self, node_id: str, at: float, now: float) -> list[ClusterEvent]:
+        """Take the step of a cycle that was due ``at``: send its next ping, or end it."""
         cycle = self._prober.cycles[node_id]
         if not cycle.is_exhausted and not (cycle.is_helped and now >= cycle.ends_at):
             return [self._prober.attempt(cycle, now)]
         if self._is_late(at, now) and not cycle.is_postponed:
+            # The answer may be waiting in the socket.
             cycle.is_postponed = True
             self._prober.timers.set(node_id, now + self._grace)
             return []
         return self._end(cycle, now)
 
     def _judge(self, node_id: str, suspicion: OpenSuspicion, at: float, now: float) -> list[ClusterEvent]:
+        """Look at a suspicion that was due ``at``, and give the verdict unless there is a reason to wait."""
         if self._is_late(at, now) and not suspicion.is_postponed:
+            # The refutation may be waiting in the socket.
             suspicion.is_postponed = True
             self._suspicions.reschedule(node_id, now + self._grace)
             return []
         suspicion.is_postponed = False
         if not suspicion.is_refused() and self._suspicions.slow_down(node_id, self._overload.slowness(now), now):
-            return []
+            return []  # The machine has become more overloaded, so the suspect has got more time.
         if not suspicion.is_rechecked and now < suspicion.verdict_at:
+            # The verdict is near, and accusers probe the suspect once more.
             suspicion.is_rechecked = True
             self._suspicions.reschedule(node_id, suspicion.verdict_at)
             return self._probe(node_id, now) if self._local_id in suspicion.accusers else []
+
+        # No node convicts on reports alone: it must have just failed to reach the suspect itself. Once the suspect's
+        # time is up in spite of all stalls, a node that probes slowly may use a failure that is older by as much.
         slowdown = self._prober.slowdown if now >= suspicion.latest_at else 1
         if self._isolation.is_on or now - suspicion.missed_at > _FRESH_PERIODS * self._period * slowdown:
             return self._check_first(node_id, suspicion, now)
+
+        # The suspicion is closed when membership reports the failure. Until then, the verdict is repeated.
         self._suspicions.reschedule(node_id, now + self._period)
         reason = (
             f"no answer to {len(suspicion.accusers)} accusers "
@@ -460,6 +509,7 @@ class DetectorMachine:
     def _check_first(self, node_id: str, suspicion: OpenSuspicion, now: float) -> list[ClusterEvent]:
         """Postpone a verdict until this node itself has failed to reach the suspect."""
         if math.isinf(suspicion.waits_until) and self._local_id not in suspicion.accusers:
+            # The accusers' verdict will probably arrive soon. Waiting for it keeps a death from making all nodes probe.
             suspicion.waits_until = now + _ACCUSERS_FIRST * suspicion.spread
             self._suspicions.reschedule(node_id, suspicion.waits_until)
             return []
@@ -475,11 +525,14 @@ class DetectorMachine:
         return [_verdict(node.id, node, reason, now, is_local=True) for node in self._evidence.expired_members(now)]
 
     def _next_period(self, now: float) -> list[ClusterEvent]:
+        """Begin a period: probe the next member in turn, and the members that wait for a probe out of turn."""
         self._period_at = max(self._period_at + self._period * self._prober.slowdown, now)
+        # Partition detection must know when this detector is too slow to notice a cut in time.
         slowed = [ProbesSlowed(at=now)] if self._prober.slowdown > _MAX_SLOWDOWN // 2 else []
         if now < self._overload.lenient_until:
             slowed.append(ProbesSlowed(by_mass_join=True, at=now))
         if now > self._judge_from + self._period:
+            # A whole period has passed without a stall.
             self._prober.slowdown = max(self._prober.slowdown // 2, 1)
         self._prober.forget_old_pings(now)
         self._schedule.begin_period(now)
@@ -490,7 +543,7 @@ class DetectorMachine:
         return [*events, *slowed]
 
     def _probe(self, node_id: str, now: float) -> list[ClusterEvent]:
-        """Start a cycle now, even if it was scheduled for later, unless one is in progress."""
+        """Start a cycle now, even if it was scheduled for later, unless its first ping has already been sent."""
         cycle = self._prober.begin(node_id, now)
         if cycle.seqs:
             return []
@@ -498,7 +551,7 @@ class DetectorMachine:
         return [self._prober.attempt(cycle, now)]
 
     def _probe_soon(self, node_id: str, now: float) -> list[ClusterEvent]:
-        """Probe a member out of turn: now, or in one of the next periods if there were many."""
+        """Probe a member out of turn: now, or in one of the next periods if this period has had many such probes."""
         return self._probe(node_id, now) if self._schedule.may_probe(node_id) else []
 
     # --- stalls of this node
@@ -508,15 +561,17 @@ class DetectorMachine:
         self._notice_lag(now)
         self._tick_at = now + self._config.tick_interval
         before = self._overload.announced_stall
-        events = self._overload.observe(lateness, now) + self._isolation.take_end(now)  # without peers, no timer runs
+        # An isolation may end because the last member is gone. No timer runs then, so the tick must report it.
+        events = self._overload.observe(lateness, now) + self._isolation.take_end(now)
         return events if self._overload.announced_stall == before else [self._own_vitals(now), *events]
 
     def expect_tick(self, at: float) -> None:
-        """Set when the next tick is due, if not after ``tick_interval``."""
+        """Set when the next tick is due, if that is not ``tick_interval`` after the last one."""
         self._tick_at = at
 
     @property
     def _grace(self) -> float:
+        """The seconds by which a late decision is postponed, so that the waiting datagrams are read first."""
         return self._period / 8
 
     def _is_late(self, due: float, now: float) -> bool:
@@ -524,13 +579,14 @@ class DetectorMachine:
         return now - min(due, self._tick_at) > self._period / 20
 
     def _notice_lag(self, now: float) -> None:
-        """Discard measurements that span a stall of this node itself."""
+        """Find out from overdue timers whether this node has just stalled, and if so, allow for the stall."""
         due = self.next_timer()
         lag = now - (self._tick_at if due is None else min(due, self._tick_at))
         if lag > self._period / 4:
             self._discard_measurements(lag, now)
 
     def _discard_measurements(self, lag: float, now: float) -> None:
+        """Pause all clocks for a stall of ``lag`` seconds, and slow down the next periods."""
         is_long = lag > self._config.pause_tolerance
         self._judge_from = now + self._period / 4
         self._tick_at = math.inf
@@ -543,10 +599,10 @@ class DetectorMachine:
         self._links.delay(lag)
 
     def _longest_stall(self, lag: float, node_id: str) -> float:
-        """Return the longest recent stall of this node or a member; infinite if that says nothing about its answers.
+        """Return the longest recent stall of this node or a member, which limits how long stalls may delay a verdict.
 
-        A degraded member, or one on a severely overloaded machine, may have minutes of datagrams in its socket.
-        A closed port has none.
+        The result is infinite, for no limit, if the member is degraded or the machine is severely overloaded. The
+        member may then have minutes of datagrams in its socket. That cannot be the case if its port is closed.
         """
         own = max(lag, self._overload.stalls.longest)
         node = self._peers[node_id]

@@ -1,7 +1,7 @@
-"""Read access to the state of the failure detector.
+"""Read access to the state of the failure detector, for a node's statistics and for ``membership.phi``.
 
 It is a live view, because a copy would have to include every member. It is read in the thread of the event loop, and so
-is always current.
+is always current. *Phi* says how improbable a member's silence is: a phi of 2 is one chance in a hundred.
 """
 
 from __future__ import annotations

@@ -1,18 +1,26 @@
-"""What the results of this node's probe cycles say about other members, and about itself.
+"""What the results of this node's probes say about other members, and about this node itself.
 
-The rules of this file:
+A probe is a *cycle* of several pings to one member. If it fails, either the member is down, or this node's own network
+is. A node whose cable is pulled would otherwise accuse every member. So :class:`Evidence` weighs each failure by how
+well this node's other probes go, and :class:`Isolation` handles the case that the node itself is cut off. Evidence is
+measured in *phi* (``phi.py``): a phi of 2 means that a live member would be this silent once in 10^2 times.
 
-* The latest cycle to each member yields a phi (``phi.py``), which is 0 if it was answered. Only other values are
-  stored.
-* A host's report about its port does not depend on this node's condition, so a refused cycle yields 3.
-* Each consecutive failed cycle to the same member adds half a point.
-* This node itself is cut off if more than half of its latest cycles to distinct targets failed, and other nodes accuse
-  less than a quarter of the failed targets. This takes at least five targets (all, if there are fewer members, but at
-  least two). A refused cycle counts as answered here, because the host has answered.
-* From then on it neither accuses nor convicts. After four times the minimum timeout of a suspicion, it gives up
-  unreachable members, for itself alone: all members if none has answered in the meantime, otherwise those that it
-  failed to reach.
-* The episode ends when enough probes succeed again, or when other nodes accuse the same members.
+Evidence against a member:
+
+* The latest cycle to each member yields a phi, which is 0 if the member answered. Only other values are stored.
+* A cycle is *refused* if the member's host reported that the port is closed. Such a report does not depend on this
+  node's condition, so it yields at least a phi of 3.
+* Each further failed cycle to the same member in a row adds half a point.
+
+Isolation:
+
+* This node is cut off if more than half of its latest cycles to distinct targets failed, and other nodes accuse less
+  than a quarter of the failed targets. This takes at least five targets (all, if there are fewer members, but at least
+  two). A refused cycle counts as answered here, because the host has answered.
+* From then on, the node neither accuses members nor declares them failed for the cluster. After four times the minimum
+  timeout of a suspicion, it *gives up* the unreachable members: it lists them as failed, but tells nobody. It gives up
+  all members if none has answered in the meantime, otherwise the members that it has failed to reach.
+* The isolation ends when enough probes succeed again, or when other nodes accuse the same members.
 """
 
 from __future__ import annotations
@@ -49,16 +57,20 @@ def looks_isolated(outcomes: Sequence[tuple[str, bool]], accused_by_others: Sequ
 
 
 class Isolation:
-    """The current isolation episode, if any."""
+    """Whether this node is cut off, and when it gives up the unreachable members."""
 
     def __init__(self) -> None:
         self._gives_up_at = math.inf
         self._interval = 0.0
-        self._planned_at = math.inf  # when a node without stalls first gives up members
+        """The seconds from the start of the isolation to giving up members, and from then to the next time."""
+        self._planned_at = math.inf
+        """When a node without stalls would first give up members; infinite once it has done so."""
         self._unresolved_since: float | None = None
+        """When the isolation began; None once :meth:`take_end` has reported its outcome."""
         self.is_postponed = False
         """Whether the next decision to give up members was postponed because this node was late."""
         self._has_answered = False
+        """Whether any member has answered during this isolation."""
         self._unreached: dict[str, None] = {}
 
     @property
@@ -72,7 +84,7 @@ class Isolation:
         return self._gives_up_at
 
     def take_end(self, now: float) -> list[ClusterEvent]:
-        """Report once that an episode has ended, or has led to giving up members."""
+        """Return an event, once, when an isolation has ended or has led to giving up members."""
         since = self._unresolved_since
         if since is None or (self.is_on and self._planned_at < math.inf):
             return []
@@ -80,6 +92,7 @@ class Isolation:
         return [IsolationEnded(since, at=now)]
 
     def begin(self, failed: Sequence[str], give_up_after: float, now: float) -> None:
+        """Begin an isolation, after the cycles to the ``failed`` members got no answer."""
         self._interval = give_up_after
         self._planned_at = now + give_up_after
         self._gives_up_at = now + give_up_after
@@ -93,10 +106,11 @@ class Isolation:
         self._unreached = {}
 
     def delay(self, lag: float, now: float, *, judge_from: float, is_long: bool) -> None:
-        """Pause its clock for as long as this node was stalled; a long stall sets it back.
+        """Postpone giving up members because this node has stalled for ``lag`` seconds.
 
-        A node that keeps stalling must come to an end, or it would never request a lease. So once it is overdue, a long
-        stall only leaves time for new probes, and short ones count for a limited time.
+        A short stall pauses the clock, and a long stall restarts it. But a node that keeps stalling must give up the
+        members eventually, or it would never request a lease. So once the planned time has passed, a long stall only
+        leaves time for new probes, and short stalls only count for a limited time.
         """
         if not self.is_on:
             return
@@ -113,7 +127,7 @@ class Isolation:
         self.is_postponed = True
 
     def note(self, target: str, *, failed: bool) -> None:
-        """Record the result of a cycle."""
+        """Record the result of a cycle to ``target``."""
         if not self.is_on:
             return
         if failed:
@@ -134,7 +148,7 @@ class Isolation:
 
 
 REPEATED_FAILURE = 0.5
-"""Evidence that another failure to reach a suspect adds."""
+"""The phi that each further failure to reach the same member adds."""
 
 
 class Evidence:
@@ -146,6 +160,7 @@ class Evidence:
         self._suspicions = suspicions
         self._credibility = Credibility()
         self._streaks: dict[str, int] = {}
+        """How many cycles to each member have failed in a row."""
         self._latest: dict[str, float] = {}
         self.isolation = Isolation()
         """Whether this node is cut off."""
@@ -170,17 +185,18 @@ class Evidence:
         self._latest.pop(node_id, None)
 
     def answered(self, node_id: str) -> None:
+        """Record a sign of life from a member."""
         self._streaks.pop(node_id, None)
         self._latest.pop(node_id, None)
         self._credibility.observe(node_id, failed=False)
         self.isolation.note(node_id, failed=False)
 
     def failed(self, cycle: Cycle, silence: float) -> float:
-        """Record a failed cycle; return the phi of this cycle and the failures before it.
+        """Record a failed cycle; return the evidence against its member, including the failures in a row before it.
 
         Args:
-            cycle: the cycle.
-            silence: how probable its silence is if the member is alive.
+            cycle: the failed cycle.
+            silence: how probable the cycle's silence is if the member is alive.
         """
         node_id = cycle.node_id
         self._credibility.observe(node_id, failed=not cycle.is_refused, were_helpers_silent=cycle.were_helpers_silent)
@@ -198,7 +214,7 @@ class Evidence:
         return [target for target in targets if self._suspicions.is_supported(target, self._local_id)]
 
     def reconsider(self, give_up_after: float, now: float) -> list[ClusterEvent]:
-        """Start or end an isolation episode; when it ends, all suspicions restart."""
+        """Decide whether this node is cut off. When an isolation ends, the clocks of all suspicions restart."""
         outcomes = self._credibility.recent()
         failed = [target for target, has_failed in outcomes if has_failed]
         is_isolated = looks_isolated(outcomes, self._supported(failed), len(self._peers))

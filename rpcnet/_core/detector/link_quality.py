@@ -1,9 +1,13 @@
 """Degraded links between live nodes: one-way links, and members that answer pings while calls to them fail.
 
+The failure detector only decides whether a member is alive. A member may be alive and still be useless to this node,
+for example behind a firewall that blocks one direction. :class:`LinkMonitor` reports such cases as ``LinkDegraded``. A
+*helper* is another node that pings the member on this node's behalf, and a *period* is the time between two probes.
+
 The rules of this file:
 
 * A member that answers helpers but not this node is alive. It is probed again in the next periods. If it has not
-  answered directly for more than three of them, the link is degraded. This is reported once, until the member answers
+  answered directly for more than three periods, the link is degraded. This is reported once, until the member answers
   directly.
 * The link is also degraded if a member answers pings, but several calls within a short time find no connection to it.
   This is reported once, until something from the member arrives on a connection.
@@ -18,12 +22,14 @@ from rpcnet.events import ClusterEvent, LinkDegraded, NodeInfo
 
 _SILENT_PERIODS = 3.0
 _FAILED_CALLS = 3
-_WINDOW_PERIODS = 60.0  # an unanswered dial takes several periods
+_WINDOW_PERIODS = 60.0  # The failed calls must fall within this time. One unanswered dial takes several periods.
 _MAX_WATCHED = 1024
 
 
 @attrs.define(eq=False)
 class _Problem:
+    """A sign of a degraded link to one member: since when it shows, and how many calls have failed."""
+
     since: float
     count: int = 0
     is_reported: bool = False
@@ -36,10 +42,12 @@ class LinkMonitor:
         self._local_id = local_id
         self._period = period
         self._indirect: BoundedDict[str, _Problem] = BoundedDict(_MAX_WATCHED)
+        """The members that only answer helpers."""
         self._calls: BoundedDict[str, _Problem] = BoundedDict(_MAX_WATCHED)
+        """The members to which calls have found no connection."""
 
     def answered_through_others(self, node: NodeInfo, since: float, now: float) -> list[ClusterEvent]:
-        """Record that a cycle started at ``since`` was answered to a helper only."""
+        """Record that only a helper got an answer in the probe that began at ``since``; return any event due."""
         problem = _watch(self._indirect, node.id, since)
         if problem.is_reported or now - problem.since <= _SILENT_PERIODS * self._period:
             return []
@@ -64,6 +72,7 @@ class LinkMonitor:
         """
         problem = _watch(self._calls, node.id, now)
         if not problem.is_reported and not 0.0 <= now - problem.since <= _WINDOW_PERIODS * self._period:
+            # The earlier failures are too old to count.
             problem.since = now
             problem.count = 0
         problem.count += 1

@@ -1,18 +1,22 @@
 """Signs that the machine is overloaded: how much more time suspects get, and which stalls this node announces.
 
+On an overloaded machine, live nodes answer late. A failure detector that reacts with more probes, accusations and
+gossip adds to the load, until healthy nodes are declared failed. A node measures the *stalls* of its own event loop by
+how late a regular timer, its *tick*, fires. It *announces* long stalls by gossip, so that other nodes allow for them.
+
 The rules of this file:
 
-* Nodes on one machine are overloaded together, and an overloaded node answers only after many short stalls. If this
-  node was repeatedly late in the last minute or two, each second of it gives suspects as much time again, up to four
-  times as much.
-* When 32 or more nodes join within twenty seconds (a *mass join*), they probably share a busy machine. For the
-  next twenty seconds, silence means nothing, and other nodes are not asked about a silent one, because this alone can
-  keep the machine busy. For twenty seconds more, suspects have four times as much time.
+* Nodes on one machine are overloaded together, and an overloaded node answers only after many short stalls. So if this
+  node has been late repeatedly in the last minute or two, suspects get more time: twice the usual time for one second
+  of lateness in total, three times for two seconds, and at most four times.
+* When 32 or more nodes join within twenty seconds (a *mass join*), they probably share a busy machine. For the next
+  twenty seconds, the detector is *lenient*: silence means nothing, and other nodes are not asked to ping a silent
+  member, because that alone can keep the machine busy. For twenty seconds more, suspects have four times as much time.
 * Late ticks in those first twenty seconds are not announced. Every node would tell every other that it is degraded, and
   a minute later that it has recovered, and that work would cause the next stalls.
 * A node that has just started, or found its first member, does not know yet whether it is part of a mass join. It holds
-  back late ticks until its event loop has run for three seconds, but no longer than six.
-* A blocking handler is always announced at once, and the application hears of every stall.
+  back its announcement until its event loop has run for three seconds, stalls not counted, but no longer than six.
+* A handler that blocks the loop is always announced immediately, and the node's own application hears of every stall.
 """
 
 from __future__ import annotations
@@ -38,7 +42,9 @@ class OverloadMonitor:
         self.stalls = StallMonitor(now)
         """All stalls of this node."""
         self._announced = StallMonitor(now)
+        """Only the stalls that other nodes are told about."""
         self._held = 0.0
+        """The greatest lateness whose announcement is being held back."""
         self._n_arrivals = 0
         self._arrivals_from = now
         self._mass_join_at = -math.inf
@@ -55,12 +61,13 @@ class OverloadMonitor:
         return self._mass_join_at + _LENIENT_FOR
 
     def slowness(self, now: float) -> float:
-        """Return the factor by which a silent suspect has more time."""
+        """Return the factor by which the time of a silent suspect is extended."""
         if now < self._mass_join_at + _CROWDED_FOR:
             return _MOST_SLOWNESS
         return min(1.0 + self.stalls.repeated, _MOST_SLOWNESS)
 
     def count_arrival(self, now: float) -> None:
+        """Count a node that has joined, to detect a mass join."""
         if now > self._arrivals_from + _ARRIVALS_COUNT_FOR:
             self._n_arrivals = 0
             self._arrivals_from = now
@@ -81,9 +88,10 @@ class OverloadMonitor:
     def observe(self, lateness: float, now: float) -> list[ClusterEvent]:
         """Record the lateness of a tick, and return the events for the application."""
         due = now - lateness
+        # A mass join also explains the lateness that was held back so far.
         self._held = 0.0 if due < self.lenient_until else max(self._held, lateness)
         if due < self._hold_until and now <= self._hold_limit:
-            self._hold_until += lateness
+            self._hold_until += lateness  # Only the time in which the loop runs counts.
             self._announced.observe(0.0, now)
         else:
             self._announced.observe(self._held, now)

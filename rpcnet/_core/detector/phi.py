@@ -1,35 +1,50 @@
 """The mathematics of accrual failure detection: from late answers to evidence, from evidence to a verdict.
 
-All phi are ``-log10`` of a probability: 2 is one chance in a hundred.
+A fixed timeout is too short on a lossy network, and too long on a good one. An accrual detector asks instead how
+probable the observed silence would be if the member were alive. *Phi* is ``-log10`` of that probability, so a phi of 2
+is one chance in a hundred (Hayashibara et al. 2004). There are two stages.
 
-* **Round trips.** ``F`` is the distribution of the time until an answer that is not lost arrives (``round_trips.py``).
-* **Loss.** ``l`` is the probability that a ping or its answer is lost, pooled over all probes, with a Beta prior of one
-  in twenty and exponential forgetting. The one-way loss is ``p = 1 - sqrt(1 - l)``. Gossip needs to react within
-  seconds when loss begins, so it uses the greater of this and an estimate from about the last ten probes.
-* **Evidence** of one probe cycle with attempts at times ``t_e``, each with its own loss ``l_e`` (Hayashibara et al.
-  2004, with retransmission)::
+**1. The evidence of one observer.** A probe is a *cycle* of several attempts to get an answer: direct pings, and pings
+through other nodes, the *helpers*. A live member can stay silent in three ways:
 
-      m(t)  = prod over e of [ l_e + (1 - l_e) (1 - F(ln((t - t_e) / predicted))) ]
-      phi_i = -log10( m(t) + q_i )
-      q_i   = max(1e-3, f_i^2),   f_i = failed / (tested + 10) over the latest cycles to 20 distinct targets
+* *A packet is lost.* :class:`LossModel` estimates the probability ``l`` that a ping or its answer is lost, from all
+  probes together. It starts at one in twenty (a Beta prior), and old probes fade. The one-way loss is
+  ``1 - sqrt(1 - l)``. Gossip must react within seconds when loss begins, so it gets the greater of this estimate and
+  one from about the last ten probes.
+* *The answer is still on its way.* ``F(t)`` is the probability that an answer that is not lost has arrived ``t``
+  seconds after its ping (``round_trips.py``).
+* *The observer itself is the cause,* with the probability ``q``. :class:`Credibility` derives it from the share ``f``
+  of failures in the latest cycles to 20 distinct targets (Lifeguard's local health, as a probability). Targets that
+  other nodes accuse too are left out.
 
-  ``q_i`` is the probability that the observer itself is the cause (Lifeguard's local health as a probability). So no
-  observer reports more than 3, and one whose probes fail everywhere reports hardly anything. Targets that other nodes
-  accuse too are left out of ``f_i``.
-* **Helpers** report if they got no answer either (Lifeguard's nack). Such a helper is alive and was reached, so its
-  factor in ``m`` is reduced to the probability that all its pings were lost, and it counts as an answering target in
-  ``f_i``. If no helper of a cycle reports anything, they count as half a failed target in ``f_i``.
-* **Conviction** after suspicion at ``t_s``, with ``E_j`` the sum of the accusers' evidence::
+With attempts at the times ``t_e``, each with its own loss ``l_e``::
 
-      Phi      = conviction_phi + max(0, log10(N / 40))
-      need     = min(Phi, 2 ceil((N - 1) / 2))
-      T_s      = P_j + D                    D: news has reached 99 %, as measured (``gossip.py``)
-      P_j      = pause_tolerance + the longest stall of the class that j publishes, at most 60 s
-      S        = 1 + the seconds by which this node was repeatedly late (``overload.py``), at most 4
-      phi_j(t) = -log10( [10^(-Phi E_j / need) + 10^(-Phi (t - t_s) / (S T_s))] / 2 )
+    m(t) = product over the attempts e of [ l_e + (1 - l_e) (1 - F(t - t_e)) ]     all are lost or late
+    q    = max(0.001, f^2),   f = failed / (tested + 10)
+    phi  = -log10( m(t) + q )
 
-  This is a smooth minimum: it takes evidence *and* time. A node that pauses for up to ``P_j`` has ``D`` left to refute,
-  for every N. A node has failed at ``phi_j >= Phi``, and after ``4 T_s`` regardless of the evidence.
+For example, six pings that are long overdue at 5 % loss give m = 0.05^6, so ``q`` dominates, and phi is 3. No observer
+reports more than that, and an observer whose probes fail everywhere reports hardly anything.
+
+A helper reports if it got no answer either (Lifeguard's nack). The request has then reached the helper, so its factor
+in ``m`` is reduced to the probability that all of its own pings were lost. It also counts as an answering target in
+``f``. If no helper of a cycle reports anything, that counts as half a failed target in ``f``.
+
+**2. The verdict.** A suspect is declared failed, or *convicted*, when there is enough evidence from all accusers *and*
+it has had the time to refute. In a cluster of N nodes, ``t`` seconds after the suspicion began::
+
+    Phi    = conviction_phi + max(0, log10(N / 40))     the threshold
+    E      = the sum of the accusers' phi
+    need   = min(Phi, 2 ceil((N - 1) / 2))              the evidence that is enough; less if few nodes can accuse
+    P      = pause_tolerance + the longest stall that the suspect announces, at most 60 s
+    D      = the measured time in which gossip reaches 99 % of the nodes (``gossip.py``)
+    T_s    = P + D                                      the minimum timeout
+    S      = 1 + the seconds by which this node was repeatedly late, at most 4 (``overload.py``)
+    phi(t) = -log10( [10^(-Phi E / need) + 10^(-Phi t / (S T_s))] / 2 )
+
+The last line is a smooth minimum of ``Phi E / need`` and ``Phi t / (S T_s)``, so neither evidence nor time is enough
+alone. A node that pauses for up to ``P`` still has ``D`` left to refute, for every N. The suspect has failed when
+``phi(t) >= Phi``, and after ``4 T_s`` regardless of the evidence.
 """
 
 from __future__ import annotations
@@ -44,9 +59,9 @@ from rpcnet._util.bounded_dict import BoundedDict
 from .round_trips import RoundTripModel
 
 MOST_TIMEOUTS = 4.0
-"""How many times T_s a suspect has at most."""
+"""A suspect has at most this many times the minimum timeout."""
 
-_FORGET = 0.99
+_FORGET = 0.99  # The weight that earlier probes keep with each new one.
 _FORGET_SOON = 0.9
 _WINDOW = 20
 _MIN_DOUBT = 1e-3
@@ -62,7 +77,7 @@ class LossModel:
         self._arrived = self._recently_arrived = 0.0
 
     def observe(self, *, lost: int) -> None:
-        """Record an answered probe that lost ``lost`` pings."""
+        """Record an answered probe, in which ``lost`` pings before the answered one were lost."""
         self._lost = self._lost * _FORGET + lost
         self._arrived = self._arrived * _FORGET + 1.0
         self._recently_lost = self._recently_lost * _FORGET_SOON + lost
@@ -71,7 +86,7 @@ class LossModel:
     @property
     def round_trip(self) -> float:
         """The probability that a ping gets no answer although its target is alive."""
-        return (self._lost + 1.0) / (self._lost + self._arrived + 20.0)
+        return (self._lost + 1.0) / (self._lost + self._arrived + 20.0)  # The prior is one loss in twenty pings.
 
     @property
     def one_way(self) -> float:
@@ -80,13 +95,13 @@ class LossModel:
 
     @property
     def recent_one_way(self) -> float:
-        """The same, or more if the latest probes lost more."""
+        """Like :attr:`one_way`, but higher if the latest probes have lost more."""
         round_trip = self._recently_lost / (self._recently_lost + self._recently_arrived + 2.0)
         return max(1.0 - math.sqrt(1.0 - round_trip), self.one_way)
 
     def through_helper(self, pings: int) -> float:
         """Return the probability that a request to a helper, which sends ``pings`` pings, gets no answer."""
-        arrives = (1.0 - self.one_way) ** 2
+        arrives = (1.0 - self.one_way) ** 2  # Both the request and the relayed answer must arrive.
         return 1.0 - arrives * (1.0 - self.unanswered(pings))
 
     def unanswered(self, pings: int) -> float:
@@ -102,7 +117,7 @@ class Trial:
     loss: float
     """The probability that no answer comes although the target is alive."""
     hops: int = 1
-    """Round trips that it takes: 2 through a helper, and 0 once it is over, so that an answer can no longer be late."""
+    """The round trips that an answer needs: 2 through a helper. It is 0 once the helper has reported no answer."""
 
 
 def silence_probability(model: RoundTripModel, peer: str, trials: Iterable[Trial], now: float) -> float:
@@ -115,10 +130,11 @@ def silence_probability(model: RoundTripModel, peer: str, trials: Iterable[Trial
 
 
 class Credibility:
-    """How credible this node's own probes are: q, from the latest cycles to 20 distinct targets."""
+    """How credible this node's own probes are, judging by the latest cycles to 20 distinct targets."""
 
     def __init__(self) -> None:
         self._outcomes: BoundedDict[str, float] = BoundedDict(_WINDOW)
+        """The failures that each target counts for: 0 if it answered, 1 if not, 1.5 if the helpers were silent too."""
 
     def observe(self, target: str, *, failed: bool, were_helpers_silent: bool = False) -> None:
         """Record the result of the latest cycle to ``target``, or another sign of life from it."""
@@ -141,9 +157,10 @@ class Credibility:
         Args:
             accused_by_others: targets that other nodes accuse too, which say nothing about this node.
         """
-        own = [count for target, count in self._outcomes.items() if target not in accused_by_others]
-        tested = len(own) + sum(max(count - 1.0, 0.0) for count in own)
-        share = sum(own) / (tested + 10)
+        failures = [count for target, count in self._outcomes.items() if target not in accused_by_others]
+        # Silent helpers count as half a target, both among the failed targets and among the tested ones.
+        tested = len(failures) + sum(max(count - 1.0, 0.0) for count in failures)
+        share = sum(failures) / (tested + 10)
         return max(_MIN_DOUBT, share * share)
 
 
@@ -153,15 +170,18 @@ def conviction_phi(base: float, n_members: int) -> float:
 
 
 def needed_evidence(phi: float, n_members: int) -> float:
-    """Return the evidence that yields Phi: less in clusters too small to have many accusers."""
+    """Return the accusers' total evidence that is enough for a verdict: ``phi``, or less in a very small cluster."""
     return min(phi, 2.0 * math.ceil(max(n_members - 1, 1) / 2))
 
 
 def joint_phi(phi: float, evidence: float, need: float, elapsed: float, min_timeout: float) -> float:
-    """Return phi_j(t), the smooth minimum of evidence and time; ``min_timeout`` is T_s."""
+    """Return how strongly a suspect is suspected: the smooth minimum of evidence and time, as in the file's header.
+
+    ``elapsed`` is the age of the suspicion in seconds. The other arguments are as for :func:`conviction_time`.
+    """
     by_evidence = phi * evidence / need
     by_time = phi * max(elapsed, 0.0) / min_timeout
-    # the greater power is factored out, so that a float can hold the sum even if both are tiny
+    # The greater of the two powers is factored out, so that a float can hold their sum even if both are tiny.
     return min(by_evidence, by_time) + math.log10(2.0 / (1.0 + 10.0 ** -abs(by_evidence - by_time)))
 
 
@@ -171,11 +191,12 @@ def conviction_time(phi: float, evidence: float, need: float, min_timeout: float
     Args:
         phi: the phi required for a verdict.
         evidence: the sum of the accusers' evidence.
-        need: the evidence that yields this phi.
-        min_timeout: T_s on a node that is not overloaded.
-        slowness: S, how much more time this node gives.
+        need: the evidence that is enough for a verdict.
+        min_timeout: the least time of a suspect in seconds, on a node that is not overloaded.
+        slowness: the factor by which this node extends that time, because it is overloaded.
     """
     latest = MOST_TIMEOUTS * min_timeout
+    # Solve ``joint_phi = phi`` for the time. If the evidence is too weak, there is no solution.
     rest = 2.0 * 10.0**-phi - 10.0 ** (-phi * evidence / need)
     if rest <= 0.0:
         return latest

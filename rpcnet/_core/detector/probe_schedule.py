@@ -1,18 +1,24 @@
-"""Which member is probed next, in turn and out of turn, and the members' network coordinates.
+"""Decides which member is probed next, and stores the members with their network coordinates.
+
+A node probes one member *in turn* in each *period*, which is a second by default. It also probes members *out of turn*
+when there is a reason, such as a call that could not connect. :class:`Peers` is the list of members, and
+:class:`ProbeSchedule` chooses from it.
 
 The rules of this file:
 
 * Probing is round robin in passes. Each pass is a random order, drawn step by step, and new members are inserted at a
-  random place. So no member waits longer than ``2N - 1`` periods (SWIM, section 4.3), and the order is unpredictable.
-* No operation is proportional to the number of members. The members before the cursor have had their turn, the others
-  have not, and the order within each part does not matter. The last member takes the place of a removed one.
-* A member costs an entry in a list and a dict, and four small floats in columns beside it, without an object of its
-  own: a simulation holds five thousand times five thousand of them.
-* A member that was heard on a connection in the last period needs no probe, and its turn passes to the next one. At
-  most eight members are skipped at once; then no member is probed in this period. After ten such periods one is probed
-  anyway, so that round trips, losses and coordinates stay current.
-* The number of members that are probed out of turn per period is limited, and so is the queue of others. The reasons
-  come from other nodes or from the network, which could report them at any rate.
+  random place. So of N members, none waits longer than ``2N - 1`` periods (SWIM, section 4.3), and the order is
+  unpredictable.
+* No operation is proportional to the number of members. A *cursor* divides the list: the members before it have had
+  their turn in this pass, and the others have not. The order within each part does not matter, so members can be
+  added and removed by swapping.
+* A member costs an entry in a list and in a dict, and four small floats in parallel arrays. It has no object of its
+  own, because a simulation holds five thousand members in each of five thousand nodes.
+* A member that was heard on a connection in the last period needs no probe, and its turn passes to the next member. At
+  most eight members are skipped at once; then no member is probed in this period. After ten such periods, a member is
+  probed anyway, so that round trips, losses and coordinates stay current.
+* The number of probes out of turn per period is limited, and so is the queue of members that wait for one. The reasons
+  for these probes come from other nodes or from the network, which could report them at any rate.
 """
 
 from __future__ import annotations
@@ -38,8 +44,11 @@ class Peers:
     def __init__(self) -> None:
         self._nodes: list[NodeInfo] = []
         self._index: dict[str, int] = {}
+        """The position of each member in ``_nodes``, by id."""
         self._columns = tuple(array("f") for _ in range(_N_COLUMNS))
+        """The members' coordinates, in the order of ``_nodes``."""
         self._cursor = 0
+        """How many members have had their turn in this pass."""
 
     def __len__(self) -> int:
         return len(self._nodes)
@@ -71,6 +80,7 @@ class Peers:
             column.append(_UNKNOWN)
         self._index[node.id] = size
         if self._cursor and rng.randint(0, size) < self._cursor:
+            # The random place is among the members that have had their turn, so the new member waits for the next pass.
             self._swap(size, self._cursor)
             self._cursor += 1
 
@@ -87,6 +97,7 @@ class Peers:
         if at is None:
             return
         if at < self._cursor:
+            # First move the member across the cursor, so that the last member does not lose its turn.
             self._cursor -= 1
             self._swap(at, self._cursor)
             at = self._cursor
@@ -112,14 +123,14 @@ class Peers:
         if len(nodes) <= _TRIES * count:
             able = [node for node in nodes if is_able(node.id)]
             return rng.sample(able, min(count, len(able)))
-        found: dict[str, NodeInfo] = {}
+        chosen: dict[str, NodeInfo] = {}
         for _ in range(_TRIES * count):
             node = nodes[rng.randrange(len(nodes))]
-            if node.id not in found and is_able(node.id):
-                found[node.id] = node
-                if len(found) == count:
+            if node.id not in chosen and is_able(node.id):
+                chosen[node.id] = node
+                if len(chosen) == count:
                     break
-        return list(found.values())
+        return list(chosen.values())
 
     def set_coordinates(self, node_id: str, coordinates: Coordinates) -> None:
         """Store a member's coordinates, which the caller has validated."""
@@ -147,7 +158,7 @@ _MAX_EXTRA_PROBES = 8
 _MAX_WAITING = 4096
 _MAX_PASSED_OVER = 8
 _PROBE_ANYWAY_AFTER = 10
-_HEARD_LATELY = 1.25  # in periods: signs of life are reported once per period, possibly a little late
+_HEARD_LATELY = 1.25  # In periods: signs of life are reported once per period, possibly a little late.
 
 
 class ProbeSchedule:
@@ -158,8 +169,11 @@ class ProbeSchedule:
         self._period = period
         self._rng = rng
         self._heard: dict[str, float] = {}
+        """When members were last heard on a connection, the earliest first."""
         self._waiting: dict[str, None] = {}
+        """The members that wait for a probe out of turn."""
         self._extra = _MAX_EXTRA_PROBES
+        """How many more probes out of turn this period allows."""
         self._idle_periods = 0
 
     def heard(self, node_id: str, now: float) -> None:
@@ -181,7 +195,7 @@ class ProbeSchedule:
         return False
 
     def begin_period(self, now: float) -> None:
-        """Drop members that were heard before the last period; the dict is sorted by time."""
+        """Allow new probes out of turn, and forget the members that were heard before the last period."""
         self._extra = _MAX_EXTRA_PROBES
         while self._heard:
             node_id = next(iter(self._heard))
@@ -197,6 +211,7 @@ class ProbeSchedule:
             if node is None or node.id not in self._heard:
                 break
         else:
+            # All of these members were heard recently.
             self._idle_periods += 1
             if self._idle_periods < _PROBE_ANYWAY_AFTER:
                 return None

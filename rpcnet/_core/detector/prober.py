@@ -1,29 +1,40 @@
-"""Probe cycles: their steps (SWIM, section 4.1, with retransmission instead of one fixed timeout), and their answers.
+"""Runs probe cycles: when to ping a member, when to ask other nodes for help, and what the answers measure.
 
-The rules of this file:
+A *cycle* is one probe of one member, the *target*. SWIM (section 4.1) sends one ping with a fixed timeout. Here, pings
+are repeated with exponential backoff, as soon as an answer is overdue. A *helper* is another node that is asked to ping
+the target too. With a *period* T of 1 s between probes, and answers that take ``r`` = 10 ms, a dead target sees::
 
-* A cycle of period T sends pings at ``0, r, 3r, 7r, 15r, 31r``, but none after T/2. ``r`` is the time within which nine
-  answers in ten arrive (T/100 to T/8).
-* Other nodes are asked to ping too, at the first ping after T/10 (but not before the third), and at the next one. If no
-  helper has an answer by the last ping, the target is also asked over a QUIC connection. Any earlier, most answers
-  would merely be a little late, and on an overloaded machine these requests would themselves keep it busy.
-* If the target's host has reported the port as closed, helpers are asked only once, to detect a filter on a single
-  path, and no connection is tried.
+    ms      0     10     30     70     150            310                        630
+            ping  ping   ping   ping   ping, helpers  ping, helpers, connection  the cycle fails
+
+The steps of a cycle:
+
+* Pings are sent at ``0, r, 3r, 7r, 15r, 31r``, but none after T/2. ``r`` is the time within which nine answers in ten
+  arrive, limited to the range from T/100 to T/8.
+* Helpers are asked with the first ping after T/10 (but not before the third), and with the next ping. If no helper has
+  an answer by the last ping, the target is also asked over a QUIC connection. Any earlier, most answers would merely be
+  a little late, and on an overloaded machine these requests would themselves keep it busy.
 * The cycle fails when the answer to the last ping is overdue by as much again, not before 0.4 T and not after T.
 * An answer to a helper also proves that the target is alive. The pings still continue, without helpers, to find out
   whether the direct path works.
+* A helper that reports no answer is itself alive. Such reports are accepted only from helpers that were asked.
+* The target's host may report that the port is closed, which is called a *refusal*. Helpers are then asked only once,
+  to detect a filter on a single path, and no connection is tried.
 * There is at most one cycle per member. A request for another one returns the cycle in progress.
-* A node whose event loop lags takes more time for its cycles (Lifeguard's local health multiplier), and sends fewer
-  pings if that continues. On an overloaded machine, most answers are late but not lost, and more pings would keep it
-  overloaded.
+* A sequence number belongs to one ping of one cycle. It is remembered for four periods, so that late answers still
+  count as signs of life and as measurements.
+
+When this node's own event loop stalls:
+
+* The node takes more time for its cycles (Lifeguard's local health multiplier), and sends fewer pings if the stalls
+  continue. On an overloaded machine, most answers are late but not lost, and more pings would keep it overloaded.
 * After a ping that is sent late, the remaining steps move by as much. Otherwise all overdue pings and requests to
   helpers would leave at once, before the first answer can be read.
-* Neither of these delays applies once the port is reported as closed, because no late answer is expected then.
-* A stall of this node pauses its cycles, in total for four of the longest recent stalls of either node. That is enough
-  for several round trips. Without a limit, a node that is late in every turn would hardly finish a cycle.
-* A sequence number belongs to one ping of one cycle. It is remembered for four periods, so that late answers still
-  count as signs of life and measurements. An answer that waited while this node was stalled measures nothing.
-* A helper that reports no answer is itself alive. Such reports are accepted only from helpers that were asked.
+* Neither of these delays applies after a refusal, because no late answer is expected then.
+* A stall pauses the cycles in progress. The pauses of one cycle add up to at most four times the longest recent stall
+  of this node or of the target, which is enough for several round trips. Without a limit, a node that is late in every
+  iteration of its loop would hardly ever finish a cycle.
+* An answer that has waited during a stall does not measure the round trip.
 """
 
 from __future__ import annotations
@@ -55,17 +66,17 @@ HELPER_PINGS = 3
 ASKING_AFTER = 0.1
 """The part of a period after which helpers are asked."""
 
-_SLOTS = (0, 1, 3, 7, 15, 31)
-_SHORTEST_STEP = 0.01
+_SLOTS = (0, 1, 3, 7, 15, 31)  # The times of the pings, in steps.
+_SHORTEST_STEP = 0.01  # This and the next are parts of a period.
 _EARLIEST_END = 0.4
-_FIRST_ASKING = 2
+_FIRST_ASKING = 2  # The index of the earliest ping that may be sent with requests to helpers.
 
 
 def schedule(q90: float, period: float) -> tuple[tuple[float, ...], float]:
-    """Return the offsets of a cycle's pings and its length, in seconds."""
+    """Return the offsets of a cycle's pings and its length, in seconds; nine in ten answers arrive within ``q90``."""
     step = min(max(q90, _SHORTEST_STEP * period), period / 8)
     offsets = tuple([step * slot for slot in _SLOTS if step * slot <= period / 2])
-    overdue = step * (2 ** len(offsets) - 1)
+    overdue = step * (2 ** len(offsets) - 1)  # When the next ping would be due.
     return offsets, min(max(overdue, _EARLIEST_END * period), period)
 
 
@@ -84,15 +95,15 @@ class Cycle:
     asks_from: float = 0.0
     """When helpers may be asked, relative to the start."""
     silence: float = 1.0
-    """The probability of the silence in the preceding cycles that this one repeats."""
+    """If this cycle repeats inconclusive ones: how probable their silence was for a live target."""
     repeats: int = 0
     """How many inconclusive cycles directly precede this one."""
     slowdown: int = 1
-    """The factor by which its times were stretched because this node lags."""
+    """The factor by which the cycle's times were stretched because this node lags."""
     seqs: list[int] = attrs.field(factory=list)
     """The sequence numbers of the pings sent."""
     trials: list[Trial] = attrs.field(factory=list)
-    """The attempts to get an answer."""
+    """The attempts to get an answer: each ping, and each request to a helper."""
     helpers: dict[tuple[int, str], int] | None = None
     """The index in ``trials`` of each request to a helper, by sequence number and helper; None if none was asked."""
     nacks: int = 0
@@ -102,9 +113,9 @@ class Cycle:
     is_helped: bool = False
     """Whether a helper got an answer."""
     is_postponed: bool = False
-    """Whether its end was postponed because this node was late."""
+    """Whether the cycle's end was postponed because this node was late."""
     paused: float = 0.0
-    """Seconds for which stalls of this node have paused it."""
+    """Seconds for which stalls of this node have paused the cycle."""
 
     @property
     def next_at(self) -> float:
@@ -114,7 +125,7 @@ class Cycle:
 
     @property
     def ends_at(self) -> float:
-        """When it fails."""
+        """When the cycle fails."""
         return self.started_at + self.length
 
     @property
@@ -125,8 +136,8 @@ class Cycle:
     @property
     def _first_asking(self) -> int:
         """The index of the first ping that is sent with requests to helpers."""
-        late = [i for i, offset in enumerate(self.offsets) if i >= _FIRST_ASKING and offset >= self.asks_from]
-        return late[0] if late else len(self.offsets) - 1
+        late_enough = [i for i, offset in enumerate(self.offsets) if i >= _FIRST_ASKING and offset >= self.asks_from]
+        return late_enough[0] if late_enough else len(self.offsets) - 1
 
     @property
     def asks_helpers(self) -> bool:
@@ -157,7 +168,10 @@ class Cycle:
         self.started_at += max(now - self.next_at, 0.0)
 
     def nack(self, seq: int, helper: str, unanswered: float) -> bool:
-        """Record that a helper got no answer; returns False if it was not asked or has reported before."""
+        """Record that a helper got no answer; return False if it was not asked, or has reported before.
+
+        ``unanswered`` is the probability that all of the helper's pings to a live target were lost.
+        """
         index = None if self.helpers is None else self.helpers.get((seq, helper))
         if index is None or self.trials[index].hops == 0:
             return False
@@ -166,10 +180,10 @@ class Cycle:
         return True
 
 
-_LATE_ANSWERS = 4.0
+_LATE_ANSWERS = 4.0  # For how many periods a ping is remembered.
 _MOST_STALLS = 4
-_BRIEF_SLOWDOWN = 2
-_SURE = 0.5
+_BRIEF_SLOWDOWN = 2  # A node that has slowed down by more than this factor sends fewer pings.
+_SURE = 0.5  # Coordinates with a greater error are not used to time pings.
 _ZONE = "zone"
 
 
@@ -181,11 +195,11 @@ class Answer(enum.Enum):
     INDIRECT = "indirect"
     """The member is alive."""
     NOTHING = "nothing"
-    """It belongs to no remembered ping."""
+    """The answer belongs to no remembered ping."""
 
 
 class Prober:
-    """Sends pings and processes the answers."""
+    """Runs the cycles of one node. It returns requests for pings, which membership sends."""
 
     def __init__(
         self, *, config: DetectorConfig, peers: Peers, suspicions: SuspicionTable, rng: random.Random, now: float
@@ -196,16 +210,18 @@ class Prober:
         self._suspicions = suspicions
         self._rng = rng
         self._sent: dict[int, tuple[str, float]] = {}
+        """The target and the time of each recent ping, by sequence number, the oldest first."""
         self._seq = rng.randrange(FIRST_RELAY_SEQ)
         self._measured_from = now
+        """The end of this node's last stall. Answers to earlier pings do not measure the network."""
         self.cycles: dict[str, Cycle] = {}
         """The cycles in progress, by member."""
         self.started = 0
         """How many cycles were started, including repeated cycles and restarts after a stall."""
         self.slowdown = 1
-        """How much longer than usual new cycles take."""
+        """The factor by which new cycles take longer than usual, because this node stalls."""
         self.lenient_until = -math.inf
-        """Until when the silence of a member means nothing, unless its port is closed."""
+        """Until when the silence of a member means nothing, unless its port is closed; see ``overload.py``."""
         self.timers = Timers[str]()
         """When the next step of each cycle is due."""
         self.loss = LossModel()
@@ -215,7 +231,7 @@ class Prober:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether a first ping remained without an answer."""
+        """Whether any cycle is past the point at which a single ping would normally have been answered."""
         return any(len(cycle.seqs) != 1 or cycle.repeats for cycle in self.cycles.values())
 
     # --- predictions
@@ -243,11 +259,15 @@ class Prober:
     # --- cycles
 
     def begin(self, node_id: str, at: float, *, after: Cycle | None = None, silence: float = 1.0) -> Cycle:
-        """Return the cycle in progress to a member, or a new one that starts at ``at``."""
+        """Return the cycle in progress to a member, or a new cycle that starts at ``at``.
+
+        A cycle that repeats an inconclusive one gets that cycle as ``after``, and the probability of its ``silence``.
+        """
         cycle = self.cycles.get(node_id)
         if cycle is None:
             boot_id = self._peers[node_id].boot_id
             period = self._period * self.slowdown
+            # ``schedule`` limits the step, so a whole period gives the longest step, and the fewest pings.
             step = self.round_trips.q90(node_id) if self.slowdown <= _BRIEF_SLOWDOWN else period
             offsets, length = schedule(step, period)
             repeats = 0 if after is None else after.repeats + 1
@@ -262,7 +282,7 @@ class Prober:
         """Send the next ping of a cycle, and requests to helpers if they are due."""
         self._seq = seq = (self._seq + 1) % FIRST_RELAY_SEQ
         if not cycle.is_refused and now - cycle.next_at > _SHORTEST_STEP * self._period:
-            cycle.move_to(now)
+            cycle.move_to(now)  # This ping is late, so the remaining steps move too.
         may_ask = not self.is_lenient(cycle, now)
         helpers = self._choose_helpers(cycle) if may_ask and cycle.asks_helpers else ()
         fallback = may_ask and cycle.asks_connection
@@ -288,7 +308,7 @@ class Prober:
         )
 
     def is_lenient(self, cycle: Cycle, now: float) -> bool:
-        """Return whether the silence of a cycle's target means nothing."""
+        """Return whether a target's silence means nothing: many nodes are joining, and its port is not closed."""
         if now >= self.lenient_until or cycle.is_refused:
             return False
         suspicion = self._suspicions.get(cycle.node_id)
@@ -305,11 +325,13 @@ class Prober:
     def delay(self, lag: float, now: float, *, resume_at: float, longest_stall: Callable[[str], float]) -> None:
         """Pause all cycles for the ``lag`` seconds of a stall of this node, and ignore earlier pings in measurements.
 
-        Nothing is sent again before ``resume_at``, because the answers may wait in the socket.
+        Nothing is sent again before ``resume_at``, because the answers may be waiting in the socket.
+        ``longest_stall`` returns the longest recent stall of this node or of a given member.
         """
         self._measured_from = now
         for node_id, cycle in self.cycles.items():
             if cycle.paused >= _MOST_STALLS * longest_stall(node_id):
+                # The cycle has used up its pauses. But before it fails, this node reads its socket once more.
                 reads_first = cycle.is_exhausted and cycle.ends_at <= now and not cycle.is_postponed
                 cycle.is_postponed |= reads_first
                 self.timers.set(node_id, resume_at if reads_first else max(cycle.next_at, now))
@@ -321,7 +343,7 @@ class Prober:
             self.timers.set(node_id, max(cycle.next_at, resume_at))
 
     def forget_old_pings(self, now: float) -> None:
-        """Drop pings that are too old to measure anything; the dict is sorted by time."""
+        """Forget the pings that are too old for an answer to count."""
         while self._sent:
             seq = next(iter(self._sent))
             if self._sent[seq][1] > now - _LATE_ANSWERS * self._period:
@@ -360,12 +382,15 @@ class Prober:
         if sent[1] >= self._measured_from:
             self._measure(node_id, event.coordinates, now - sent[1])
             if cycle is not None and seq in cycle.seqs:
+                # The pings of this cycle before the answered one count as lost.
                 self.loss.observe(lost=cycle.seqs.index(seq))
         self.end(node_id)
         return Answer.DIRECT
 
     def _measure(self, node_id: str, coordinates: Coordinates | None, rtt: float) -> None:
-        self.round_trips.observe(node_id, rtt)  # first, because it is compared with the old coordinates
+        """Learn from a measured round trip, and from the coordinates that came with the answer."""
+        # This must come first, because the round trip is compared with the prediction from the old coordinates.
+        self.round_trips.observe(node_id, rtt)
         if coordinates is not None and is_sane(coordinates):
             self._peers.set_coordinates(node_id, coordinates)
             self.position.measured(coordinates, rtt, self._rng)

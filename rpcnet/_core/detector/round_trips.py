@@ -1,15 +1,19 @@
 """The distribution of round trips, pooled over all peers: how long an answer may take.
 
+The failure detector must know when an answer to a ping is overdue. In a cluster of N nodes, it pings a given peer only
+once in N seconds, which is too rarely to learn a distribution for each peer. So it predicts a typical round trip for
+each peer, and learns from all peers together how much real round trips deviate from the prediction.
+
 The rules of this file:
 
 * ``ln(rtt / predicted)`` is assumed to be normally distributed, in the same way for all peers. So every node has one
-  sample per second regardless of the cluster size, whereas a single peer yields only one in N seconds. ``F`` is the
-  distribution function.
+  sample per second, regardless of the cluster size.
 * ``predicted`` is the peer's own typical round trip if it was measured recently. Otherwise it is the prediction from
   both nodes' coordinates (``coordinates.py``), if these are certain enough, or else the typical round trip of all
   peers.
-* Individual histories are kept only for the peers measured last. Predictions from coordinates are bounded too, so that
-  a peer cannot gain unlimited time by claiming to be far away.
+* A typical round trip of its own is only kept for the 1,024 peers that were measured last.
+* Predictions from coordinates have an upper limit, so that a peer cannot gain unlimited time by claiming to be far
+  away.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ from collections.abc import Callable
 
 from rpcnet._util.bounded_dict import BoundedDict
 
-_Z90 = 1.2815515655446004
+_Z90 = 1.2815515655446004  # The 90th percentile of the standard normal distribution.
 _FORGET = 0.99
 _MIN_SIGMA = 0.1
 _PRIOR_WEIGHT = 4.0
@@ -41,14 +45,19 @@ class RoundTripModel:
 
     Args:
         prior: the assumed round trip in seconds before the first measurement, within a factor of about three.
-        foretell: returns the round trip to a peer predicted from coordinates, in seconds, or None.
+        predict: returns the round trip to a peer as predicted from coordinates, in seconds, or None.
     """
 
     def __init__(self, prior: float, predict: Callable[[str], float | None] = _unknown) -> None:
         self._predict = predict
+        # All round trips in this class are stored as natural logarithms.
         self._typical: BoundedDict[str, float] = BoundedDict(_MAX_PEERS)
+        """The typical round trip of each recently measured peer."""
         self._all = math.log(prior)
+        """The typical round trip of all peers."""
         self._most = math.log(12.5 * prior)
+        """The limit for predictions from coordinates, unless ``_all`` is higher."""
+        # The moving mean and variance of ``ln(rtt / predicted)``.
         self._mean = 0.0
         self._variance = 1.0
         self._weight = _PRIOR_WEIGHT
@@ -62,17 +71,18 @@ class RoundTripModel:
         surprise = residual - self._mean
         self._mean += gain * surprise
         self._variance = (1.0 - gain) * (self._variance + gain * surprise * surprise)
+
         self._all += max(gain, 1.0 - _FORGET) * (value - self._all)
-        own = self._typical.get(peer, value)
-        self._typical.renew(peer, own + _OWN_HISTORY_GAIN * (value - own))
+        typical = self._typical.get(peer, value)
+        self._typical.renew(peer, typical + _OWN_HISTORY_GAIN * (value - typical))
 
     def forget(self, peer: str) -> None:
         self._typical.pop(peer, None)
 
     def measured(self, peer: str) -> float | None:
         """Return the recently measured round trip to ``peer`` in seconds; None if there is none."""
-        own = self._typical.get(peer)
-        return None if own is None else math.exp(own)
+        typical = self._typical.get(peer)
+        return None if typical is None else math.exp(typical)
 
     @property
     def typical(self) -> float:
@@ -84,7 +94,10 @@ class RoundTripModel:
         return math.exp(self._expected(peer))
 
     def probability_answered(self, peer: str, elapsed: float, hops: int = 1) -> float:
-        """Return F: the probability that an answer that is not lost has arrived after ``elapsed`` seconds."""
+        """Return the probability that an answer that is not lost has arrived after ``elapsed`` seconds.
+
+        ``hops`` is the number of round trips that the answer needs, which is 2 through another node.
+        """
         if elapsed <= 0:
             return 0.0
         residual = math.log(elapsed / hops) - self._expected(peer)

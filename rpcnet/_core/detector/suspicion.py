@@ -1,30 +1,46 @@
 """Open suspicions: the accusers of a node, their evidence, and the time of the verdict.
 
-The rules of this file:
+A node that fails to reach a member *accuses* it, with evidence that is measured in *phi*. Every node that hears of the
+accusation opens a *suspicion*. If the suspect is alive, it *refutes* the suspicion, by raising its incarnation number.
+Otherwise the suspicion ends in a *verdict*: the member has failed. The verdict needs enough evidence, and must wait for
+the *minimum timeout*: the longest pause that a live member may have, plus the time in which gossip would spread its
+refutation. With weak evidence, it takes up to four times as long. ``phi.py`` has the formulas, and ``detector.py`` acts
+on the times that this file computes.
+
+Evidence:
 
 * A suspicion belongs to one (boot id, incarnation) of one node; a refutation ends it.
-* Cluster size, loss and the minimum timeout are fixed when it starts, so that the failures it is about do not change
-  it.
+* The thresholds and the minimum timeout are fixed when the suspicion starts. They depend on the cluster size and on the
+  loss rate, which the very failure in question would otherwise change.
 * Of several reports by one accuser, the greatest counts. An accuser that fails to reach the suspect again adds half a
   point.
-* A process that is merely paused keeps its port. So when the accusers with a refusal (the suspect's host reported its
-  port as closed) provide enough evidence on their own, the verdict waits only for the time in which a refutation
-  spreads, not for a possible pause. It takes two such accusers, because what the network reports is easily forged. In a
-  cluster of two, where no other node can be asked, one is enough: the suspect has also left all pings of a cycle
-  unanswered, and any answer within that time ends the suspicion.
-* Stalls of this node pause the clock, but that does not multiply with the time for overload or weak evidence. Together
-  they give a suspect four times the minimum timeout, plus four of the longest recent stalls of either node. Gossip
-  takes many turns of late event loops, so that limit is at least 20 stalls. For a closed port, it is the minimum
-  timeout, and at least four stalls.
-* Any ping or answer of the suspect lifts that limit. A starved node answers old pings long before it reads that it is
-  suspected.
-* No node convicts on reports alone: to give a verdict, it must have failed to reach the suspect itself in the last two
-  periods, and not have heard it since. Accusers probe the suspect again shortly before the verdict is due. Other nodes
-  first wait for the accusers, for three times the time in which their verdict spreads, and only then probe. That is
-  rare, so a death does not make all nodes probe. A node that missed a refutation, which happens at high loss, thus
+* A few nodes, the *confirmers*, probe a new suspect immediately. They are chosen by a hash that every node can compute,
+  so this needs no messages: each of the N nodes is one with probability ``CONFIRMERS / (N - 2)``. A suspicion without
+  accusers is checked by every node that hears of it.
+* No node convicts on reports alone. To give a verdict, it must have failed to reach the suspect itself in the last two
+  periods between probes, and not have heard it since. So a node that has missed a refutation, as happens at high loss,
   hears it from the suspect before it can do harm.
-* The confirmers of a suspicion are chosen by a hash that every node can compute, which needs no messages: each node is
-  one with probability ``CONFIRMERS / (N - 2)``. A suspicion without accusers is checked by every node that hears of it.
+* For that reason, accusers probe the suspect again shortly before the verdict is due. Other nodes first wait for the
+  accusers' verdict, for three times the spreading time of gossip, and only then probe. That is rare, so a death does
+  not make all nodes probe.
+
+A closed port:
+
+* A *refusal* is the report of the suspect's host that the port is closed. A process that is merely paused keeps its
+  port. So when the accusers with a refusal provide enough evidence on their own, the verdict only waits for the time in
+  which a refutation spreads, and not for a possible pause.
+* That takes two such accusers, because what the network reports is easily forged. In a cluster of two, where no other
+  node can be asked, one is enough: the suspect has also left all pings of a probe unanswered, and any answer within the
+  remaining time ends the suspicion.
+
+Stalls of this node's own event loop:
+
+* A stall pauses the clock of a suspicion. But these pauses must not multiply with the extra time for overload or weak
+  evidence, so the total has a limit. With S as the longest recent stall of this node or of the suspect, the limit is
+  four times the minimum timeout plus 4 S. It is at least 20 S, because gossip takes many iterations of late event
+  loops. For a closed port, the limit is the minimum timeout, and at least 4 S.
+* Any ping or answer of the suspect lifts that limit. A node that is starved of CPU time answers old pings long before
+  it reads that it is suspected.
 """
 
 from __future__ import annotations
@@ -43,7 +59,7 @@ CONFIRMERS = 5
 """How many nodes, on average, check a suspicion immediately."""
 
 REFUSED_PHI = 3.0
-"""Evidence of a refusal from any accuser: a host's report about its port does not depend on the accuser's condition."""
+"""The least evidence of a refusal. A host's report about its port does not depend on the accuser's condition."""
 
 _HASH_BITS = 64
 _LEAST_REFUSERS = 2
@@ -53,22 +69,24 @@ _STALLS_TO_REFUTE = 20
 
 @attrs.define(eq=False)
 class OpenSuspicion:
+    """What this node knows about one suspect."""
+
     boot_id: int
     incarnation: int
     started_at: float
     """When the first accuser spoke, computed from the age of the news, in Trio time."""
     conviction: float
-    """Phi required for a verdict."""
+    """The phi that is required for a verdict."""
     need: float
-    """Evidence that yields this phi."""
+    """The accusers' total evidence that is enough for a verdict."""
     spread: float
-    """D: seconds in which a refutation reaches this node."""
+    """The seconds in which a refutation would reach this node."""
     min_timeout: float
-    """T_s: minimum seconds before a verdict, regardless of the evidence."""
+    """The least number of seconds before a verdict, regardless of the evidence."""
     needs_two_refusals: bool
-    """Whether there are other nodes that can be asked."""
+    """Whether a closed port must be seen by two accusers; False in a cluster of two."""
     slowness: float = 1.0
-    """How much longer the suspect has because this node is overloaded."""
+    """The factor by which the suspect's time is extended, because this node is overloaded."""
     paused: float = 0.0
     """Seconds by which stalls of this node have moved ``started_at``."""
     longest_stall: float = 0.0
@@ -78,11 +96,11 @@ class OpenSuspicion:
     is_heard: bool = False
     """Whether the suspect has given a sign of life, however late."""
     evidence: float = 0.0
-    """E: the sum of the accusers' evidence."""
+    """The sum of the accusers' phi."""
     accusers: dict[str, float] = attrs.field(factory=dict)
-    """Phi by accuser."""
+    """The phi of each accuser, by its id."""
     refusers: dict[str, None] | None = None
-    """The accusers with a refusal."""
+    """The accusers that have met a refusal; None if there is none."""
     is_postponed: bool = False
     """Whether the verdict was postponed because this node was late."""
     is_rechecked: bool = False
@@ -93,6 +111,7 @@ class OpenSuspicion:
     """When this node last failed to reach the suspect itself, unless it has heard it since."""
 
     def accuse(self, accuser: str, phi: float, *, refused: bool = False) -> None:
+        """Add an accuser's evidence; ``refused`` says that the accuser has found the port closed."""
         if refused:
             phi = max(phi, REFUSED_PHI)
             self.refusers = self.refusers or {}
@@ -100,6 +119,7 @@ class OpenSuspicion:
         self.accusers[accuser] = max(phi, self.accusers.get(accuser, 0.0))
         self.evidence = sum(self.accusers.values())
         if self.is_refused():
+            # Neither a pause nor an overload closes a port.
             self.min_timeout = self.spread
             self.slowness = 1.0
 
@@ -110,7 +130,7 @@ class OpenSuspicion:
         return sum(self.accusers[refuser] for refuser in self.refusers) >= self.need
 
     def phi(self, now: float) -> float:
-        """Return the joint phi at ``now``."""
+        """Return how strongly the member is suspected now, by evidence and time together."""
         min_timeout = self.slowness * self.min_timeout
         return joint_phi(self.conviction, self.evidence, self.need, now - self.started_at, min_timeout)
 
@@ -122,7 +142,7 @@ class OpenSuspicion:
 
     @property
     def latest_at(self) -> float:
-        """Beyond which time stalls do not postpone the verdict."""
+        """The time beyond which stalls of this node do not postpone the verdict."""
         if self.is_heard:
             return math.inf
         answer = _STALLS_TO_ANSWER * self.longest_stall
@@ -133,6 +153,7 @@ class OpenSuspicion:
         return self.started_at - self.paused + limit
 
     def pause(self, lag: float, longest: float, now: float) -> None:
+        """Pause the clock for a stall of ``lag`` seconds; ``longest`` is the longest recent stall of either node."""
         seconds = min(lag, now - self.started_at)
         self.started_at += seconds
         self.paused += seconds
@@ -140,6 +161,7 @@ class OpenSuspicion:
         self.waits_until += lag
 
     def restart(self, now: float) -> None:
+        """Give the suspect its whole time again."""
         self.started_at = now
         self.is_rechecked = False
         self.waits_until = -math.inf
@@ -212,7 +234,7 @@ class SuspicionTable:
             self._timers.cancel(node_id)
 
     def accuse(self, node_id: str, accuser: str, phi: float, now: float, *, refused: bool) -> None:
-        """Add an accuser's evidence; a verdict that it makes overdue is due now, not in the past."""
+        """Add an accuser's evidence. If that makes the verdict overdue, the verdict is due now, not in the past."""
         suspicion = self._suspicions[node_id]
         suspicion.accuse(accuser, phi, refused=refused)
         self._timers.set(node_id, max(self._due(suspicion), now))
@@ -224,11 +246,12 @@ class SuspicionTable:
         before = suspicion.verdict_at
         suspicion.is_heard = True
         if suspicion.verdict_at > before:
+            # The verdict has moved, so the last probe before it must be made again.
             suspicion.is_rechecked = False
             self.reschedule(node_id, max(self._due(suspicion), now))
 
     def slow_down(self, node_id: str, slowness: float, now: float) -> bool:
-        """Give a suspect more time if this node is slower than before; return whether it has."""
+        """Give a suspect more time if this node has become more overloaded; return whether the suspect got more."""
         suspicion = self._suspicions[node_id]
         if slowness <= suspicion.slowness:
             return False
@@ -238,7 +261,7 @@ class SuspicionTable:
         return True
 
     def is_supported(self, node_id: str, local_id: str) -> bool:
-        """Return whether another node than this one accuses a node."""
+        """Return whether any node other than this one accuses a suspect."""
         suspicion = self._suspicions.get(node_id)
         return suspicion is not None and any(accuser != local_id for accuser in suspicion.accusers)
 
@@ -251,13 +274,21 @@ class SuspicionTable:
         is_long: bool,
         longest_stall: Callable[[str], float] = lambda _: math.inf,
     ) -> None:
-        """Pause all clocks for ``lag`` seconds, or restart them after a long stall."""
+        """Pause the clocks of all suspicions for a stall of ``lag`` seconds, or restart them if it ``is_long``.
+
+        Args:
+            lag: the length of the stall.
+            now: Trio time.
+            judge_from: no suspicion is due before this time, so that the waiting datagrams are read first.
+            is_long: whether the stall has exceeded ``pause_tolerance``.
+            longest_stall: returns the longest recent stall of this node or of a given suspect.
+        """
         for node_id, suspicion in self._suspicions.items():
             if is_long:
                 suspicion.restart(now)
             else:
                 suspicion.pause(lag, longest_stall(node_id), now)
-            # If the limit had passed at the previous stall, the socket has been read since then.
+            # If the suspect's time was already up at the previous stall, the socket has been read since then.
             has_read = suspicion.latest_at <= suspicion.stalled_at
             suspicion.stalled_at = now
             self._timers.set(node_id, max(self._due(suspicion), now if has_read else judge_from))
@@ -267,7 +298,10 @@ class SuspicionTable:
         return self._timers.next()
 
     def pop(self, now: float) -> tuple[str, OpenSuspicion, float] | None:
-        """Return a suspicion that is due by ``now``, and when it was due. The caller must call :meth:`reschedule`."""
+        """Return the id of a suspect that is due by ``now``, its suspicion, and when it was due; None if none is.
+
+        The caller must then call :meth:`reschedule`.
+        """
         due = self._timers.pop(now)
         return None if due is None else (due[0], self._suspicions[due[0]], due[1])
 
@@ -282,4 +316,5 @@ def is_confirmer(node_id: str, boot_id: int, incarnation: int, *, confirmer_id: 
         return True
     text = f"{node_id} {boot_id} {incarnation} {confirmer_id}".encode()
     lot = int.from_bytes(hashlib.blake2b(text, digest_size=_HASH_BITS // 8).digest(), "big")
+    # This is ``lot / 2**_HASH_BITS < CONFIRMERS / (n_members - 2)`` in integers. The suspect and its accuser are the 2.
     return lot * (n_members - 2) < CONFIRMERS << _HASH_BITS
