@@ -53,7 +53,9 @@ def is_sane(coordinates: Coordinates) -> bool:
 
 def distance(a: Coordinates, b: Coordinates) -> float:
     """Return the predicted round trip between two nodes, in seconds."""
-    return math.hypot(a[0] - b[0], a[1] - b[1]) + a[2] + b[2]
+    a_x, a_y, a_height, _ = a
+    b_x, b_y, b_height, _ = b
+    return math.hypot(a_x - b_x, a_y - b_y) + a_height + b_height
 
 
 def updated(own: Coordinates, other: Coordinates, rtt: float, rng: random.Random) -> Coordinates:
@@ -64,21 +66,26 @@ def updated(own: Coordinates, other: Coordinates, rtt: float, rng: random.Random
     if not is_sane(other) or not 0.0 < rtt <= _MAX_SECONDS:
         return own
     x, y, height, error = own
-    far = distance(own, other)
-    weight = error / (error + min(max(other[3], _SUREST), _MAX_ERROR))
-    sample_error = min(abs(far - rtt) / rtt, _MAX_ERROR)
+    other_x, other_y, other_height, other_error = other
+    predicted = distance(own, other)
+
+    # The less certain this node is compared with the other one, the more the sample counts.
+    weight = error / (error + min(max(other_error, _SUREST), _MAX_ERROR))
     gain = _GAIN * weight
+    sample_error = min(abs(predicted - rtt) / rtt, _MAX_ERROR)
     error = min(max(sample_error * gain + error * (1.0 - gain), _SUREST), _MAX_ERROR)
-    force = gain * (rtt - far)
-    flat = math.hypot(x - other[0], y - other[1])
-    if flat > _POINT:
-        x += force * (x - other[0]) / far
-        y += force * (y - other[1]) / far
+
+    # A positive force pushes this node away from the other one.
+    force = gain * (rtt - predicted)
+    distance_in_plane = math.hypot(x - other_x, y - other_y)
+    if distance_in_plane > _POINT:
+        x += force * (x - other_x) / predicted
+        y += force * (y - other_y) / predicted
     elif force > 0.0:
         angle = rng.uniform(0.0, 2.0 * math.pi)
         x += force * math.cos(angle)
         y += force * math.sin(angle)
-    height = max(height + force * (height + other[2]) / far, _LEAST_HEIGHT)
+    height = max(height + force * (height + other_height) / predicted, _LEAST_HEIGHT)
     moved = (x, y, height, error)
     return moved if is_sane(moved) else ORIGIN
 
@@ -111,8 +118,9 @@ class Position:
         if published is None:
             return True
         x, y, height, error = self.coordinates
-        moved = math.hypot(x - published[0], y - published[1]) + abs(height - published[2])
-        return moved > max(_MOVED_SECONDS, _MOVED_PART * typical) or abs(error - published[3]) > _MOVED_ERROR
+        old_x, old_y, old_height, old_error = published
+        moved = math.hypot(x - old_x, y - old_y) + abs(height - old_height)
+        return moved > max(_MOVED_SECONDS, _MOVED_PART * typical) or abs(error - old_error) > _MOVED_ERROR
 
     def publish(self, now: float) -> Coordinates:
         """Return the coordinates to publish now."""

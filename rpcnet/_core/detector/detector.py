@@ -217,16 +217,7 @@ class DetectorMachine:
             case NodeJoined(node=node) | NodeReplaced(node=node) | NodeRecovered(node=node) if (
                 node.id != self._local_id
             ):
-                suspicion = self._suspicions.get(node.id)
-                self._counters.false_suspicions += suspicion is not None and isinstance(event, NodeRecovered)
-                self._keep(node, now)
-                if isinstance(event, NodeRecovered) and self._refused.get(node.id) == (node.boot_id, False):
-                    self._refused[node.id] = (node.boot_id, True)
-                self._suspicions.close(node.id)
-                self._evidence.clear(node.id)
-                if isinstance(event, NodeJoined):
-                    self._overload.count_arrival(now)
-                    self._prober.lenient_until = self._overload.lenient_until
+                self._on_alive(event, now)
             case NodeUpdated(node=node) if node.id in self._peers:
                 self._keep(node, now)
             case NodeFailed(node=node) | NodeLeft(node=node) | NodeReaped(node=node):
@@ -247,11 +238,28 @@ class DetectorMachine:
                 return self._handle_signal(event, now)
         return []
 
+    def _on_alive(self, event: NodeJoined | NodeReplaced | NodeRecovered, now: float) -> None:
+        """Process the news that a member has joined, restarted or recovered: all evidence against it is void."""
+        node = event.node
+        has_recovered = isinstance(event, NodeRecovered)
+        if has_recovered and node.id in self._suspicions:
+            self._counters.false_suspicions += 1
+        self._keep(node, now)
+        if has_recovered and self._refused.get(node.id) == (node.boot_id, False):
+            self._refused[node.id] = (node.boot_id, True)  # It is alive in spite of its closed port.
+        self._suspicions.close(node.id)
+        self._evidence.clear(node.id)
+        if isinstance(event, NodeJoined):
+            self._overload.count_arrival(now)
+            self._prober.lenient_until = self._overload.lenient_until
+
     def _handle_signal(self, event: ClusterEvent, now: float) -> list[ClusterEvent]:
         """Process the remaining events, which report what other tasks have observed."""
         match event:
-            case ProbeNacked() if self._handle_nack(event, now) and event.helper in self._peers:
-                self._evidence.answered(event.helper)
+            case ProbeNacked():
+                was_asked = self._handle_nack(event, now)
+                if was_asked and event.helper in self._peers:
+                    self._evidence.answered(event.helper)  # The helper got no answer, but is alive itself.
             case ProbeRefused(node_id=node_id) if node_id in self._peers and not self._is_beyond_refusals(node_id):
                 self._prober.refuse(node_id, now)
             case LeaseExpired(node_id=node_id) if node_id in self._peers:
@@ -336,10 +344,12 @@ class DetectorMachine:
         self._counters.suspicions += 1
         if self._local_id in event.accusers:
             return []
-        chosen = is_confirmer(
+        if event.accusers and not is_confirmer(
             node.id, node.boot_id, node.incarnation, confirmer_id=self._local_id, n_members=self._n_members
-        )
-        return [] if event.accusers and not chosen else self._probe(node.id, now)
+        ):
+            return []
+        # This node is a confirmer, or the suspicion has no accusers, in which case every node checks it.
+        return self._probe(node.id, now)
 
     def _handle_accusation(self, event: Accused, now: float) -> None:
         """Add an accuser's evidence to the suspicion that it belongs to."""
@@ -426,7 +436,10 @@ class DetectorMachine:
             # This node has accused the member before, and the new failure strengthens its accusation.
             phi = max(phi, earlier_phi + REPEATED_FAILURE)
         elif suspicion is None and phi < self._config.suspicion_phi and not cycle.is_refused:
-            if silence > 10.0**-self._config.suspicion_phi / 2 and cycle.repeats < _MAX_REPEATS:
+            # The evidence is too weak. Another cycle only helps if the reason is packet loss, and not doubt about this
+            # node's own probes.
+            may_be_loss = silence > 10.0**-self._config.suspicion_phi / 2
+            if may_be_loss and cycle.repeats < _MAX_REPEATS:
                 self._prober.begin(node.id, cycle.started_at + self._period, after=cycle, silence=silence)
             return []
         return [
@@ -466,7 +479,8 @@ class DetectorMachine:
     def _advance(self, node_id: str, at: float, now: float) -> list[ClusterEvent]:
         """Take the step of a cycle that was due ``at``: send its next ping, or end it."""
         cycle = self._prober.cycles[node_id]
-        if not cycle.is_exhausted and not (cycle.is_helped and now >= cycle.ends_at):
+        is_over = cycle.is_exhausted or (cycle.is_helped and now >= cycle.ends_at)
+        if not is_over:
             return [self._prober.attempt(cycle, now)]
         if self._is_late(at, now) and not cycle.is_postponed:
             # The answer may be waiting in the socket.
@@ -494,7 +508,8 @@ class DetectorMachine:
         # No node convicts on reports alone: it must have just failed to reach the suspect itself. Once the suspect's
         # time is up in spite of all stalls, a node that probes slowly may use a failure that is older by as much.
         slowdown = self._prober.slowdown if now >= suspicion.latest_at else 1
-        if self._isolation.is_on or now - suspicion.missed_at > _FRESH_PERIODS * self._period * slowdown:
+        is_own_failure_stale = now - suspicion.missed_at > _FRESH_PERIODS * self._period * slowdown
+        if self._isolation.is_on or is_own_failure_stale:
             return self._check_first(node_id, suspicion, now)
 
         # The suspicion is closed when membership reports the failure. Until then, the verdict is repeated.
@@ -604,13 +619,13 @@ class DetectorMachine:
         The result is infinite, for no limit, if the member is degraded or the machine is severely overloaded. The
         member may then have minutes of datagrams in its socket. That cannot be the case if its port is closed.
         """
-        own = max(lag, self._overload.stalls.longest)
+        own_stall = max(lag, self._overload.stalls.longest)
         node = self._peers[node_id]
         suspicion = self._suspicions.get(node_id)
         is_refused = suspicion is not None and suspicion.is_refused()
-        if (node.is_degraded or own > _SEVERE_STALL) and not is_refused:
+        if (node.is_degraded or own_stall > _SEVERE_STALL) and not is_refused:
             return math.inf
-        return max(own, longest_of_class(node.stall))
+        return max(own_stall, longest_of_class(node.stall))
 
 
 def _verdict(

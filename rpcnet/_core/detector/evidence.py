@@ -203,7 +203,9 @@ class Evidence:
         self.isolation.note(node_id, failed=True)
         streak = self._streaks.get(node_id, 0)
         self._streaks[node_id] = streak + 1
-        phi = -math.log10(silence + self._credibility.doubt(self._supported(self._credibility.failed())))
+        # If the member is alive, either its answers were lost, or this node itself is the cause.
+        doubt = self._credibility.doubt(self._supported(self._credibility.failed()))
+        phi = -math.log10(silence + doubt)
         if cycle.is_refused:
             phi = max(phi, REFUSED_PHI)
         self._latest[node_id] = max(phi, 0.0)

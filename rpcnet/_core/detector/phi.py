@@ -138,7 +138,8 @@ class Credibility:
 
     def observe(self, target: str, *, failed: bool, were_helpers_silent: bool = False) -> None:
         """Record the result of the latest cycle to ``target``, or another sign of life from it."""
-        self._outcomes.renew(target, failed * (1.0 + _SILENT_HELPERS * were_helpers_silent))
+        weight = 1.0 + _SILENT_HELPERS if were_helpers_silent else 1.0
+        self._outcomes.renew(target, weight if failed else 0.0)
 
     def forget(self, target: str) -> None:
         self._outcomes.pop(target, None)

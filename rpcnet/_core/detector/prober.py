@@ -142,8 +142,9 @@ class Cycle:
     @property
     def asks_helpers(self) -> bool:
         """Whether the next ping is sent with requests to helpers."""
-        turn = len(self.seqs) - self._first_asking
-        return (turn == 0 or (turn == 1 and not self.is_refused)) and not self.is_helped
+        pings_since = len(self.seqs) - self._first_asking
+        is_due = pings_since == 0 or (pings_since == 1 and not self.is_refused)
+        return is_due and not self.is_helped
 
     @property
     def asks_connection(self) -> bool:
@@ -239,18 +240,20 @@ class Prober:
     def _predict(self, node_id: str) -> float | None:
         """Return the round trip predicted from coordinates, if both nodes' coordinates are certain enough."""
         own = self.position.coordinates
-        if own[3] > _SURE:
+        if _error_of(own) > _SURE:
             return None
-        other = self._peers.coordinates(node_id)
-        return None if other is None or other[3] > _SURE else distance(own, other)
+        theirs = self._peers.coordinates(node_id)
+        return None if theirs is None or _error_of(theirs) > _SURE else distance(own, theirs)
 
     def rtt(self, node_id: str) -> float | None:
         """Return the round trip to a member in seconds: measured recently, or predicted if both have coordinates."""
         measured = self.round_trips.measured(node_id)
         if measured is not None or not self.position.is_known:
             return measured
-        other = self._peers.coordinates(node_id)
-        return None if other is None or other[3] >= ORIGIN[3] else distance(self.position.coordinates, other)
+        theirs = self._peers.coordinates(node_id)
+        if theirs is None or _error_of(theirs) >= _error_of(ORIGIN):
+            return None  # The member has not found its position yet.
+        return distance(self.position.coordinates, theirs)
 
     def silence(self, cycle: Cycle, now: float) -> float:
         """Return how probable the silence of a cycle, and of those it repeats, is if the member is alive."""
@@ -280,7 +283,8 @@ class Prober:
 
     def attempt(self, cycle: Cycle, now: float) -> ProbeDue:
         """Send the next ping of a cycle, and requests to helpers if they are due."""
-        self._seq = seq = (self._seq + 1) % FIRST_RELAY_SEQ
+        seq = (self._seq + 1) % FIRST_RELAY_SEQ
+        self._seq = seq
         if not cycle.is_refused and now - cycle.next_at > _SHORTEST_STEP * self._period:
             cycle.move_to(now)  # This ping is late, so the remaining steps move too.
         may_ask = not self.is_lenient(cycle, now)
@@ -289,7 +293,8 @@ class Prober:
         cycle.seqs.append(seq)
         cycle.trials.append(Trial(now, self.loss.round_trip))
         if helpers:
-            asked = cycle.helpers = cycle.helpers or {}
+            asked = cycle.helpers or {}
+            cycle.helpers = asked
             through_helper = Trial(now, self.loss.through_helper(HELPER_PINGS), hops=2)
             for helper in helpers:
                 asked[seq, helper] = len(cycle.trials)
@@ -333,7 +338,7 @@ class Prober:
             if cycle.paused >= _MOST_STALLS * longest_stall(node_id):
                 # The cycle has used up its pauses. But before it fails, this node reads its socket once more.
                 reads_first = cycle.is_exhausted and cycle.ends_at <= now and not cycle.is_postponed
-                cycle.is_postponed |= reads_first
+                cycle.is_postponed = cycle.is_postponed or reads_first
                 self.timers.set(node_id, resume_at if reads_first else max(cycle.next_at, now))
                 continue
             pause = min(lag, max(now - cycle.started_at, 0.0))
@@ -345,8 +350,8 @@ class Prober:
     def forget_old_pings(self, now: float) -> None:
         """Forget the pings that are too old for an answer to count."""
         while self._sent:
-            seq = next(iter(self._sent))
-            if self._sent[seq][1] > now - _LATE_ANSWERS * self._period:
+            seq, (_, sent_at) = next(iter(self._sent.items()))
+            if sent_at > now - _LATE_ANSWERS * self._period:
                 break
             del self._sent[seq]
 
@@ -357,21 +362,24 @@ class Prober:
         asked = {helper: None for _, helper in cycle.helpers or ()}
         suspicions = self._suspicions
         able = self._peers.sample(2 * count, self._rng, lambda node_id: node_id != target and node_id not in suspicions)
-        zones: dict[str | None, int] = {}
+        # Helpers that were not asked yet come first. Among them, the first node of each zone precedes any second one.
+        seen_in_zone: dict[str | None, int] = {}
         ranked: list[tuple[bool, int, int, str]] = []
         for order, node in enumerate(able):
             zone = node.tags.get(_ZONE)
-            nth = zones[zone] = zones.get(zone, 0) + 1
-            ranked.append((node.id in asked, 0 if zone is None else nth, order, node.id))
+            seen_in_zone[zone] = seen_in_zone.get(zone, 0) + 1
+            rank_in_zone = 0 if zone is None else seen_in_zone[zone]
+            ranked.append((node.id in asked, rank_in_zone, order, node.id))
         return tuple(node_id for *_, node_id in sorted(ranked)[:count])
 
     # --- answers
 
     def handle_answer(self, event: ProbeAnswered, now: float) -> Answer:
-        """Process an answer; a direct one ends its cycle."""
-        node_id, seq = event.node_id, event.seq
-        sent = self._sent.get(seq)
-        if sent is None or sent[0] != node_id or node_id not in self._peers:
+        """Process an answer; a direct answer ends its cycle."""
+        node_id = event.node_id
+        seq = event.seq
+        pinged_id, sent_at = self._sent.get(seq, (None, 0.0))
+        if pinged_id != node_id or node_id not in self._peers:
             return Answer.NOTHING
         cycle = self.cycles.get(node_id)
         if event.via is not None:
@@ -379,8 +387,8 @@ class Prober:
                 cycle.is_helped = True
             return Answer.INDIRECT
         del self._sent[seq]
-        if sent[1] >= self._measured_from:
-            self._measure(node_id, event.coordinates, now - sent[1])
+        if sent_at >= self._measured_from:
+            self._measure(node_id, event.coordinates, now - sent_at)
             if cycle is not None and seq in cycle.seqs:
                 # The pings of this cycle before the answered one count as lost.
                 self.loss.observe(lost=cycle.seqs.index(seq))
@@ -411,3 +419,9 @@ class Prober:
         if event.refused:
             self.refuse(event.node_id, now)
         return True
+
+
+def _error_of(coordinates: Coordinates) -> float:
+    """Return how uncertain a node's coordinates are."""
+    _, _, _, error = coordinates
+    return error

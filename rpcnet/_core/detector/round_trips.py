@@ -109,11 +109,13 @@ class RoundTripModel:
 
     def _expected(self, peer: str) -> float:
         """Return the logarithm of the predicted round trip."""
-        own = self._typical.get(peer)
-        if own is not None:
-            return own
-        foretold = self._predict(peer)
-        return self._all if foretold is None else min(math.log(max(foretold, _LEAST)), max(self._most, self._all))
+        typical = self._typical.get(peer)
+        if typical is not None:
+            return typical
+        from_coordinates = self._predict(peer)
+        if from_coordinates is None:
+            return self._all
+        return min(math.log(max(from_coordinates, _LEAST)), max(self._most, self._all))
 
     @property
     def _sigma(self) -> float:

@@ -145,12 +145,12 @@ class OpenSuspicion:
         """The time beyond which stalls of this node do not postpone the verdict."""
         if self.is_heard:
             return math.inf
-        answer = _STALLS_TO_ANSWER * self.longest_stall
+        time_to_answer = _STALLS_TO_ANSWER * self.longest_stall
         if self.is_refused():
-            limit = max(self.min_timeout, answer)
+            limit = max(self.min_timeout, time_to_answer)
         else:
-            limit = max(MOST_TIMEOUTS * self.min_timeout + answer, _STALLS_TO_REFUTE * self.longest_stall)
-        return self.started_at - self.paused + limit
+            limit = max(MOST_TIMEOUTS * self.min_timeout + time_to_answer, _STALLS_TO_REFUTE * self.longest_stall)
+        return self.started_at - self.paused + limit  # The limit counts from the real start, before any pause.
 
     def pause(self, lag: float, longest: float, now: float) -> None:
         """Pause the clock for a stall of ``lag`` seconds; ``longest`` is the longest recent stall of either node."""
@@ -226,7 +226,9 @@ class SuspicionTable:
         self._timers.set(node_id, self._due(suspicion))
 
     def _due(self, suspicion: OpenSuspicion) -> float:
-        return max(suspicion.verdict_at - (0.0 if suspicion.is_rechecked else self._lead), suspicion.waits_until)
+        """Return when a suspicion must be looked at next: for the last probe, or else for the verdict."""
+        lead = 0.0 if suspicion.is_rechecked else self._lead
+        return max(suspicion.verdict_at - lead, suspicion.waits_until)
 
     def close(self, node_id: str) -> None:
         """End the suspicion of a node, if there is one."""
@@ -303,7 +305,10 @@ class SuspicionTable:
         The caller must then call :meth:`reschedule`.
         """
         due = self._timers.pop(now)
-        return None if due is None else (due[0], self._suspicions[due[0]], due[1])
+        if due is None:
+            return None
+        node_id, at = due
+        return node_id, self._suspicions[node_id], at
 
     def reschedule(self, node_id: str, at: float) -> None:
         """Schedule the next look at a suspicion for ``at``."""
