@@ -1,7 +1,9 @@
-"""The base classes of the events that stay inside a process, and the only such event that a client has too.
+"""The base classes of *signals*, the events that stay inside a process, and the only signal that a client has too.
 
-They are separate from ``signals.py``, so that a client or a worker process does not create the thirty classes that only
-the tasks of a node exchange.
+The tasks of a node talk to each other by signals, which wait in each task's *mailbox*, a bounded queue.
+
+These classes are separate from ``signals.py``, so that a client or a worker process does not create the thirty classes
+that only the tasks of a node exchange.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ class LoadReported(Signal):
 
     node_id: str
     load: int
-    """Calls in flight, in steps; see ``_core/membership/load_gossip.py``."""
+    """The calls in flight, rounded as in ``_core/membership/load_gossip.py``."""
     until: float
     """Trio time at which the report expires."""
 

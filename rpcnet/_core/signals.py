@@ -1,7 +1,12 @@
-"""Cluster events between the tasks of one node, which never reach the application's subscriptions.
+"""*Signals*: the events between the tasks of one node, which never reach the application's subscriptions.
+
+Most of them pass between membership, which sends and receives the datagrams, and the failure detector, which decides
+whom to probe and what silence means. A *probe* is a cycle of pings to one member, and a *helper* is another node that
+is asked to ping that member too. *Phi* measures the evidence against a member: 2 means that a live member would be this
+silent once in a hundred times.
 
 The table in ``docs/architecture.md`` lists senders and receivers; the bus routes by class. The base classes are in
-``common_signals.py``.
+``common_signals.py``. If a task's mailbox is full, it keeps only the latest signal of each class and ``subject``.
 """
 
 from __future__ import annotations
@@ -65,15 +70,15 @@ class Verdict(Signal):
     incarnation: int
     reason: str
     is_local: bool = False
-    """Whether this isolated node gives up the other one only for itself, whatever its current incarnation."""
+    """Whether this node is cut off, and lists the member as failed only for itself, whatever its incarnation."""
 
 
 @attrs.frozen
 class ProbesSlowed(Signal):
-    """The failure detector would notice a cut late in this period, because of repeated stalls or a mass join."""
+    """The failure detector would notice a partition late now, because of repeated stalls or of many joining nodes."""
 
     by_mass_join: bool = False
-    """Whether the cause is a mass join."""
+    """Whether the cause is that many nodes are joining at once."""
 
 
 @attrs.frozen
@@ -81,7 +86,7 @@ class IsolationEnded(Signal):
     """After ``SelfIsolated``, the failure detector reaches other members again, or has given up the silent ones."""
 
     since: float
-    """When it found that this node is cut off."""
+    """When the failure detector found that this node is cut off."""
 
     is_droppable: ClassVar[bool] = False
 
@@ -93,7 +98,7 @@ class OwnVitals(Signal):
     coordinates: Coordinates
     stall: float
     loss: float = 0.0
-    """The measured probability that a datagram is lost; only used here, to decide how often news is repeated."""
+    """The measured probability that a datagram is lost. It is not published, but decides how often news is repeated."""
 
 
 # --- from membership to the failure detector
@@ -147,14 +152,14 @@ class AddressRefused(Signal):
 
 @attrs.frozen
 class NewsAgeMeasured(Signal):
-    """An urgent update that was news to this node was ``age`` seconds old: a sample of how fast news spreads."""
+    """An update that was news to this node was ``age`` seconds old: a sample of how fast gossip spreads."""
 
     age: float
 
 
 @attrs.frozen
 class VitalsHeard(Signal):
-    """What a node reports about itself reached this one through others."""
+    """Gossip has brought what a node reports about itself: its coordinates, and the stalls of its event loop."""
 
     node_id: str
     coordinates: Coordinates | None
@@ -200,7 +205,7 @@ class LoadChanged(Signal):
     """The load of this node differs from what it last reported."""
 
     load: int
-    """Calls in flight, in steps; see ``_core/membership/load_gossip.py``."""
+    """The calls in flight, rounded as in ``_core/membership/load_gossip.py``."""
 
 
 @attrs.frozen

@@ -1,7 +1,9 @@
-"""Timers of a node: many of which only the earliest matters, and periodic ones that share their wake-ups.
+"""Helpers for the timers of state machines, which have no clock, but tell their caller when to call them next.
 
-Each operation takes logarithmic time at most. A timer that was reset or cancelled leaves its old entry in the heap,
-where it is skipped when it comes up; the heap is rebuilt when most entries are stale.
+* :class:`Timers` keeps many due times, of which only the earliest matters. Each operation takes logarithmic time at
+  most. A timer that was reset or cancelled leaves its old entry in the heap, where it is skipped when it comes up; the
+  heap is rebuilt when most entries are stale.
+* :class:`WakeUps` aligns periodic work, so that an idle node wakes up as seldom as possible.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from typing import Generic, TypeVar
 K = TypeVar("K", bound=Hashable)
 _SMALL_HEAP = 64
 _USUAL_STEP = 0.5
-_ROUNDING = 0.001
+_ROUNDING = 0.001  # A time that is only this share of an interval ahead counts as reached.
 
 
 def earlier(a: float | None, b: float | None) -> float | None:
@@ -31,9 +33,9 @@ class WakeUps:
 
     def __init__(self) -> None:
         self.start: float = 0.0
-        """One of these times: when a probe is due. It may be past or future."""
+        """Any one of these times, past or future. It is set to the time at which a probe is due."""
         self.step = _USUAL_STEP
-        """Seconds between them."""
+        """Seconds between two of these times."""
 
     def next(self, interval: float, now: float, *, offset: float = 0.0) -> float:
         """Return the next time that is ``offset`` seconds after a whole number of intervals from ``start``."""
@@ -41,7 +43,7 @@ class WakeUps:
         return start + (floor((now - start) / interval + _ROUNDING) + 1) * interval
 
     def after(self, seconds: float, now: float) -> float:
-        """Return the regular time that is nearest to ``seconds`` from now; exactly that time if it is sooner."""
+        """Return the regular time that is nearest to ``seconds`` from now. A wait of less than one step stays exact."""
         at = now + seconds
         return at if seconds < self.step else self.next(self.step, at - self.step / 2)
 
@@ -52,6 +54,7 @@ class Timers(Generic[K]):
     def __init__(self) -> None:
         self._due: dict[K, float] = {}
         self._heap: list[tuple[float, int, K]] = []
+        """Entries of (due time, serial number, key). An entry is stale if ``_due`` has another time for its key."""
         self._count = 0
 
     def __len__(self) -> int:

@@ -1,20 +1,30 @@
 """Ordering, deduplication and repair of user events.
 
-The rules of this file:
+An application publishes *user events* to all nodes. They spread by gossip, so they may arrive twice, out of order, or
+not at all. Each sender therefore numbers its events. Suppose that 1, 2 and 5 arrive from one sender. The node delivers
+1 and 2, and *holds* 5 behind the *gap* 3 to 4. If gossip does not fill the gap soon, the node requests these events. If
+they still do not come, it *skips* them, and delivers 5.
+
+The rules of ordering (:class:`EventOrder`):
 
 * Events from one boot of a sender are delivered in the order of their numbers, each at most once.
-* An early event waits for the missing ones. After a bounded time, or when too many wait, the missing ones are skipped
-  and counted, and are ignored if they still arrive.
-* Events that gossip should have delivered by now are requested together, repeatedly until they are skipped. Those
-  before more recent arrivals may still be on their way.
-* The first event from an unknown sender says where to begin: at the oldest event that may not have reached all nodes by
-  then. So a new member neither waits for nor delivers events from before it joined.
-* A higher boot id starts a new sequence, after the waiting events of the lower one. Lower boot ids are ignored.
+* An event is held for a bounded time, and only so many events are held. Skipped events are counted, and are ignored if
+  they still arrive.
+* A gap is only requested when gossip should have filled it, because the missing events may still be on their way. All
+  such gaps of a sender are requested together, again and again until they are skipped.
+* The first event from an unknown sender says where to begin: at the sender's oldest event that may not have reached all
+  nodes by then. So a new member neither waits for nor delivers events from before it joined.
+* A higher boot id means that the sender has restarted. The held events of its old boot are delivered, and a new
+  sequence begins. Events with lower boot ids are ignored.
 * If there are too many senders, the least recently heard ones are forgotten.
-* The latest events of this process are kept for nodes that missed them, in a bounded number, and as many from all other
-  nodes together. Older ones are lost to nodes that missed them.
-* A node with a gap asks the sender or, at random, another member, which may have events that a sender published just
-  before it left. Replies are bounded per gossip interval, however many nodes ask.
+
+The rules of repair (:class:`EventRepair`):
+
+* A node keeps its own latest 1,024 events, and as many from all other nodes together, for the nodes that missed them.
+  Older events cannot be repaired.
+* A node with a gap asks either the sender or a random other member. That member may have the events even if the sender
+  has left just after publishing them.
+* A node only resends a bounded number of events per gossip interval, however many nodes ask.
 """
 
 from __future__ import annotations
@@ -28,8 +38,8 @@ from rpcnet._util.bounded_dict import BoundedDict
 
 from .user_messages import MAX_BEHIND, MAX_MISSING, Event, Identity, Missing, Send
 
-_WINDOW = 256
-_MAX_REQUESTS = 16  # gaps of one sender that are requested at once
+_WINDOW = 256  # How many of the latest numbers a ``Window`` remembers.
+_MAX_REQUESTS = 16  # How many requests for the gaps of one sender are made at once.
 
 
 @attrs.frozen
@@ -43,7 +53,7 @@ class Heard:
 
 @attrs.frozen
 class Window:
-    """Which numbers of one boot have been seen, for messages whose order does not matter."""
+    """Which numbers of one boot of a sender have been seen. Queries use it, because their order does not matter."""
 
     boot_id: int
     highest: int = 0
@@ -51,7 +61,7 @@ class Window:
     """Bit n says whether ``highest - n`` has been seen; lower numbers than the mask covers count as seen."""
 
     def add(self, boot_id: int, number: int) -> Window | None:
-        """Return the window with one more number; None if that has been seen before."""
+        """Return the window with one more number; None if that number has been seen before."""
         if boot_id > self.boot_id:
             return Window(boot_id, number, 1)
         if boot_id < self.boot_id:
@@ -74,7 +84,7 @@ class EventOrder:
         max_held: how many events wait, over all senders.
         known: the progress of an earlier instance in this process.
         gossip_delay: returns the seconds in which gossip should deliver a missing event.
-        interval: seconds between two requests for it.
+        interval: seconds between two requests for the same gap.
     """
 
     def __init__(
@@ -91,12 +101,16 @@ class EventOrder:
         self._gossip_delay = gossip_delay
         self._interval = interval
         self._ask_at: dict[str, float] = {}
+        """When the gaps of each sender are requested next."""
         self._max_senders = max_senders
         self._max_held = max_held
         self._heard = dict(known)
+        """The progress of each sender, the least recently heard first."""
         self._held: dict[str, dict[int, tuple[Event, float]]] = {}
+        """By sender and number: each held event and when it arrived, in the order of arrival."""
         self._n_held = 0
         self._state: Mapping[str, Heard] | None = None
+        """The cached result of :meth:`heard`."""
         self.skipped = 0
         """Events that did not arrive in time."""
         self.repeated = 0
@@ -118,11 +132,14 @@ class EventOrder:
         heard = self._heard.get(sender)
         delivered = list[Event]()
         if heard is None or boot_id > heard.boot_id:
+            # The sender is new or has restarted.
             delivered = self._release(sender, float("inf"))
             heard = Heard(boot_id, max(1, number - event.behind))
         elif boot_id < heard.boot_id or number < heard.next or number in self._held.get(sender, ()):
             self.repeated += 1
             return None
+
+        # Every event is first held, and then delivered if it is next in turn.
         self._heard.pop(sender, None)
         self._heard[sender] = heard
         self._state = None
@@ -137,7 +154,7 @@ class EventOrder:
         self._n_held += 1
 
     def _in_turn(self, sender: str) -> list[Event]:
-        """Deliver waiting events up to the first gap."""
+        """Remove and return a sender's held events up to the first gap."""
         held = self._held.get(sender, {})
         delivered = list[Event]()
         heard = self._heard[sender]
@@ -155,7 +172,7 @@ class EventOrder:
         return delivered
 
     def _release(self, sender: str, until: float) -> list[Event]:
-        """Deliver the events that arrived no later than ``until``, and those with lower numbers, skipping any gaps."""
+        """Skip a sender's gaps until no event is held that arrived by ``until``; return the events to deliver."""
         delivered: list[Event] = []
         while (held := self._held.get(sender)) and _oldest(held) <= until:
             heard = self._heard[sender]
@@ -167,6 +184,7 @@ class EventOrder:
         return delivered
 
     def _within_bounds(self) -> list[Event]:
+        """Enforce the limits on held events and on senders; return the events that this releases."""
         delivered: list[Event] = []
         while self._n_held > self._max_held:
             sender = min(self._held, key=lambda sender: _oldest(self._held[sender]))
@@ -185,7 +203,7 @@ class EventOrder:
         return min(oldest + self._gap_timeout, *self._ask_at.values())
 
     def due(self, now: float) -> list[Event]:
-        """Deliver the events that have waited long enough."""
+        """Skip the gaps behind which events have waited long enough, and return the events to deliver."""
         delivered: list[Event] = []
         for sender in tuple(self._held):
             held = self._held[sender]
@@ -227,8 +245,8 @@ def _oldest(held: Mapping[int, tuple[Event, float]]) -> float:
     return next(iter(held.values()))[1]
 
 
-_MAX_KEPT = 1024  # covers publishing at full speed while a gap may still be requested; up to 600 bytes each
-_PER_INTERVAL = 128
+_MAX_KEPT = 1024  # Enough for publishing at full speed while a gap may still be requested; up to 600 bytes each.
+_PER_INTERVAL = 128  # How many events a node resends per gossip interval.
 
 
 @attrs.frozen
@@ -242,7 +260,7 @@ class Kept:
 
 
 class EventRepair:
-    """The latest events that this node has published or received.
+    """Keeps the latest events that this node has published or received, and resends them on request.
 
     Args:
         spread_after: seconds after which an event should have reached all nodes.
@@ -256,6 +274,7 @@ class EventRepair:
         self._kept: BoundedDict[int, Kept] = BoundedDict(_MAX_KEPT, {kept.number: kept for kept in known})
         self._others: BoundedDict[Identity, bytes] = BoundedDict(_MAX_KEPT)
         self._frozen: tuple[Kept, ...] | None = None
+        # The start of the current interval, and the events that were resent in it.
         self._began = 0.0
         self._n_sent = 0
 
@@ -280,7 +299,7 @@ class EventRepair:
         self._others[identity] = data
 
     def behind(self, number: int, now: float) -> int:
-        """Return the distance from ``number`` back to the oldest event that may not have reached all nodes."""
+        """Return how far the oldest own event that may not have reached all nodes is behind the event ``number``."""
         oldest = number
         for kept in reversed(self._kept.values()):
             if kept.at < now - self._spread_after or number - kept.number > MAX_BEHIND:
@@ -289,7 +308,7 @@ class EventRepair:
         return number - oldest
 
     def repair(self, missing: Missing, source: str, now: float, *, is_own: bool) -> Sequence[Send]:
-        """Resend the events that another node is missing, as far as they are kept."""
+        """Resend the events that another node is missing, if they are kept; ``is_own`` if they are this node's."""
         if now >= self._began + self._interval:
             self._began = now
             self._n_sent = 0

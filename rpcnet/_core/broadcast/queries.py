@@ -1,14 +1,25 @@
 """Queries to all nodes and their answers, on both sides.
 
+A *query* is a question that an application sends by gossip to all nodes whose tags match a selector. Each of these
+nodes *replies* directly to the asker, twice: with a *receipt* as soon as the query arrives, and with the *answer* when
+its application has one. Datagrams may be lost, so each reply is repeated until the asker *acknowledges* it::
+
+    asker  --- query, by gossip --->  node
+           <-- receipt -------------        --- acknowledgement --->
+           <-- answer --------------        --- acknowledgement --->
+
+:class:`SentQueries` is the asker's side, :class:`ReceivedQueries` the other, and :class:`QueryMachine` joins the two.
+The task that runs them may be restarted, so all state can be handed to a new instance in the same process.
+
 The rules for queries from this node:
 
-* A query spreads like an event. Nodes that have not confirmed it by the time it should have spread are asked directly
-  and repeatedly, so packet loss excludes no node.
-* The nodes that should answer are those that match, in this node's view, when it asks. Nodes that fail or leave
-  meanwhile are not waited for.
-* A query ends when all expected answers have arrived, when the application cancels it, or at its deadline. Later
-  answers, including those after a restart of this node, are counted.
-* An open query contains the command that asked it, so that a restarted task can still reply to the application.
+* Nodes that have sent no receipt by the time that the query should have spread are asked directly and repeatedly, so
+  packet loss excludes no node.
+* The nodes that should answer are the ones that match, in this node's view, at the time of the query. Nodes that fail
+  or leave meanwhile are not waited for.
+* A query ends when all expected answers have arrived, when the application cancels it, or at its deadline. Answers that
+  arrive later, or after a restart of this node, are only counted in the statistics.
+* An open query contains the application's command, so that a restarted task can still reply to the application.
 * Every reply is acknowledged, even a late one, because it is repeated until then.
 * The number of answers is bounded by the number of members and by the configuration.
 
@@ -16,9 +27,10 @@ The rules for queries from other nodes:
 
 * A query is processed once, however often it arrives. Nodes that do not match the selector do not reply. If a node
   matches its own query, it answers like any other node; messages to itself are handled locally.
-* A receipt is sent immediately; the application's answer follows. Only the first answer counts.
+* Only the application's first answer counts.
 * A reply is repeated until it is acknowledged or the query expires, at intervals that grow up to a second. From the
   second attempt on, or the first if time is short, it is also sent through some other nodes, which forward it once.
+  That gets around a broken link to the asker.
 * The number of open queries is bounded. Further ones are counted, but not answered.
 """
 
@@ -61,9 +73,9 @@ if TYPE_CHECKING:
     import random
 
 _MAX_INTERVAL = 1.0
-_DOUBLINGS = 7  # enough to raise the shortest configurable interval, 0.01 s, above the longest
+_DOUBLINGS = 7  # Enough to raise the shortest configurable interval, 0.01 s, above the longest.
 _JITTER = 0.2
-_SHORT_OF_TIME = 4  # attempts
+_SHORT_OF_TIME = 4  # Time is short if fewer gossip intervals than this are left.
 _NEVER = float("inf")
 
 
@@ -80,7 +92,7 @@ class ReceivedQuery:
     attempts: int = 0
     """How many times the receipt, or the answer if there is one, was sent."""
     next_at: float = _NEVER
-    """When it is sent again; infinite once it is acknowledged."""
+    """When the reply is sent again; infinite once it is acknowledged."""
 
 
 class ReceivedQueries:
@@ -165,10 +177,12 @@ class ReceivedQueries:
         received = self._open.get(ack.identity)
         if received is None or ack.node != self._local().id:
             return
+        # A late acknowledgement of the receipt must not stop the answer.
         if ack.for_answer is (received.answer is not None):
             self._open[ack.identity] = attrs.evolve(received, next_at=_NEVER)
 
     def _attempt(self, received: ReceivedQuery, now: float) -> list[Send]:
+        """Send the present reply to a query, which is the receipt or the answer, and schedule its repetition."""
         interval = min(self._config.gossip_interval * 2 ** min(received.attempts, _DOUBLINGS), _MAX_INTERVAL)
         left = received.deadline - now
         reply = Reply(received.identity, self._local().id, received.answer)
@@ -181,6 +195,7 @@ class ReceivedQueries:
         return sends
 
     def _relays(self, asker: str) -> list[NodeInfo]:
+        """Choose the random nodes through which a reply is also sent."""
         excluded = (asker, self._local().id)
         if asker == self._local().id:
             return []
@@ -189,7 +204,7 @@ class ReceivedQueries:
 
     def next_timer(self) -> float | None:
         """Return the Trio time at which :meth:`due` must run."""
-        return min(min(each.deadline, each.next_at) for each in self._open.values()) if self._open else None
+        return min(min(received.deadline, received.next_at) for received in self._open.values()) if self._open else None
 
     def due(self, now: float) -> list[Send]:
         """Repeat replies that were not acknowledged, and drop expired queries."""
@@ -206,7 +221,7 @@ _ASKED_AGAIN = 32
 """How many nodes are asked directly in one round."""
 
 _MAX_UNKNOWN_REPLIES = 64
-"""Replies that are accepted from unknown nodes: a new member may get a query before this node learns of it."""
+"""How many more replies than members are accepted: a new member may get a query before this node learns of it."""
 
 
 def spread_time(config: GossipConfig, n_members: int) -> float:
@@ -226,7 +241,7 @@ class SentQuery:
     expected: tuple[str, ...]
     """The ids of the nodes that should answer."""
     receipts: tuple[str, ...] = ()
-    """The ids of the nodes that have confirmed the query."""
+    """The ids of the nodes that have sent a receipt or an answer."""
     answers: Mapping[str, bytes] = attrs.field(factory=dict)
     """The answers by node id."""
 
@@ -241,12 +256,15 @@ class _OpenQuery:
     receipts: dict[str, None]
     answers: dict[str, bytes]
     again_at: float
+    """When the nodes without a receipt are asked directly."""
     _frozen: SentQuery | None = None
 
     def changed(self) -> None:
+        """Drop the cached result of :meth:`frozen`."""
         self._frozen = None
 
     def frozen(self) -> SentQuery:
+        """Return the query and its replies as an immutable value."""
         if self._frozen is None:
             self._frozen = attrs.evolve(
                 self.sent, receipts=tuple(self.receipts), answers=MappingProxyType(dict(self.answers))
@@ -312,6 +330,7 @@ class SentQueries:
             return entry.end()
         self._open[command.number] = entry
         if expected != (local.id,):
+            # Gossip is only needed if another node must answer.
             self._queue.put(("query", identity), Waiting(sent.data, command.deadline, is_own=True))
         return query
 
@@ -360,12 +379,12 @@ class SentQueries:
         return min(min(entry.sent.command.deadline, entry.again_at) for entry in self._open.values())
 
     def due(self, now: float) -> tuple[list[Send], list[EndQuery]]:
-        """Repeat queries to nodes that have not confirmed them, and end those that have expired."""
+        """Repeat queries to the nodes that have sent no receipt, and end the queries that have expired."""
         sends = list[Send]()
         ended = list[EndQuery]()
         for entry in tuple(self._open.values()):
             if entry.sent.command.deadline <= now:
-                entry.missing.clear()
+                entry.missing.clear()  # This ends the query below.
             elif entry.again_at <= now:
                 entry.again_at = now + 2 * self._config.gossip_interval
                 sends += self._ask_again(entry, now)
@@ -373,17 +392,20 @@ class SentQueries:
         return sends, ended
 
     def _ask_again(self, entry: _OpenQuery, now: float) -> list[Send]:
+        """Stop waiting for nodes that have gone, and send the query directly to some nodes without a receipt."""
         usable = {node.id: node.address for node in self._members() if node.is_usable}
         for node_id in [node_id for node_id in entry.missing if node_id not in usable]:
             del entry.missing[node_id]
         unreached = [node_id for node_id in entry.missing if node_id not in entry.receipts][:_ASKED_AGAIN]
-        for node_id in unreached:  # nodes that were asked now come last next time
+        for node_id in unreached:
+            # The nodes that are asked now come last next time.
             entry.missing[node_id] = entry.missing.pop(node_id)
         data = with_remaining(entry.sent.data, entry.sent.command.deadline - now)
         return [Send(node_id, usable[node_id], data) for node_id in unreached]
 
 
 def _reopened(sent: SentQuery, now: float) -> _OpenQuery:
+    """Continue a query of an earlier instance in this process."""
     missing = {node_id: None for node_id in sent.expected if node_id not in sent.answers}
     return _OpenQuery(sent, missing, dict.fromkeys(sent.receipts), dict(sent.answers), now)
 
@@ -485,6 +507,7 @@ class QueryMachine:
         return self._take(query, now)
 
     def _take(self, query: Query, now: float) -> list[UserEffect]:
+        """Send the receipt and pass the query to the application, if this node should answer it."""
         sends = self._received.take(query, now)
         if sends is None:
             return []
@@ -503,6 +526,7 @@ class QueryMachine:
         """Process a receipt or an answer, or forward it."""
         asker = reply.identity.sender
         if asker != self._local().id:
+            # This node is only a relay. It clears the flag, so that the reply is forwarded only once.
             passed_on = encode_reply(attrs.evolve(reply, is_relayed=False))
             return [Send(asker, None, passed_on)] if reply.is_relayed else []
         sends, ended = self._sent.reply(reply, source)

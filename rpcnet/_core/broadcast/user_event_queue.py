@@ -1,13 +1,16 @@
 """The queue of user events and queries to gossip.
 
+An application's events and queries travel as encoded byte *strings* (``user_messages.py``), piggybacked on the
+datagrams of the membership protocol. Every node passes on each string that is new to it, a limited number of times.
+
 The rules of this file:
 
 * A node sends each string as often as a membership update (``gossip.py``), and then drops it.
 * The least sent strings go first, older before newer. A string that does not fit is passed over for one that does.
 * If the queue is full, the oldest of the most sent strings is dropped and counted. This node's own strings are bounded
   earlier, by making the application wait.
-* One round may fill several datagrams for the same receiver, without repeating a string.
-* A string with a deadline is sent with its remaining time, and dropped when it has expired.
+* One round of gossip may fill several datagrams for the same receiver, without repeating a string.
+* A query has a deadline. It is sent with its remaining time, and dropped when it has expired.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ Key = tuple[Literal["event", "query"], Identity]
 STRING_OVERHEAD = 2
 """The size of the length field before each string in a datagram."""
 
-_MAX_STRINGS = 255  # their number is sent in one byte
+_MAX_STRINGS = 255  # Per datagram, because their number is sent in one byte.
 
 
 @attrs.frozen
@@ -54,12 +57,13 @@ class UserQueue(TransmitQueue[Key, Waiting]):
         self._multiplier = multiplier
         self._size = size
         self._own: tuple[tuple[Key, Waiting], ...] | None = ()
+        """The cached result of :meth:`own`; None if it must be computed again."""
         self.dropped = 0
         """Strings that were dropped because the queue was full."""
         self.n_own = 0
         """How many strings of this node wait."""
         self.waiting_bytes = 0
-        """The size of all strings in datagrams."""
+        """The room that all waiting strings need in datagrams."""
 
     def own(self) -> tuple[tuple[Key, Waiting], ...]:
         """Return this node's own strings; the same object until they change."""
@@ -104,7 +108,7 @@ class UserQueue(TransmitQueue[Key, Waiting]):
         return self.take_many((budget_bytes,), n_members, now)[0]
 
     def take_many(self, budgets: Sequence[int], n_members: int, now: float) -> list[list[bytes]]:
-        """Return different strings for several datagrams with the given space, and count each as sent once."""
+        """Fill one datagram for each of the ``budgets`` (in bytes) with different strings; count each as sent once."""
         rooms = list(budgets)
         taken = [list[bytes]() for _ in budgets]
         if not self._sent:
@@ -112,6 +116,7 @@ class UserQueue(TransmitQueue[Key, Waiting]):
         limit = transmit_limit(self._multiplier, n_members)
         chosen: list[Key] = []
         gone: list[Key] = []
+        # The queue must not change while its levels are walked, so dropping and counting come afterwards.
         for sent, level in enumerate(self._levels):
             for key, waiting in level.items():
                 if sent >= limit or (waiting.deadline is not None and waiting.deadline <= now):

@@ -1,20 +1,23 @@
 """User events and queries: what applications send to each other by gossip.
 
+An *event* goes to all nodes, and has no reply. A *query* goes to the nodes that match a selector, and collects their
+answers (``queries.py``). Both are encoded as byte *strings*, which are piggybacked on the datagrams of the membership
+protocol. :class:`UserEventMachine` does no I/O. Its caller, the membership task, takes strings from it when a datagram
+has room, passes received strings to it, and performs the returned effects in order.
+
 The rules of this file:
 
-* The caller takes strings from the machine when a datagram has space (:meth:`UserEventMachine.take`), passes received
-  ones to it, and performs the effects in order. Gossip continues as long as strings wait (``len``).
 * An event is delivered once to every node, including its sender, in the order of the sender's numbers
   (``event_order.py``). Every node passes on what is new to it. A node that joins more than ``event_gap_timeout``
-  seconds later does not get it.
-* Events are not acknowledged. A node that receives a later event requests the missing ones (``event_order.py``), so
-  only the last events before a pause can be lost, which is unlikely. Use a query or a call for anything that must
-  arrive.
-* The caller publishes and asks only while :attr:`UserEventMachine.has_room`: too many strings, from any node, that have
-  not been sent in a full round of gossip yet make it wait. So all nodes together publish no more than gossip can carry.
-  A node without peers queues nothing.
-* The state is a snapshot. A new machine in the same process continues from it: it reuses no numbers, delivers nothing
-  twice, and still sends the waiting strings.
+  seconds after an event does not get it.
+* Events are not acknowledged. A node that receives a later event requests the missing ones, so only the last events
+  before a pause can be lost, which is unlikely. Use a query or a call for anything that must arrive.
+* Gossip continues as long as strings wait, which ``len()`` of the machine tells.
+* The application must wait with new events and queries while :attr:`UserEventMachine.has_room` is false. That is the
+  case while too many strings, from any node, have not yet been sent in one full round of gossip. So all nodes together
+  publish no more than gossip can carry. A node without peers queues nothing.
+* The task may be restarted after a crash. A new machine in the same process then continues from the old machine's
+  :class:`UserState`: it reuses no numbers, delivers nothing twice, and still sends the waiting strings.
 """
 
 from __future__ import annotations
@@ -51,7 +54,9 @@ if TYPE_CHECKING:
 
 __all__ = ["Emit", "Send", "UserEffect", "UserEventMachine", "UserState", "UserStatistics"]
 
-_ASKS_SENDER = 0.5  # the other requests go to random members, so that a sender does not get one from every node
+_ASKS_SENDER = 0.5
+"""The share of requests for missing events that go to their sender. The others go to random members, so that a sender
+does not get a request from every node."""
 
 
 @attrs.frozen
@@ -123,10 +128,12 @@ class UserEventMachine:
         self._config = config
         self._rng = rng
         self._round = config.gossip_fanout
+        """To how many nodes one round of gossip goes."""
         known = UserState(local().boot_id) if known is None else known
         self._boot_id = known.boot_id
         self._number = known.number
         self._before = known.statistics
+        """The counters of the earlier machines of this process."""
         self._delivered = 0
         self._queue = UserQueue(multiplier=config.transmit_multiplier, size=config.max_queued_events)
         for key, waiting in known.waiting:
@@ -152,6 +159,7 @@ class UserEventMachine:
             now=now,
         )
         self._state: UserState | None = None
+        """The cached result of :meth:`state`; every change resets it to None."""
 
     def __len__(self) -> int:
         return len(self._queue)
@@ -235,6 +243,7 @@ class UserEventMachine:
         return []
 
     def _receive(self, event: Event, data: bytes, now: float) -> list[UserEffect]:
+        """Process an event of another node: pass it on if it is new, and deliver the events whose turn has come."""
         if event.identity.sender == self._local().id:
             return []
         delivered = self._order.accept(event, now)
@@ -246,6 +255,7 @@ class UserEventMachine:
         return self._deliver(delivered, now)
 
     def _send_again(self, missing: Missing, source: str, now: float) -> list[UserEffect]:
+        """Answer a request for missing events."""
         is_own = missing.identity.sender == self._local().id and missing.identity.boot_id == self._boot_id
         return [*self._repair.repair(missing, source, now, is_own=is_own)]
 
@@ -264,8 +274,8 @@ class UserEventMachine:
         """Publish an event to all nodes; the name and the payload must be valid."""
         local = self._local()
         if local.boot_id != self._boot_id:
-            # The node has outbid an earlier process whose clock was ahead. Receivers ignore lower boot ids, and would
-            # wait in vain for the earlier numbers under the new one.
+            # The node has raised its boot id, to get above an earlier process whose clock was ahead. Receivers ignore
+            # lower boot ids, so events need the new one. Receivers must not wait for the earlier numbers under it.
             self._boot_id = local.boot_id
             self._repair.forget_own()
         identity = Identity(local.id, self._boot_id, self._number + 1)
@@ -322,18 +332,18 @@ class UserEventMachine:
 
     def _request_missing(self, now: float) -> list[UserEffect]:
         """Request missing events from their sender, or from another member that may have received them."""
-        rows = self._order.missing(now)
+        gaps = self._order.missing(now)
         local_id = self._local().id
-        if not rows:
+        if not gaps:
             return []
         others = [node.id for node in self._members() if node.is_usable and node.id != local_id]
-        asked: dict[str, str] = {}
-        for first, _ in rows:
+        asked: dict[str, str] = {}  # By sender: the node that is asked for all of that sender's gaps.
+        for first, _ in gaps:
             if first.sender not in asked:
-                is_there = first.sender in others and self._rng.random() < _ASKS_SENDER
-                asked[first.sender] = first.sender if is_there or not others else self._rng.choice(others)
+                asks_sender = first.sender in others and self._rng.random() < _ASKS_SENDER
+                asked[first.sender] = first.sender if asks_sender or not others else self._rng.choice(others)
         return [
-            Send(asked[first.sender], None, encode_missing(Missing(first, local_id, count))) for first, count in rows
+            Send(asked[first.sender], None, encode_missing(Missing(first, local_id, count))) for first, count in gaps
         ]
 
 

@@ -1,4 +1,8 @@
-"""The wire format of user events and queries: the strings in a datagram's user section.
+"""The messages of user events and queries, and their wire format.
+
+An application can publish an *event* to all nodes, or ask them a *query*. A node *replies* to a query twice: with a
+*receipt* when the query arrives, and later with its *answer*. Each message is one byte *string* in the section for user
+data of a membership datagram. The effects that ``user_events.py`` returns are defined here too.
 
 The rules of this file:
 
@@ -6,7 +10,7 @@ The rules of this file:
   length byte.
 * An event or a query is identified by its sender, the sender's boot id, and a number.
 * A query contains its remaining time, which each node updates when it passes the query on.
-* Replies contain the query's identity, so that any node can forward them to the one that asked.
+* Replies contain the query's identity, so that any node can forward them to the node that asked.
 * Input is not trusted: anything invalid raises :class:`MessageError` before any state changes.
 
 Layouts, with the size of each part in bytes::
@@ -35,7 +39,7 @@ from rpcnet.events import ClusterEvent
 from rpcnet.selectors import Operator, Selector
 
 MAX_USER_BYTES = 600
-"""The longest string. It still fits into a datagram with the largest probe, its seal and some membership updates."""
+"""The longest string. It still fits into an encrypted datagram with the largest probe and some membership updates."""
 
 MAX_BEHIND = 255
 """The maximum of :attr:`Event.behind`."""
@@ -53,7 +57,7 @@ _PASS_ON = 1
 _FOR_ANSWER = 2
 _IDENTITY = struct.Struct("!16sQQ")
 _MILLIS = struct.Struct("!I")
-_REMAINING_AT = 1 + _IDENTITY.size
+_REMAINING_AT = 1 + _IDENTITY.size  # The offset of the remaining time in an encoded query.
 _MAX_NUMBER = 2**63 - 1
 _MAX_REMAINING = 3600.0
 
@@ -103,7 +107,10 @@ class Event:
 
     identity: Identity
     behind: int
-    """How far back the sender's oldest event is that may not have reached all nodes, at most 255."""
+    """How many numbers back the sender's oldest event is that may not have reached all nodes, at most 255.
+
+    A receiver that does not know the sender yet waits for the events from there on.
+    """
     name: str
     payload: bytes
 
@@ -307,6 +314,7 @@ def _name(reader: Reader) -> str:
 
 
 def _flags(reader: Reader, known: int) -> int:
+    """Read a byte of flags, in which only the ``known`` bits may be set."""
     flags = reader.byte()
     if flags & ~known:
         raise MessageError(f"unknown flags {flags:#x}")
@@ -354,7 +362,7 @@ def decode_user(data: bytes) -> Event | Query | Reply | ReplyAck | Missing:
     match kind:
         case 1:  # _EVENT
             return Event(_identity(reader), reader.byte(), _name(reader), _rest(reader))
-        case 2:  # _QUESTION
+        case 2:  # _QUERY
             return _decode_query(reader)
         case 3 | 4:  # _RECEIPT, _ANSWER
             identity = _identity(reader)
@@ -363,7 +371,7 @@ def decode_user(data: bytes) -> Event | Query | Reply | ReplyAck | Missing:
             reply = Reply(identity, node, _rest(reader) if kind == _ANSWER else None, is_relayed=bool(flags))
             reader.finish()
             return reply
-        case 5:  # _THANKS
+        case 5:  # _REPLY_ACK
             identity = _identity(reader)
             node = reader.take(16).hex()
             flags = _flags(reader, _FOR_ANSWER)

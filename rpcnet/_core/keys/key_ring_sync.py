@@ -1,17 +1,23 @@
 """Synchronization of the key ring between the nodes of a cluster.
 
+The *key ring* is the few symmetric keys with which a node encrypts and decrypts membership datagrams (``keyring.py``).
+A node that was away during a key rotation has an old ring, and could no longer read the datagrams of the others. But it
+can still connect to them over TLS. Nodes regularly compare their member tables over such connections, in an *exchange
+of state*, and this file adds the comparison of rings to it. The messages for that are called *notes*.
+
 The rules of this file:
 
 * A ring has a version: the number of changes, and a hash of its content. The ring with the greater version replaces the
-  other one as a whole. That is a total order, so nodes converge on the same ring, in whatever order they talk, and can
-  then open each other's datagrams.
-* A ring without changes is configuration. If two such rings differ, both stay, because neither is newer.
-* Every exchange of state carries the version in both directions. If they differ, the node that began the exchange sends
-  a note and takes the answer. If its own ring is newer, it sends that in a second note.
-* Keys are exchanged only with a node whose name the connection has verified, and which proves that it knows a key that
-  this node has or had. A proof is a hash of the prover's name under that key, so it is useless to other nodes. A
-  certificate alone is not enough. Of removed keys, only the value that checks proofs is kept.
-* A configured key also stands for its substitutes (``keyring.py``), because the cluster may have installed one of them.
+  other ring as a whole. That is a total order, so nodes converge on the same ring, in whatever order they talk.
+* A ring without changes comes from the configuration. If two such rings differ, both stay, because neither is newer.
+* Every exchange of state is *tagged* with the version, in both directions. If the versions differ, the node that began
+  the exchange sends a note. The answer contains the other node's keys if these are newer. If its own ring is the newer
+  one, the first node sends its keys in a second note.
+* A certificate alone is not enough to get or set keys. The connection must have verified the other node's name, and the
+  node must also prove that it knows a key that this node has or had. A *proof* is a hash of the prover's name under
+  that key, so it is useless to other nodes. Of a removed key, a node only keeps the value that checks proofs.
+* A configured key also stands for its *substitutes*, the derived keys that a ring installs if the key's one-byte id is
+  taken (``keyring.py``). The cluster may have installed one of them instead of the key.
 * Messages are validated completely before any part is used.
 
 Layouts, with the size of each part in bytes::
@@ -79,13 +85,13 @@ def is_note(message: bytes) -> bool:
 
 
 def carries_keys(note: bytes) -> bool:
-    """Return whether a note goes on after its proofs and the number of its keys."""
+    """Return whether a note contains keys, which is the case if anything follows the byte with their number."""
     n_proofs = int.from_bytes(note[_HEAD.size : _HEAD.size + 1])
     return len(note) > _HEAD.size + 1 + n_proofs * _PROOF_BYTES + 1
 
 
 class RingHolder(Protocol):
-    """The object that seals and opens datagrams with a ring."""
+    """The object that encrypts and decrypts datagrams with a ring."""
 
     @property
     def ring(self) -> KeyRing:
@@ -97,16 +103,19 @@ class RingHolder(Protocol):
 
 @attrs.frozen
 class _Note:
+    """A decoded note. ``ring`` is None if the note has no keys."""
+
     version: RingVersion
     proofs: tuple[bytes, ...]
     ring: KeyRing | None
 
 
 class KeyRingSync:
-    """Changes a node's key ring, and compares it with those of other nodes.
+    """Changes a node's key ring, and compares it with the rings of other nodes.
 
     Args:
         holder: the object that uses the ring.
+        cluster: the name of the cluster.
         name: this node's name, as in its certificate.
     """
 
@@ -116,7 +125,9 @@ class KeyRingSync:
         self._name = name
         self._configured = holder.ring.keys
         self._first = [_checker(variant) for key in holder.ring.keys for variant in key.variants()]
+        """The checkers of the keys that the node started with, and of their substitutes."""
         self._former: list[bytes] = []
+        """The checkers of the present keys and of the latest removed ones, the oldest first."""
         self._changes = 0
         self._take(holder.ring, 0)
 
@@ -135,7 +146,7 @@ class KeyRingSync:
         return KeyListing(self._changes, [*self.ring.list()])
 
     def change(self, ring: KeyRing) -> bool:
-        """Replace the ring with its successor; return whether it differs.
+        """Replace the ring, as one more change; return False if the new ring equals the present one.
 
         Raises:
             SecurityError: the ring has reached the limit of changes.
@@ -148,16 +159,18 @@ class KeyRingSync:
         return True
 
     def follow(self, configured: Sequence[GossipKey]) -> bool:
-        """Apply the configured keys if they have changed; return whether the ring differs."""
+        """Apply the configured keys if they have changed since the last call; return whether the ring has changed."""
         if tuple(configured) == self._configured:
             return False
         ring = KeyRing(tuple(configured))
         self._configured = ring.keys
+        # Where the present ring has a substitute for a configured key, keep it, unless two ids would then collide.
         installed = tuple(self.ring.find(key) or key for key in ring.keys)
         is_possible = len({key.key_id for key in installed}) == len(installed)
         return self.change(KeyRing(installed) if is_possible else ring)
 
     def _take(self, ring: KeyRing, changes: int) -> None:
+        """Make a ring the present one, with this number of changes."""
         self._holder.adopt(ring)
         self._changes = changes
         self._version = RingVersion(changes, print_of([key.fingerprint for key in ring.keys]))
@@ -172,7 +185,7 @@ class KeyRingSync:
         return _HEAD.pack(_TAG, self._version.changes, self._version.hash) + message
 
     def untag(self, message: bytes) -> tuple[RingVersion | None, bytes]:
-        """Split an exchange of state into the version before it, None if there is none, and the exchange itself."""
+        """Split a message into the version in its tag and the exchange of state; the version is None without a tag."""
         if message[:1] != bytes((_TAG,)) or len(message) < _HEAD.size:
             return None, message
         _, changes, hashed = _HEAD.unpack_from(message)
@@ -205,13 +218,14 @@ class KeyRingSync:
         return self._note(has_keys=knows_key and self._version.is_newer_than(theirs.version))
 
     def handle_answer(self, answer: bytes, peer: str) -> bytes | None:
-        """Process an answer; return a note with this node's ring if that is the newer one.
+        """Process the answer to :meth:`ask`, and adopt the ring in it if that is newer.
 
-        If the ring in the answer is newer, this node adopts it.
+        Returns:
+            A second note with this node's keys, if its own ring is the newer one; otherwise None.
 
         Raises:
             MessageError: the answer is malformed; nothing has changed.
-            SecurityError: one of the rings is newer, but the node does not know any key that this one has or had.
+            SecurityError: one of the rings is newer, but the peer does not know any key that this node has or had.
         """
         theirs = _read(answer)
         if self._is_proven(theirs, peer):
@@ -227,24 +241,29 @@ class KeyRingSync:
             self._take(note.ring, note.version.changes)
 
     def _note(self, *, has_keys: bool) -> bytes:
+        """Encode a note with this node's version and a proof for each key that it has or had."""
         proofs = [_prove(known, self._cluster, self._name) for known in self._known()]
         keys = [key.secret for key in self.ring.keys] if has_keys else []
         head = _HEAD.pack(_NOTE, self._version.changes, self._version.hash)
         return b"".join((head, bytes((len(proofs),)), *proofs, bytes((len(keys),)), *keys))
 
     def _known(self) -> Iterable[bytes]:
+        """Return the checkers of all keys that count in proofs, each once."""
         return dict.fromkeys((*self._first, *self._former))
 
     def _is_proven(self, note: _Note, peer: str) -> bool:
+        """Return whether a note proves that ``peer`` knows a key that this node has or had."""
         return any(_prove(known, self._cluster, peer) in note.proofs for known in self._known())
 
 
 def _prove(checker: bytes, cluster: str, name: str) -> bytes:
+    """Return the proof that the node with this name knows the key behind a checker."""
     data = f"{cluster}/{name}".encode()
     return hashlib.blake2b(data, key=checker, digest_size=_PROOF_BYTES, person=b"rpcnet key proof").digest()
 
 
 def _read(message: bytes) -> _Note:
+    """Decode a note, and check it completely."""
     reader = Reader(message)
     kind, changes, hashed = reader.unpack(_HEAD)
     if kind != _NOTE:

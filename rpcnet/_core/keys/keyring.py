@@ -1,4 +1,7 @@
-"""The key ring: the keys for membership datagrams that a node has, and the one that it seals with.
+"""The key ring: the symmetric keys with which a node encrypts and decrypts membership datagrams.
+
+A node *seals* (encrypts and authenticates) with one key, which is *in use*, and *opens* (decrypts) with any key of its
+ring. That allows key rotation without downtime.
 
 The rules of this file:
 
@@ -6,12 +9,12 @@ The rules of this file:
   harm.
 * A cluster rotates its key in three steps, like serf: every node installs the new key, then every node uses it, then
   every node removes the old one. At each step, every node can open what any other seals. A rotation needs two keys; the
-  third leaves room for an unfinished one.
+  third leaves room for an unfinished rotation.
 * The id of a key is one byte of a hash of the key, so all nodes agree on it without coordination. A second key with the
   same id could not be told apart in a datagram, so a ring never contains one.
 * If the id of a key to install is taken, the ring gets a *substitute* for it: a key that is derived from it by a
-  one-way hash. Other nodes treat it like any other key.
-* Secrets appear in no repr and no error. People see ids and fingerprints.
+  one-way hash, and has another id. Other nodes treat the substitute like any other key.
+* Secrets appear in no repr and no error. People only see ids and fingerprints.
 """
 
 from __future__ import annotations
@@ -116,7 +119,7 @@ class KeyRing:
         return next((known for known in self.keys if known.secret in secrets), None)
 
     def install(self, key: GossipKey) -> KeyRing:
-        """Return a ring that also opens with this key, or a substitute if its id is taken; the same ring if it does.
+        """Return a ring that also has this key, or a substitute if its id is taken; the same ring if it has either.
 
         Raises:
             SecurityError: if the ring is full.

@@ -1,14 +1,18 @@
 """Following a cluster from outside: a client that is not a member learns about the nodes from one of them.
 
+A member learns about the other nodes by gossip. A mere client instead keeps a streaming call open to one node, which
+sends it *reports*. This file has the reports, and :class:`FollowedCluster`, the client's table of nodes. A node is
+*usable* while it is alive or suspect.
+
 The rules of this file:
 
 * The followed node first reports all nodes that it knows, in pieces, and then every change. Reports contain states, not
   events. The client derives the events from what it knew before, so they stay consistent if it switches to another
   node. They are the events that a member would have received (``roster.py``).
-* A reported state is applied unless it is older than the known one, by boot and incarnation.
+* A reported state is applied unless it is older than the known state, by boot id and incarnation.
 * A full report is applied when its last piece has arrived; an incomplete one changes nothing.
-* A node that is missing from a full report is forgotten, and counts as failed if it was usable. Connections with it are
-  kept, because the reporting node may have just started and not know all nodes yet.
+* A node that is missing from a full report is forgotten, and counts as failed if it was usable. The client keeps its
+  connections to that node, because the reporting node may have just started and not know all nodes yet.
 """
 
 from __future__ import annotations
@@ -38,7 +42,7 @@ from .snapshots import RegistryMachine, RegistrySnapshot
 
 _LOADS_PER_PIECE = 256
 _NODES_PER_PIECE = 16
-"""At most about 20 KB, which fits even if the message limit was lowered."""
+"""A piece then has at most about 20 KB, which fits even if the limit for messages was lowered."""
 
 
 class ReportKind(enum.Enum):
@@ -161,6 +165,7 @@ class FollowedCluster:
         self._machine = RegistryMachine()
         self._nodes: dict[str, NodeInfo] = {}
         self._pieces: list[NodeEntry] = []
+        """The nodes of a full report whose last piece has not arrived yet."""
 
     def snapshot(self) -> RegistrySnapshot:
         """Return the current state of all known nodes."""
@@ -189,6 +194,7 @@ class FollowedCluster:
         if news.kind is ReportKind.LAST_PIECE:
             entries = [*self._pieces, *entries]
             self._pieces = []
+
         events: list[ClusterEvent] = []
         for entry in entries:
             events += self._update(entry.info(), news, source, now)
@@ -202,8 +208,10 @@ class FollowedCluster:
         return events + [LoadReported(entry.id, entry.load, now + entry.remaining, at=now) for entry in known]
 
     def _update(self, node: NodeInfo, news: ClusterReport, source: str, now: float) -> list[ClusterEvent]:
+        """Store the reported state of a node, and return the events that follow from the difference."""
         before = self._nodes.get(node.id)
         if not self._machine.apply(NodeUpdated(node, at=now, previous=before or node)):
+            # The state is not new, or is older than the known one.
             return []
         self._nodes[node.id] = node
         if not node.is_usable:
@@ -211,12 +219,14 @@ class FollowedCluster:
         events = _arrival(before, node, now)
         if node.state is NodeState.SUSPECT and (before is None or _status(before) != _status(node)):
             events.append(NodeSuspected(node, at=now, phi=news.phi, accusers=tuple(news.accusers)))
-        is_same = before is not None and before.boot_id == node.boot_id and before.state is not NodeState.LEFT
-        if before is not None and is_same and _public(before) != _public(node):
+        # A node that has restarted or joined again has had its event above.
+        is_same_process = before is not None and before.boot_id == node.boot_id and before.state is not NodeState.LEFT
+        if before is not None and is_same_process and _public(before) != _public(node):
             events.append(NodeUpdated(node, at=now, previous=before))
         return events
 
     def _forget(self, node_id: str, reason: str, now: float) -> list[ClusterEvent]:
+        """Remove a node. If it was usable, report it as failed first, so that its events stay consistent."""
         node = self._nodes.pop(node_id, None)
         if node is None:
             return []
@@ -230,7 +240,10 @@ class FollowedCluster:
 
 
 def _arrival(before: NodeInfo | None, node: NodeInfo, now: float) -> list[ClusterEvent]:
-    """Return the event for a usable node's arrival. It is reported as alive first, even if it is suspected."""
+    """Return the event for a usable node that has joined, restarted or recovered, if it has.
+
+    That event shows the node as alive, even if it is suspected; ``NodeSuspected`` then follows.
+    """
     arrived = attrs.evolve(node, state=NodeState.ALIVE)
     if before is None or before.state is NodeState.LEFT:
         return [NodeJoined(arrived, at=now)]
@@ -255,4 +268,5 @@ def _status(node: NodeInfo) -> tuple[int, int, NodeState]:
 
 
 def _public(node: NodeInfo) -> tuple[object, ...]:
+    """Return the parts of a node whose change causes a ``NodeUpdated``."""
     return node.address, node.tags, node.services

@@ -1,13 +1,19 @@
-"""Which node runs a periodic method.
+"""Decides which node runs a periodic method that must run on only one node of the cluster.
+
+There is no election. Every node applies the same rule to its list of members, and so comes to the same choice. The
+chosen node has the *turn*.
 
 The rules of this file:
 
 * A node lists its periodic methods in a tag, which nodes of all versions relay. So a node whose version or
   implementation of the service lacks the method is never chosen.
-* The turn belongs to the node that started first, so a newcomer does not take it. Ready nodes come first.
-* A halted node runs no method, so it has no turn.
-* A suspected node keeps its turn until it has failed. It may be running the method, and does not suspect itself.
-* A draining node lists the runs that it is finishing in another tag. No node starts these methods meanwhile.
+* The turn belongs to the node that started first, so a newcomer does not take it away. Nodes that are not ready
+  (``readiness.py``) are only chosen if no node is ready.
+* A *halted* node, whose side of a partition may not continue, runs no periodic method, and is never chosen.
+* A suspected node keeps its turn until it is declared failed. It may still be running the method, because it does not
+  suspect itself.
+* A node that is draining before it stops lists the methods that it is still running in another tag. No node starts
+  these methods meanwhile.
 """
 
 from __future__ import annotations
@@ -19,15 +25,15 @@ from rpcnet.events import NodeInfo
 from .readiness import ready_first
 
 PERIODIC_TAG = "rpcnet.periodic"
-"""Its value is the full names of methods, with commas between them."""
+"""The tag whose value is the full names of a node's periodic methods, with commas between them."""
 RUNNING_TAG = "rpcnet.running"
-"""Replaces it while a node drains. Its name is no longer, so the tags stay within their limit."""
+"""Replaces ``PERIODIC_TAG`` while a node drains. Its name is not longer, so the tags stay within their size limit."""
 
 
 def with_periodic(tags: Mapping[str, str], methods: Collection[str], tag: str = PERIODIC_TAG) -> dict[str, str]:
-    """Return a node's tags with the methods that run on one node only."""
-    own = {name: value for name, value in tags.items() if name not in (PERIODIC_TAG, RUNNING_TAG)}
-    return {**own, tag: ",".join(sorted(methods))} if methods else own
+    """Return a node's tags with ``methods`` listed under ``tag``, in place of any earlier list."""
+    other_tags = {name: value for name, value in tags.items() if name not in (PERIODIC_TAG, RUNNING_TAG)}
+    return {**other_tags, tag: ",".join(sorted(methods))} if methods else other_tags
 
 
 def _listed(node: NodeInfo, tag: str) -> list[str]:

@@ -13,7 +13,7 @@ from rpcnet.events import NodeInfo
 from rpcnet.service import BUILTIN_PREFIX
 
 NOT_READY_TAG = "rpcnet.not_ready"
-"""Its value is ``ALL_SERVICES``, or names of services with commas between them."""
+"""The tag whose value is ``ALL_SERVICES``, or the names of the services that are not ready, separated by commas."""
 ALL_SERVICES = "*"
 
 
@@ -26,15 +26,16 @@ class Tagged(Protocol):
 
 
 def with_readiness(tags: Mapping[str, str], not_ready: Collection[str]) -> dict[str, str]:
-    """Return a node's tags with the services that are not ready, or ``ALL_SERVICES``."""
-    own = {name: value for name, value in tags.items() if name != NOT_READY_TAG}
-    return {**own, NOT_READY_TAG: ",".join(sorted(not_ready))} if not_ready else own
+    """Return a node's tags with ``not_ready``, which are names of services or ``ALL_SERVICES``, as the tag's value."""
+    other_tags = {name: value for name, value in tags.items() if name != NOT_READY_TAG}
+    return {**other_tags, NOT_READY_TAG: ",".join(sorted(not_ready))} if not_ready else other_tags
 
 
 def is_ready(node: Tagged, service: str | None) -> bool:
-    """Return whether a node should get calls of a service or, for None, of any."""
+    """Return whether a node should get calls of a service. For None, only a mark for all services counts."""
     listed = node.tags.get(NOT_READY_TAG)
     if listed is None or (service is not None and service.startswith(BUILTIN_PREFIX)):
+        # Built-in services, such as health, are always ready.
         return True
     return listed != ALL_SERVICES and service not in listed.split(",")
 

@@ -1,13 +1,17 @@
 """The registry: immutable snapshots of all known nodes, which are read without locks.
 
+Every call asks which nodes offer its service and match its selector, which is a condition on tags. These nodes are its
+*workers*. :class:`RegistryMachine` follows the events of membership, and :class:`RegistrySnapshot` answers such
+questions for one moment. A node is *usable* while it is alive or suspect, and *degraded* if its event loop stalls.
+
 The rules of this file:
 
 * A snapshot caches the results of selectors, so a selector is evaluated once per change of the cluster, not per call.
-* A snapshot is built and sorted when it is first read. Until then it is an earlier state, which many snapshots share,
-  and the changes since. So a join costs about the same in a cluster of any size.
-* Events are applied in order; one that is older than the known state of its node is ignored.
-* Calls go to alive nodes. Suspected nodes are used if no alive one matches, failed and departed ones never. A draining
-  node advertises no services, so it is not a worker.
+* A snapshot is only built and sorted when it is first read. Until then, it consists of an earlier state, which many
+  snapshots share, and the few changes since. So a join does not copy the whole table.
+* Events are applied in order. An event that is older than the known state of its node is ignored.
+* Calls go to alive nodes. Suspected nodes are used if no alive node matches, and failed or departed nodes never. A
+  draining node advertises no services, so it is not a worker.
 """
 
 from __future__ import annotations
@@ -54,6 +58,8 @@ class RegistrySnapshot:
     def __init__(self, nodes: Iterable[NodeInfo] = (), since: Mapping[str, float] = MappingProxyType({})) -> None:
         self._known: Mapping[str, _Entry] = {node.id: (node, since.get(node.id)) for node in nodes}
         self._changed: Mapping[str, _Entry | None] = {}
+        """The entries that replace the ones in ``_known``; None marks a forgotten node."""
+        # The other attributes are caches, which are filled on first use.
         self._nodes: tuple[NodeInfo, ...] | None = None
         self._since: Mapping[str, float] | None = None
         self._by_name: Mapping[str, NodeInfo] | None = None
@@ -140,13 +146,13 @@ class RegistrySnapshot:
             The same arguments return the same tuple for the lifetime of the snapshot.
         """
         key = (service, where)
-        found = self._selected.get(key)
-        if found is None:
-            found = self._selected[key] = self._select(service, where)
-        return found
+        workers = self._selected.get(key)
+        if workers is None:
+            workers = self._selected[key] = self._select(service, where)
+        return workers
 
     def ready_workers(self, service: str | None, where: Selector, *, degraded: bool = False) -> tuple[NodeInfo, ...]:
-        """Return the nodes that a balanced call may go to: as :meth:`workers`, but alive and ready ones come first.
+        """Return the nodes that a balanced call may go to: like :meth:`workers`, but preferring nodes that are ready.
 
         With ``degraded``, degraded nodes count like the others.
         """
@@ -162,7 +168,11 @@ class RegistrySnapshot:
         return found
 
     def key_owners(self, service: str, where: Selector, suspected_after: float) -> tuple[NodeInfo, ...]:
-        """Return the ready workers, with the degraded ones and those that were only suspected after a given time."""
+        """Return the nodes among which the keys of a service are divided.
+
+        A key's state is on its owner, so keys do not leave a node for a short stall. The result therefore has the ready
+        workers, including the degraded ones, and the ones that have only become suspect after ``suspected_after``.
+        """
         ready = self.ready_workers(service, where, degraded=True)
         if self._suspects is None:
             self._suspects = [
@@ -208,8 +218,11 @@ class RegistryMachine:
 
     def __init__(self) -> None:
         self._entries: dict[str, _Entry] = {}
+        """The current state."""
         self._known: Mapping[str, _Entry] = {}
+        """An earlier copy of ``_entries``, which is never modified, so that snapshots can share it."""
         self._changed: dict[str, _Entry | None] = {}
+        """What has changed since that copy."""
         self._snapshot: RegistrySnapshot | None = RegistrySnapshot()
 
     def apply(self, event: ClusterEvent) -> bool:
@@ -255,6 +268,7 @@ class RegistryMachine:
     def snapshot(self) -> RegistrySnapshot:
         """Return the current state of all nodes; the same object until something changes."""
         if self._snapshot is None:
+            # Each snapshot copies the changes. At the square root of the table's size, one full copy becomes cheaper.
             if len(self._changed) ** 2 > len(self._entries):
                 self._known = self._entries.copy()
                 self._changed = {}
