@@ -21,7 +21,9 @@ _ROUNDING = 0.001  # A time that is only this share of an interval ahead counts 
 
 def earlier(a: float | None, b: float | None) -> float | None:
     """Return the earlier of two times, where None means never."""
-    return b if a is None or (b is not None and b < a) else a
+    if a is None:
+        return b
+    return b if b is not None and b < a else a
 
 
 class WakeUps:
@@ -66,7 +68,13 @@ class Timers(Generic[K]):
         self._count += 1
         heapq.heappush(self._heap, (at, self._count, key))
         if len(self._heap) > _SMALL_HEAP + 2 * len(self._due):
-            self._heap = list({entry[2]: entry for entry in self._heap if self._due.get(entry[2]) == entry[0]}.values())
+            # Keep one entry for each timer that is set.
+            current = {
+                entry_key: (entry_at, serial, entry_key)
+                for entry_at, serial, entry_key in self._heap
+                if self._due.get(entry_key) == entry_at
+            }
+            self._heap = list(current.values())
             heapq.heapify(self._heap)
 
     def cancel(self, key: K) -> None:
@@ -89,6 +97,6 @@ class Timers(Generic[K]):
         at = self.next()
         if at is None or at > now:
             return None
-        key = heapq.heappop(self._heap)[2]
+        _, _, key = heapq.heappop(self._heap)
         del self._due[key]
         return key, at

@@ -70,7 +70,8 @@ class Window:
             shift = min(number - self.highest, _WINDOW)
             return Window(boot_id, number, (self.mask << shift | 1) & ((1 << _WINDOW) - 1))
         behind = self.highest - number
-        if behind >= _WINDOW or self.mask >> behind & 1:
+        is_seen = behind >= _WINDOW or self.mask >> behind & 1
+        if is_seen:
             return None
         return Window(boot_id, self.highest, self.mask | 1 << behind)
 
@@ -128,7 +129,9 @@ class EventOrder:
         Returns:
             The events to deliver now; None if the event has been seen before.
         """
-        sender, boot_id, number = event.identity.sender, event.identity.boot_id, event.identity.number
+        sender = event.identity.sender
+        boot_id = event.identity.boot_id
+        number = event.identity.number
         heard = self._heard.get(sender)
         delivered = list[Event]()
         if heard is None or boot_id > heard.boot_id:
@@ -160,7 +163,8 @@ class EventOrder:
         heard = self._heard[sender]
         number = heard.next
         while number in held:
-            delivered.append(held.pop(number)[0])
+            event, _ = held.pop(number)
+            delivered.append(event)
             number += 1
         if delivered:
             self._n_held -= len(delivered)
@@ -213,28 +217,29 @@ class EventOrder:
 
     def missing(self, now: float) -> list[tuple[Identity, int]]:
         """Return the gaps to request now, each as its first event and the number of events."""
-        rows: list[tuple[Identity, int]] = []
+        requests: list[tuple[Identity, int]] = []
         for sender, at in self._ask_at.items():
             if at <= now:
                 self._ask_at[sender] = now + self._interval
-                rows += self._gaps(sender, now - self._gossip_delay() + _ROUNDING)
-        return rows
+                requests += self._gaps(sender, now - self._gossip_delay() + _ROUNDING)
+        return requests
 
     def _gaps(self, sender: str, until: float) -> list[tuple[Identity, int]]:
         """Return the gaps of a sender before the events that arrived by ``until``, split to fit into requests."""
         heard = self._heard[sender]
         held = self._held[sender]
-        rows: list[tuple[Identity, int]] = []
+        requests: list[tuple[Identity, int]] = []
         first = heard.next
-        for number in sorted(number for number, (_, at) in held.items() if at <= until):
-            while first < number and len(rows) < _MAX_REQUESTS:
-                if first not in held:
-                    count = next((n for n in range(1, MAX_MISSING) if first + n in held), MAX_MISSING)
-                    rows.append((Identity(sender, heard.boot_id, first), count))
-                    first += count
-                else:
+        for number in sorted(number for number, (_, arrived_at) in held.items() if arrived_at <= until):
+            while first < number and len(requests) < _MAX_REQUESTS:
+                if first in held:
                     first += 1
-        return rows
+                    continue
+                # The request ends before the next held event, or at the limit.
+                count = next((n for n in range(1, MAX_MISSING) if first + n in held), MAX_MISSING)
+                requests.append((Identity(sender, heard.boot_id, first), count))
+                first += count
+        return requests
 
 
 _ROUNDING = 1e-6
@@ -242,7 +247,9 @@ _ROUNDING = 1e-6
 
 
 def _oldest(held: Mapping[int, tuple[Event, float]]) -> float:
-    return next(iter(held.values()))[1]
+    """Return when the event arrived that has been held longest."""
+    _, arrived_at = next(iter(held.values()))
+    return arrived_at
 
 
 _MAX_KEPT = 1024  # Enough for publishing at full speed while a gap may still be requested; up to 600 bytes each.
@@ -315,10 +322,10 @@ class EventRepair:
         first = missing.identity.number
         numbers = range(first, first + missing.count)
         if is_own:
-            found = [self._kept[number].data for number in numbers if number in self._kept]
+            available = [self._kept[number].data for number in numbers if number in self._kept]
         else:
             wanted = [attrs.evolve(missing.identity, number=number) for number in numbers]
-            found = [self._others[identity] for identity in wanted if identity in self._others]
-        found = found[: _PER_INTERVAL - self._n_sent]
-        self._n_sent += len(found)
-        return [Send(missing.node, source, data) for data in found]
+            available = [self._others[identity] for identity in wanted if identity in self._others]
+        available = available[: _PER_INTERVAL - self._n_sent]
+        self._n_sent += len(available)
+        return [Send(missing.node, source, data) for data in available]

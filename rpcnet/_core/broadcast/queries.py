@@ -320,12 +320,13 @@ class SentQueries:
             ConfigError: the query is too large. Nothing has changed.
         """
         local = self._local()
-        identity, where = Identity(local.id, local.boot_id, command.number), Selector.parse(command.where)
+        identity = Identity(local.id, local.boot_id, command.number)
+        where = Selector.parse(command.where)
         query = Query(identity, command.deadline - now, local.address, where, command.name, command.payload)
         expected = tuple(node.id for node in self._members() if node.is_usable and where.matches(node.tags))
         sent = SentQuery(command, identity, encode_query(query), expected)
         again_at = now + spread_time(self._config, len(self._members()))
-        entry = _OpenQuery(sent, dict.fromkeys(expected), {}, {}, again_at)
+        entry = _OpenQuery(sent, missing=dict.fromkeys(expected), receipts={}, answers={}, again_at=again_at)
         if not expected or command.deadline <= now:
             return entry.end()
         self._open[command.number] = entry
@@ -346,13 +347,16 @@ class SentQueries:
         Returns:
             The acknowledgement, and the end of the query if this was the last answer.
         """
-        identity, node, is_answer = reply.identity, reply.node, reply.payload is not None
+        identity = reply.identity
+        node = reply.node
+        is_answer = reply.payload is not None
         ack = [Send(node, source, encode_reply_ack(ReplyAck(identity, node, for_answer=is_answer)))]
         entry = self._open.get(identity.number)
         if entry is not None and entry.sent.identity != identity:
             entry = None  # The reply is for an earlier process, whose query had the same number.
         if entry is None or (node not in entry.receipts and len(entry.receipts) >= self._most_replies()):
-            self.late += is_answer
+            if is_answer:
+                self.late += 1
             return ack, []
         if node not in entry.receipts:
             entry.receipts[node] = None

@@ -90,7 +90,7 @@ class UserQueue(TransmitQueue[Key, Waiting]):
         self._add(key, waiting)
         self.waiting_bytes += len(waiting.data) + STRING_OVERHEAD
         if waiting.is_own:
-            self.n_own = self.n_own + 1
+            self.n_own += 1
             self._own = None
 
     def discard(self, key: Key) -> Waiting | None:
@@ -99,7 +99,7 @@ class UserQueue(TransmitQueue[Key, Waiting]):
         if waiting is not None:
             self.waiting_bytes -= len(waiting.data) + STRING_OVERHEAD
             if waiting.is_own:
-                self.n_own = self.n_own - 1
+                self.n_own -= 1
                 self._own = None
         return waiting
 
@@ -123,10 +123,11 @@ class UserQueue(TransmitQueue[Key, Waiting]):
                     gone.append(key)
                     continue
                 size = len(waiting.data) + STRING_OVERHEAD
-                for at, room in enumerate(rooms):
-                    if size <= room and len(taken[at]) < _MAX_STRINGS:
-                        rooms[at] -= size
-                        taken[at].append(_leaving(waiting, now))
+                # Put the string into the first datagram that has room for it.
+                for index, room in enumerate(rooms):
+                    if size <= room and len(taken[index]) < _MAX_STRINGS:
+                        rooms[index] -= size
+                        taken[index].append(_as_sent(waiting, now))
                         chosen.append(key)
                         break
         for key in gone:
@@ -136,5 +137,6 @@ class UserQueue(TransmitQueue[Key, Waiting]):
         return taken
 
 
-def _leaving(waiting: Waiting, now: float) -> bytes:
+def _as_sent(waiting: Waiting, now: float) -> bytes:
+    """Return the bytes to send now: a query gets its present remaining time."""
     return waiting.data if waiting.deadline is None else with_remaining(waiting.data, waiting.deadline - now)

@@ -65,12 +65,13 @@ class GossipKey:
 
     def variants(self) -> tuple[GossipKey, ...]:
         """Return this key and its substitutes. Their ids all differ, so one of them fits into any ring with room."""
-        found, secret = {self.key_id: self}, self.secret
-        while len(found) < MAX_KEYS:
+        by_id = {self.key_id: self}
+        secret = self.secret
+        while len(by_id) < MAX_KEYS:
             secret = hashlib.blake2b(key=secret, digest_size=KEY_BYTES, person=b"rpcnet key subst").digest()
             substitute = GossipKey.of(secret)
-            found.setdefault(substitute.key_id, substitute)
-        return tuple(found.values())
+            by_id.setdefault(substitute.key_id, substitute)
+        return tuple(by_id.values())
 
 
 def _check_keys(_: object, __: object, keys: tuple[GossipKey, ...]) -> None:

@@ -48,4 +48,5 @@ def is_finishing(nodes: Iterable[NodeInfo], method: str) -> bool:
 def chosen_node(serving: Iterable[NodeInfo], method: str) -> NodeInfo | None:
     """Return the node that runs a method, given the usable nodes with its service; None if none has the method."""
     able = tuple([node for node in serving if not node.is_halted and method in _listed(node, PERIODIC_TAG)])
-    return min(ready_first(able, method.partition(".")[0]), key=lambda node: (node.boot_id, node.name), default=None)
+    service, _, _ = method.partition(".")
+    return min(ready_first(able, service), key=lambda node: (node.boot_id, node.name), default=None)

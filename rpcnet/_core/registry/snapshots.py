@@ -33,6 +33,8 @@ _MAX_REMEMBERED = 256
 
 _Entry: TypeAlias = tuple[NodeInfo, float | None]
 """A node, and the time at which it entered its state."""
+_Selections: TypeAlias = BoundedDict[tuple[str | None, Selector, bool | tuple[str, ...]], tuple[NodeInfo, ...]]
+"""Workers by service, selector, and either the flag ``degraded`` or the ids of the suspects that still count."""
 
 
 class RegistrySnapshot:
@@ -66,9 +68,7 @@ class RegistrySnapshot:
         self._by_service: Mapping[str, tuple[NodeInfo, ...]] | None = None
         self._suspects: list[tuple[str, float]] | None = None
         self._selected: BoundedDict[tuple[str | None, Selector], tuple[NodeInfo, ...]] = BoundedDict(_MAX_REMEMBERED)
-        self._ready: BoundedDict[tuple[str | None, Selector, bool | tuple[str, ...]], tuple[NodeInfo, ...]] | None = (
-            None
-        )
+        self._ready: _Selections | None = None
 
     def __repr__(self) -> str:
         states = ", ".join(f"{node.name}={node.state.value}" for node in self.nodes)
@@ -104,8 +104,10 @@ class RegistrySnapshot:
 
     def get(self, id_or_name: str) -> NodeInfo | None:
         """Return the node with this id or name, or None."""
-        if entry := self._changed.get(id_or_name, self._known.get(id_or_name)):
-            return entry[0]
+        entry = self._changed.get(id_or_name, self._known.get(id_or_name))
+        if entry is not None:
+            node, _ = entry
+            return node
         if self._by_name is None:
             entries = self._entries()
             by_name = {node.name: node for node, _ in entries}
@@ -126,12 +128,12 @@ class RegistrySnapshot:
     def services(self) -> Mapping[str, tuple[NodeInfo, ...]]:
         """Return the usable nodes by service name; services and nodes are sorted by name."""
         if self._by_service is None:
-            found: dict[str, list[NodeInfo]] = {}
+            by_service: dict[str, list[NodeInfo]] = {}
             for node in self.nodes:
                 if node.is_usable:
                     for service in node.services:
-                        found.setdefault(service, []).append(node)
-            self._by_service = MappingProxyType({service: tuple(found[service]) for service in sorted(found)})
+                        by_service.setdefault(service, []).append(node)
+            self._by_service = MappingProxyType({service: tuple(by_service[service]) for service in sorted(by_service)})
         return self._by_service
 
     def workers(self, service: str | None, where: Selector) -> tuple[NodeInfo, ...]:
@@ -159,13 +161,13 @@ class RegistrySnapshot:
         if self._ready is None:
             self._ready = BoundedDict(_MAX_REMEMBERED)
         key = (service, where, degraded)
-        found = self._ready.get(key)
-        if found is None:
+        workers = self._ready.get(key)
+        if workers is None:
             nodes = self.all_workers(service, where)
             alive = tuple([node for node in nodes if node.state is NodeState.ALIVE])
             ready = ready_first(alive or nodes, service)
-            found = self._ready[key] = ready if degraded else best_of(ready)
-        return found
+            workers = self._ready[key] = ready if degraded else best_of(ready)
+        return workers
 
     def key_owners(self, service: str, where: Selector, suspected_after: float) -> tuple[NodeInfo, ...]:
         """Return the nodes among which the keys of a service are divided.
@@ -178,13 +180,15 @@ class RegistrySnapshot:
             self._suspects = [
                 (node.id, at) for node, at in self._entries() if node.state is NodeState.SUSPECT and at is not None
             ]
-        trusted = tuple([node_id for node_id, at in self._suspects if at > suspected_after])
-        if not trusted or self._ready is None:
+        recent_suspects = tuple([node_id for node_id, at in self._suspects if at > suspected_after])
+        if not recent_suspects or self._ready is None:
             return ready
-        key = (service, where, trusted)
+        key = (service, where, recent_suspects)
         if key not in self._ready:
             nodes = [
-                node for node in self.all_workers(service, where) if node.state is NodeState.ALIVE or node.id in trusted
+                node
+                for node in self.all_workers(service, where)
+                if node.state is NodeState.ALIVE or node.id in recent_suspects
             ]
             self._ready[key] = ready_first(tuple(nodes), service) or ready
         return self._ready[key]
@@ -233,15 +237,17 @@ class RegistryMachine:
         """
         if not isinstance(event, NodeEvent):
             return False
-        node, (held, since) = event.node, self._entries.get(event.node.id, _NOTHING)
-        if held is not None and _age(node) < _age(held):
+        node = event.node
+        known, since = self._entries.get(node.id, _NOTHING)
+        if known is not None and _version(node) < _version(known):
             return False
         if isinstance(event, NodeReaped):
-            return self._forget(held)
-        if node == held:
+            return self._forget(known)
+        if node == known:
             return False
-        entry = (node, event.at if _is_new(held, node) else since)
-        self._entries[node.id] = self._changed[node.id] = entry
+        entry = (node, event.at if _has_new_state(known, node) else since)
+        self._entries[node.id] = entry
+        self._changed[node.id] = entry
         self._snapshot = None
         return True
 
@@ -257,11 +263,13 @@ class RegistryMachine:
         """
         fresh: dict[str, _Entry] = {}
         for node in nodes:
-            held, since = self._entries.get(node.id, _NOTHING)
-            fresh[node.id] = (node, now if _is_new(held, node) else since)
+            known, since = self._entries.get(node.id, _NOTHING)
+            fresh[node.id] = (node, now if _has_new_state(known, node) else since)
         if fresh == self._entries:
             return False
-        self._entries, self._known, self._changed = fresh, fresh.copy(), {}
+        self._entries = fresh
+        self._known = fresh.copy()
+        self._changed = {}
         self._snapshot = None
         return True
 
@@ -275,11 +283,12 @@ class RegistryMachine:
             self._snapshot = RegistrySnapshot.after(self._known, self._changed.copy())
         return self._snapshot
 
-    def _forget(self, held: NodeInfo | None) -> bool:
-        if held is None:
+    def _forget(self, known: NodeInfo | None) -> bool:
+        """Remove a node; return whether it was known."""
+        if known is None:
             return False
-        del self._entries[held.id]
-        self._changed[held.id] = None
+        del self._entries[known.id]
+        self._changed[known.id] = None
         self._snapshot = None
         return True
 
@@ -287,10 +296,11 @@ class RegistryMachine:
 _NOTHING: tuple[None, None] = (None, None)
 
 
-def _is_new(held: NodeInfo | None, node: NodeInfo) -> bool:
-    """Return whether a node has changed its state or restarted."""
-    return held is None or (held.state, held.boot_id) != (node.state, node.boot_id)
+def _has_new_state(known: NodeInfo | None, node: NodeInfo) -> bool:
+    """Return whether a node is new, has changed its state, or has restarted."""
+    return known is None or (known.state, known.boot_id) != (node.state, node.boot_id)
 
 
-def _age(node: NodeInfo) -> tuple[int, int]:
+def _version(node: NodeInfo) -> tuple[int, int]:
+    """Return a value that grows when a node restarts or refutes a suspicion."""
     return (node.boot_id, node.incarnation)
