@@ -321,13 +321,16 @@ def _publish(module: object, names: tuple[str, ...]) -> None:
 
 
 def _load(home: str) -> ModuleType:
-    """Import a module of this package, and export the public names of all modules that are loaded now."""
+    """Import the module of this package that is called ``home``, and return it.
+
+    The import may load other modules too, so the public names of all loaded modules are exported afterwards.
+    """
     from ._util.collector import importing  # noqa: PLC0415 - `import rpcnet` loads no other module
 
     with importing():
         module = importlib.import_module(f"{__name__}.{home}")
-    for each, names in _HOMES.items():
-        _publish(sys.modules.get(f"{__name__}.{each}"), names)
+    for module_name, names in _HOMES.items():
+        _publish(sys.modules.get(f"{__name__}.{module_name}"), names)
     return module
 
 
@@ -340,15 +343,20 @@ if not TYPE_CHECKING:  # type checkers would otherwise accept any attribute of r
     def __getattr__(name: str) -> object:
         if name == "__version__":
             return importlib.import_module(f"{__name__}._version").__version__
+        # The name may be a public name, or the name of a module, as in `rpcnet.errors`.
         home = next((home for home, names in _HOMES.items() if name == home or name in names), None)
         if home is None:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         module = _load(home)
-        return globals()[name] if name in _HOMES[home] else module  # a module, as in `rpcnet.errors`
+        return globals()[name] if name in _HOMES[home] else module
 
 
 class _Facade(ModuleType):
-    """The type of this module. It keeps the import of ``service.py`` from replacing the decorator ``service``."""
+    """The type of this module.
+
+    ``rpcnet.service`` is the name of both a decorator and a submodule. When Python imports a submodule, it sets an
+    attribute of that name on the package. This class ignores that assignment, so that the decorator stays in place.
+    """
 
     def __setattr__(self, name: str, value: object) -> None:
         if name != "service" or not isinstance(value, ModuleType):

@@ -1,4 +1,8 @@
-"""``python -m rpcnet``: the command line, or one line that names the missing package."""
+"""The entry point of ``python -m rpcnet`` and of the command ``rpcnet``.
+
+The command line itself is in ``cli/``, and takes long to import. This file does what has to happen before that import.
+For example, it checks that the optional packages of the command line are installed, and names one that is missing.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +17,7 @@ SERVING = ("run", "agent", "gateway", "relay")
 
 
 def main() -> None:
-    """Run the command line; exit with 2 if the extra ``cli`` is not installed.
-
-    ``ping``, the health check, is tried first without most of the command line, which takes much longer to import than
-    to run.
-    """
+    """Run the command line; exit with 2 if the extra ``cli`` is not installed."""
     command = next((word for word in sys.argv[1:] if not word.startswith("-")), "")
     if command not in SERVING:
         _run_command()
@@ -25,7 +25,7 @@ def main() -> None:
     _prepare_serving(command)
     from ._processes.exit_limit import exit_limit  # noqa: PLC0415 - other commands do not need it
 
-    with exit_limit.enforced():
+    with exit_limit.enforced():  # After the signal to stop, the process has a limited time to exit.
         _run_command()
 
 
@@ -35,12 +35,14 @@ def _run_command() -> None:
             sys.stderr.write(f"rpcnet: the command line needs {name}: pip install {' '.join(EXTRA)}\n")
             raise SystemExit(2)
     if sys.argv[1:2] == ["ping"]:
+        # `ping` is the health check, and importing the command line takes much longer than running it. So a fast path
+        # is tried first. It returns either the exit code, or the arguments with which the full command continues.
         from .cli._quick_ping import quick_ping  # noqa: PLC0415 - other commands do not need it
 
-        found = quick_ping(sys.argv[2:])
-        if isinstance(found, int):
-            raise SystemExit(found)
-        sys.argv[2:] = found
+        outcome = quick_ping(sys.argv[2:])
+        if isinstance(outcome, int):
+            raise SystemExit(outcome)
+        sys.argv[2:] = outcome
     from .cli.app import app  # noqa: PLC0415 - the extra may be missing
 
     try:
@@ -50,7 +52,7 @@ def _run_command() -> None:
 
 
 def _prepare_serving(command: str) -> None:
-    """Do what cannot wait for the imports of a command that serves."""
+    """Take the steps of a serving command that cannot wait until the command line has been imported."""
     if command in ("run", "agent"):
         from .cli._first_process import leave_process_one  # noqa: PLC0415 - other commands need neither
         from .cli._hangup import hold_hangup  # noqa: PLC0415

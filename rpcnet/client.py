@@ -1,4 +1,8 @@
-"""The cluster client: chooses a worker for each call, and retries on another one where that is safe."""
+"""The cluster client: chooses a worker for each call, and retries on another worker where that is safe.
+
+A *worker* is a node that serves the service in question. This file is the public interface of the client. The calls
+themselves are made by ``ClusterCaller`` in ``_clients/cluster_caller.py``.
+"""
 
 from __future__ import annotations
 
@@ -58,21 +62,21 @@ class ClientHost:
     endpoint: Endpoint
     """Owns the connections."""
     config: RpcConfig
-    """Limits."""
+    """The limits of the RPC layer."""
     rng: Random
     """The client's own random generator."""
     rtt: Callable[[str], float | None] = attrs.field(default=lambda _node_id: None)
     """Estimates the round-trip time to a node."""
     own_tags: Callable[[], Mapping[str, str]] = dict
-    """Returns the tags of the node; empty if there is not a node."""
+    """Returns the tags of the client's node; empty for a client without a node."""
     own_id: str = ""
-    """The id of the node; empty if there is not a node."""
+    """The id of the client's node; empty for a client without a node."""
     own_services: Callable[[], Collection[str]] = tuple
-    """Returns the names of its services, also while it drains."""
+    """Returns the names of the services of the client's node, even while that node drains."""
     hooks: tuple[Middleware[ClientCall], ...] = ()
-    """Run outside the middleware of each client."""
+    """The hooks that run around every call of every client of the node, outside the client's own middleware."""
     demand: UnseenDemand = attrs.field(factory=UnseenDemand, kw_only=True)
-    """Counts the waiting calls that no worker knows of."""
+    """Counts the calls that wait in the clients and have not been reported to any worker."""
 
 
 class ClientOwner(Protocol):
@@ -90,7 +94,8 @@ class ClusterClient:
         balancing: chooses among the matching workers; by default the owner of a key, and otherwise the least busy.
         retry: when a failed attempt is retried.
         hedge: when a slow call is also sent to a second worker; by default, never.
-        breaker: fixed numbers of failures that eject a worker; by default, only those that fail more than others are.
+        breaker: ejects a worker after a fixed number of failures. By default, a worker is only ejected if it fails more
+            often than the other workers.
         limit: how many calls may be in flight on each worker, and how many may wait; None for the workers' own limits.
         middleware: runs around every call of this client, the outermost first; see :class:`Middleware`.
 
@@ -191,9 +196,10 @@ class ClusterClient:
             timeout: seconds that each call may take, with its retries; it then raises ``DeadlineExceeded``.
             where: a selector over the tags of the workers.
             node: the name or id of a single node to call.
-            key: calls with the same key go to the same process; it takes the place of a declared one.
+            key: calls with the same key go to the same process. It replaces a key that the method declares.
             wait_for_worker: seconds to wait while no worker matches; 0 raises immediately.
-            metadata: text by name, sent with every call; the handler reads it from ``current_call().metadata``.
+            metadata: a ``dict[str, str]`` that is sent with every call. The handler reads it from
+                ``current_call().metadata``.
 
         Raises:
             ConfigError: the class is not a service, or an option is wrong.
@@ -210,7 +216,10 @@ class ClusterClient:
         return self._stubs.make(service, timeout, metadata, **options)
 
     async def _call_without_middleware(self, method: Any, *args: object) -> Any:
-        """Call a unary method of a stub for rpcnet itself. Middleware might ask for a user's token, or add one."""
+        """Call a unary method of a stub on behalf of rpcnet itself.
+
+        The call skips the application's middleware, which might ask for a user's token, or add one.
+        """
         return await self._caller.call(method.target.changed(is_inside_layers=True), *args)
 
     def open_nursery(
@@ -231,7 +240,7 @@ class ClusterClient:
         Args:
             where: a selector over the tags of the workers.
             wait_for_worker: seconds that a child waits while no worker matches.
-            concurrency: how many children run at once; the others queue. None for all.
+            concurrency: how many children run concurrently; the others queue. None for no limit.
             cleanup_timeout: seconds that the handlers of cancelled children get to finish; the block waits for them.
 
         Raises:
@@ -265,7 +274,7 @@ class ClusterClient:
             workers=lambda: self._registry.snapshot().workers(name, selector),
             subscribe=self._registry.subscribe,
             policy=policy_or_none("policy", policy, WarmPolicy) or WarmPolicy(),
-            interval=self._host.config.idle_timeout / 3,
+            interval=self._host.config.idle_timeout / 3,  # Often enough that no connection is closed as idle.
             salt=self._host.rng.getrandbits(32),
         )
         return Block(block.kept(), "async with client.keep_warm(...):", self._caller.thread)
@@ -342,7 +351,7 @@ class ClusterClient:
             args: the arguments.
             where: a selector over the tags of the workers.
             within: seconds after which the answers so far are returned, without an error; None to wait for all of them.
-            concurrency: how many workers are called at once.
+            concurrency: how many workers are called concurrently.
 
         Returns:
             For each node, its result or the :class:`RpcNetError` that its call raised; empty if no worker matches. A
@@ -364,7 +373,8 @@ class ClusterClient:
             target.name[0], target.where
         )
 
-        args, _ = copied_arguments(target.codec, args, {})  # the calls start later, in other tasks
+        # The calls start later, in other tasks, and the application could change the arguments in the meantime.
+        args, _ = copied_arguments(target.codec, args, {})
 
         def call(node: NodeInfo) -> Awaitable[Any]:
             pinned = caller_of(self._caller, attrs.evolve(target, node=node.id), self._host.config)(*args)
@@ -373,5 +383,6 @@ class ClusterClient:
         results = await call_each(nodes, call, method=target.full_name, within=within, concurrency=concurrency)
         if not self._has_warned_of_processes:
             self._has_warned_of_processes = warn_of_processes(self._host.endpoint, target, nodes)
+        # The calls may have revealed further incompatible versions.
         compatible = self._caller.compatible(target, len(args), nodes)
         return {node: results[node] for node in compatible or nodes}

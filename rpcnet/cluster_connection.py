@@ -1,4 +1,7 @@
-"""A client of a cluster, for programs that are not members."""
+"""``rpcnet.connect_cluster``: a client of a cluster, for programs that are not members.
+
+This file checks the arguments. ``_assembly/client.py`` builds and runs the client.
+"""
 
 from __future__ import annotations
 
@@ -59,8 +62,8 @@ def connect_cluster(
     """Open a client of a cluster without becoming a member of it.
 
     ``async with rpcnet.connect_cluster(["10.0.0.1:7946"]) as client: printing = client.stub(Printing)``. The client
-    works like that of a node: it sees every node with its services, balances, retries and avoids suspected nodes. But
-    it is invisible to the cluster: it takes no part in gossip, is not probed, and uses its own UDP port only for
+    works like the client of a node: it sees every node with its services, balances, retries and avoids suspected nodes.
+    But it is invisible to the cluster: it takes no part in gossip, is not probed, and uses its own UDP port only for
     outgoing connections.
 
     Entering is a checkpoint. It tries the seeds in order, starting the next one after half a second, and follows the
@@ -74,11 +77,11 @@ def connect_cluster(
 
     Args:
         seeds: where to find nodes: addresses, ``"host:port"``, and everything else that :class:`Node` accepts. Names,
-            files and other sources are queried while entering, and every 30 seconds after that. Each may take 15
-            seconds, but delays the others for ``config.connect_timeout`` at most. All nodes must use the same address
-            family, IPv4 or IPv6, which is detected while entering. Or only relays:
-            ``"ws://host:port"`` or ``"wss://host"``.
-        join: with ``"background"``, it opens even if no seed answers, and keeps trying; calls raise ``NoWorkers``.
+            files and other sources are queried while entering, and every 30 seconds after that. Each source may take 15
+            seconds, but delays the other seeds by ``config.connect_timeout`` at most. All nodes must use the same
+            address family, IPv4 or IPv6, which is detected while entering. Alternatively, the list may consist only of
+            relays: ``"ws://host:port"`` or ``"wss://host"``.
+        join: with ``"background"``, entering succeeds without a seed. Calls raise ``NoWorkers`` until a seed answers.
         name: the name in the client's certificate; default ``"client-<6 random letters>"`` or, with
             :meth:`Security.files`, the one in the given certificate.
         security: the credentials and what is verified; default :meth:`Security.default`.

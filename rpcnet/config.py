@@ -1,8 +1,12 @@
-"""Settings: what each costs, its sane range, and how it relates to the others.
+"""The settings of nodes, servers and clients.
+
+The docstring of each field says what the setting costs, which values are sensible, and how it relates to other
+settings. ``make format`` copies the first paragraph of each docstring into the tables of the manual.
 
 The rules of this file:
 
-* Durations are seconds, sizes are bytes; every field is checked on construction and says its rule when it is broken.
+* Durations are in seconds, and sizes are in bytes.
+* Every field is checked on construction. The error for an invalid value states the rule that the value breaks.
 * A profile (:meth:`NodeConfig.local`, :meth:`NodeConfig.lan`, :meth:`NodeConfig.wan`) is a starting point;
   ``attrs.evolve`` changes single fields.
 """
@@ -23,7 +27,12 @@ from .quorum import KeepMajority, KeepOldest, LeaseQuorum, QuorumStrategy, Stati
 __all__ = ["DetectorConfig", "GossipConfig", "NodeConfig", "PartitionConfig", "RpcConfig", "SupervisionConfig"]
 
 HIGHEST_MESSAGE_BYTES = 1 << 30
+"""The highest value that ``RpcConfig.max_message_bytes`` may have."""
 _LEAST_HANDSHAKE_BYTES = 32 << 10
+"""The buffer that each incomplete handshake must be allowed to use."""
+
+
+# --- validators and converters, in the form that attrs calls them
 
 
 def _is_bool(instance: object, attribute: attrs.Attribute[Any], value: Any) -> None:
@@ -47,8 +56,8 @@ def _is_limits(instance: object, attribute: attrs.Attribute[Any], value: Any) ->
     name = f"{type(instance).__name__}.{attribute.name}"
     if not isinstance(value, Mapping):
         raise ConfigError(f"{name} = {value!r}: must be numbers by the name of a service or method, or None")
-    for called, most in value.items():
-        check_whole(f"{name}[{called!r}]", most, 1, 1_000_000)
+    for limited_name, limit in value.items():
+        check_whole(f"{name}[{limited_name!r}]", limit, 1, 1_000_000)
 
 
 def _is_queue_timeout(instance: object, attribute: attrs.Attribute[Any], value: Any) -> None:
@@ -57,6 +66,7 @@ def _is_queue_timeout(instance: object, attribute: attrs.Attribute[Any], value: 
 
 
 def _names(value: Any) -> Any:
+    """Convert a collection of names to a tuple. Any other value is returned unchanged, for the validator to judge."""
     return tuple(value) if isinstance(value, Iterable) and not isinstance(value, str) else value
 
 
@@ -88,21 +98,21 @@ class GossipConfig:
     gossip_fanout: int = attrs.field(default=3, validator=_between(1, 16))
     """Nodes that receive each gossip round.
 
-    A higher value costs and accelerates as much as a shorter interval, but sends all datagrams at once. Use 3 or 4;
-    with 1, updates may not reach all nodes.
+    A higher value has the same cost and the same benefit as a shorter interval, but sends its datagrams in bursts. Use
+    3 or 4; with 1, updates may not reach all nodes.
     """
     transmit_multiplier: int = attrs.field(default=4, validator=_between(1, 16))
     """A node sends an update ``max(8, transmit_multiplier * ceil(log10(N + 1)))`` times in a cluster of N nodes.
 
-    This is SWIM's lambda. Full comparisons repair what gossip misses at 4. A higher value increases the cost of every
-    change proportionally.
+    This is SWIM's lambda. With the default of 4, gossip misses a node occasionally, and the comparisons of
+    ``sync_interval`` repair that. A higher value increases the cost of every change proportionally.
     """
     sync_interval: float = attrs.field(default=30.0, validator=_between(1, 3600))
     """Seconds between comparisons of the full member list with a random node, which repair what gossip missed.
 
-    If a tenth of the cluster joined or left, the next one follows within seconds. A comparison is skipped if the latest
-    answer to a probe shows that both lists are equal. Above 32 members, the interval grows with each doubling of the
-    cluster. Use 15 to 60.
+    If a tenth of the cluster has joined or left, the next comparison follows within seconds. A comparison is skipped if
+    the latest answer to a probe shows that both lists are equal. Above 32 members, the interval grows with each
+    doubling of the cluster. Use 15 to 60.
     """
     heal_interval: float = attrs.field(default=10.0, validator=_between(0.5, 3600))
     """Seconds between attempts to reach a seed or a failed node. These attempts heal partitions.
@@ -111,26 +121,26 @@ class GossipConfig:
     costs a handshake.
     """
     refresh_interval: float = attrs.field(default=300.0, validator=_between(1, 86400))
-    """Seconds between announcements of a node that it is alive. They are sent with probes and answers.
+    """Seconds between a node's announcements that it is alive. They are sent with probes and their answers.
 
-    Each takes 23 bytes, six times per receiving node. A member that is silent for three times this long is probed
-    immediately.
+    An announcement takes 23 bytes, and each node receives it six times. A member that has been silent for three times
+    this interval is probed immediately.
     """
     refresh_per_member: float = attrs.field(default=5.0, validator=_between(0.01, 60))
-    """Seconds of ``refresh_interval`` per member, if that is longer.
+    """Seconds per member. If this times the number of members exceeds ``refresh_interval``, it is used instead.
 
-    All members together therefore send at most about one announcement in five seconds. With a lower value, the idle
-    traffic of a large cluster grows with its size.
+    By default, all members together therefore send at most about one announcement in five seconds. With a lower value,
+    the idle traffic of a large cluster grows with its size.
     """
     dead_reap_after: float = attrs.field(default=86400.0, validator=_between(10, 31536000))
     """Seconds for which a failed or departed node is remembered, so that old updates cannot revive it.
 
-    After a longer separation, the others accept what a node knows only if they can reach the node itself. Each departed
-    node takes two kilobytes, and at most ``max_members`` are remembered. The time is never less than ``4 *
-    refresh_per_member`` per member, and should be more than four times ``refresh_interval``.
+    If a node was separated from the cluster for longer than this, the other nodes accept its records only if they can
+    reach the node itself. Each departed node takes two kilobytes, and at most ``max_members`` are remembered. The time
+    is never less than ``4 * refresh_per_member`` per member, and should be more than four times ``refresh_interval``.
     """
     max_members: int = attrs.field(default=100_000, validator=_between(2, 10_000_000))
-    """Further members are ignored. This limits the memory that a misbehaving member can occupy on others."""
+    """Members beyond this number are ignored. This limits the memory that a misbehaving member can occupy on others."""
     max_metadata_bytes: int = attrs.field(default=64 << 10, validator=_between(512, 128 << 10))
     """Largest encoded tags and services of a node. Use the same value on all nodes.
 
@@ -139,37 +149,38 @@ class GossipConfig:
     MB. A node stores at most 64 MiB of such metadata.
     """
     max_event_bytes: int = attrs.field(default=512, validator=_between(16, 560))
-    """Largest name and payload, together, of a user event or query. They are sent as one string in a datagram.
+    """Largest size of the name and the payload of a user event or query together.
 
-    A query shares the 600 bytes of this string with its selector and the address of its sender.
+    They are sent as one string of at most 600 bytes in a datagram. For a query, that string also contains the selector
+    and the address of the sender.
     """
     max_answer_bytes: int = attrs.field(default=512, validator=_between(0, 550))
     """Largest answer to a query."""
     max_waiting_events: int = attrs.field(default=64, validator=_between(1, 10_000))
-    """Events and queries of all nodes that may wait for their first round before ``publish`` waits.
+    """Events and queries, from any sender, that may wait for their first gossip round. Beyond this, ``publish`` waits.
 
     Must be below ``max_queued_events``.
     """
     max_queued_events: int = attrs.field(default=1024, validator=_between(2, 100_000))
-    """Events and queries of all nodes that a node forwards at once, and as many held back to restore their order.
+    """Events and queries, from any sender, that a node keeps for forwarding. As many may wait to be put in order.
 
-    Each takes up to 600 bytes. Beyond the limit, the one that was sent most often is dropped and counted.
+    Each takes up to 600 bytes. Beyond the limit, the event that was sent most often is dropped and counted.
     """
     event_gap_timeout: float = attrs.field(default=3.0, validator=_between(0.05, 600))
-    """Seconds for which an event waits for an earlier one of the same sender, which is then skipped.
+    """Seconds for which an event waits for a missing earlier event of its sender. Then the missing one is skipped.
 
     Use the time in which an update reaches all nodes: about fifteen times ``gossip_interval``.
     """
     max_event_senders: int = attrs.field(default=4096, validator=_between(1, 1_000_000))
-    """Senders whose received events are remembered, about 200 bytes each. The longest silent one is dropped first."""
+    """Senders whose received events are remembered, about 200 bytes each. The least recent sender is dropped first."""
     query_timeout_factor: float = attrs.field(default=16.0, validator=_between(1, 1000))
     """A query without a timeout waits ``query_timeout_factor * gossip_interval * ceil(log10(N + 1))`` seconds."""
     max_query_timeout: float = attrs.field(default=60.0, validator=_between(0.1, 3600))
     """Longest timeout of a query."""
     query_relays: int = attrs.field(default=2, validator=_between(0, 8))
-    """Other nodes that also forward a reply, from the second attempt on, if it is not acknowledged."""
+    """Other nodes through which a reply to a query is also sent, if its first attempt was not acknowledged."""
     max_query_answers: int = attrs.field(default=100_000, validator=_between(1, 10_000_000))
-    """Replies kept per query, but never more than the number of members plus 64 that are not known yet."""
+    """Replies kept per query. The limit is also the number of members, plus 64 for nodes that are not known yet."""
 
     def __attrs_post_init__(self) -> None:
         """Check the fields against each other."""
@@ -192,7 +203,7 @@ class DetectorConfig:
     centre, 3 between continents. Must not be above ``pause_tolerance``.
     """
     indirect_probes: int = attrs.field(default=3, validator=_between(0, 16))
-    """Other nodes that are asked, twice, to probe a node that did not answer twice.
+    """Other nodes that are asked to probe a node after it has missed two pings. They are asked twice.
 
     This is SWIM's k. It costs nothing while nodes answer, then about ten datagrams per helper. With 0, a single broken
     link looks like a failed node; more than 4 adds little. Use 3, or 4 between continents.
@@ -211,7 +222,7 @@ class DetectorConfig:
     often without reason, which costs gossip. Use 1.5 to 3. Must not be above ``conviction_phi``.
     """
     conviction_phi: float = attrs.field(default=8.0, validator=_between(1, 32))
-    """Combined evidence at which a suspected node is declared failed, before an addition for large clusters.
+    """Combined evidence at which a suspected node is declared failed. Large clusters add a margin to this value.
 
     8 is the usual threshold of accrual detectors, and three or four accusers reach it. A higher value needs more
     accusers, and takes four times as long if there are too few. Use 6 to 12.
@@ -263,14 +274,14 @@ class RpcConfig:
     max_running_handlers: int = attrs.field(default=10_000, validator=_between(1, 1_000_000))
     """Handlers that may run concurrently on this node. Further calls wait.
 
-    Handlers that never suspend and those of built-in services do not count.
+    Handlers that never suspend do not count, and neither do the handlers of built-in services.
     """
     method_limits: Mapping[str, int] | None = attrs.field(default=None, validator=_is_limits, hash=False)
     """Concurrency limits of individual services and methods on this node: ``{"Printing.submit": 2}``.
 
     Further calls are refused with ``ResourceExhausted``, and clients retry them on another node. A name is
-    ``"service"``, for all of its methods together, or ``"service.method"``. If the node does not serve it, the node
-    does not start.
+    ``"service"``, for all of its methods together, or ``"service.method"``. A node does not start if it does not serve
+    one of the names.
     """
     max_watchers: int = attrs.field(default=4096, validator=_between(1, 1_000_000))
     """Open streams of built-in services, from clients that follow the cluster or watch health. Others are refused."""
@@ -279,8 +290,8 @@ class RpcConfig:
     queue_timeout: float | None = attrs.field(default=None, validator=_is_queue_timeout)
     """Seconds for which a call may wait for a slot, a handler, a thread, a batch or room for a loaded value.
 
-    Then it is refused. None means no limit, except for 30 seconds while no worker process runs, or while streams and
-    nested calls hold all threads.
+    A call that has waited for longer is refused. None means no limit, with one exception: a call waits for at most 30
+    seconds while no worker process runs, or while streams and nested calls hold all threads.
     """
     refuse_late_calls: bool = attrs.field(default=True, validator=_is_bool)
     """Whether an overloaded node refuses calls that would miss their deadline, so that other nodes can take them."""
@@ -289,9 +300,10 @@ class RpcConfig:
     deadlock_timeout: float | None = attrs.field(
         default=None, validator=attrs.validators.optional(_between(0.01, 3600))
     )
-    """Seconds for which all those threads may wait in blocking clients before as many further calls start.
+    """Seconds for which all handler threads may wait in blocking clients. Then up to ``max_threads`` more calls start.
 
-    For recursion through HTTP or a queue. None means 30 seconds, and only calls of other methods.
+    This resolves a deadlock in which handlers wait for calls that need a thread of the same node, for example through
+    HTTP or a queue. None means 30 seconds, after which only calls of other methods start.
     """
     blocked_warning: float = attrs.field(default=1.0, validator=_between(0.001, 3600))
     """Seconds for which a handler may block the event loop before the log names it."""
@@ -300,8 +312,8 @@ class RpcConfig:
     max_unauthenticated: int = attrs.field(default=256, validator=_between(1, 1_000_000))
     """Connections with an incomplete handshake. Further ones are refused.
 
-    At most a quarter of them may come from unverified addresses. Further clients first receive a token, which costs
-    them a round trip. A single address may have a quarter as well.
+    At most a quarter of these connections may come from unverified addresses. Further clients first receive a token to
+    verify their address, which costs them a round trip. A single address may also have at most a quarter.
     """
     max_unauthenticated_bytes: int = attrs.field(default=16 << 20, validator=_between(65536, 1 << 40))
     """Bytes of datagrams that connections with an incomplete handshake may buffer here, in equal shares.
@@ -327,18 +339,20 @@ class RpcConfig:
     window_growth_bytes: int = attrs.field(default=32 << 20, validator=_between(0, 1 << 30))
     """Bytes by which the stream windows of one connection may grow together, and by which its watermark may grow.
 
-    They grow while they limit the rate, each to at most 16 times its setting. 0 keeps them fixed.
+    A window grows while it limits the throughput, up to 16 times its setting, and so does the watermark. 0 keeps them
+    fixed.
     """
     max_request_bytes: int = attrs.field(default=256 << 20, validator=_between(65536, 1 << 40))
     """Bytes of requests above ``lane_limit_bytes`` that one peer may have in flight here. Further ones wait there.
 
-    A single larger request waits until no other is in flight. If answers of more than this size wait for the peer, its
-    new calls wait here.
+    A single request above this size waits until no other request is in flight. While more than this many bytes of
+    answers wait for a peer, the new calls of that peer wait here.
     """
     share_arguments: bool = attrs.field(default=True, validator=_is_bool)
     """Whether a large argument that repeats crosses a connection only once. Both sides must allow it.
 
-    Turn it off in a service that passes on the data of several users, whose timing could show that two sent the same.
+    Turn it off in a service that passes on the data of several users. Otherwise the duration of a call could reveal to
+    one user that another user has sent the same data.
     """
     validate_once: bool = attrs.field(default=False, validator=_is_bool)
     """Whether pydantic validates a request from the gateway only once, as in FastAPI: with aliases, dicts and text.
@@ -349,7 +363,7 @@ class RpcConfig:
     max_metadata_bytes: int = attrs.field(default=8192, validator=_between(0, 1 << 20))
     """Largest encoded metadata of a call."""
     propagate_metadata: Collection[str] = attrs.field(default=(), converter=_names, validator=_are_keys)
-    """Metadata keys that a handler passes on from its call to those that it makes through the clients of its node."""
+    """Metadata keys that are copied from an incoming call to the calls that its handler makes through its node."""
     log_metadata: Collection[str] = attrs.field(default=(), converter=_names, validator=_are_keys)
     """Metadata keys that become fields of every log record of a call. Keys that name a credential are refused."""
     access_log: bool = attrs.field(default=False, validator=_is_bool)
@@ -363,9 +377,9 @@ class RpcConfig:
     silence_timeout: float = attrs.field(default=10.0, validator=_between(0.2, 3600))
     """Seconds after which a connection is closed if the peer acknowledges nothing while calls wait for it.
 
-    Repeatable calls are then made on another node. The peer is asked four times within this time, so three quarters of
-    it may be enough. This also detects paths that are broken in one direction, which a failure detector does not notice
-    while other nodes can reach the peer.
+    Calls that are safe to repeat are then made on another node. The peer is pinged four times within this time, so a
+    silence of three quarters of the time may be enough to close the connection. This also detects paths that are broken
+    in one direction, which a failure detector does not notice while other nodes can reach the peer.
     """
     reconnect_min: float = attrs.field(default=0.1, validator=_between(0.001, 600))
     """Seconds before an address is dialled again after a first failure.
@@ -373,15 +387,15 @@ class RpcConfig:
     The actual wait is a random time between half of this and all of it.
     """
     reconnect_max: float = attrs.field(default=10.0, validator=_between(0.001, 3600))
-    """Upper limit of this time, which doubles with every failure. Must not be below ``reconnect_min``."""
+    """Longest wait before a redial. The wait doubles with every failure. Must not be below ``reconnect_min``."""
     prefer_zone: str | None = attrs.field(default=None, validator=_is_zone)
     """Outgoing calls prefer the workers whose tag ``zone`` has this value, unless they have a key or a strategy."""
     outlier_detection: bool = attrs.field(default=True, validator=_is_bool)
     """Whether outgoing calls avoid nodes that fail, hang or are silent, and are retried after ``Internal``."""
     congestion_control: Literal["cubic", "bbr"] = attrs.field(default="cubic", validator=_is_congestion_control)
-    """How a sender finds the rate of a path. ``"bbr"`` keeps its rate on long paths that lose packets at random.
+    """The congestion control of a sender. ``"bbr"`` keeps its throughput on long paths that lose packets at random.
 
-    It may take more than its share from other traffic. Only the native engine has it; aioquic ignores the setting.
+    BBR may take more than its share from other traffic. Only the native engine has it; aioquic ignores the setting.
     """
     resumption: bool = attrs.field(default=True, validator=_is_bool)
     """Whether to issue and use session tickets, with which two nodes reconnect without sending certificates."""
@@ -390,9 +404,9 @@ class RpcConfig:
     ticket_lifetime: float = attrs.field(default=7200.0, validator=_between(1, 86400))
     """Seconds for which a ticket is valid, but never longer than the certificate that it represents."""
     max_tickets: int = attrs.field(default=1024, validator=_between(1, 1_000_000))
-    """Tickets kept for reconnecting to other peers, 2 KiB each. The oldest is dropped first."""
+    """Tickets that this node keeps for reconnecting to other peers, 2 KiB each. The oldest is dropped first."""
     max_resumable_peers: int = attrs.field(default=4096, validator=_between(1, 1_000_000))
-    """Issued tickets with which other peers may reconnect, 2 KiB each. The oldest is dropped first."""
+    """Tickets that this node has issued and still accepts, 2 KiB each. The oldest is dropped first."""
 
     def __attrs_post_init__(self) -> None:
         """Check the fields against each other."""
@@ -446,7 +460,7 @@ class PartitionConfig:
     least_lost: int = attrs.field(default=2, validator=_between(1, 10_000))
     """Number of members that must be lost simultaneously before a partition is suspected."""
     lost_share: float = attrs.field(default=0.2, validator=_between(0, 1))
-    """Share of all members that must be lost as well.
+    """Share of all members that must also be lost, in addition to ``least_lost``, before a partition is suspected.
 
     On a writable side, failed members lose their vote within about a minute. With ``least_lost=1`` and
     ``lost_share=0``, every failed member keeps its vote until it returns, leaves, or is forgotten after
@@ -457,7 +471,7 @@ class PartitionConfig:
     """The tag that contains a node's location. Events name the zones that were lost completely."""
 
     def __attrs_post_init__(self) -> None:
-        """Check what is not a plain number."""
+        """Check the fields that have no validator."""
         if not isinstance(self.strategy, KeepMajority | StaticQuorum | KeepOldest | LeaseQuorum | None):
             raise ConfigError(
                 f"PartitionConfig.strategy = {self.strategy!r}: must be a strategy such as KeepMajority()"
@@ -496,9 +510,9 @@ class NodeConfig:
     admins: Collection[str] | None = attrs.field(default=None, converter=_names, validator=_are_names)
     """The callers that may change this node, and the cluster through it, with the built-in service :class:`Admin`.
 
-    None allows every caller on the node's own machine that may connect. Otherwise these are names that callers prove
-    with their certificates, from any address. ``*`` matches any characters, and ``()`` allows no caller. With a shared
-    secret a caller can claim any name, so only ``("*",)`` and ``()`` are accepted.
+    None allows every caller that runs on the node's own machine and may connect. Otherwise these are names that callers
+    prove with their certificates, from any address. ``*`` matches any characters, and ``()`` allows no caller. With a
+    shared secret a caller can claim any name, so only ``("*",)`` and ``()`` are accepted.
     """
 
     def __attrs_post_init__(self) -> None:

@@ -1,4 +1,7 @@
-"""A connection to one server or node, for programs outside its cluster."""
+"""``rpcnet.connect``: a connection to one server or node, for programs outside its cluster.
+
+This file is the public interface. ``_assembly/client.py`` opens the port, and ``_clients/one_peer.py`` makes the calls.
+"""
 
 from __future__ import annotations
 
@@ -44,9 +47,9 @@ class ConnectionStatistics:
     active_calls: int
     """Attempts in flight."""
     port: PortStatistics
-    """The client's UDP port."""
+    """The counters of the client's UDP port."""
     quic: EndpointStatistics
-    """The QUIC connection, including those that it replaced."""
+    """The counters of the QUIC connection, including the earlier connections that it has replaced."""
 
 
 class Connection:
@@ -70,7 +73,7 @@ class Connection:
 
     @property
     def address(self) -> str:
-        """The address to connect to, ``"host:port"``; behind a relay, that of the member."""
+        """The address to connect to, ``"host:port"``. With a relay, this is the address of the member behind it."""
         return self._peer.address
 
     @property
@@ -102,7 +105,8 @@ class Connection:
         Args:
             service: a class, protocol or abstract class decorated with :func:`rpcnet.service`.
             timeout: seconds that each call may take, with its retries; it then raises ``DeadlineExceeded``.
-            metadata: text by name, sent with every call; the handler reads it from ``current_call().metadata``.
+            metadata: a ``dict[str, str]`` that is sent with every call. The handler reads it from
+                ``current_call().metadata``.
 
         Raises:
             ConfigError: the class is not a service, or the timeout is wrong.
@@ -119,7 +123,8 @@ class Connection:
         Args:
             method: ``"service.method"``.
             args: the arguments.
-            metadata: text by name, sent with the call; the handler reads it from ``current_call().metadata``.
+            metadata: a ``dict[str, str]`` that is sent with the call. The handler reads it from
+                ``current_call().metadata``.
 
         Raises:
             StatusError: the call failed.
@@ -173,12 +178,13 @@ def connect(
     ``idempotent=True``, it is retried on the next connection, as far as ``retry`` allows.
 
     Args:
-        address: ``"host:port"``; IPv6 in brackets, ``"[::1]:7000"``. Or a relay, ``"ws://host:port"`` or
-            ``"wss://host"``: the connection is then with the member called ``server``, or with any one, and stays so.
+        address: ``"host:port"``; IPv6 in brackets, ``"[::1]:7000"``. Or the URL of a relay, ``"ws://host:port"`` or
+            ``"wss://host"``. The client then connects through the relay to the member called ``server``, or else to any
+            member, and stays with that member.
         name: the name in the client's certificate; default ``"client-<6 random letters>"`` or, with
-            :meth:`Security.files`, the one in the given certificate.
-        server: the name that the server must prove; by default, any server of the same cluster is accepted, that is,
-            one with the same secret or a certificate for it.
+            :meth:`Security.files`, the name in the given certificate.
+        server: the name that the server must prove. By default, any server of the same cluster is accepted: a server
+            that has the same secret, or a certificate for that cluster.
         security: the credentials and what is verified; default :meth:`Security.default`. Gossip keys are not needed.
         config: limits and timeouts.
         retry: when a failed attempt is retried; default ``RetryPolicy()``.

@@ -6,12 +6,12 @@ The rules of this file:
 * A call ends with a result or with one :class:`StatusError`. The status codes are those of gRPC. Each code has a class,
   and a handler raises the same classes that its caller catches.
 * Each class documents when it is raised, whether a retry is safe, and whether anything can have changed.
-* A service declares its own errors as subclasses of :class:`ApplicationError`. Their fields have the same types as
-  parameters, and are sent in the same way.
+* A service declares its own errors as subclasses of :class:`ApplicationError`. Their fields may have the same types as
+  the parameters of a method, and are sent in the same way.
 """
 
-# Annotations must be objects here, not strings: the package gives these classes another module, where a string that a
-# subclass inherits could not be resolved.
+# This file must not use `from __future__ import annotations`. The package sets the `__module__` of these classes to
+# "rpcnet", and annotations that are strings could not be resolved in that module when a subclass inherits them.
 import dis
 import enum
 import types
@@ -100,7 +100,7 @@ class StatusError(RpcNetError):
     """A call ended with a status other than OK.
 
     Args:
-        message: what happened, for people.
+        message: a human-readable description of what happened.
         call_id: the id under which the server logged the failure, if it did.
         never_ran: True if no handler can have run, so that repeating the call is always safe.
         hops: the path of the error: first the node that was called, then the node that its handler called, and so on,
@@ -116,11 +116,11 @@ class StatusError(RpcNetError):
     hops: tuple[Hop, ...] = ()
     remote_traceback: str | None = None
     wire_fields: tuple[str, bytes] | None = None
-    """The name and the packed fields of a declared error, until a contract that declares it unpacks them."""
+    """The class name and the serialized fields of a declared error, until a contract that declares it decodes them."""
     is_local: bool = False
     """Whether the caller's side rejected the call, so that the error says nothing about the node."""
     is_passed_on: bool = False
-    """Whether it is about a call that the handler made, which was rejected and is therefore not in ``hops``."""
+    """Whether the error comes from a further call that the handler made, which was rejected and is not in ``hops``."""
 
     def __init__(
         self,
@@ -254,17 +254,24 @@ class Unauthenticated(StatusError):
 
 
 _RESERVED = frozenset({"args", "status", "call_id", "never_ran", "hops", "remote_traceback", "wire_fields"})
-"""Attributes of every error, which a field must not hide. A field called ``message`` sets the message."""
+"""Attributes of every error, which a field must not hide. A field may be called ``message``, and then sets that."""
 _TEXT = "_text"
-"""The attribute for the text that a custom ``__init__`` passes on."""
+"""The attribute that stores the text which a custom ``__init__`` has passed to ``super().__init__``."""
 _MAX_SHOWN_PARTS = 10_000
-"""A repr of so many values takes a few milliseconds, and is longer than the message that a caller gets."""
+"""A field with more values than this is abbreviated in the repr of an error.
+
+The repr of so many values takes a few milliseconds, and is already longer than the message that a caller gets.
+"""
 _Single = bool | int | float | str | bytes | None
 _Plain = _Single | list[_Single] | dict[str, _Single]
+"""The type of a field that comes from a parameter of a custom ``__init__`` without an annotation."""
 
 
 class _Message:
-    """The default message of an error: the text that its custom ``__init__`` passes on, or the repr."""
+    """A descriptor for the ``message`` of an :class:`ApplicationError` that has not stored one.
+
+    The message is the text that the custom ``__init__`` has passed to ``super().__init__``, or else the repr.
+    """
 
     def __get__(self, error: Any, kind: type) -> Any:
         text = None if error is None else vars(error).get(_TEXT)
@@ -312,6 +319,7 @@ class ApplicationError(StatusError):
         try:
             self.__attrs_init__(*args, **kwargs)  # type: ignore[attr-defined]
         except Exception:
+            # The arguments are not the fields. That is fine if there are no arguments, or if they are a message.
             if kwargs or (args and text is None):
                 raise
         self.__dict__.update(before)
@@ -397,6 +405,7 @@ def _kept_parameters(cls: type) -> dict[str, Any]:
 
 
 def _restore(cls: type[ApplicationError], args: tuple[object, ...], state: Mapping[str, object]) -> ApplicationError:
+    """Rebuild a copied or pickled error, without running its ``__init__``."""
     error = cls.__new__(cls)
     error.args = args
     error.__dict__.update(state)

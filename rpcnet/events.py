@@ -1,5 +1,8 @@
 """Cluster events: :class:`ClusterEvent`, its subclasses, and the types that they use.
 
+A node reports what it learns about its cluster as events, which applications read with ``node.events()``. In this file,
+"this node" is the node that reports the event, as opposed to the node that the event is about.
+
 The rules of this file:
 
 * An event is a frozen value. It says what changed, when (Trio time), on which node, and for which cause.
@@ -47,20 +50,23 @@ __all__ = [
 ]
 
 DEGRADED_STALL = 1.0
-"""Seconds of stall above which a node counts as degraded: others avoid it, and its own application gets an event."""
+"""Seconds of stall from which a node counts as degraded. A stall is a time in which its event loop does not run.
+
+Other nodes avoid a degraded node, and its own application gets the event :class:`LocalDegraded`.
+"""
 
 
 class NodeState(enum.Enum):
     """The state of a node, as this node sees it."""
 
     ALIVE = "alive"
-    """It answers, or another node heard from it recently."""
+    """The node answers, or another node has heard from it recently."""
     SUSPECT = "suspect"
-    """It did not answer a node, and can still refute the suspicion. Calls avoid it."""
+    """The node did not answer a probe, and can still refute the suspicion. Calls avoid it."""
     FAILED = "failed"
-    """It did not refute the suspicion in time. It gets no calls."""
+    """The node did not refute the suspicion in time. It gets no calls."""
     LEFT = "left"
-    """It left the cluster deliberately."""
+    """The node left the cluster deliberately."""
 
 
 _USABLE = (NodeState.ALIVE, NodeState.SUSPECT)
@@ -93,20 +99,23 @@ class NodeInfo:
     meta_version: int = 0
     """Increases when tags, services or the address change."""
     stall: float = 0.0
-    """Seconds that its event loop stalls at times, as the node reports; in steps that double, 0 for less than 1/4."""
+    """Seconds for which the node's event loop stalls at times, as the node reports.
+
+    The value is rounded to steps that double. It is 0 for stalls of less than a quarter of a second.
+    """
     is_halted: bool = False
-    """Whether it reports that it is on a side of a partition that is not writable."""
+    """Whether the node reports that it is *halted*: on a side of a partition that is not writable."""
     is_following: bool = False
-    """Whether it is halted only because other nodes are, since it knows too little about the cluster itself."""
+    """Whether the node is halted only because other nodes are, since it knows too little about the cluster itself."""
 
     @property
     def is_degraded(self) -> bool:
-        """Whether it is alive but reports that it is slow: calls prefer other nodes."""
+        """Whether the node is alive but reports that it is slow: calls prefer other nodes."""
         return self.stall >= DEGRADED_STALL
 
     @property
     def is_usable(self) -> bool:
-        """Whether it can receive calls: it is alive, or suspected, which is the last resort."""
+        """Whether the node can receive calls: it is alive or suspected. A suspected node is the last resort."""
         return self.state in _USABLE
 
 
@@ -115,9 +124,9 @@ class ClusterEvent:
     """The base class of all events."""
 
     at: float = attrs.field(kw_only=True)
-    """When this node learnt of it, in Trio time."""
+    """When this node learnt of the change, in Trio time."""
     cause: int = attrs.field(kw_only=True, default=0)
-    """Groups events of this node with the same cause: one datagram, timer or command; 0 if there is none."""
+    """A number shared by the events that one datagram, timer or command has caused on this node; 0 if there is none."""
 
 
 @attrs.frozen
@@ -146,11 +155,11 @@ class NodeSuspected(NodeEvent):
     """A node did not answer. Calls avoid it from now on, and it is declared failed unless it refutes the suspicion."""
 
     phi: float
-    """How unlikely its silence would be if it were alive, as -log10 of the probability."""
+    """How unlikely the node's silence would be if it were alive, as -log10 of the probability."""
     accusers: tuple[str, ...]
-    """The ids of the nodes that it did not answer."""
+    """The ids of the nodes whose probes it did not answer."""
     age: float = 0.0
-    """Seconds since the first of them reported it."""
+    """Seconds since the first accuser reported the suspicion."""
 
 
 @attrs.frozen
@@ -163,7 +172,7 @@ class NodeFailed(NodeEvent):
     """A node did not refute a suspicion in time. Connections to it are closed, and calls on them end."""
 
     reason: str
-    """The reason, for people."""
+    """A human-readable reason."""
 
 
 @attrs.frozen
@@ -185,7 +194,10 @@ class NodeReaped(NodeEvent):
 
 
 class PartitionStatus(enum.Enum):
-    """Which side of a partitioned cluster this node is on."""
+    """Which side of a partitioned cluster this node is on.
+
+    A side is *writable* if its nodes may do what only one side of a partition may do; see :class:`WritableChanged`.
+    """
 
     WHOLE = "whole"
     """The cluster is not partitioned."""
@@ -240,9 +252,10 @@ class PartitionHealed(ClusterEvent):
 class WritableChanged(ClusterEvent):
     """``node.membership.writable`` changed: whether this node may do what only one side of a partition may do.
 
-    It follows ``PartitionDetected`` and ``PartitionHealed`` if they cause the change. It comes alone if the loss or
-    return of nodes causes it: after a loss that is not yet a partition, or if this node follows others that are not
-    writable. With ``StaticQuorum`` and ``LeaseQuorum``, it also reports that the quorum has not answered in time.
+    This event follows ``PartitionDetected`` and ``PartitionHealed`` if they cause the change. It comes without them if
+    the loss or return of nodes causes the change: after a loss that is not yet a partition, or if this node follows
+    other nodes that are not writable. With ``StaticQuorum`` and ``LeaseQuorum``, it also reports that the quorum has
+    not answered in time.
     """
 
     writable: bool
@@ -253,7 +266,7 @@ class WritableChanged(ClusterEvent):
 class SelfIsolated(ClusterEvent):
     """Most probes of this node fail, but other nodes still reach the targets: this node is cut off, not the others.
 
-    Until this is over, it suspects no other node and tries its seeds.
+    Until the isolation is over, this node suspects no other node, and tries to reach its seeds.
     """
 
     failed: tuple[str, ...]
@@ -269,7 +282,7 @@ class LinkDegraded(ClusterEvent):
     observer: str
     """The id of this node, which reports the problem."""
     reason: str
-    """What does not get through, for people."""
+    """A human-readable description of what does not get through."""
 
 
 @attrs.frozen

@@ -1,19 +1,26 @@
-"""Files as streams of bytes: send one in blocks, and save one that arrives.
+"""Files as streams of bytes: :func:`read_file` sends a file in blocks, and :func:`save_file` saves one that arrives.
+
+A transfer can take long. Meanwhile the source may change, the sender may die, and a second transfer may want to write
+the same file. The rules make sure that none of this leaves a wrong file behind.
 
 The rules of this file:
 
-* Disks are used in threads, one block at a time. So no thread waits for the network, and memory does not depend on the
-  size of the file.
-* A saved file has another name until it is complete, so nobody mistakes a part for the whole. The part is kept after an
-  error, so that the transfer can be resumed.
-* A stream ends without an error only if its blocks are one version of the file. If the file may have changed, it is
-  read again and compared. So a file that was only touched, or a log that has grown, is not an error.
-* One transfer at a time writes a part, and locks it. A transfer whose blocks have stopped gives way to the next one, as
-  in the upload protocol tus: its sender is probably dead, and the connection takes much longer to find that out.
-* Only regular files are replaced, and they keep their permissions. Links are followed; pipes and devices are written.
-* Other users may write to the same folder. Their links cannot choose a file that is not theirs, and in a folder like
-  /tmp, their files and pipes get no data.
-* An open file stays open after it was sent, unless a handler has returned it: then nobody else can close it.
+* Disk I/O runs in threads, one block at a time. So no thread waits for the network, and the memory in use does not
+  depend on the size of the file.
+* While a file is being saved, it is a *partial file* with the suffix ``.part``, so that nobody mistakes it for the
+  complete file. The partial file is kept after an error, so that the transfer can be resumed.
+* A stream ends without an error only if all of its blocks come from the same version of the file. If the file may have
+  changed, the range that was sent is read again and compared by checksum. So it is not an error if a file was only
+  touched, or if a log has grown.
+* Only one transfer at a time writes a partial file, and it locks the file. If a transfer receives no more blocks, a new
+  transfer of the same file takes over, as in the upload protocol tus. The first sender is probably dead, and the
+  connection would take much longer to find that out.
+* Only regular files are replaced, and they keep their permissions. Symbolic links are followed. Pipes and devices are
+  written directly.
+* Other users may be able to write to the same directory. So a link of another user is only followed to a file that this
+  other user owns. In a directory like /tmp, no data is written to the files and pipes of other users.
+* A file that the application has opened stays open after it was sent. The exception is a file that a handler has
+  returned, because nobody else could close that.
 """
 
 from __future__ import annotations
@@ -43,12 +50,13 @@ __all__ = ["BLOCK_BYTES", "FileBlocks", "blocks_of", "opened_file", "partial_siz
 BLOCK_BYTES = 1023 << 10
 """The size of the blocks in which files are sent and written; a block fits into a message of 1 MiB.
 
-With 256 KiB, a transfer takes 1.3 to 1.6 times as long, because each block costs a change of threads."""
+With 256 KiB, a transfer takes 1.3 to 1.6 times as long, because each block costs a thread switch."""
 _FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+"""The errors which mean that there is no room for the file."""
 _TIMESTAMP_RESOLUTION = 2.0
 """Seconds within which two changes of a file may get the same timestamp; FAT has the coarsest."""
 _STALLED_AFTER = 3.0
-"""Seconds without a block after which a transfer gives way to another one for the same file."""
+"""Seconds without a block after which a transfer is *stalled*, so that another transfer may take over its file."""
 _HANDOVER_TIMEOUT = 5.0
 """Seconds that a stalled transfer has to close its file."""
 
@@ -60,7 +68,7 @@ Progress = Callable[[int], object]
 
 
 def opened_file(value: object) -> IO[bytes] | None:
-    """Return the open binary file that a value is, or that it wraps, as Trio's files do; None for everything else."""
+    """Return the value if it is an open binary file, or the file inside a wrapper such as Trio's; otherwise None."""
     file = getattr(value, "wrapped", value)
     return cast("IO[bytes]", file) if hasattr(file, "readinto") and hasattr(file, "read") else None
 
@@ -82,7 +90,9 @@ def blocks_of(file: IO[bytes]) -> Iterator[bytes]:
 
 
 def _blocks_of_one_version(file: IO[bytes], raw: io.FileIO) -> Iterator[bytes]:
+    """Yield the blocks of a regular file, and then raise ``DataLoss`` if they may come from different versions."""
     before = os.fstat(raw.fileno())
+    # If the file has just been changed, another change could get the same timestamp, and go unnoticed.
     is_recent = time.time() - max(before.st_mtime, before.st_ctime) < _TIMESTAMP_RESOLUTION
     start = file.tell()
     checksum = 0
@@ -90,6 +100,7 @@ def _blocks_of_one_version(file: IO[bytes], raw: io.FileIO) -> Iterator[bytes]:
         checksum = zlib.crc32(block, checksum)
         yield block
     end = file.tell()
+
     after = os.fstat(raw.fileno())
     name = os.path.basename(str(file.name))  # noqa: PTH119 - it may also be a number
     if (size := min(end, after.st_size)) < before.st_size:
@@ -105,13 +116,14 @@ def _version(status: os.stat_result) -> tuple[int, int, int]:
 
 
 def _checksum(raw: io.FileIO, start: int, end: int) -> int:
+    """Read a range of a file again, and return its CRC-32."""
     position = raw.tell()
     checksum = 0
     try:
         for block in _read_range(raw, start, end):
             checksum = zlib.crc32(block, checksum)
     finally:
-        raw.seek(position)  # where the file's buffer expects it
+        raw.seek(position)  # The buffered file around `raw` expects this position.
     return checksum
 
 
@@ -158,8 +170,9 @@ class FileBlocks(AsyncIterator[bytes]):
 
     async def __anext__(self) -> bytes:
         """Read the next block. A checkpoint."""
-        if self._is_closed:  # ending quietly would pass for the end of the file
+        if self._is_closed:  # StopAsyncIteration would be mistaken for the end of the file.
             raise trio.ClosedResourceError("this stream has been used; call rpcnet.read_file again")
+        # A request for the next block shows that the reader has dealt with the previous block.
         if self._progress is not None and self._is_begun:
             self._progress(self._position)
         self._is_begun = True
@@ -232,6 +245,7 @@ def partial_path(path: str | os.PathLike[str]) -> Path:
 
 
 def _followed(path: str | os.PathLike[str]) -> Path:
+    """Return the path with all symbolic links resolved."""
     return Path(os.path.realpath(path))  # unlike Path.resolve, this leaves circular links for the system to report
 
 
@@ -279,23 +293,27 @@ async def save_file(
 
 
 class _Transfer:
-    """Writes a stream to an output, unless it stalls and another transfer wants the same file."""
+    """Writes a stream to an output. If the stream stalls, another transfer of the same file may take over."""
 
     def __init__(self, output: _Output, progress: Progress | None) -> None:
         self._output = output
         self._progress = progress
         self._stalled_after = _STALLED_AFTER
         self._waiting_since: float | None = None
+        """Since when the transfer has been waiting for its next block; None while it does something else."""
         self._scope = trio.CancelScope()
+        """Cancelled by the transfer that takes over."""
         self._ended = trio.Event()
+        """Set when the output has been closed, so that another transfer can open it."""
 
     async def run(self, blocks: AsyncIterable[bytes]) -> None:
         output = self._output
         transfers = _transfers_of_run()
         await self._take_over(transfers.get(output.path))
         try:
+            # Register this transfer. That keeps out other transfers of this Trio run, even without file locks.
             if isinstance(output, _PartialFile) and transfers.setdefault(output.path, self) is not self:
-                raise _busy(output.name)  # also on a file system without locks
+                raise _busy(output.name)
             await run_in_thread(output.open)
             with self._scope:
                 await self._write_all(blocks)
@@ -308,14 +326,14 @@ class _Transfer:
             output.is_damaged = True
             raise
         except OSError as error:
-            if error.errno in _FULL:  # a remote caller may know this reason, unlike others
+            if error.errno in _FULL:  # Unlike other errors of the system, a full disk may be revealed to a caller.
                 raise ResourceExhausted(f"{output.name}: {os.strerror(error.errno)}") from error
             raise
         finally:
             try:
                 with trio.CancelScope(shield=True):
                     await run_in_thread(output.close)
-            finally:  # even if the task is ended by force
+            finally:  # Closing again does no harm, and is needed if the task was ended by force.
                 output.close()
                 if transfers.get(output.path) is self:
                     del transfers[output.path]
@@ -332,16 +350,18 @@ class _Transfer:
         return self._waiting_since is not None and trio.current_time() - self._waiting_since >= self._stalled_after
 
     async def give_way(self) -> None:
+        """Cancel this transfer, and wait a limited time until it has closed its file."""
         self._scope.cancel()
         with trio.move_on_after(_HANDOVER_TIMEOUT):
             await self._ended.wait()
 
     async def _write_all(self, blocks: AsyncIterable[bytes]) -> None:
-        waiting: list[bytes] = []  # small blocks are collected, because each write costs a change of threads
+        waiting: list[bytes] = []  # Small blocks are collected, because each write costs a thread switch.
         size = 0
         self._waiting_since = trio.current_time()
         async for block in blocks:
-            waiting.append(block if type(block) is bytes else bytes(memoryview(block)))  # a buffer may be used again
+            # Anything but bytes is copied, because its producer may reuse the buffer.
+            waiting.append(block if type(block) is bytes else bytes(memoryview(block)))
             size += len(waiting[-1])
             if size >= BLOCK_BYTES:
                 await self._write(waiting)
@@ -364,6 +384,7 @@ _transfers: trio.lowlevel.RunVar[dict[Path, _Transfer]] = trio.lowlevel.RunVar("
 
 
 def _transfers_of_run() -> dict[Path, _Transfer]:
+    """Return the transfers that are saving regular files in this Trio run, by path."""
     try:
         return _transfers.get()
     except LookupError:
@@ -376,8 +397,10 @@ def _busy(name: str) -> Aborted:
 
 
 def _output_for(path: Path, start: int, sha256: str | None) -> _Output:
+    """Decide how to write to a path: through a partial file, or directly."""
     target = _followed(path)
     status = file_system.status_or_none(path)
+    # The path is resolved a second time, in case a link was replaced during the check.
     if file_system.is_foreign_link(path, target) or _followed(path) != target:
         raise FailedPrecondition(f"{path.name}: is a link of another user to a file that is not theirs; remove it")
     if status is None or (stat.S_ISREG(status.st_mode) and (status.st_nlink or target.exists())):
@@ -386,7 +409,11 @@ def _output_for(path: Path, start: int, sha256: str | None) -> _Output:
 
 
 class _Output:
-    """A pipe or a device that is being written. The methods are for threads."""
+    """A destination that is written directly: a pipe, a device, or a file without a name.
+
+    A transfer calls ``open``, ``write`` and ``finish`` in this order, and ``close`` in any case. These methods block,
+    so they run in threads.
+    """
 
     def __init__(
         self, path: Path, name: str, start: int, sha256: str | None, expected: os.stat_result | None = None
@@ -400,6 +427,7 @@ class _Output:
         """Whether the data must not be used to resume."""
         self._sha256 = sha256
         self._expected = expected
+        """What ``stat`` said about the path when this output was chosen. The opened file must be the same file."""
         self._hash = hashlib.sha256()
         self._file: io.FileIO | None = None
 
@@ -439,20 +467,22 @@ class _PartialFile(_Output):
 
     def open(self) -> None:
         self._file = file = self._open_locked()
-        found = os.fstat(file.fileno()).st_size
-        if found < self.size:
-            raise OutOfRange(f"{self.name}: {found} bytes were saved, and the stream starts at {self.size}")
-        file_system.copy_permissions(self.path, file, also=0o600)  # the owner has to open it again to resume
+        saved_bytes = os.fstat(file.fileno()).st_size
+        if saved_bytes < self.size:
+            raise OutOfRange(f"{self.name}: {saved_bytes} bytes were saved, and the stream starts at {self.size}")
+        file_system.copy_permissions(self.path, file, also=0o600)  # The owner has to open it again to resume.
         file.truncate(self.size)
-        if self._sha256 is not None:
+        if self._sha256 is not None:  # The expected hash also covers the data that an earlier transfer has saved.
             for block in _read_range(file, 0, self.size):
                 self._hash.update(block)
 
     def _open_locked(self) -> io.FileIO:
+        """Open or create the partial file, and lock it."""
         partial = _partial(self.path)
-        found = file_system.status_or_none(partial, follow_symlinks=False)
-        if found is not None and (not stat.S_ISREG(found.st_mode) or found.st_nlink > 1):
+        status = file_system.status_or_none(partial, follow_symlinks=False)
+        if status is not None and (not stat.S_ISREG(status.st_mode) or status.st_nlink > 1):
             raise FailedPrecondition(f"{self.name}: {partial.name} is a link or not a regular file; remove it")
+        # A file that replaces another starts private, until it gets the permissions of the file that it replaces.
         file = file_system.open_without_following(partial, 0o600 if self.path.exists() else 0o666)
         try:
             self._check_owner(partial, os.fstat(file.fileno()))
@@ -466,6 +496,7 @@ class _PartialFile(_Output):
         return file
 
     def finish(self) -> None:
+        """Check the data, write it to the disk, and give the file its final name."""
         file = cast("io.FileIO", self._file)
         partial = _partial(self.path)
         super().finish()
@@ -479,11 +510,12 @@ class _PartialFile(_Output):
         file_system.sync_folder(self.path.parent)
 
     def close(self) -> None:
+        """Close the partial file of a transfer that has not finished. Delete the file if it is damaged or empty."""
         file = self._file
         partial = _partial(self.path)
         if file is None or file.closed:
             return
-        with suppress(OSError):  # only after another error, which says more
+        with suppress(OSError):  # The transfer has already failed, and that first error is more informative.
             try:
                 if (self.is_damaged or not os.fstat(file.fileno()).st_size) and file_system.has_name(file, partial):
                     self._before_renaming(file)

@@ -48,6 +48,8 @@ __all__ = ["Node"]
 
 T = TypeVar("T")
 
+# The imports above would load nearly all of rpcnet. At run time, forward references stand in for them, so that
+# `typing.get_type_hints()` still works for the methods of Node.
 if not TYPE_CHECKING:
     globals().update(
         late_types(
@@ -79,9 +81,9 @@ class Node(AsyncOnly):
     and closes, all in bounded time, even if the block is cancelled. Exceptions of the block are not wrapped in a group.
 
     Services that are async context managers are entered before the node joins. They are left after it has drained, in
-    reverse order, all in one task, within the rest of ``config.drain_timeout``, but at least 5 seconds. An exception
-    while entering is raised without a group. A later failure, in a nursery that a service keeps open or while leaving,
-    ends the node with ``NodeCrashed``.
+    reverse order and all in one task. For that they have the rest of ``config.drain_timeout``, but at least 5 seconds.
+    An exception while entering is raised without a group. A later failure, in a nursery that a service keeps open or
+    while leaving, ends the node with ``NodeCrashed``.
 
     Args:
         name: unique in the cluster, at most 128 characters; default ``"<hostname>-<6 random letters>"``.
@@ -92,8 +94,9 @@ class Node(AsyncOnly):
             files with one address per line, ``"file:///path"``; and objects with the method of :class:`SeedSource`.
             Seeds other than plain addresses are re-resolved periodically. The node's own address is skipped; a node
             whose seeds contain no other address is the first one of its cluster.
-        tags: text by name, which selectors match; encoded together with the names of the services, at most
-            ``config.gossip.max_metadata_bytes``. Up to 512 bytes are sent by gossip, and more are fetched.
+        tags: a ``dict[str, str]``, which selectors match. Together with the names of the services, the encoded tags may
+            take at most ``config.gossip.max_metadata_bytes``. Up to 512 bytes are sent by gossip; other nodes fetch
+            larger tags separately.
         services: objects of classes decorated with :func:`rpcnet.service`.
         middleware: runs around every call that the node serves, the outermost first; see :class:`Middleware`.
         client_middleware: runs around every call that is made through :attr:`client` and :meth:`stub`.
@@ -175,6 +178,7 @@ class Node(AsyncOnly):
 
     @property
     def _running(self) -> NodeAssembly:
+        """The assembly, for uses that require the node to have been entered."""
         return self._assembly.running
 
     def _kill(self) -> None:
@@ -294,9 +298,10 @@ class Node(AsyncOnly):
         Events of one sender arrive in the order in which it published them, and never twice. They are sent by gossip
         without confirmation: a node that receives a later event requests the missing ones, but under heavy packet loss,
         the last event before a pause may not reach every node. A node that joins more than
-        ``config.gossip.event_gap_timeout`` seconds later does not receive the event. Returns when the event is on its
-        way; if ``config.gossip.max_waiting_events`` are still being sent, it first waits. A checkpoint; a cancelled
-        event may or may not have been published.
+        ``config.gossip.event_gap_timeout`` seconds later does not receive the event.
+
+        Returns when the event is on its way. If ``config.gossip.max_waiting_events`` events are still waiting to be
+        sent, the method first waits for room. A checkpoint; a cancelled event may or may not have been published.
 
         Args:
             name: 1 to 128 characters.
@@ -319,10 +324,10 @@ class Node(AsyncOnly):
     ) -> QueryAnswers:
         """Send a query to every node whose tags match, including this one, and collect the answers.
 
-        Each of them receives a ``QueryReceived`` event and answers with :meth:`respond`. Returns when all known nodes
-        that have not failed have answered, or at the timeout with the answers so far, which is not an error. Query and
-        answers are repeated until they are confirmed, so packet loss only costs time. A checkpoint; cancelling ends the
-        query.
+        Each of these nodes receives a ``QueryReceived`` event and answers with :meth:`respond`. Returns when all known
+        nodes that have not failed have answered, or at the timeout with the answers so far, which is not an error.
+        Query and answers are repeated until they are confirmed, so packet loss only costs time. A checkpoint;
+        cancelling ends the query.
 
         Args:
             name: 1 to 128 characters.
@@ -348,7 +353,7 @@ class Node(AsyncOnly):
         Raises:
             ConfigError: the answer is too large, or ``query`` is not a query.
             DeadlineExceeded: the query no longer accepts answers.
-            FailedPrecondition: it was already answered, or was not sent to this node.
+            FailedPrecondition: the query was already answered, or was not sent to this node.
             RuntimeError: the node does not run, or has left.
         """
         await self._assembly.broadcaster.respond(query, payload)
@@ -376,7 +381,8 @@ class Node(AsyncOnly):
     async def join(self, seeds: Sequence[str | SeedSource]) -> None:
         """Join the cluster of other nodes now. A checkpoint; cancelling stops the attempt.
 
-        The seeds have the same forms as those of the node. They are not queried again after the node has joined.
+        The seeds have the same forms as the argument ``seeds`` of the node. They are not queried again after the node
+        has joined.
 
         Raises:
             JoinError: none of them answered within ``config.join_timeout``.
@@ -399,10 +405,10 @@ class Node(AsyncOnly):
         Raises:
             NotFound: no such node is known.
         """
-        found = self._assembly.registry.get(node)
-        if found is None:
+        member = self._assembly.registry.get(node)
+        if member is None:
             raise NotFound(f"no node {node!r} is known")
-        return self._assembly.membership.rtt(found.id)
+        return self._assembly.membership.rtt(member.id)
 
     def measure_calls(self) -> None:
         """Start counting the calls that this node serves, by method and with durations; repeated calls have no effect.

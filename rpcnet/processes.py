@@ -1,4 +1,8 @@
-"""Worker processes: one node whose handlers run in several child processes."""
+"""``ProcessPool``: lets one node run its handlers in several child processes, the *worker processes*.
+
+A ``ProcessPool`` only holds the checked settings, and what the children need in order to import the application. The
+node that it is given to starts and supervises the children; see ``_assembly/pools.py`` and ``_processes/``.
+"""
 
 from __future__ import annotations
 
@@ -31,15 +35,15 @@ class ProcessStatistics:
     """The state of one worker process."""
 
     pool: str
-    """The application of its pool, ``"module:attribute"``."""
+    """The application of the process's pool, ``"module:attribute"``."""
     index: int
-    """Its number in the pool, from 0. While it is replaced, two processes have the same."""
+    """The number of the process in its pool, from 0. While a process is replaced, its successor has the same number."""
     pid: int | None
-    """Its process id; None if there is no process at the moment."""
+    """The process id; None if there is no process at the moment."""
     state: str
     """``"starting"``, ``"ready"``, ``"stalled"`` while it is blocked, ``"stopping"``, or ``"down"`` until a restart."""
     calls: int
-    """Its calls in progress."""
+    """The calls that are in progress in the process."""
     restarts: int
     """How often the process with this number was restarted because it ended or was stuck; reloads do not count."""
 
@@ -49,47 +53,51 @@ class ProcessPool:
 
     The node keeps one port, one name and one vote, and does not import the application. Each worker process imports it,
     creates its own service objects, and finds its number in the environment variable ``RPCNET_WORKER_INDEX``. A call
-    goes to the owner of its key, or else to the least busy process. If a process dies, only its calls fail, with
-    :class:`Unavailable`, and it is restarted.
+    with a key goes to the process that owns the key, and any other call to the least busy process. If a process dies,
+    only its calls fail, with :class:`Unavailable`, and it is restarted.
 
     Entering the node waits for the first process. It raises ``NodeCrashed`` with the traceback if none can start, and
     ``ConfigError`` on Windows. In a simulated cluster, the handlers run in the node.
 
     Args:
         app: ``"module:attribute"``, as for ``rpcnet run``: a service class, a service object, a sequence of these,
-            or a function that returns one of these. Or the service class itself, or a list of classes. If one is
+            or a function that returns one of these. Or the service class itself, or a list of classes. If a class is
             defined in the running script, start the node below ``if __name__ == "__main__":``.
         arguments: keyword arguments for the class or the function. Each process gets a pickled copy of their values
             as they are now.
         workers: how many processes, at most 256; ``"auto"`` for one per processor that this process may use.
-        kill_after: seconds that a cancelled handler may go on, or a process may start none of its waiting calls,
-            before it is replaced; infinity for no limit.
+        kill_after: a process is replaced if a cancelled handler keeps running for this many seconds, or if the process
+            starts none of its waiting calls for so long; infinity for no limit.
         max_calls: calls after which a process is replaced, as on a :meth:`reload`; None for no limit.
-        max_calls_jitter: each process adds a random number up to this one to ``max_calls``.
+        max_calls_jitter: each process adds a random number from 0 to this value to ``max_calls``.
         max_memory_bytes: resident memory above which a process is replaced in the same way; None for no limit.
-        middleware: ``"module:attribute"`` of middleware, or of a list of it, that runs in the worker processes, around
-            the handlers; or several such names. The node's own middleware runs in the node, where results are encoded.
-        client_middleware: the same for the calls that handlers make.
+        middleware: the middleware that runs around the handlers in the worker processes. It is named as
+            ``"module:attribute"``, where the attribute is one middleware or a list; several such names are allowed.
+            The node's own middleware runs in the node, which only sees results in encoded form.
+        client_middleware: the middleware for the calls that handlers make, named in the same way.
 
     Raises:
         ConfigError: an argument is wrong; the message names it.
     """
 
     __rpcnet_pool__ = True
+    """Lets code in lower layers recognize a pool without importing this module."""
+
+    # Other parts of rpcnet, such as the command line and the executor, override the following defaults.
     _node_handler: logging.Handler | None = None
-    """A handler of the node, whose records go to the log of the worker processes."""
+    """A log handler of the node, whose records are forwarded to the log of the worker processes."""
     _read_variables: Sequence[str] = ()
-    """The environment variables of ``rpcnet run``, which a worker process would set in vain."""
+    """The environment variables that ``rpcnet run`` has read. Setting them in a worker process has no effect."""
     _waits_for_all = False
-    """Whether the node starts with all of its processes, and not with the first."""
+    """Whether entering the node waits for all processes, instead of only for the first."""
     _kill_cancelled_after = math.inf
     """A shorter ``kill_after`` that only applies to cancelled handlers."""
     _passes_warning_filters = False
     """Whether the processes get the warning filters of this program, and not only its option ``-W``."""
     _is_executor = False
-    """Whether it belongs to an executor. The name of its class would mean nothing in a message."""
+    """Whether the pool belongs to an executor. Messages then omit the service class, which users would not know."""
     _launcher: Any = None
-    """A ``Launcher`` that replaces the usual one."""
+    """A ``Launcher`` that starts the processes instead of the usual one."""
 
     @hides_variables
     def __init__(
@@ -126,11 +134,11 @@ class ProcessPool:
         self.workers: int = count
         """The number of processes."""
         self.kill_after: float = kill_after
-        """Seconds that a cancelled handler may go on."""
+        """Seconds for which a cancelled handler may keep running."""
         self.max_calls: int | None = max_calls
         """Calls after which a process is replaced."""
         self.max_calls_jitter: int = max_calls_jitter
-        """The most that a process adds to that."""
+        """The most that a process adds to ``max_calls``."""
         self.max_memory_bytes: int | None = max_memory_bytes
         """Resident memory above which a process is replaced."""
         self.middleware: str | Sequence[str] | None = middleware
@@ -146,8 +154,8 @@ class ProcessPool:
 
     def _set_arguments(self, arguments: Mapping[str, object]) -> list[Any]:
         """Set the arguments of the processes that start from now on; return the classes and functions in them."""
-        self._arguments, named = _pickled(arguments)
-        return named
+        self._arguments, referenced = _pickled(arguments)
+        return referenced
 
     def __repr__(self) -> str:
         """Return the application and the number of processes."""
@@ -157,8 +165,8 @@ class ProcessPool:
         """Start replacing the worker processes one by one with new ones, which import the application again.
 
         A process is stopped when its successor is ready and its own calls have finished, so no call fails. If a new
-        one cannot start, or has another contract, that is logged and the old ones go on. Can be called from any
-        thread; does nothing while no node runs the pool.
+        process cannot start, or has a different contract, that is logged and the old processes keep running. Can be
+        called from any thread; does nothing while no node runs the pool.
         """
         for reload in tuple(self._on_reload):
             reload()
@@ -185,6 +193,7 @@ def _pickled(arguments: object) -> tuple[Hidden[bytes], list[Any]]:
 
 
 def _names_of(app: object) -> list[str]:
+    """Check the argument ``app`` of a pool, and return it as names of the form ``"module:attribute"``."""
     if isinstance(app, str):
         _check_name("app", app)
         return [app]

@@ -1,19 +1,23 @@
 """Strategies that decide which side of a partitioned cluster stays writable.
 
+When the network splits a cluster, each side sees the other side fail. If both sides carried on, they could make
+conflicting changes (split brain). So every node computes ``node.membership.writable``: whether it may do what only one
+side may do. The classes here only describe the strategies; ``_core/partition/`` evaluates them.
+
 The rules of this file:
 
-* A strategy is a value, and every node of a cluster must use the same one. It is evaluated in one place, from what that
-  node sees.
-* With ``KeepMajority`` and ``KeepOldest``, the voters of a writable side follow its members within about a minute.
-  A node that joins another side has no vote.
-* A node that starts on a side that is not writable is not writable either, until it meets a side that is;
-  ``StaticQuorum`` counts the node instead. Once all older nodes of that side are gone, only stopping all of its nodes
-  together ends that state.
-* ``KeepMajority`` and ``KeepOldest`` are best effort: they rely on the failure detector, which may be late. With the
-  other two, a node needs recent answers. So two sides are writable for four times ``pause_tolerance`` at most, or for
-  8 s if that is more. ``docs/reference/failures.md`` lists the assumptions.
+* Every node of a cluster must use the same strategy. Each node evaluates it from its own view of the cluster.
+* ``KeepMajority`` and ``KeepOldest`` count *voters*. On a writable side, the set of voters follows the joins and
+  failures of members within about a minute. A node that joins a side that is not writable gets no vote.
+* A node that starts on a side that is not writable is not writable either, until it meets a writable side. If all
+  older nodes of its side are gone, the only other way out of that state is to stop all nodes of the side together.
+  ``StaticQuorum`` is different: it counts the new node towards the quorum.
+* ``KeepMajority`` and ``KeepOldest`` are best effort, because they rely on the failure detector, which may be late.
+  With ``StaticQuorum`` and ``LeaseQuorum``, a node is only writable while it has recent answers. So two sides are
+  writable together for at most four times ``pause_tolerance``, or for 8 s if that is more.
+  ``docs/reference/failures.md`` lists the assumptions.
 * No strategy is a lock: a process can pause between reading ``writable`` and writing.
-* No strategy ends a process. It decides ``writable``, and the application decides what follows from that.
+* No strategy ends a process. A strategy decides ``writable``, and the application decides what follows from that.
 """
 
 from __future__ import annotations
@@ -31,15 +35,16 @@ __all__ = ["KeepMajority", "KeepOldest", "LeaseQuorum", "QuorumStrategy", "Stati
 
 @attrs.frozen
 class QuorumStrategy:
-    """The base class of the four strategies; not a strategy itself, and not meant for others."""
+    """The base class of the four strategies. It is not a strategy itself, and applications cannot add others."""
 
 
 @attrs.frozen
 class KeepMajority(QuorumStrategy):
-    """The side with more than half of the members stays writable; of two equal halves, the one with the lowest node id.
+    """The side with more than half of the members stays writable.
 
-    It needs no configured size, so it suits a cluster that grows and shrinks. If a cluster splits into three parts,
-    possibly none of them stays writable. It is best effort: a late or paused node may stay writable beyond a cut.
+    Of two equal halves, the half with the lowest node id stays writable. This strategy needs no configured size, so it
+    suits a cluster that grows and shrinks. If a cluster splits into three parts, possibly none of them stays writable.
+    It is best effort: a late or paused node may stay writable for a while after the network has split.
     """
 
 
@@ -47,8 +52,8 @@ class KeepMajority(QuorumStrategy):
 class StaticQuorum(QuorumStrategy):
     """A side is writable if it has at least ``n`` matching nodes; a new cluster is not writable until it has that many.
 
-    They must have answered recently: by default within 20 s. So no order of failures, pauses, restarts and joins can
-    make two sides writable for longer, as long as there are never ``2 * n`` matching nodes.
+    The nodes must have answered recently: by default within 20 s. So no order of failures, pauses, restarts and joins
+    can make two sides writable for longer than that, as long as there are fewer than ``2 * n`` matching nodes.
     """
 
     n: int = attrs.field()
@@ -69,12 +74,13 @@ class StaticQuorum(QuorumStrategy):
 class KeepOldest(QuorumStrategy):
     """The side with the oldest member, by boot id, stays writable; for clusters whose oldest member has a special role.
 
-    With ``down_if_alone``, an oldest member that has lost all others, at least two, is not writable. The others stay
-    writable if they have lost only that member. Like ``KeepMajority``, it is best effort.
+    With ``down_if_alone``, the oldest member is not writable if it has lost all other members, and these are at least
+    two. The other members then stay writable, if they have lost only the oldest member. Like ``KeepMajority``, this
+    strategy is best effort.
     """
 
     down_if_alone: bool = attrs.field(default=True)
-    """Whether the oldest member gives way when it is alone against all others."""
+    """Whether the other members stay writable instead of the oldest member if that alone is cut off."""
 
     @down_if_alone.validator
     def _is_bool(self, attribute: attrs.Attribute[bool], value: object) -> None:
@@ -92,8 +98,8 @@ class LeaseQuorum(QuorumStrategy):
     answered recently: by default within 20 s. It requests the lease before that time ends.
 
     All nodes of one side should get the same answer. Let ``acquire`` write the lowest id of
-    ``node.membership.partition.reachable`` as the owner, and return whether that is now the owner. The lease
-    only counts while that node answers.
+    ``node.membership.partition.reachable`` as the owner, and return whether that id is now the owner. The lease only
+    counts while the node with that id answers.
     """
 
     acquire: Callable[[], Awaitable[bool]] = attrs.field()
@@ -101,7 +107,7 @@ class LeaseQuorum(QuorumStrategy):
     renew_interval: float = attrs.field(default=10.0)
     """Seconds between the starts of two attempts; the lease must last longer than this and ``timeout`` together.
 
-    A node that was paused for longer than both does not have the lease until it has requested it again.
+    A node that was paused for longer than their sum does not have the lease until it has requested it again.
     """
     timeout: float = attrs.field(default=5.0)
     """Seconds after which an attempt is cancelled and counts as False; not above ``renew_interval``."""

@@ -1,5 +1,9 @@
 r"""Selectors: filters over the tags of nodes, written as text.
 
+For example, ``zone=eu, gpu, role notin (test,dev)`` selects the nodes whose tag ``zone`` is ``eu``, which have a tag
+``gpu``, and whose tag ``role`` is neither ``test`` nor ``dev``. Clients use selectors to choose workers (``where=``),
+and methods use them to restrict their callers (``allow=``).
+
 The rules of this file:
 
 * Terms are separated by commas, and all of them must match. The empty selector matches every node.
@@ -8,8 +12,8 @@ The rules of this file:
 * ``k!=v`` and ``k notin (a,b)`` also match if the tag does not exist, as in Kubernetes.
 * A value that contains a comma, a space, a parenthesis or a quote, or starts with ``=`` or ``~``, must be in double
   quotes; inside them, ``\"`` is a quote and ``\\`` a backslash. Whitespace around words and operators is ignored.
-* Regular expressions have at most 256 characters and run in bounded time, so that a tag of one node
-  cannot block another.
+* Regular expressions have at most 256 characters and are matched in bounded time. Otherwise a tag that one node sets
+  could block the event loop of another node.
 * Selectors with the same terms are equal: terms and listed values are sorted, without duplicates.
 """
 
@@ -30,6 +34,7 @@ __all__ = ["MAX_REGEX_LENGTH", "Operator", "Selector", "Term"]
 MAX_REGEX_LENGTH = 256
 """Maximum characters of a regular expression in a selector."""
 
+# The tokens of a selector. A "bare" value is one that is written without quotes.
 _KEY = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_./:-]*")
 _OPERATOR = re.compile(r"==|=~|!=|=|(?:not)?in(?![A-Za-z0-9_./:-])")
 _BARE = re.compile(r'(?![=~])[^\s,()"]+')
@@ -84,11 +89,11 @@ class Term:
                 return value is not None and self._regex is not None and self._regex.matches(value)
 
     def spelled_out(self, known: Sequence[Mapping[str, str]]) -> tuple[Term, ...]:
-        """Return equivalent conditions for these tags, with the matching values instead of a regular expression."""
+        """Return terms without a regular expression that match the same nodes, out of the nodes with these tags."""
         if self.operator is not Operator.MATCHES:
             return (self,)
         values = dict.fromkeys(tags[self.key] for tags in known if self.matches(tags))
-        if not values:  # matches nothing
+        if not values:  # No node matches. These two terms contradict each other, so they match no node either.
             return Term(self.key, Operator.EXISTS), Term(self.key, Operator.MISSING)
         return (Term(self.key, Operator.IN, tuple(sorted(values))),)
 
@@ -149,7 +154,7 @@ class Selector:
         """Return a selector without regular expressions that matches the same nodes out of the given ones.
 
         Args:
-            known: the tags of these nodes.
+            known: the tags of each node to consider.
         """
         if all(term.operator is not Operator.MATCHES for term in self.terms):
             return self
@@ -209,6 +214,7 @@ class _Parser:
         return key
 
     def listed(self) -> tuple[str, ...]:
+        """Read a list of values in parentheses."""
         self.expect("(", "'('")
         values = [self.value(_BARE)]
         while self.accept(","):
@@ -224,6 +230,7 @@ class _Parser:
         try:
             Pattern(value)
         except Unsupported as error:
+            # In a quoted value, escapes shift the columns. So the error then points to the start of the value.
             where = start if self.text.startswith('"', start) else start + error.position
             raise self.error(f"bad regular expression: {error}", where) from None
         except (re.error, RecursionError, OverflowError) as error:
@@ -231,6 +238,7 @@ class _Parser:
         return value
 
     def value(self, bare: re.Pattern[str]) -> str:
+        """Read a value that is either quoted, or matches the pattern ``bare``."""
         if self.text.startswith('"', self.position):
             quoted = self.token(_QUOTED)
             if quoted is None:
@@ -250,6 +258,7 @@ class _Parser:
         return found.group()
 
     def accept(self, sign: str) -> bool:
+        """Consume the next token if it is ``sign``, and return whether it was."""
         if not self.text.startswith(sign, self.position):
             return False
         self.position += len(sign)

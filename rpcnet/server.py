@@ -1,4 +1,7 @@
-"""A standalone server: services at an address, without a cluster."""
+"""A standalone server: services at an address, without a cluster.
+
+This file is the public interface. ``_assembly/server.py`` builds and runs the server.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +32,8 @@ if TYPE_CHECKING:
 
 __all__ = ["Server", "ServerStatistics"]
 
+# The imports above would load nearly all of rpcnet. At run time, forward references stand in for them, so that
+# `typing.get_type_hints()` still works for the classes of this file.
 if not TYPE_CHECKING:
     globals().update(
         late_types(
@@ -54,11 +59,11 @@ class ServerStatistics:
     restarts: int
     """How often the task that runs the handlers was restarted."""
     port: PortStatistics
-    """The UDP port."""
+    """The counters of the UDP port."""
     pump: PumpStatistics
-    """Datagrams read from the port, and those dropped because no connection matched."""
+    """Datagrams that were read from the port, and datagrams that were dropped because no connection matched."""
     quic: EndpointStatistics
-    """The connections."""
+    """The counters of the QUIC connections."""
     sealing: SealingStatistics
     """Membership datagrams, which a server rejects, by reason."""
     active_calls: int
@@ -68,17 +73,24 @@ class ServerStatistics:
     served: Mapping[str, MethodCalls] = attrs.field(hash=False)
     """Finished calls, by method; empty until :meth:`Server.measure_calls`."""
     waiting_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False)
-    """Calls that wait for the event loop, a slot, a thread or a batch, and those that callers report, by service."""
+    """By service, the calls that wait for the event loop, a slot, a thread or a batch.
+
+    This includes the calls that wait at their callers, if the callers have reported them to this server.
+    """
     running_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False, kw_only=True)
     """Incoming calls whose handlers run, by service."""
     slots: Mapping[str, int] = attrs.field(factory=dict, hash=False, kw_only=True)
-    """By service, the slots of its methods with ``concurrency``, or else those that it shares, such as threads."""
+    """By service, how many calls can run concurrently.
+
+    These are the slots of the service's methods with ``concurrency``. For a service without such methods, they are the
+    slots that it shares with other services, such as threads.
+    """
     batches: Mapping[str, BatchStatistics] = attrs.field(factory=dict, hash=False)
     """The batches of the methods with ``@batched``, by method."""
     loaded: Mapping[str, LoadedStatistics] = attrs.field(factory=dict, hash=False)
     """The values of the methods with ``@loaded``, by method."""
     processes: tuple[ProcessStatistics, ...] = ()
-    """The worker processes of its pools."""
+    """The worker processes of the server's pools."""
 
 
 class Server(AsyncOnly):
@@ -155,6 +167,7 @@ class Server(AsyncOnly):
 
     @property
     def _running(self) -> ServerAssembly:
+        """The assembly, for uses that require the server to have been entered."""
         return self._assembly.running
 
     def _kill(self) -> None:

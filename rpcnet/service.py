@@ -1,14 +1,20 @@
-"""Services: a class is the contract, and its annotations are the schema.
+"""The decorators ``@rpcnet.service`` and ``@rpcnet.rpc``, which turn a class into a service.
+
+The decorated class is the *contract* of the service: its marked methods and their annotations say what callers may
+send and what they get back. The decorators work in two steps. ``@rpc`` stores its options on the function, as a *mark*.
+``@service`` then finds the marked methods, checks them with the help of ``_services/signatures.py``, and stores a
+:class:`ServiceDefinition` on the class. Stubs and servers get that definition from :func:`definition_of`.
 
 The rules of this file:
 
-* ``@rpc`` marks a method and gives it the type that callers see, both on a stub and on the service object: a plain
-  ``def`` is awaited, and a method that returns a stream is entered with ``async with``. Other methods do not change.
-* ``@service`` reads the marked methods, checks every annotation and stores a :class:`ServiceDefinition` on the class.
-* Anything unsupported is rejected here, when the class is defined. The error names the class, method and parameter.
+* A marked method is called in the same way on a stub and on the service object itself: a plain ``def`` is awaited, and
+  a method that returns a stream is entered with ``async with``. So ``@rpc`` wraps such methods (see
+  ``_services/direct.py``). It returns any other method as it is.
+* Anything unsupported is rejected when the class is defined, not at the first call. The error names the class, the
+  method and the parameter.
 * A subclass of a decorated class, protocol or abstract class serves the inherited contract, and may implement each
-  method in its own way (``def``, ``async def``, ...). If it is decorated too, it has its own contract: the inherited
-  methods and its own.
+  method in its own way (``def``, ``async def``, ...). If the subclass is decorated too, it has a contract of its own,
+  which consists of the inherited methods and its own.
 * ``allow`` can only become stricter: an override, decorated or not, cannot open a method to more callers.
 """
 
@@ -69,9 +75,13 @@ _C = TypeVar("_C", bound=type[Any])
 _Stream: TypeAlias = AbstractAsyncContextManager[AsyncIterator[_R]]
 
 _MARK = "__rpcnet_rpc__"
+"""The attribute of a method that holds its ``Mark``: the options of ``@rpc``."""
 _DEFINITION = "__rpcnet_service__"
+"""The attribute of a decorated class that holds its ``ServiceDefinition``. Subclasses inherit it."""
 _SERVED = "__rpcnet_served__"
+"""The attribute of an undecorated subclass that caches its definition, adjusted to its overrides."""
 _CONTRACTS = "__rpcnet_contracts__"
+"""The attribute of a method that holds the decorated classes to which the method belongs."""
 _MAX_CONCURRENCY = 1_000_000
 
 
@@ -177,9 +187,9 @@ def rpc(
 
     A stream is an async generator, or a function, ``async`` or not, that returns an async iterator. In a thread, it is
     a generator, or a function that returns an iterator. Callers see no difference. The method is called in the same way
-    on the service object itself; nothing is converted or sent then. In another thread, as in a plain handler, a plain
-    ``def`` of the object runs at once instead. A method with ``asyncio=True`` does not change: called on the object
-    itself, it needs an asyncio loop.
+    on the service object itself; nothing is converted or sent then. But if code in a thread, such as a plain handler,
+    calls a plain ``def`` of the object, the method runs immediately and returns its result. A method with
+    ``asyncio=True`` is not wrapped: called on the object itself, it needs an asyncio loop.
 
     Args:
         method: the method.
@@ -190,8 +200,9 @@ def rpc(
         allow: a selector over the verified tags of the caller; other callers get ``PermissionDenied``.
         key: the name of a parameter, or of a field as in ``"order.customer"``. Calls with the same value there go to
             the same process, as long as it is available and not much busier than the others.
-        spill_over: a call goes to the next owner of its key if the first has this many calls more than twice the
-            average of the others; ``math.inf`` for never. The default is 8, or the size of a batch if that is larger.
+        spill_over: when a call goes to the next owner of its key instead of the first. That happens if the first owner
+            has this many calls more than twice the average of the other owners; ``math.inf`` for never. The default is
+            8, or the size of a batch if that is larger.
         concurrency: how many calls of the method may run concurrently in each process. Further calls wait at their
             callers until some node can start them. It is not a part of the contract, so an override may change it.
         timeout: seconds that the handler may run; waiting for a slot, a thread or a batch does not count. It is then
@@ -218,6 +229,7 @@ def _mark(
     concurrency: Any,
     timeout: Any,
 ) -> Callable[..., Any]:
+    """Check the options of ``@rpc``, store them on the method, and return the function that replaces the method."""
     if not isinstance(method, types.FunctionType):
         raise ConfigError(f"rpc: {method!r} is not a method written with def")
     name = method.__qualname__
@@ -283,8 +295,9 @@ def service(
         version: the version of the contract, from 1.
         asyncio: whether the service is written for asyncio: its ``async def`` methods, ``__aenter__`` and ``__aexit__``
             then run in asyncio tasks. Callers see no difference. By default as in the base class, and otherwise False.
-        enter: whether the node enters a service object that is a context manager. By default as in the base class, and
-            otherwise it does, unless the object only has ``__enter__`` and the application seems to call that itself.
+        enter: whether the node enters a service object that is a context manager. By default as in the base class.
+            Otherwise the node enters the object, unless the object only has ``__enter__`` and the application seems to
+            call that itself.
         concurrency: how many calls of all its methods together may run concurrently in each process. Further calls
             wait at their callers until some node can start them. By default as in the base class, and otherwise
             unlimited. Periodic methods do not count, and batched ones are not allowed.
@@ -300,6 +313,7 @@ def service(
 
 
 def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: Any, concurrency: Any) -> type:
+    """Do the work of ``@service``: build the definition of a class, store it on the class, and return the class."""
     if not isinstance(cls, type):
         raise ConfigError(f"service: {cls!r} is not a class")
     chosen = cls.__name__ if name is None else name
@@ -361,6 +375,7 @@ def _sharing_slots(cls: type, methods: dict[str, MethodDefinition], slots: int |
 
 
 def _under_asyncio(cls: type, methods: dict[str, MethodDefinition]) -> dict[str, MethodDefinition]:
+    """Apply ``@service(asyncio=True)``: the async methods run in asyncio tasks instead of Trio tasks."""
     for name, method in methods.items():
         if method.kind is Kind.ASYNC and (mark := _mark_of(getattr(cls, name))) and mark.declines_asyncio:
             logging.getLogger("rpcnet.rpc").warning(
@@ -377,8 +392,8 @@ def _under_asyncio(cls: type, methods: dict[str, MethodDefinition]) -> dict[str,
 def definition_of(service: object) -> ServiceDefinition:
     """Return the definition of a service class, or of the class of a service object.
 
-    A class that implements a contract without being decorated has the definition of the contract, with the kinds of its
-    own methods.
+    A subclass that implements a contract without being decorated has the definition of the contract, adjusted to its
+    overrides. For example, an override may be a plain ``def`` where the contract has an ``async def``.
 
     Raises:
         ConfigError: neither the class nor a base class is decorated with :func:`service`, or an override does not fit
@@ -436,6 +451,7 @@ def implementation_of(service: object, method: MethodDefinition) -> Callable[...
 def _awaited(cls: type, name: str, *, asyncio: bool) -> Any:
     """Return a method of a class; if it is a plain wrapper around an ``async def``, replace it with an async one."""
     member = getattr(cls, name)
+    # If @rpc has wrapped the method, it has already taken care of this.
     if isinstance(member, types.FunctionType) and written(member) is member and not is_covered(member):
         replaced = awaitable(member, asyncio=asyncio)
         if replaced is not member:
@@ -471,15 +487,15 @@ def _mark_of(member: object) -> Mark | None:
 
 
 def _hidden_mark(cls: type, name: str) -> Mark | None:
-    """Return the mark of a method that is below a decorator without ``functools.wraps``."""
+    """Return the mark of a method that a decorator without ``functools.wraps`` hides; None if there is none."""
     hidden = hidden_functions(vars(cls)[name], f"{cls.__qualname__}.{name}")
     return next(filter(None, map(_mark_of, hidden)), None)
 
 
 def _marked_methods(cls: type) -> dict[str, Mark]:
-    """Return the mark of each marked method, by name; an override keeps the mark of the original."""
+    """Return the mark of each marked method, by name. An override without a mark keeps the mark of the original."""
     marks: dict[str, Mark] = {}
-    defined: dict[str, Any] = {}
+    defined: dict[str, Any] = {}  # The last override of each marked method.
     for base in reversed(cls.__mro__):
         for name, member in vars(base).copy().items():
             mark = _mark_of(member)

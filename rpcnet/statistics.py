@@ -1,4 +1,4 @@
-"""Frozen counters of nodes and clients."""
+"""The result of ``Node.statistics()``: a frozen copy of the counters of a node and of its parts."""
 
 from __future__ import annotations
 
@@ -27,21 +27,21 @@ class NodeStatistics:
     """Counters of a node since it was entered."""
 
     restarts: Mapping[str, int] = attrs.field(hash=False)
-    """How often each task was restarted."""
+    """How often each of the node's tasks was restarted, by the name of the task."""
     port: PortStatistics
-    """The UDP port."""
+    """The counters of the UDP port."""
     pump: PumpStatistics
-    """Datagrams read from the port, and those dropped because no connection matched."""
+    """Datagrams that were read from the port, and datagrams that were dropped because no connection matched."""
     quic: EndpointStatistics
-    """The connections."""
+    """The counters of the QUIC connections."""
     two_way: int
     """Connections that carry calls in both directions."""
     membership: MembershipPortStatistics
-    """Membership datagrams."""
+    """The counters of membership datagrams."""
     membership_seconds: float = 0.0
-    """CPU time that membership and the failure detector used, without that of reading and waking up."""
+    """CPU time that membership and the failure detector have used, excluding reading the port and waking up."""
     sealing: SealingStatistics
-    """Datagrams opened and rejected, by reason."""
+    """Membership datagrams that were decrypted, and those that were rejected, by reason."""
     user: UserStatistics
     """User events and queries."""
     detector: DetectorStatistics
@@ -49,7 +49,10 @@ class NodeStatistics:
     gossip_queue: int
     """Membership updates waiting to be sent."""
     dropped_events: Mapping[str, int] = attrs.field(hash=False)
-    """Events dropped because the reader was too slow: by task, and ``"subscriptions"`` for the application."""
+    """Events that were dropped because their reader was too slow, by the name of the reading task.
+
+    The key ``"subscriptions"`` stands for the application's subscriptions.
+    """
     active_calls: int
     """Calls from other nodes and clients that are queued or running."""
     shed_calls: int
@@ -57,20 +60,27 @@ class NodeStatistics:
     served: Mapping[str, MethodCalls] = attrs.field(hash=False)
     """Finished incoming calls, by method; empty until :meth:`Node.measure_calls`."""
     waiting_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False)
-    """Calls that wait for the event loop, a slot, a thread or a batch, and those that callers report, by service."""
+    """By service, the calls that wait for the event loop, a slot, a thread or a batch.
+
+    This includes the calls that wait at their callers, if the callers have reported them to this node.
+    """
     running_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False)
     """Incoming calls whose handlers run, by service."""
     slots: Mapping[str, int] = attrs.field(factory=dict, hash=False)
-    """By service, the slots of its methods with ``concurrency``, or else those that it shares, such as threads."""
+    """By service, how many calls can run concurrently.
+
+    These are the slots of the service's methods with ``concurrency``. For a service without such methods, they are the
+    slots that it shares with other services, such as threads.
+    """
     method_slots: Mapping[str, tuple[int, int]] = attrs.field(factory=dict, hash=False)
-    """The running calls and the slots of each method with ``concurrency``, unless its service has one."""
+    """``(running calls, slots)`` for each method with ``concurrency``, unless its whole service has that setting."""
     batches: Mapping[str, BatchStatistics] = attrs.field(factory=dict, hash=False)
     """The batches of the methods with ``@batched``, by method."""
     loaded: Mapping[str, LoadedStatistics] = attrs.field(factory=dict, hash=False)
     """The values of the methods with ``@loaded``, by method."""
     avoided: tuple[tuple[str, str], ...] = ()
-    """The methods for which callers have avoided this node in the last minute, each with the reason."""
+    """``(method, reason)`` for each method for which callers have avoided this node in the last minute."""
     client: ClientStatistics
-    """The node's default client, together with those of its worker processes."""
+    """The counters of the node's default client, added to the counters of the clients in its worker processes."""
     processes: tuple[ProcessStatistics, ...] = ()
-    """The worker processes of its pools."""
+    """The worker processes of the node's pools."""

@@ -1,4 +1,8 @@
-"""Read-only views of a node for applications: membership, registry, workers. All are based on immutable snapshots."""
+"""Read-only views of a node for applications, such as ``node.membership``.
+
+The tasks of a node post snapshots of their state on the node's bus (``_tasks/bus.py``). A view has no state of its own:
+each access reads the latest snapshots. This file also re-exports the views ``node.registry`` and ``node.workers``.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,7 @@ from .events import NodeInfo, NodeState, PartitionStatus
 __all__ = ["ClusterHealth", "ClusterMembership", "NodeRegistry", "PartitionView", "WorkerRegistry"]
 
 _REFUSED_FOR = 120.0
+"""Seconds for which ``ClusterHealth.is_reachable`` stays False after a sign that this node cannot be reached."""
 
 
 @attrs.frozen
@@ -36,12 +41,12 @@ class PartitionView:
     is_suspected: bool
     """Whether many nodes were lost at once, and their fate is not yet known."""
     has_quorum: bool
-    """Whether the currently reachable nodes satisfy the strategy; without one, whether they are more than half."""
+    """Whether the currently reachable nodes satisfy the strategy; without a strategy, whether they are a majority."""
     writable: bool
     """Whether this node may do what only one side of a partition may do.
 
-    True with a quorum; after a loss of the quorum, only once nothing has changed for ``stable_after``. Always true if
-    ``PartitionConfig.strategy`` is None.
+    True while the node has a quorum. After the quorum was lost, it only becomes True again once nothing has changed for
+    ``stable_after``. Always True if ``PartitionConfig.strategy`` is None.
     """
 
 
@@ -60,7 +65,7 @@ class ClusterHealth:
     degraded: tuple[str, ...]
     """The names of the nodes that are alive but report that they are slow."""
     stall: float
-    """Seconds that this node's event loop stalls at times, rounded to the class that it reports to other nodes."""
+    """Seconds for which this node's event loop stalls at times, rounded as it is reported to other nodes."""
     partition: PartitionStatus
     """Which side of a partition this node is on."""
     writable: bool
@@ -68,7 +73,7 @@ class ClusterHealth:
     is_reachable: bool = True
     """Whether other nodes reach this node's address; False for two minutes after a sign that they do not."""
     halt_reason: str = ""
-    """For people: why this node has no quorum, with the missing voters and the remedy; otherwise empty."""
+    """A human-readable reason why this node has no quorum, with the missing voters and the remedy; otherwise empty."""
 
 
 class ClusterMembership:
@@ -119,9 +124,10 @@ class ClusterMembership:
         return None if snapshot is None else snapshot.rtt(node_id)
 
     def _id_of(self, id_or_name: str) -> str:
+        """Return the id of a node. An unknown id or name is returned unchanged."""
         registry = self._bus.latest(RegistrySnapshot)
-        found = None if registry is None else registry.get(id_or_name)
-        return id_or_name if found is None else found.id
+        node = None if registry is None else registry.get(id_or_name)
+        return id_or_name if node is None else node.id
 
     @property
     def partition(self) -> PartitionView:
@@ -142,8 +148,8 @@ class ClusterMembership:
     @property
     def has_quorum(self) -> bool:
         """Whether the currently reachable nodes are enough for ``PartitionConfig.strategy``."""
-        last = self._bus.latest(PartitionSnapshot)
-        return last is not None and last.has_quorum
+        snapshot = self._bus.latest(PartitionSnapshot)
+        return snapshot is not None and snapshot.has_quorum
 
     @property
     def writable(self) -> bool:
@@ -169,8 +175,8 @@ class ClusterMembership:
         nodes, partition, refused = self.members(), self.partition, self._bus.latest(RefusedAddress)
         states = Counter(node.state for node in nodes)
         slow = [node.name for node in nodes if node.state is NodeState.ALIVE and node.is_degraded]
-        last = partition_of(self._bus)
-        halt_reason = "" if last is None else last.halt_reason
+        snapshot = partition_of(self._bus)
+        halt_reason = "" if snapshot is None else snapshot.halt_reason
         if is_joining(self._bus):
             halt_reason = "it has not joined its cluster yet; check its seeds"
         return ClusterHealth(

@@ -1,12 +1,28 @@
-"""Hooks: middleware that neither waits nor gets the result, so that a call needs no task and no copy for it.
+"""Hooks: a cheap kind of middleware, which can neither wait nor see the result of a call.
+
+Ordinary middleware is an ``async def``, so each call needs a task for it, and copies of the values that it could
+change. A hook needs neither. It is a plain function that runs before the call, or a generator that yields once around
+the call::
+
+    @rpcnet.hook
+    def timed(call):
+        start = time.monotonic()  # `enter_hooks` runs this part
+        try:
+            yield  # the call runs here
+        finally:
+            record(time.monotonic() - start)  # `leave_hooks` runs this part
+
+Clients and servers call :func:`enter_hooks` and :func:`leave_hooks` directly, as steps in the life cycle of a call.
 
 The rules of this file:
 
-* A hook runs in the thread of the event loop, in no particular task. One that has yielded is resumed exactly once.
-* The error of the call is raised at the ``yield``. A hook can replace it, but not suppress it.
-* A cancellation arrives as a status, and cannot be replaced.
-* A hook that returns or yields a value fails its call, because its author may have meant to refuse that.
-* A hook is also ordinary middleware, so the order of a list always holds.
+* A hook runs in the thread of the event loop, but in no particular task. A hook that has yielded is resumed exactly
+  once.
+* The error of the call is raised at the ``yield``. A hook can replace the error, but cannot suppress it.
+* If the call is cancelled, the hook gets ``CallCancelled`` or ``DeadlineExceeded`` instead of Trio's or asyncio's
+  exception. It cannot replace that error.
+* A hook that returns or yields a value fails its call, because its author may have meant that value as a refusal.
+* A hook also works as ordinary middleware. So hooks and other middleware can be mixed in a list, and run in its order.
 """
 
 from __future__ import annotations
@@ -32,13 +48,14 @@ C = TypeVar("C", bound=Call)
 OpenHooks: TypeAlias = list["GeneratorType[object, None, object]"]
 """The hooks of a call that have yielded, the outermost first."""
 _CLOCKS_DIFFER = 0.002
-"""By so many seconds, asyncio may cancel a call before its deadline."""
+"""Seconds by which asyncio may cancel a call before its deadline has passed on Trio's clock."""
 
 
 class Hook:
     """The base of hooks. A subclass with its own ``__call__`` is ordinary middleware."""
 
     def _around(self, call: Any, /) -> Iterator[None] | None:
+        """Run the hook itself: return None, or a generator that yields once around the call."""
         raise NotImplementedError
 
     async def __call__(self, call: Call, proceed: Proceed) -> object:
@@ -68,11 +85,13 @@ def hook(function: Callable[..., Iterator[None] | None], /) -> Middleware[Any]:
     Raises:
         ConfigError: the argument is async, or is not a function.
     """
-    given: object = function
-    if isinstance(given, Hook) and is_hook(given):
-        return given
-    if not callable(given) or _is_async(given) or _is_async(type(given).__call__):
-        raise ConfigError(f"hook: {given!r}: must be a plain def (call); to wait, write an async def (call, proceed)")
+    candidate: object = function
+    if isinstance(candidate, Hook) and is_hook(candidate):
+        return candidate
+    if not callable(candidate) or _is_async(candidate) or _is_async(type(candidate).__call__):
+        raise ConfigError(
+            f"hook: {candidate!r}: must be a plain def (call); to wait, write an async def (call, proceed)"
+        )
     return _FunctionHook(function)
 
 
@@ -81,13 +100,15 @@ def _is_async(function: object) -> bool:
 
 
 class _FunctionHook(Hook):
+    """What ``@hook`` returns: a hook whose ``_around`` is the decorated function."""
+
     def __init__(self, function: Callable[..., Iterator[None] | None]) -> None:
         vars(self).update(_around=function, __module__=getattr(function, "__module__", __name__))
         self.__doc__ = function.__doc__
 
     @property
     def __rpcnet_hook_function__(self) -> object:
-        """See ``HOOK_FUNCTION``. Unlike an attribute, it is not copied to a wrapper."""
+        """The decorated function. This is a property, because ``functools.wraps`` would copy an attribute."""
         return self._around
 
     def __repr__(self) -> str:
@@ -101,7 +122,7 @@ class _FunctionHook(Hook):
         return _FunctionHook(MethodType(function, instance))
 
     def __reduce__(self) -> str | tuple[Any, ...]:
-        """Pickle by name if the hook has taken the name of its function; blocking clients can be pickled."""
+        """Support pickling, which is needed because blocking clients can be pickled with their middleware."""
         name = _name_of(self)
         return name if getattr(sys.modules.get(self.__module__), name, None) is self else (hook, (self._around,))
 
@@ -112,7 +133,7 @@ def _name_of(each: Hook) -> str:
 
 
 def is_hook(middleware: object) -> bool:
-    """Return whether middleware is nothing but a hook. A wrapper around one is not."""
+    """Return whether middleware is a pure hook. A wrapper around a hook, or a subclass with ``__call__``, is not."""
     return type(middleware).__call__ is Hook.__call__
 
 
@@ -122,20 +143,28 @@ def leading_hooks(middleware: Sequence[Any]) -> tuple[Hook, ...]:
 
 
 def split_for_asyncio(middleware: Sequence[Middleware[C]]) -> tuple[Sequence[Middleware[C]], Sequence[Middleware[C]]]:
-    """Return the middleware that needs Trio or is outside of such, and the rest as an asyncio task runs it."""
+    """Split a list of middleware into an outer part that needs a Trio task, and an inner part for an asyncio task.
+
+    The inner part is the longest tail of the list that consists of hooks and of middleware written for asyncio. It
+    contains the asyncio functions themselves, without the wrappers through which Trio would call them.
+    """
     inner: list[Middleware[C]] = []
-    for each in reversed(middleware):
-        if getattr(each, NEEDS_ASYNCIO, None) is each:  # a decorator copies the attribute, but may use Trio
-            inner.insert(0, each.__wrapped__)
-        elif is_hook(each):
-            inner.insert(0, each)
+    for layer in reversed(middleware):
+        # A decorator around such middleware copies the attribute, but may use Trio. So the value is compared.
+        if getattr(layer, NEEDS_ASYNCIO, None) is layer:
+            inner.insert(0, layer.__wrapped__)
+        elif is_hook(layer):
+            inner.insert(0, layer)
         else:
             break
     return middleware[: len(middleware) - len(inner)], tuple(inner)
 
 
 def enter_hooks(hooks: Sequence[Hook], call: Call) -> OpenHooks:
-    """Run hooks up to their ``yield``. If one raises, those before it are left with its error."""
+    """Run hooks up to their ``yield``, and return the generators that :func:`leave_hooks` has to resume.
+
+    If a hook raises, the hooks before it are resumed with its error.
+    """
     opened: OpenHooks = []
     try:
         for each in hooks:
@@ -155,13 +184,14 @@ def _open(each: Hook, returned: object, opened: OpenHooks) -> None:
     scope = innermost_scope()
     if _step(returned, None):
         opened.append(returned)
+        # A hook may be resumed in another task, and a cancel scope must be left in the task that has entered it.
         if innermost_scope() is not scope:
             name = _name_of(each)
             raise RuntimeError(f"the hook {name} yields inside a cancel scope; write an async def (call, proceed)")
 
 
 def _step(generator: GeneratorType[object, None, object], error: BaseException | None) -> bool:
-    """Run a hook until it yields or ends, and return whether it has yielded."""
+    """Resume a hook, with ``error`` if there is one. Return True if the hook has yielded, and False if it has ended."""
     try:
         value = generator.send(None) if error is None else generator.throw(error)
     except StopIteration as stop:
@@ -181,7 +211,11 @@ def _unexpected(name: str, verb: str, value: object) -> TypeError:
 
 
 def leave_hooks(opened: OpenHooks, error: BaseException | None = None, deadline: float = math.inf) -> None:
-    """Resume hooks with the outcome of their call, the innermost first. If an error replaces it, raise that."""
+    """Resume hooks with the outcome of their call, the innermost first.
+
+    If a hook raises a different error, the outer hooks get that error, and this function raises it. The original
+    ``error`` is not raised here; that is left to the caller.
+    """
     if error is not None and _is_cancellation(error):
         cancel_hooks(opened, deadline)
         return
@@ -196,7 +230,8 @@ def leave_hooks(opened: OpenHooks, error: BaseException | None = None, deadline:
         except BaseException as raised:  # noqa: BLE001 - it becomes the error of the call
             latest = raised
     if error is not None:
-        error.with_traceback(traceback)  # without the frames of hooks; a frozen class would refuse an assignment
+        # Remove the frames of the hooks from the traceback. A frozen class would refuse an assignment to __traceback__.
+        error.with_traceback(traceback)
     try:
         if latest is not None and latest is not error:
             raise latest
@@ -205,14 +240,17 @@ def leave_hooks(opened: OpenHooks, error: BaseException | None = None, deadline:
 
 
 def cancel_hooks(opened: OpenHooks, deadline: float, status: Exception | None = None) -> None:
-    """Resume the hooks of a cancelled call with a status that they cannot replace; by default, the deadline decides."""
+    """Resume the hooks of a cancelled call with the error ``status``, which they cannot replace.
+
+    By default, the error is ``DeadlineExceeded`` if the deadline has passed, and otherwise ``CallCancelled``.
+    """
     if status is None:
         is_late = trio.lowlevel.in_trio_run() and trio.current_time() >= deadline - _CLOCKS_DIFFER
         status = DeadlineExceeded("the caller's deadline passed") if is_late else CallCancelled("the caller gave up")
     try:
         leave_hooks(opened, status)
     except StatusError:
-        pass  # a hook that translates all errors has done nothing wrong
+        pass  # A hook that translates all errors into statuses has done nothing wrong.
     except KeyboardInterrupt:
         raise
     except BaseException:

@@ -1,6 +1,7 @@
 """The places where OpenTelemetry and Sentry attach to all nodes and clients of a process.
 
-The extensions set them, so that no lower layer imports either library.
+The extensions for these libraries set the fields of the global ``instruments``. Nodes and clients only read those
+fields, so no layer below the extensions has to import either library.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ class Instruments:
     """What the extensions have attached."""
 
     middleware: Callable[[Sequence[Middleware[Any]]], Layers] = tuple
-    """Returns the middleware of a new client or service, given that of the application."""
+    """Takes the application's middleware for a new client or service, and returns the middleware to use instead."""
     forwarding_middleware: Callable[[Sequence[Middleware[Any]]], Layers] = tuple
-    """The same for a node's side of the methods of its worker processes."""
+    """Like ``middleware``, for the calls that a node only forwards to its worker processes."""
     report: Callable[[LogRecord], object] | None = None
-    """Gets the failure of a handler if the logger for it is disabled."""
+    """Receives the log record of a handler's failure if the logger is disabled, so that the failure is not lost."""
 
 
 instruments = Instruments()
@@ -39,7 +40,7 @@ class BatchTracer(Protocol):
     """Creates the spans of batches."""
 
     def __call__(self, method: str, size: int, spans: Sequence[Any], /) -> AbstractContextManager[object]:
-        """Return the block in which a batch runs, given the spans of its calls."""
+        """Return the context manager in which a batch runs, given the spans of the calls in the batch."""
 
 
 served_span: ContextVar[tuple[BatchTracer, object] | None] = ContextVar("rpcnet served span", default=None)
@@ -48,6 +49,7 @@ served_span: ContextVar[tuple[BatchTracer, object] | None] = ContextVar("rpcnet 
 
 def auto_instrumentation_path() -> str | None:
     """Return the entry of ``PYTHONPATH`` with which ``opentelemetry-instrument`` has started this process, or None."""
+    # That command adds a directory with a `sitecustomize.py` to the path, which Python imports when it starts.
     directory = Path(getattr(sys.modules.get("sitecustomize"), "__file__", None) or "").parent
-    is_theirs = directory.parts[-3:] == ("opentelemetry", "instrumentation", "auto_instrumentation")
-    return str(directory) if is_theirs else None
+    is_opentelemetry = directory.parts[-3:] == ("opentelemetry", "instrumentation", "auto_instrumentation")
+    return str(directory) if is_opentelemetry else None

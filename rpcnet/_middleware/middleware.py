@@ -1,12 +1,16 @@
 """Middleware: functions that run around a call, in clients and in servers.
 
+A middleware is an ``async def middleware(call, proceed)``. ``await proceed()`` runs the rest of the call: the next
+middleware in the list, and finally the handler or, in a client, the remote call. This file defines these types, chains
+a list of middleware, and checks the lists that users pass.
+
 The rules of this file:
 
-* A middleware gets the call and ``proceed``, which runs the rest. It lasts as long as the call.
-* It proceeds once or not at all. Without proceeding, it returns its own result or, if the results are a stream, raises
-  an error.
-* Errors are passed on unchanged, except for a group with a single error. It is replaced by that error, because such a
-  group only comes from a nursery in a middleware.
+* A middleware lasts as long as its call, even if the call is a stream.
+* A middleware calls ``proceed`` once or not at all. If it does not proceed, it must return a result of its own or raise
+  an error. If the results are a stream, it can only raise.
+* Errors are passed on unchanged, except that an exception group with a single error is replaced by that error. Such a
+  group only comes from a nursery in a middleware, and the caller expects the error itself.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ NEEDS_ASYNCIO = "__rpcnet_needs_asyncio__"
 HOOK_FUNCTION = "__rpcnet_hook_function__"
 """An attribute of what ``@hook`` returns: the decorated function."""
 Step = Callable[[], Awaitable[Any]]
-"""A middleware with its arguments."""
+"""A middleware whose arguments are already bound."""
 
 
 class Proceed(Protocol):
@@ -44,12 +48,12 @@ class Call(ABC):
     @property
     @abstractmethod
     def arguments(self) -> Mapping[str, object]:
-        """The arguments by name, without a stream and without those that the caller omitted."""
+        """The arguments by name, except for a stream and for the arguments that the caller omitted."""
 
     @property
     @abstractmethod
     def metadata(self) -> Mapping[str, str]:
-        """Text by name that is sent with the call."""
+        """The string keys and values that are sent with the call."""
 
     @property
     @abstractmethod
@@ -88,7 +92,7 @@ def chained(middleware: Sequence[Middleware[C]], call: C, innermost: Proceed) ->
 
 
 class _Rest:
-    """The middleware that has not run yet, and what it surrounds."""
+    """The rest of a call: the middleware that has not run yet, and the innermost function that it surrounds."""
 
     __slots__ = ("_call", "_innermost", "_is_used", "_middleware")
 
@@ -115,7 +119,7 @@ def check_middleware(middleware: Iterable[Middleware[C]], name: str = "middlewar
         name: the name of the setting.
 
     Raises:
-        ConfigError: it is not a sequence of functions, or one of them would fail every call.
+        ConfigError: the value is not a sequence of functions, or one of the functions would fail every call.
     """
     if callable(middleware) or not isinstance(middleware, Iterable):
         raise ConfigError(f"{name} = {middleware!r}: must be a list of async functions (call, proceed)")
@@ -136,7 +140,7 @@ def _check_form(each: Any, where: str) -> None:
         function = each.__wrapped__ if is_marked else each
         is_valid = _takes(function, 2) and not inspect.isasyncgenfunction(function)
     if not is_valid:
-        name = getattr(function, "__qualname__", type(function).__name__)  # a repr could show a token
+        name = getattr(function, "__qualname__", type(function).__name__)  # A repr could reveal a token.
         raise ConfigError(
             f"{where} = {name}: must be an async def (call, proceed) that returns, or a plain def (call) with "
             "@rpcnet.hook; for a class or its method, create an object first"
@@ -144,9 +148,10 @@ def _check_form(each: Any, where: str) -> None:
 
 
 def _takes(function: Callable[..., object], count: int) -> bool:
+    """Return whether a function accepts ``count`` positional arguments; True if its signature cannot be read."""
     try:
-        signature = inspect.signature(function, follow_wrapped=False)  # a decorator may add arguments
-    except (TypeError, ValueError, NameError):  # it is written in C, or has lazy annotations
+        signature = inspect.signature(function, follow_wrapped=False)  # A decorator may add arguments.
+    except (TypeError, ValueError, NameError):  # The function is written in C, or has lazy annotations.
         return True
     try:
         signature.bind(*range(count))

@@ -1,14 +1,19 @@
-"""Load the application of ``rpcnet run module:app``: turn a name into service objects or a server.
+"""Loads an application: turns a name such as ``shop.services:app`` into service objects or a server.
+
+``rpcnet run`` and worker processes do this in two steps. :func:`import_named` imports the object that the name refers
+to. :func:`make_application` then creates the services from that object.
 
 The rules of this file:
 
-* ``app`` may be a service object, a service class, a sequence of these, a server that has not been entered (such as
-  :class:`rpcnet.Node`), or a function, async or not, that returns one of these. An object that is a service is always
-  treated as one.
-* Arguments go to the class or the function that ``app`` names. Any other class is created without arguments.
-* A mistake in the name or in the object is an :class:`ApplicationConfigError`, which names the value, its place and the
-  rule. An exception from user code is an :class:`ApplicationFailure`, whose text is the traceback without our own
-  frames.
+* The object may be a service object, a service class, a sequence of these, a server that has not been entered (such as
+  :class:`rpcnet.Node`), or a function, async or not, that returns one of these. A service object is always treated as a
+  service, even if it is also callable, a sequence or a server.
+* The user's arguments go to the class or the function that the name refers to. Any other class, such as a class in a
+  list, is created without arguments.
+* A mistake in the name or in the object raises :class:`ApplicationConfigError`. Its message names the value, where the
+  value comes from, and the rule.
+* An exception from the user's code becomes an :class:`ApplicationFailure`. Its message is the traceback, without the
+  frames of rpcnet.
 """
 
 from __future__ import annotations
@@ -33,20 +38,21 @@ from . import scripts
 
 _PACKAGE = Path(__file__).parent.parent
 _OURS = (__file__, scripts.__file__, str(_PACKAGE / "cli"), str(_PACKAGE / "_assembly" / "run_worker.py"))
+"""The files and directories of rpcnet that load an application. Their frames are never shown in its traceback."""
 _IMPORTLIB = str(Path(importlib.__file__).parent)
 _RUNNERS = frozenset({"rpcnet", "trio", "trio_asyncio", "outcome", "asyncio", "concurrent", "contextlib", "importlib"})
 """The packages through which a command reaches the code of an application."""
 _MODULE_PART = re.compile(r"[\w-]+")
-"""Also the name of a script such as ``01-clean.py``, which only an ``import`` statement refuses."""
+"""One part of a module's name. A script such as ``01-clean.py`` is allowed: only ``import`` statements refuse it."""
 _RULE = (
     "it must be a service object, a service class, a sequence of these, an rpcnet.Node that has not been entered, or a "
     "function that returns one of these"
 )
 Arguments = Hidden[Mapping[str, object]]
-"""Those of an application, by name. They may contain passwords."""
+"""The arguments of an application, by name. They are hidden from reprs, because they may contain passwords."""
 _NO_ARGUMENTS: Arguments = Hidden(MappingProxyType({}))
 Create = Callable[[Callable[[], Any]], Any]
-"""Takes the call of a class or a factory, makes it in the right thread, and returns its result."""
+"""Takes a function that creates a service, calls it in the thread that the service needs, and returns its result."""
 _imports: list[str] = []
 """The modules of the application that are being imported."""
 
@@ -56,7 +62,7 @@ class Server(Protocol):
 
     @property
     def address(self) -> str:
-        """Its address, once it has been entered."""
+        """The address of the server, once it has been entered."""
         ...
 
     async def drain(self) -> None:
@@ -97,6 +103,7 @@ def split_name(spec: str) -> tuple[str, str]:
     module_name, colon, path = spec.partition(":")
     is_module = all(_MODULE_PART.fullmatch(part) for part in module_name.split("."))
     if not (colon and is_module and all(part.isidentifier() for part in path.split("."))):
+        # If there is a file with this name, the user has named it correctly, but it cannot be imported.
         is_file = not is_module and os.sep not in spec and os.path.isfile(f"{module_name}.py")  # noqa: PTH113 - never raises
         advice = "; rename the file, with only letters, digits, '_' and '-'" if is_file else ""
         raise ApplicationConfigError(f"{spec!r}: write 'module:attribute', as in 'shop.services:app'{advice}")
@@ -140,16 +147,24 @@ def import_named(spec: str) -> object:
 
 
 def import_pool(app: str, script: scripts.Script | None = None) -> object:
-    """Import the application of a pool, which may be several names with commas, after the script that it needs."""
+    """Import the application of a pool in a worker process.
+
+    Args:
+        app: one name, or several names separated by commas. For several names, the result is a list.
+        script: the script of the parent program, if a name refers to it. It is run first.
+    """
     if script is not None:
         with _importing(os.fsdecode(script.path)):
             script.run()
-    found = [import_named(spec) for spec in app.split(",")]
-    return found if len(found) > 1 else found[0]
+    imported = [import_named(spec) for spec in app.split(",")]
+    return imported if len(imported) > 1 else imported[0]
 
 
 def check_not_importing() -> None:
-    """Refuse to start worker processes while one imports its application, since each of them would do the same."""
+    """Refuse to start worker processes if this is itself a worker process that is importing its application.
+
+    Each new process would import the same module, and start further processes, without end.
+    """
     if _imports and "RPCNET_WORKER_INDEX" in os.environ:
         raise ConfigError(
             f"a worker process imports {_imports[0]}, which starts worker processes again: "
@@ -159,6 +174,7 @@ def check_not_importing() -> None:
 
 @contextmanager
 def _importing(name: str) -> Iterator[None]:
+    """Record that a module of the application is being imported, and convert its errors."""
     _imports.append(name)
     try:
         with _users_code():
@@ -172,6 +188,8 @@ def _import(name: str) -> ModuleType:
         with _importing(name):
             return importlib.import_module(name)
     except ApplicationFailure as failure:
+        # If the module itself or one of its parent packages is missing, the name is wrong. Any other missing module is
+        # an error in the application's own imports.
         missing = failure.__cause__.name if isinstance(failure.__cause__, ModuleNotFoundError) else None
         if missing is not None and f"{name}.".startswith(f"{missing}."):
             where = f"in {Path.cwd()}, nor elsewhere on" if str(Path.cwd()) in sys.path else "on"
@@ -195,11 +213,11 @@ async def make_application(
     Args:
         spec: the name that the user gave, for messages.
         found: the result of :func:`import_application`.
-        arguments: for a class or a function, by name; :func:`parameter_for` has accepted each.
-        create: calls the classes and the function.
+        arguments: the keyword arguments for a class or a function; :func:`parameter_for` has accepted each of them.
+        create: runs the constructors and the function.
 
     Raises:
-        ApplicationConfigError: it cannot be served.
+        ApplicationConfigError: the object cannot be served.
         ApplicationFailure: the function, or the constructor of a service, raised an exception.
     """
     if _is_function(found):
@@ -208,6 +226,7 @@ async def make_application(
             found = _called(found, arguments, create)
             if inspect.isawaitable(found):
                 found = await found
+        # Continue with the result of the function, which has used up the arguments.
         spec = f"{spec}()"
         arguments = _NO_ARGUMENTS
     if _is_server(found):
@@ -215,7 +234,7 @@ async def make_application(
     if isinstance(found, Sequence) and not isinstance(found, (str, bytes)) and not _is_service(found):
         if not found:
             raise ApplicationConfigError(f"{spec}: is empty: {_RULE}")
-        return [_service(f"{spec}[{number}]", each, _NO_ARGUMENTS, create) for number, each in enumerate(found)]
+        return [_service(f"{spec}[{number}]", item, _NO_ARGUMENTS, create) for number, item in enumerate(found)]
     return [_service(spec, found, arguments, create)]
 
 
@@ -232,7 +251,9 @@ async def make_services(spec: str, found: object, arguments: Arguments, create: 
 
 
 def import_middleware(specs: str | Sequence[str] | None) -> list[Any]:
-    """Import middleware, in order. Each name stands for one, for a class without arguments, or for a list of these.
+    """Import middleware by name, in order.
+
+    Each name refers to a middleware, to a class of middleware that needs no arguments, or to a list of these.
 
     Raises:
         ApplicationConfigError: a name does not exist, or stands for something else.
@@ -261,6 +282,7 @@ def _middleware(origin: str, found: object) -> object:
 
 
 def _accepts(function: Callable[..., Any], *arguments: object) -> bool:
+    """Return whether a function can be called with these positional arguments; True if that cannot be known."""
     if hasattr(function, "__wrapped__"):  # a decorator may take other arguments than its function
         return True
     try:
@@ -273,10 +295,10 @@ def _accepts(function: Callable[..., Any], *arguments: object) -> bool:
 
 
 def parameter_for(spec: str, found: object, name: str) -> inspect.Parameter:
-    """Return the parameter of an application that takes an argument.
+    """Return the parameter of an application's class or function that receives the argument called ``name``.
 
     Raises:
-        ApplicationConfigError: there is none.
+        ApplicationConfigError: no parameter receives that argument.
     """
     if not (isinstance(found, type) or _is_function(found)):
         raise ApplicationConfigError(f"{spec}: takes no argument {name!r}, because it is not a class or a function")
@@ -289,7 +311,8 @@ def parameter_for(spec: str, found: object, name: str) -> inspect.Parameter:
 
 
 def _service(origin: str, found: object, arguments: Arguments, create: Create) -> object:
-    if type(found).__module__ == "rpcnet._asyncio.managers":
+    """Check one service object or ``ProcessPool`` and return it. A class is instantiated. ``origin`` names it."""
+    if type(found).__module__ == "rpcnet._asyncio.managers":  # Such as the result of `rpcnet.ext.asyncio.Node(...)`.
         raise ApplicationConfigError(
             f"{origin}: is for an asyncio program of your own; pass an rpcnet.Node or an rpcnet.Server with the same "
             "arguments, whose asyncio services get an event loop here"
@@ -316,6 +339,7 @@ def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
 
 
 def _check_required(what: str, function: Callable[..., Any], arguments: Arguments) -> None:
+    """Raise an error if a class or a function has required parameters for which there is no argument."""
     required = [
         parameter.name
         for parameter in _parameters(function)
@@ -345,6 +369,7 @@ def _is_server(found: object) -> bool:
 
 
 def _is_function(found: object) -> TypeGuard[Callable[..., object]]:
+    """Return whether an object is callable, and is not also a class, a service or a server."""
     return callable(found) and not isinstance(found, type) and not _is_service(found) and not _is_server(found)
 
 
@@ -368,6 +393,7 @@ def users_traceback(error: BaseException) -> str:
 
 
 def _skip(trace: TracebackType | None, is_skipped: Callable[[TracebackType], bool]) -> TracebackType | None:
+    """Return a traceback without the leading frames for which ``is_skipped`` is true; None if no frame remains."""
     while trace is not None and is_skipped(trace):
         trace = trace.tb_next
     return trace

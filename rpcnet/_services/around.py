@@ -1,4 +1,16 @@
-"""``@rpcnet.around_calls``: code of a service that runs before and after each handler, in its thread or task."""
+"""``@rpcnet.around_calls``: code of a service that runs before and after each handler, in the handler's thread or task.
+
+Middleware runs in the event loop. That is the wrong place for setup that belongs to the thread of a plain ``def``
+handler, such as a thread-local database session. A method with ``@around_calls`` runs where the handler runs::
+
+    @rpcnet.around_calls
+    def transaction(self):
+        with self.database.begin():
+            yield  # The handler runs here.
+
+A plain method of this sort surrounds the plain handlers, and an async method surrounds the async handlers. It may
+replace the error of a handler, but cannot suppress it, because the call would then have no result.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +38,9 @@ _Block = Iterator[None] | AsyncIterator[None] | AbstractContextManager[Any] | Ab
 F = TypeVar("F", bound=Callable[[Any], _Block])
 T = TypeVar("T")
 Around = Callable[[], AbstractContextManager[object]]
-"""Returns the block for one call of a plain ``def``."""
+"""Returns the context manager that surrounds one call of a plain ``def``."""
 AsyncAround = Sequence[Callable[[], AbstractAsyncContextManager[object]]]
-"""Each returns a block for one call of an ``async def``; the outermost first."""
+"""Functions that return the context managers that surround one call of an ``async def``; the outermost first."""
 _MARK = "__rpcnet_around_calls__"
 
 
@@ -37,16 +49,19 @@ class AroundCalls:
     """What surrounds the handlers of a service object."""
 
     in_thread: Around | None = None
+    """Surrounds the plain handlers; None if nothing does."""
     in_task: AsyncAround = ()
+    """Surrounds the async handlers."""
 
 
 def around_calls(method: F) -> F:
     """Mark a method of a service that runs around each call, in the thread or task of the handler.
 
-    It is a generator that yields once, as for ``contextlib.contextmanager``. An ``async def`` surrounds the service's
-    async handlers. A plain ``def`` surrounds its plain ones, and may also return a context manager. It surrounds a
-    whole stream, and a whole batch. An exception of the handler is raised at the ``yield``; it can be replaced, but
-    not suppressed. Several such methods nest in the order of their definition, those of base classes outermost.
+    The method is a generator that yields once, as for ``contextlib.contextmanager``. An ``async def`` surrounds the
+    service's async handlers. A plain ``def`` surrounds the plain handlers, and may also return a context manager. The
+    method surrounds a whole stream, and a whole batch. An exception of the handler is raised at the ``yield``; it can
+    be replaced, but not suppressed. Several such methods nest in the order of their definition, with the methods of
+    base classes outermost.
 
     Raises:
         ConfigError: the method is async but does not yield, or has other parameters than ``self``.
@@ -62,7 +77,7 @@ def around_calls(method: F) -> F:
 
 
 def around_of(service: object, definition: ServiceDefinition) -> AroundCalls:
-    """Return what surrounds the handlers of a service object, and warn of those that are left out.
+    """Return what surrounds the handlers of a service object. Warn if some handlers are not surrounded.
 
     Raises:
         ConfigError: the service has methods with ``@around_calls``, and none of them would ever run.
@@ -104,6 +119,7 @@ def _is_marked(member: object) -> bool:
 
 @contextmanager
 def _nested(blocks: list[Around]) -> Iterator[None]:
+    """Enter several context managers, the first one outermost. None of them can suppress an error of the body."""
     raised: list[BaseException] = []
     try:
         with ExitStack() as stack:
@@ -114,14 +130,14 @@ def _nested(blocks: list[Around]) -> Iterator[None]:
             except BaseException as error:
                 raised.append(error)
                 raise
-        if raised:  # it was suppressed, but there is no result
+        if raised:  # A context manager has suppressed the error. But the handler has no result, so raise it again.
             raise raised[0]
     finally:
-        raised.clear()  # its traceback refers to this frame
+        raised.clear()  # The traceback of the error refers to this frame.
 
 
 async def run_inside(blocks: AsyncAround, function: Callable[[], Awaitable[T]]) -> T:
-    """Await a function inside blocks, none of which can suppress its error."""
+    """Await a function inside several context managers, the first one outermost. None of them can suppress an error."""
     if not blocks:
         return await function()
     raised: list[Exception] = []
@@ -135,4 +151,4 @@ async def run_inside(blocks: AsyncAround, function: Callable[[], Awaitable[T]]) 
         # A cancellation must not be raised again outside of the scope that has caught it.
         raise raised[0] if raised else CallCancelled("a method with @around_calls has cancelled the handler")
     finally:
-        raised.clear()  # its traceback refers to this frame
+        raised.clear()  # The traceback of the error refers to this frame.

@@ -1,11 +1,24 @@
-"""``@batched``: a method that is written for lists of items, and called with one.
+"""``@batched``: a method that is written for lists of items, but that callers call with a single item.
+
+Some work, such as running a model on a GPU, is much cheaper for many items together. For example::
+
+    @rpcnet.rpc
+    @rpcnet.batched(max_size=32)
+    def embed(self, text: list[str]) -> list[Vector]: ...
+
+
+    vector = await stub.embed("hello")
+
+A server collects the waiting calls, passes their arguments to the method as lists, and gives each caller its element of
+the result. ``_handlers/batcher.py`` does the collecting. This file has the decorator, derives the annotations for one
+item, and splits the result.
 
 The rules of this file:
 
-* The decorator returns the method for one item, which runs a batch of one. That is what the contract describes, and
-  what a call on the service object runs. A server finds the original function with :func:`batching_of`.
-* The server would skip a decorator between ``@rpc`` and ``@batched``, which might check permissions. So there must be
-  none.
+* The decorator returns a function for one item, which runs a batch of one. The contract describes that function, and a
+  call on the service object itself runs it. A server finds the original method with :func:`batching_of`.
+* No other decorator may stand between ``@rpc`` and ``@batched``. The server would skip that decorator, although it
+  might check permissions.
 """
 
 from __future__ import annotations
@@ -39,6 +52,7 @@ _Results: TypeAlias = Sequence[R | Exception]
 _Async: TypeAlias = Coroutine[Any, Any, R]
 
 _BATCHING = "__rpcnet_batched__"
+"""The attribute of the function for one item that holds its :class:`Batching`."""
 _RPC_MARK = "__rpcnet_rpc__"
 _LISTS = (list, collections.abc.Sequence)
 
@@ -48,9 +62,9 @@ class Batching:
     """What ``@batched`` has recorded about a method."""
 
     function: Callable[..., Any]
-    """The method as it is written, for lists."""
+    """The method as its author wrote it, for lists."""
     for_one: Callable[..., Any]
-    """The method for one item."""
+    """The function for one item, which replaces the method in its class."""
     max_size: int
     """The most calls in a batch."""
     max_wait: float
@@ -80,8 +94,8 @@ def batched(method: None = None, /, *, max_size: int = 32, max_wait: float = 0.0
     """Pass the calls that wait for a method to its handler together; put it directly below ``@rpc``.
 
     The handler gets a list for each parameter, and returns a list or an array with one result for each call. An
-    exception in that list fails only its call. Each caller sends one item and gets one result, and the contract is that
-    of the method for one item. One batch of a method runs at a time.
+    exception in that list fails only its call. Each caller sends one item and gets one result, and the contract
+    describes a method for one item. One batch of a method runs at a time.
 
     Args:
         method: must not be given; the decorator is written with parentheses.
@@ -111,7 +125,7 @@ def batched(method: None = None, /, *, max_size: int = 32, max_wait: float = 0.0
 
 
 def batching_of(function: Callable[..., Any]) -> Batching | None:
-    """Return how a method is batched, given the function below ``@rpc``; None if it is not.
+    """Return how a method is batched, given the function below ``@rpc``; None if the method is not batched.
 
     Raises:
         ConfigError: there is a decorator between ``@rpc`` and ``@batched``.
@@ -123,20 +137,23 @@ def batching_of(function: Callable[..., Any]) -> Batching | None:
 
 
 def _for_one(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function that takes one item for each parameter, calls a method for lists, and returns one result."""
     name = method.__qualname__
     signature = signature_of(method)
     if inspect.isgeneratorfunction(inspect.unwrap(method)) or inspect.isasyncgenfunction(inspect.unwrap(method)):
         raise ConfigError(f"{name}: a batched method returns a list, and cannot be a generator")
-    if len(signature.parameters) < 2:
+    if len(signature.parameters) < 2:  # The first parameter is `self`.
         raise ConfigError(f"{name}: a batched method needs a parameter, whose list tells the size of the batch")
     signature = signature.replace(parameters=[_with_default_of_one(one, name) for one in signature.parameters.values()])
 
     def start(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        """Call the method, with each argument in a list of its own."""
         bound = signature.bind(*args, **kwargs)
         bound.apply_defaults()
         service, *values = bound.args
         return method(service, *([value] for value in values), **{key: [value] for key, value in bound.kwargs.items()})
 
+    # The annotation is read at the first call, because it may name a class that is not defined yet.
     annotation = functools.cache(functools.partial(_result_annotation, method))
 
     def result_of(returned: object) -> Any:
@@ -158,7 +175,7 @@ def _for_one(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _result_annotation(method: Callable[..., Any]) -> Any:
-    """Return the annotation of one result as the method itself has it; ``Any`` if it has none that can be read."""
+    """Return the annotation of one call's result; ``Any`` if the method has no annotation that can be read."""
     try:
         found = item_annotations({"return": evaluate_hints(method)["return"]}, "")["return"]
         describe(found)
@@ -168,6 +185,7 @@ def _result_annotation(method: Callable[..., Any]) -> Any:
 
 
 def _with_default_of_one(parameter: inspect.Parameter, method: str) -> inspect.Parameter:
+    """Return a parameter as the function for one item has it: a default such as ``(5,)`` becomes ``5``."""
     default = parameter.default
     if default is parameter.empty:
         return parameter
@@ -185,14 +203,14 @@ def split_results(returned: Any, size: int, method: str, result: Any) -> list[An
     Args:
         returned: what the handler has returned.
         size: the number of calls.
-        method: its name, for errors.
+        method: the name of the method, for errors.
         result: the annotation of one call's result, which decides what the rows of an array become.
 
     Raises:
         Internal: the handler has not returned a list or an array of the batch's size.
     """
-    dimensions = getattr(returned, "ndim", 0)
-    if hasattr(type(returned), "columns"):  # iterating would give the columns, or their names
+    dimensions = getattr(returned, "ndim", 0)  # 0 for anything but an array or a tensor.
+    if hasattr(type(returned), "columns"):  # Iterating over a data frame would give the columns, or their names.
         raise Internal(
             f"{method} returned {type(returned).__name__} for a batch; it must return one of its columns, or its rows "
             "as a list or an array"
@@ -202,7 +220,7 @@ def split_results(returned: Any, size: int, method: str, result: Any) -> list[An
     if len(returned) != size:
         raise Internal(f"{method} returned {len(returned)} results for a batch of {size}")
     if (numpy := sys.modules.get("numpy")) is not None and isinstance(returned, numpy.matrix):
-        returned = numpy.asarray(returned)  # each row of a matrix is a matrix again
+        returned = numpy.asarray(returned)  # Each row of a matrix would be a matrix again.
     return _rows(returned, result) if dimensions else list(returned)
 
 
@@ -216,6 +234,7 @@ def _rows(array: Any, annotation: Any) -> list[Any]:
         return list(array.clone() if hasattr(array, "clone") else array)  # the handler may fill the tensor again
     if array.ndim == 1 and (forms != {Form.ARRAY} or getattr(array.dtype, "hasobject", False)):
         return list(array.tolist())
+    # Callers expect NumPy arrays, or accept anything.
     if forms & {Form.ARRAY, Form.ANY} and (numpy := sys.modules.get("numpy")) is not None:
         numbers = numpy.asanyarray(array.numpy(force=True) if hasattr(array, "requires_grad") else array)
         return [numbers[index, ...] for index in range(len(numbers))]  # a single number stays an array too
@@ -227,15 +246,16 @@ def _rows(array: Any, annotation: Any) -> list[Any]:
 
 
 def item_annotations(hints: Mapping[str, Any], method: str) -> dict[str, Any]:
-    """Return the annotations for one item, given those of a batched method.
+    """Return the annotations for one item, given the annotations of a batched method: ``list[str]`` becomes ``str``.
 
     Raises:
-        ConfigError: one of them is not a list.
+        ConfigError: an annotation is not a list.
     """
     found = {}
     for name, hint in hints.items():
         if typing.get_origin(hint) is typing.Annotated:
             raise ConfigError(f"{method}: {name!r}: put Annotated inside the list, where it describes one item")
+        # If the result is an array, each call gets one row, which is an array too.
         if name == "self" or (name == "return" and _is_array_class(strip(hint))):
             found[name] = hint  # each call gets a row of the array
             continue
@@ -248,13 +268,16 @@ def item_annotations(hints: Mapping[str, Any], method: str) -> dict[str, Any]:
 
 
 def _is_array_class(annotation: Any) -> bool:
-    """Return whether an annotation is an array, or a registered class that is like one, such as a tensor."""
-    is_like_one = hasattr(annotation, "ndim") and not is_library_type(annotation)
-    return read_array_type(annotation) is not None or (is_like_one and sent_as(annotation) is not None)
+    """Return whether an annotation is an array, or a registered class that behaves like an array, such as a tensor."""
+    is_array_like = hasattr(annotation, "ndim") and not is_library_type(annotation)
+    return read_array_type(annotation) is not None or (is_array_like and sent_as(annotation) is not None)
 
 
 def _without_exceptions(item: Any) -> Any:
+    """Remove the exceptions from a union such as ``int | ValueError``. They are raised, and never are a result."""
     if typing.get_origin(item) not in (typing.Union, types.UnionType):
         return item
-    kept = [one for one in typing.get_args(item) if not (isinstance(one, type) and issubclass(one, Exception))]
+    kept = [
+        member for member in typing.get_args(item) if not (isinstance(member, type) and issubclass(member, Exception))
+    ]
     return typing.Union[tuple(kept or [None])]  # noqa: UP007 - computed

@@ -1,11 +1,15 @@
-"""Passes the arguments of a call, which are sent by position, to the parameters of an implementation.
+"""Passes the arguments of a call to the parameters of the method that implements it.
+
+On the wire, all arguments are positional, in the order of the *contract*: the class with ``@service``. The
+*implementation* is the method of the served object, and may be an override in a subclass. It may have keyword-only
+parameters, and other defaults than the contract. :func:`by_position` bridges these differences.
 
 The rules of this file:
 
-* Most methods take their arguments by position, and are called as they are.
+* Most implementations take their arguments by position, and are called without a wrapper.
 * From the first parameter that is keyword-only, in the contract or in the implementation, arguments are passed by name.
-* An omitted argument gets the default of the implementation or, if that has none, the default of the contract. A
-  default such as ``Field(10, ge=1)`` or ``Query(10)`` stands for the value in it.
+* An omitted argument gets the default of the implementation or, if that has none, the default of the contract.
+* A default such as pydantic's ``Field(10, ge=1)`` or FastAPI's ``Query(10)`` stands for the value in it, here 10.
 """
 
 from __future__ import annotations
@@ -36,7 +40,10 @@ def default_of(parameter: inspect.Parameter) -> Any:
 
 
 def misplaced(function: Callable[..., Any], method: MethodDefinition) -> str | None:
-    """Return a parameter of an implementation that would get the argument of another; None if there is none."""
+    """Return the name of a parameter of an implementation that would get another parameter's argument, or None.
+
+    That happens if an override lists the parameters of the contract in a different order.
+    """
     declared = list(signature_of(function).parameters.values())[1:]
     own = [one.name for one in declared if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
     names = method.names

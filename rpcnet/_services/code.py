@@ -1,16 +1,25 @@
-"""Which code of the application a process runs: a digest of each of its own modules.
+"""Identifies the version of the application's code that a process runs, by a digest of each of its modules.
+
+It is easy to edit a file and to forget to restart some workers. Their results then come from different code, without
+any error. So each serving process computes the digests of its modules (:func:`code_of`), and ``scatter`` warns if they
+differ between workers, or from the caller's own. A pool also uses this file, to find out whether a new worker process
+would import other code than an existing one (:func:`stamps` and :func:`has_changed`).
 
 The rules of this file:
 
-* The application's own modules are those that are not installed, and not part of the standard library or rpcnet. An
-  installed package also counts if it has the class of a service.
-* A file is installed if it is in ``site-packages``, also through a link, or if a ``RECORD`` on the path lists it.
-* Machines must agree about equal code. So a file is named by its module and not by its path, and line endings do not
-  count. Neither does the block below ``if __name__ == "__main__":``, which a caller edits and workers do not run.
+* Only the application's own modules count: modules that are not installed, and are not part of the standard library or
+  of rpcnet. An installed package also counts if it contains the class of a service.
+* A file is installed if it is in ``site-packages``, possibly through a link, or if the ``RECORD`` of a distribution on
+  ``sys.path`` lists it.
+* Equal code must have equal digests on different machines. So a file is named after its module and not by its path, and
+  line endings do not count. Neither does the block below ``if __name__ == "__main__":``, which a caller may edit and
+  workers do not run.
 * A file is read once for each import, because a later edit does not change what the process runs.
-* Digests are for noticing mistakes. They are short, and prove nothing.
-* Every client may read them, and a file may contain a password. So each string, comment and long number is reduced to
-  one byte first. No number of digests, even of many versions of a file, can then confirm a guess.
+* Digests are for noticing mistakes. They are short, and offer no security.
+* Every client may read the digests, and a file may contain a password. With a plain hash, a client that knows the rest
+  of the file could test guesses of that password. So before hashing, each string, comment and long number is *blurred*:
+  reduced to a checksum of one byte. Many passwords have the same checksum, so no number of digests can confirm a guess,
+  even if they come from many versions of the file.
 """
 
 from __future__ import annotations
@@ -31,14 +40,19 @@ from rpcnet.service import definition_of
 from .layout import source_of
 
 MAX_FILES = 2000
+"""The most modules whose digests are computed."""
 _began_at = time.time_ns()
-"""A worker process imports this module before its application."""
+"""When this process started. A worker process imports this module before its application."""
 _MAIN = ("__main__", "__mp_main__")
+"""The names of the script's module: in the program itself, and in its worker processes."""
 _FOREIGN = frozenset({"rpcnet", "sitecustomize", "usercustomize"})
+"""Packages that never belong to the application, even if they are not installed."""
 _INSTALLED = re.compile(r"[/\\](site|dist)-packages([/\\]|$)")
 _RECORDED_MODULE = re.compile(r"^([^,\n]+\.py),", re.MULTILINE)
+"""The path of a Python file in a line of a ``RECORD``."""
 _STANDARD_LIBRARY = f"{Path(re.__file__).parents[1]}{os.sep}"
 _MAIN_BLOCK = re.compile(rb"""^if __name__ == ["']__main__["']:.*\n(?:[ \t#].*\n|\n)*""", re.MULTILINE)
+"""The line ``if __name__ == "__main__":``, with the indented lines, comments and empty lines that follow it."""
 _MAY_BE_SECRET = re.compile(
     rb"""
     \#[^\n]*
@@ -49,17 +63,25 @@ _MAY_BE_SECRET = re.compile(
     """,
     re.VERBOSE | re.DOTALL | re.MULTILINE,
 )
-"""A string without an end matches too, or the search would begin again at each quote in it."""
-_SECRET_VALUES = 251
-_BASE = 11
-"""A literal counts as a number in this base, modulo this prime, which changes with any one character of ASCII.
+"""The parts of a source file that are blurred.
 
-The remainder is linear, so edits around a password in the same string tell nothing new about its characters. The powers
-of the base take all values, and it is above 9, so that no change of two neighbouring digits cancels out.
+The five alternatives are: a comment, a string in triple quotes, an f-string or t-string, any other string, and a number
+with at least four characters. A string without a closing quote matches too. Otherwise the search would begin again at
+each quote inside that string.
+"""
+_SECRET_VALUES = 251
+"""The number of different checksums. It is a prime."""
+_BASE = 11
+"""The checksum of a literal reads its bytes as the digits of a number in this base, modulo ``_SECRET_VALUES``.
+
+* Changing any single ASCII character changes the checksum.
+* The checksum is linear. So edits around a password in the same string reveal nothing new about the password.
+* The powers of this base take all non-zero values. And because the base is above 9, a change of two neighbouring digits
+  cannot cancel out.
 """
 
 Stamps = Mapping[bytes, Sequence[int]]
-"""What ``stat`` has said about some paths."""
+"""The *stamp* of each of some paths: its inode, size and modification time. A shorter stamp has only the first ones."""
 
 
 class Code(NamedTuple):
@@ -68,28 +90,32 @@ class Code(NamedTuple):
     services: Mapping[str, str]
     """Where the class of each service is defined, as in ``"shop/prices.py:Prices"``."""
     files: Mapping[str, str]
-    """The digest of each file."""
+    """The digest of each file, by a path that is derived from the module's name, as in ``"shop/prices.py"``."""
 
     @property
     def digest(self) -> int:
-        """A number of 32 bits that stands for all of it; never 0."""
+        """A number of 32 bits that summarizes both fields; never 0."""
         listed = ascii([sorted(self.services.items()), sorted(self.files.items())])
         return int(_digest(listed.encode()), 16) or 1
 
 
 class _Source(NamedTuple):
+    """What was read from the file of one imported module."""
+
     spec: object
-    """Tells one import of a module from the next."""
+    """The module's ``__spec__``. It is a different object after the module has been imported again."""
     path: str
     digest: str
     stamp: Sequence[int]
+    """The stamp of the file when it was read; empty if it is unknown which version of the file was imported."""
 
 
 _sources: dict[str, _Source] = {}
+"""The files that have been read, by the name of their module."""
 
 
 def note_start() -> None:
-    """Record that this process begins now, because it is a fork of one that has imported this module earlier."""
+    """Record that this process starts now. A forked process calls this, because it has inherited an earlier time."""
     global _began_at  # noqa: PLW0603 - it describes the process
     _began_at = time.time_ns()
 
@@ -111,7 +137,7 @@ def code_of(services: Iterable[object], *, is_worker: bool = False) -> Code | No
 
 
 def imported_digest(file: str) -> str | None:
-    """Return the digest of this program's copy of another process's file; None if it has not imported one."""
+    """Return this process's digest for a key of another process's ``Code.files``; None if it is not imported here."""
     source = _source_of(_module_of(file))
     return None if source is None else source.digest
 
@@ -136,11 +162,12 @@ def stamps() -> Stamps:
 
 
 def has_changed(earlier: Stamps) -> bool:
-    """Return whether a new process might import other code than the one from which the stamps come."""
+    """Return whether a new process might import other code than the process that has returned these stamps."""
     return any(_stamp(path)[: len(stamp)] != tuple(stamp) for path, stamp in earlier.items())
 
 
 def _stamp(path: str | bytes) -> tuple[int, ...]:
+    """Return the inode, the size and the modification time of a path; zeros if it does not exist."""
     try:
         status = os.stat(path)  # noqa: PTH116 - it may be bytes
     except OSError:
@@ -149,7 +176,10 @@ def _stamp(path: str | bytes) -> tuple[int, ...]:
 
 
 def _own_modules(packages: set[str]) -> list[str]:
-    """Return the names of the application's modules. Those in the packages of its services come first."""
+    """Return the names of the application's imported modules, at most ``MAX_FILES``.
+
+    The modules in ``packages``, which contain the service classes, come first.
+    """
     recorded = _recorded_files()
 
     def is_library(package: str, path: str) -> bool:
@@ -188,9 +218,9 @@ def _recorded_files() -> set[str]:
 
 
 def _variables(module: str) -> Mapping[str, Any]:
-    """Return those of an imported module; a lazy one would be loaded by ``vars()``."""
-    found = sys.modules.get(module)
-    return object.__getattribute__(found, "__dict__") if issubclass(type(found), ModuleType) else {}
+    """Return the globals of a module; empty if it is not imported. Unlike ``vars()``, this loads no lazy module."""
+    imported = sys.modules.get(module)
+    return object.__getattribute__(imported, "__dict__") if issubclass(type(imported), ModuleType) else {}
 
 
 def _imported_as(module: str) -> str:
@@ -202,16 +232,19 @@ def _imported_as(module: str) -> str:
 
 
 def _file_of(module: str) -> str:
+    """Return the key of a module in ``Code.files``, such as ``"shop/prices.py"``."""
     path = _imported_as(module).replace(".", "/") + ("/__init__.py" if "__path__" in _variables(module) else ".py")
     return path.encode(errors="backslashreplace").decode()
 
 
 def _module_of(file: str) -> str:
+    """Return the name that a key of ``Code.files`` has in ``sys.modules``. The file may be this process's script."""
     name = file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
     return _MAIN[0] if name not in sys.modules and _file_of(_MAIN[0]) == file else name
 
 
 def _source_of(module: str) -> _Source | None:
+    """Return the digest and the stamp of a module's file, which is read if necessary; None if it cannot be read."""
     variables = _variables(module)
     path = variables.get("__file__")
     spec = variables.get("__spec__")
@@ -222,13 +255,14 @@ def _source_of(module: str) -> _Source | None:
         return None
     try:
         text = Path(source_of(path)).read_bytes().replace(b"\r\n", b"\n")
-    except OSError:  # it is in an archive, or was deleted
+    except OSError:  # The file is in an archive, or was deleted.
         return None
     source = _sources[module] = _Source(spec, path, _digest_of_source(text), _stamp(source_of(path)))
     return source
 
 
 def _digest_of_source(text: bytes) -> str:
+    """Return the digest of a source file, after blurring its literals and removing its main block."""
     blurred = _MAY_BE_SECRET.sub(_blur_unless_main, text + b"\n")
     return _digest(_MAIN_BLOCK.sub(b"", blurred).rstrip())
 

@@ -1,11 +1,13 @@
-"""Methods under other decorators than ``@rpc``.
+"""Copes with the application's own decorators on the methods of a service.
 
-The rules of this file:
+Such a decorator replaces the method with a wrapper, which causes two problems:
 
-* A plain wrapper around an ``async def`` either returns the coroutine, as most do, or runs it in an event loop of its
-  own, and blocks. So it is called in a thread until it has returned a coroutine once, and directly from then on.
-* A decorator that does not use ``functools.wraps`` hides the mark of ``@rpc``. The marked function is found in the
-  closure or the attributes of the wrapper, so that the method does not vanish without an error.
+* A plain ``def`` wrapper around an ``async def`` may do one of two things. Most wrappers return the coroutine. But some
+  run the coroutine in an event loop of their own, and block. Since that cannot be known in advance, :func:`awaitable`
+  calls the wrapper in a thread until it has returned a coroutine once, and directly from then on.
+* A decorator that does not use ``functools.wraps`` hides the attribute with which ``@rpc`` marks a method. The method
+  would vanish from the service without an error. So :func:`hidden_functions` searches the closure or the attributes of
+  the wrapper for the marked function, and ``@service`` reports the mistake.
 """
 
 from __future__ import annotations
@@ -25,11 +27,11 @@ _MAX_DECORATORS = 4
 
 
 def awaitable(function: Any, *, asyncio: bool) -> Any:
-    """Return an ``async def`` for a plain wrapper around one; other functions are returned unchanged.
+    """If a function is a plain wrapper around an ``async def``, return an async version; otherwise the function itself.
 
     Args:
         function: the method, with its decorators.
-        asyncio: whether it runs under asyncio, and so cannot use Trio's threads.
+        asyncio: whether the method runs under asyncio, and so cannot use Trio's threads.
     """
     is_plain = not inspect.iscoroutinefunction(function) and not answers_with_stream(function)
     if not is_plain or not inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction)):
@@ -41,12 +43,13 @@ def awaitable(function: Any, *, asyncio: bool) -> Any:
         nonlocal may_block
         has_stream = any(isinstance(value, AsyncIterable) for value in (*args, *kwargs.values()))
         if may_block and not has_stream and not in_asyncio_task():
-            (result,) = await run_in_thread(lambda: [function(*args, **kwargs)])  # Trio rejects a bare coroutine
+            # The result is wrapped in a list, because Trio raises an error if a thread returns a coroutine.
+            (result,) = await run_in_thread(lambda: [function(*args, **kwargs)])
         else:
             result = function(*args, **kwargs)
         if not inspect.isawaitable(result):
             return result
-        may_block = False
+        may_block = False  # The wrapper passes the coroutine on, so later calls need no thread.
         return await result
 
     return call
@@ -65,10 +68,10 @@ def referents(wrapper: object) -> Iterator[object]:
     """Yield the objects in the closure or the attributes of a wrapper."""
     if isinstance(wrapper, types.FunctionType):
         for cell in wrapper.__closure__ or ():
-            with contextlib.suppress(ValueError):  # a variable without a value
+            with contextlib.suppress(ValueError):  # The variable has no value yet.
                 yield cell.cell_contents
     elif isinstance(wrapper, property):
         yield wrapper.fget
     elif not isinstance(wrapper, type):
-        with contextlib.suppress(AttributeError):  # not vars(): a proxy would run its own code
+        with contextlib.suppress(AttributeError):  # With vars(), a proxy object would run its own code.
             yield from list(object.__getattribute__(wrapper, "__dict__").values())

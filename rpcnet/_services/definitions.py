@@ -1,10 +1,11 @@
-"""Definitions of services, methods and parameters, as values.
+"""Immutable descriptions of services, methods and parameters, which stubs and servers work from.
 
-The rules of this file:
+``@service`` builds these values once for each class, with ``_services/signatures.py``.
 
-* ``_services/signatures.py`` reads a definition from a class once, and it is immutable.
-* The shape and the annotations are the contract, and are sent to other nodes. The kind describes one implementation and
-  is not sent: a contract may use ``async def``, and its implementation a plain ``def`` that runs in a thread.
+A definition has two sorts of fields. Some are part of the *contract*, on which callers rely and which is sent to other
+nodes: for example the annotations, and the :class:`Shape`. The other fields describe one implementation, and are not
+sent: for example the :class:`Kind`. So a contract may use ``async def``, while its implementation is a plain ``def``
+that runs in a thread.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ declared_services: WeakSet[type] = WeakSet()
 asyncio_services: WeakSet[type] = WeakSet()
 """The classes that have been declared with ``asyncio=True`` in this process."""
 service_functions: WeakSet[object] = WeakSet()
-"""The functions of all declared classes, including those that no module has by name."""
+"""The functions of all declared classes. This includes classes that cannot be found by name in their module."""
 
 
 class Shape(enum.Enum):
@@ -70,7 +71,7 @@ class Kind(enum.Enum):
     THREAD = "thread"
     """A plain ``def``, which may be a generator; runs in a thread."""
     ASYNCIO = "asyncio"
-    """The same in a service with ``asyncio=True``, or marked with ``@rpc(asyncio=True)``; runs in an asyncio task."""
+    """Like ``ASYNC``, but with ``asyncio=True`` on the service or on the method; runs in an asyncio task."""
 
 
 class Requirement(enum.Enum):
@@ -93,7 +94,7 @@ class Parameter:
 
     @property
     def is_required(self) -> bool:
-        """Whether the caller must pass it."""
+        """Whether the caller must pass the parameter."""
         return self.default is Requirement.REQUIRED
 
     def make_default(self) -> Any:
@@ -109,7 +110,7 @@ class Schedule:
     every: float
     """Seconds between the starts of two runs."""
     on_each: bool
-    """Whether each node with the service runs the method, and not only one."""
+    """Whether every node with the service runs the method, instead of only one node."""
     timeout: float | None = None
     """Seconds from the start of a run to its deadline."""
 
@@ -129,35 +130,38 @@ class MethodDefinition:
     result: Any
     """The resolved annotation of the result, or of one item if the results are a stream."""
     idempotent: bool
-    """Whether running it twice is harmless, so that a call may be retried."""
+    """Whether running the method twice is harmless, so that a call may be retried."""
     kind: Kind = Kind.ASYNC
     """How the handler is written."""
     raises: tuple[type[ApplicationError], ...] = ()
     """The declared errors, which callers can catch by class."""
     allow: Selector | None = None
-    """A selector for the tags of allowed callers; None if every client may call it."""
+    """A selector for the tags of allowed callers; None if every client may call the method."""
     requests: Any | None = None
     """The resolved annotation of one request item; None if the requests are not a stream."""
     requests_name: str = ""
-    """The name of the stream parameter."""
+    """The name of the stream parameter; empty if there is none."""
     requests_index: int | None = None
-    """The position of the stream parameter."""
+    """The position of the stream parameter; None if there is none."""
     first_keyword: int | None = None
     """The position of the first keyword-only parameter. Such arguments are sent by position, like the others."""
     key: KeyRule | None = None
-    """Where its calls have their key; None if it declares none."""
+    """Which argument or field is the key of a call; None if the method declares no key."""
     annotations: Mapping[str, Any] = attrs.field(factory=dict, eq=False, repr=False)
-    """The annotations with all their metadata, by the name of the parameter or ``"return"``; of a stream, its item."""
+    """The annotations with all their metadata, by the name of the parameter or ``"return"``.
+
+    For a stream, this is the annotation of one item.
+    """
     doc: str = attrs.field(default="", eq=False, repr=False)
     """The docstring."""
     schedule: Schedule | None = attrs.field(default=None, kw_only=True)
-    """When its node calls it; None unless it is periodic."""
+    """When a node calls the method; None unless the method is periodic."""
     concurrency: int | None = attrs.field(default=None, kw_only=True)
-    """How many of its calls may run concurrently in one process. Like the kind, it is not a part of the contract."""
+    """How many calls of the method may run concurrently in one process; not a part of the contract."""
     service_concurrency: int | None = attrs.field(default=None, kw_only=True)
-    """The same for all methods of its service together. :attr:`concurrency` is then at most this."""
+    """How many calls of all methods of the service may run concurrently. :attr:`concurrency` is at most this."""
     timeout: float | None = attrs.field(default=None, kw_only=True)
-    """Seconds that its handler may run; not a part of the contract either."""
+    """Seconds that the handler may run; not a part of the contract."""
 
     def written(self, name: str) -> Any:
         """Return an entry of :attr:`annotations`; ``Any`` if the method is only known from a description."""
@@ -189,21 +193,21 @@ class ServiceDefinition:
     name: str
     """The name that nodes advertise."""
     version: int
-    """The version of the contract, for people; calls do not compare it."""
+    """The version of the contract. It is only informative: calls do not compare it."""
     methods: Mapping[str, MethodDefinition] = attrs.field(hash=False)
     """The methods by name, sorted."""
     contract: type
     """The decorated class."""
     asyncio: bool = False
-    """Whether its async methods, ``__aenter__`` and ``__aexit__`` run under asyncio."""
+    """Whether the async methods, ``__aenter__`` and ``__aexit__`` of the service run under asyncio."""
     enter: bool | None = None
-    """Whether the node enters its objects as context managers; None to guess."""
+    """Whether a node enters the service object as a context manager; with None, the node guesses."""
     periodic: Mapping[str, MethodDefinition] = attrs.field(factory=dict, hash=False)
     """The periodic methods by name, sorted. They are not a part of the contract."""
     concurrency: int | None = attrs.field(default=None, kw_only=True)
-    """How many calls of its methods may run concurrently in one process; not a part of the contract either."""
+    """How many calls of all methods together may run concurrently in one process; not a part of the contract."""
 
     @property
     def is_builtin(self) -> bool:
-        """Whether every node serves it, so that it is not advertised."""
+        """Whether this is one of rpcnet's own services. Every node serves these, so they are not advertised."""
         return self.name.startswith(BUILTIN_PREFIX)

@@ -1,20 +1,30 @@
-"""Local calls of the methods of a service object, without a network.
+"""Local calls: what happens when code calls a method with ``@rpc`` on the service object itself, without a network.
+
+Code should work in the same way with a stub and with the real object, for example in a test. On a stub, every method is
+awaited, or entered with ``async with`` if it returns a stream. So ``@rpc`` uses :func:`direct` to wrap the methods that
+would not behave like that. A *plain* function is one that is written with ``def``, and may block::
+
+    async def f(self) -> int                  await service.f()                   not wrapped
+    def f(self) -> int                        await service.f()                   runs in a thread
+    async def f(self) -> AsyncIterator[int]   async with service.f() as values:   runs in a task of its own
+    def f(self) -> Iterator[int]              async with service.f() as values:   runs in a thread
+
+A server does not use the wrapper. It gets the original function from :func:`written`.
 
 The rules of this file:
 
-* Decorated methods are used in the same way on a stub and on the service object: a plain ``def`` is awaited, and runs
-  in a thread; a method that returns a stream is entered with ``async with``.
-* The generator of a stream runs in its own task, one step for each requested item. So it may keep scopes and nurseries
-  open across its yields, and a reader that stops waiting for an item can ask again.
-* A plain generator runs in a thread, also one step for each requested item. A plain function that reads a stream can be
-  given an async iterable.
-* Leaving the block ends the generator: a running step is cancelled, then the generator is closed, within
-  ``CLOSE_TIMEOUT``. Errors are raised without a group, in place of the next item.
-* In an asyncio task, an async generator runs in the task of its reader, and a plain function in a thread of asyncio.
-* Code in a thread without a loop cannot await, so for it a plain function runs at once, as if it were not decorated. In
-  the main thread, a call without an event loop returns a coroutine, because ``asyncio.run`` may be about to start one.
-  That does not apply while the main thread of a worker process runs a handler.
-* The wrapper keeps the original function, which the server runs.
+* An async generator runs in a task of its own, one step for each item that the reader requests. So the generator may
+  keep cancel scopes and nurseries open across its yields, and a reader that stops waiting for an item can ask again.
+* A plain generator also runs one step for each requested item. A plain function that reads a stream can be given an
+  async iterable.
+* Leaving the ``async with`` block ends the generator. A running step is cancelled, and then the generator has
+  ``CLOSE_TIMEOUT`` to close. An error of the generator is raised in place of the next item, without an exception group.
+* If the caller is an asyncio task, an async generator runs in that task, and a plain function in a thread of asyncio.
+* Code in a thread without an event loop cannot await. For such a caller, a plain function runs immediately, as if it
+  were not decorated.
+* The main thread is an exception to that rule. There the call returns a coroutine even without an event loop, because
+  the code may be ``asyncio.run(service.f())``. But while the main thread of a worker process runs a handler, it counts
+  as an ordinary thread.
 """
 
 from __future__ import annotations
@@ -43,14 +53,19 @@ CLOSE_TIMEOUT = 5.0
 """Seconds that the ``finally`` blocks of an abandoned generator may take."""
 
 _WRITTEN = "__rpcnet_written__"
+"""The attribute of a wrapper that holds ``(wrapper, original function)``.
+
+``functools.wraps`` copies the attribute to any further wrapper. The first element shows whether that has happened.
+"""
 
 
 def direct(function: Callable[..., Any], *, streams: bool | None = None) -> Callable[..., Any]:
-    """Return what callers of the service object see for a marked function: the function itself if it can be awaited.
+    """Wrap a method for local calls. An ``async def`` with a single result needs no wrapper, and is returned as it is.
 
     Args:
         function: the original function.
-        streams: whether its result is a stream; None to find out when its annotation can be read.
+        streams: whether the function's result is a stream. With None, the annotation decides. If the annotation names
+            something that is not defined yet, it is read again when the method is called.
     """
     if streams is None:
         streams = answers_with_stream(function)
@@ -92,7 +107,7 @@ async def _in_thread(start: functools.partial[Any]) -> Any:
 
 
 def _in_asyncio(start: functools.partial[Any], *, streams: bool) -> Any:
-    """Make a local call in an asyncio task."""
+    """Make a local call from an asyncio task. Return a context manager for a stream, and otherwise a coroutine."""
     if streams and not streams_from_thread(start.func):
         return _open_in_this_task(start)
     if streams or any(isinstance(value, AsyncIterable) for value in (*start.args, *start.keywords.values())):
@@ -104,6 +119,7 @@ def _in_asyncio(start: functools.partial[Any], *, streams: bool) -> Any:
 
 @asynccontextmanager
 async def _open_in_this_task(start: Callable[[], Any]) -> AsyncIterator[AsyncIterator[Any]]:
+    """Yield the async iterator that ``start`` returns, and close it at the end of the block."""
     iterator = await _begin(start)
     try:
         yield iterator
@@ -112,7 +128,7 @@ async def _open_in_this_task(start: Callable[[], Any]) -> AsyncIterator[AsyncIte
 
 
 def written(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return the original function for an attribute of the class."""
+    """Return a method as its author wrote it: the function inside the wrapper of :func:`direct`, if it has one."""
     wrapper, inner = getattr(function, _WRITTEN, (None, None))
     return inner if inner is not None and wrapper is function else function
 
@@ -152,17 +168,18 @@ def _result_of(function: Callable[..., Any]) -> Any:
     """Return the annotation of a function's result; None if it cannot be read.
 
     Raises:
-        NameError: it contains an undefined name.
+        NameError: the annotation contains an undefined name.
     """
+    # This stand-in has no other annotations, so it does not matter whether the parameters can be evaluated yet.
     holder = SimpleNamespace(__annotations__={"return": own_annotations(function).get("return", Any)})
     try:
         return evaluate_hints(holder, globalns=getattr(inspect.unwrap(function), "__globals__", {}))["return"]
     except (TypeError, SyntaxError):
-        return None  # the class decorator reports what is wrong
+        return None  # @service reports what is wrong with the annotation.
 
 
 def _with_plain_streams(call: functools.partial[Any]) -> Callable[[Portal], Any]:
-    """Return a function that makes a call in a thread, with plain iterators in place of async ones."""
+    """Return a function that makes a call in a thread, with its async arguments converted to plain iterators."""
 
     def start(portal: Portal) -> Any:
         def plain(value: Any) -> Any:
@@ -200,7 +217,7 @@ async def _open(start: Callable[[], Any]) -> AsyncIterator[AsyncIterator[Any]]:
 
 
 class _Values(AsyncIterator[Any]):
-    """The values of one stream: one task runs the generator, and a reader requests the values."""
+    """The values of one stream. The reader sends a request for each value, and the generator's task replies."""
 
     def __init__(self) -> None:
         self._ask, self._asked = trio.open_memory_channel[None](1)
@@ -234,7 +251,8 @@ class _Values(AsyncIterator[Any]):
 
     async def run(self, start: Callable[[], Any], *, task_status: trio.TaskStatus[None]) -> None:
         """Run the generator, one step per request, until it ends or the reader leaves."""
-        # The scope encloses those of the generator, which may stay open across its yields and must be left first.
+        # This scope only limits the time for closing. It must be opened now, because the generator may keep scopes of
+        # its own open across its yields, and inner scopes have to be left first.
         with trio.CancelScope() as scope:
             iterator = await _begin(start)
             try:
@@ -252,12 +270,13 @@ class _Values(AsyncIterator[Any]):
 
 
 async def _begin(start: Callable[[], Any]) -> AsyncIterator[Any]:
-    found = start()
-    if inspect.isawaitable(found):
-        found = await found
-    if not isinstance(found, AsyncIterable):
-        raise TypeError(f"expected an async iterator, got {type(found).__name__}")
-    return aiter(found)
+    """Call a method that returns an async iterable, or a coroutine that returns one, and return its iterator."""
+    result = start()
+    if inspect.isawaitable(result):
+        result = await result
+    if not isinstance(result, AsyncIterable):
+        raise TypeError(f"expected an async iterator, got {type(result).__name__}")
+    return aiter(result)
 
 
 async def close_iterator(iterator: object) -> None:

@@ -1,13 +1,21 @@
 """What a worker process inherits from the program that starts it, beyond what the operating system passes on.
 
+A worker process is a new interpreter. But the application's code should find the same ``sys.argv``, the same settings
+of ``multiprocessing`` and, for a script, the same warning filters as in the program. The program captures this state
+with :meth:`Inheritance.of_this_program`, and the worker process restores it with :meth:`Inheritance.applied`.
+
 The rules of this file:
 
-* It is one value of plain data, so that it can also be sent to another machine.
-* It has what a child of ``multiprocessing``'s ``spawn`` gets. A script can also pass its warning filters.
-* The start method and the filters are set after the application's import. The program has usually set them after its
-  own imports too, and a script that chooses the start method at its top level could not do so a second time.
-* A service may choose the inherited start method again, since it cannot know that its script has done so.
-* A filter names its category, so that no worker process imports a library only to ignore its warnings.
+* The state is one value of plain data, so that it can also be sent to another machine.
+* The state contains what a child of ``multiprocessing`` gets with the start method ``spawn``. Warning filters are an
+  optional addition.
+* The start method and the filters are set after the application has been imported. The program has usually set them
+  after its own imports too. And if a script chooses the start method at its top level, that call would fail if the
+  method were already set.
+* A service may call ``set_start_method`` with the inherited method. Python would refuse that second call, but the
+  service cannot know that the script has already made the first.
+* A filter has the name of its category instead of the class, so that no worker process imports a library only to ignore
+  its warnings.
 """
 
 from __future__ import annotations
@@ -29,29 +37,35 @@ from .scripts import MAIN, MAIN_IN_WORKER, Script
 
 
 class WarningFilter(NamedTuple):
-    """An entry of ``warnings.filters``."""
+    """An entry of ``warnings.filters``, as plain data."""
 
     action: Any
     message: str
+    """A regular expression for the message."""
     category: str
-    """As ``"module:name"``."""
+    """The class of the warning, as ``"module:name"``."""
     module: str
+    """A regular expression for the name of the module that causes the warning."""
     line: int
 
     def install(self) -> None:
-        """Make it the first filter of this process."""
+        """Make this the first filter of the current process."""
         module, _, name = self.category.partition(":")
         category: Any = getattr(sys.modules.get(module), name, None)
         if not (isinstance(category, type) and issubclass(category, Warning)):
             category = _NamedCategory(name, (Warning,), {"__module__": module})
         pattern = self.module
         if pattern and re.match(pattern, MAIN):
-            pattern += rf"|{MAIN_IN_WORKER}\Z"
+            pattern += rf"|{MAIN_IN_WORKER}\Z"  # The script has this other name in a worker process.
         warnings.filterwarnings(self.action, self.message, category, pattern, self.line)
 
 
 class _NamedCategory(type):
-    """The type of a stand-in for a category of warnings that has not been imported."""
+    """The metaclass of a stand-in for a category of warnings that has not been imported.
+
+    The module ``warnings`` matches categories with ``issubclass``. The stand-in answers by comparing names, so it
+    matches the real class if that is imported later.
+    """
 
     def __subclasscheck__(cls, other: type) -> bool:
         return _name_of(cls) in map(_name_of, other.__mro__)
@@ -74,19 +88,19 @@ def _current_filters() -> list[WarningFilter]:
 
 @attrs.frozen(kw_only=True, repr=False)
 class Inheritance:
-    """The state of a program at one moment. It has no repr, because its arguments and its key may be secret."""
+    """The state of a program at one moment. It has no repr, because ``argv`` and ``authkey`` may be secret."""
 
     script: Script | None = None
-    """Its main module, if the worker processes need a class of it."""
+    """The program's main module, if the worker processes need a class that is defined there."""
     argv: Sequence[bytes] = ()
-    """Need not be valid text."""
+    """``sys.argv``, as bytes because the arguments need not be valid Unicode."""
     start_method: str | None = None
-    """That of ``multiprocessing``, unless it is the default."""
+    """The start method of ``multiprocessing``; None for the default."""
     authkey: bytes | None = None
-    """That of ``multiprocessing``, without which the proxy of a ``Manager`` is refused."""
+    """The authentication key of ``multiprocessing``, without which the proxy of a ``Manager`` is refused."""
     warning_filters: Sequence[WarningFilter] = ()
     layout: str = ""
-    """On a host: where the program's files are, as JSON."""
+    """On a remote host: where the program's files are, as the JSON of a ``Layout``. Otherwise empty."""
 
     @classmethod
     def of_this_program(cls, script: Script | None, *, with_warning_filters: bool) -> Self:
@@ -125,6 +139,7 @@ class Inheritance:
             _allow_repetition(self.start_method)
         before = _current_filters()
         yield
+        # The application has been imported. It may have chosen a start method itself.
         if self.start_method is not None and _chosen_start_method() is None:
             import multiprocessing  # noqa: PLC0415 - as above
 
@@ -137,7 +152,10 @@ class Inheritance:
 
 
 def _allow_repetition(inherited: str) -> None:
-    """Let ``set_start_method`` confirm a method. This precedes the imports, which may copy the function."""
+    """Replace ``multiprocessing.set_start_method`` with a version that accepts the inherited method a second time.
+
+    This has to happen before the application is imported, which may copy the function with ``from ... import``.
+    """
     import multiprocessing  # noqa: PLC0415 - only if the program has imported it
 
     original = multiprocessing.set_start_method
@@ -150,7 +168,10 @@ def _allow_repetition(inherited: str) -> None:
 
 
 def _chosen_start_method() -> str | None:
-    """Return the start method, unless it is the default. Merely creating a lock fixes that one."""
+    """Return the start method of ``multiprocessing``; None if it is not set, or is the default.
+
+    The default does not count as a choice, because merely creating a lock sets it.
+    """
     if (multiprocessing := sys.modules.get("multiprocessing")) is None:
         return None
     method: str | None = multiprocessing.get_start_method(allow_none=True)

@@ -1,10 +1,16 @@
-"""Keys: the argument, or the field of one, by which calls of a method find their process.
+"""Keys: finds the value in a call's arguments that decides which process gets the call.
+
+With ``@rpc(key="order.customer")``, all calls for the same customer go to the same process, the *owner* of that key. If
+the owner is much busier than the other processes, calls *spill over* to the next owner. This file turns the declaration
+into a :class:`KeyRule`, which then extracts the key from each call. The owner is chosen elsewhere.
 
 The rules of this file:
 
-* A key is text. It is the same for a Python object and for the plain data that it is sent as, so clients with and
-  without the classes agree. Like a wire format, that text must never change.
-* A rule may come from a server. So it is bounded, and reads only what the call sends anyway: no other attribute.
+* A key is converted to a string. That string is the same for a Python object and for the plain data as which the object
+  is sent, so clients with and without the application's classes choose the same owner. Like a wire format, the
+  conversion must never change.
+* A client may receive a ``KeyRule`` from a server, and cannot trust it. So the size of a rule is limited, and a rule
+  can only read the fields that the call sends anyway, and no other attribute.
 """
 
 from __future__ import annotations
@@ -29,28 +35,30 @@ from rpcnet._util.checks import is_whole_number
 from rpcnet.errors import ConfigError
 
 DEFAULT_SPILL_OVER = 8
-"""With this margin, the chance differences between workers with many keys move fewer than one call in a hundred."""
+"""With this threshold, random differences in the load of workers with many keys move less than 1 % of the calls."""
 NEVER = 0
 """The threshold that stands for no spill-over, since JSON and frames have no infinity."""
 MAX_SPILL_OVER = 0xFFFF
 _MAX_POSITION = 0xFFFF
 _MAX_STEPS = 8
+"""The most names in the path to a key."""
 _MAX_CHARS = 256
 _UUID_BYTES = 16
 _OMITTED = object()
+"""Stands for an argument or a field that a call does not contain."""
 _NONE = type(None)
 
 
 @attrs.frozen
 class KeyRule:
-    """Where the calls of a method have their key."""
+    """Says which argument of a method, or which field of an argument, is the key of a call."""
 
     position: int
     """The position of the parameter among the arguments that are sent."""
     path: tuple[str, ...]
-    """The name of the parameter, and those of the fields that lead to the key."""
+    """The name of the parameter, followed by the names of the fields that lead to the key."""
     defaults: tuple[str | None, ...]
-    """For each name, the key of a call that omits it; None if such a call has no key."""
+    """For each name in ``path``: the key of a call that omits this argument or field; None if that call has no key."""
     spill_over: int
     """The threshold for calls to go to the next owner, or ``NEVER``."""
 
@@ -66,13 +74,13 @@ class KeyRule:
             raise ValueError(f"a key has up to {_MAX_STEPS} names; they and its default, up to {_MAX_CHARS} characters")
 
     def __str__(self) -> str:
-        """Return the key as it is declared."""
+        """Return the key as it is declared, such as ``"order.customer"``."""
         return ".".join(self.path)
 
     def value_in(self, args: Sequence[object], kwargs: Mapping[str, object]) -> object:
-        """Return the value that is the key of a call, given its arguments without a stream."""
+        """Return the value that is the key of a call, given the call's arguments without a stream."""
         path = self.path
-        step = 0
+        step = 0  # The index in the path that `value` belongs to.
         value = args[self.position] if self.position < len(args) else kwargs.get(path[0], _OMITTED)
         for name in path[1:]:
             if value is _OMITTED:
@@ -82,26 +90,28 @@ class KeyRule:
 
 
 def key_text(value: object) -> str | None:
-    """Return the text of a key; None for None, and for a value that cannot be a key."""
+    """Return a key as a string; None if the value is None, or has a type that cannot be a key."""
     if type(value) is str:
         return value
     match value := python_number(value):
         case enum.Enum():
             return key_text(value.value)
         case str():
-            return str.__str__(value)
+            return str.__str__(value)  # A subclass may have overridden __str__.
         case int():
-            with contextlib.suppress(ValueError):  # too many digits for Python, and for a node
+            with contextlib.suppress(ValueError):  # The number has too many digits for Python, and so for a node.
                 return str(int(value))
         case uuid.UUID():
             return key_text(value.bytes)
         case bytes() | bytearray() | memoryview():
+            # A UUID is sent as 16 bytes. So these bytes must give the same key as the UUID, and as its string.
             data = bytes(value)
-            return str(uuid.UUID(bytes=data)) if len(data) == _UUID_BYTES else data.hex()  # as a UUID is sent
+            return str(uuid.UUID(bytes=data)) if len(data) == _UUID_BYTES else data.hex()
     return None
 
 
 def _field(value: Any, name: str) -> object:
+    """Return a field of an object or a dict: ``_OMITTED`` if it is missing, and None if it is not one that is sent."""
     if isinstance(value, dict):
         return value.get(name, _OMITTED)
     kind: type = type(value)
@@ -117,10 +127,10 @@ def _sent_fields(cls: type) -> frozenset[str]:
 
 
 def threshold_of(spill_over: object, where: str) -> int:
-    """Return a setting for spill-over as it is announced and sent.
+    """Check the option ``spill_over``, and return it as the integer that is announced and sent.
 
     Raises:
-        ConfigError: it is out of range.
+        ConfigError: the value is out of range.
     """
     if spill_over == math.inf:
         return NEVER
@@ -131,21 +141,23 @@ def threshold_of(spill_over: object, where: str) -> int:
 
 
 def key_rule(key: object, threshold: int, parameters: Mapping[str, tuple[Any, Any]], where: str) -> KeyRule:
-    """Read the declaration of a key.
+    """Check the option ``key`` of a method against its parameters, and return the rule.
 
     Args:
-        key: what the author has written.
-        threshold: for spill-over, from :func:`threshold_of`.
+        key: the value of the option.
+        threshold: the threshold for spill-over, from :func:`threshold_of`.
         parameters: the annotation and the default of each parameter that is not a stream, by name.
-        where: the class and the method.
+        where: the class and the method, for errors.
 
     Raises:
-        ConfigError: it does not name a value that can be a key.
+        ConfigError: the option does not name a value that can be a key.
     """
     where = f"{where}: key = {key!r}"
     if not isinstance(key, str) or not all(name.isidentifier() for name in key.split(".")):
         raise ConfigError(f"{where}: must name a parameter, as in 'user', or a field of one, as in 'order.customer'")
     path = key.split(".")
+    # Follow the path through the annotations. The first name is chosen from the parameters, and each further name from
+    # the fields of the previous one.
     choices = parameters
     annotation = Any
     defaults: list[str | None] = []
@@ -170,10 +182,12 @@ def key_rule(key: object, threshold: int, parameters: Mapping[str, tuple[Any, An
 
 
 def _default_key(default: object, fields: Sequence[str]) -> str | None:
+    """Return the key inside a default value, given the names of the fields that lead to the key."""
     return key_text(functools.reduce(_field, fields, default))
 
 
 def _members(annotation: Any) -> list[Any]:
+    """Return the members of a union. For any other annotation, return a list of just that annotation."""
     described = describe(annotation)
     return union_members(described.type) if described.form is Form.UNION else [annotation]
 
@@ -189,6 +203,7 @@ def _fields_in(annotation: Any, where: str) -> dict[str, tuple[Any, Any]]:
 
 
 def _can_be_key(annotation: Any) -> bool:
+    """Return whether the values of an annotation, apart from None, are all sent as a bare string, integer or bytes."""
     members = _members(annotation)
     is_plain = all(
         one.form in (Form.PLAIN, Form.ENUM, Form.LITERAL) or one.type is uuid.UUID for one in map(describe, members)

@@ -1,8 +1,17 @@
-"""Where a worker process on a host finds the program's code and files.
+"""Where a worker process on a remote host finds the program's code and files.
 
-A host runs a temporary copy of the code, so that later edits do not reach it. But modules find their data through
-``__file__``, and the copy has none. So where the host has the project, on a shared disk or as a mirror, ``sys.path``
-and ``__file__`` lead to that *home*, and only the source of a module is read from the copy.
+With ``hosts=``, a script runs its workers on other machines, the *hosts*. A host runs a temporary *copy* of the code,
+so that later edits do not reach it. But modules often find their data files through ``__file__``, and the copy has no
+data files. The host may have the whole project as well: on a shared disk, or in a *mirror* that rpcnet keeps in sync.
+That directory is the *home* of the copied code.
+
+So a worker process lets ``sys.path`` and ``__file__`` lead to the home, and only reads the source of each module from
+the copy. For example, with a shared disk::
+
+    shop.prices.__file__       /home/ada/project/shop/prices.py           beside its data files
+    the source is read from    <copy>/home/ada/project/shop/prices.py
+
+:func:`install` adds the import hook that does this.
 """
 
 from __future__ import annotations
@@ -21,28 +30,31 @@ _LOADERS: list[Any] = [
     (machinery.SourceFileLoader, machinery.SOURCE_SUFFIXES),
     (machinery.SourcelessFileLoader, machinery.BYTECODE_SUFFIXES),
 ]
+"""The loaders that Python's own ``FileFinder`` uses, each with its file suffixes."""
 
 
 class Layout(NamedTuple):
     """The directories of one host."""
 
     host: str
+    """The name of the host."""
     copy: str
-    """The prefix of the temporary copy."""
+    """The directory that contains the temporary copy."""
     homes: Sequence[Sequence[str]]
-    """Pairs of a path in the copy and its home."""
+    """Pairs of a directory in the copy and its home."""
     project: Sequence[Any]
     """The fields of the script's ``Project``."""
     shared: Sequence[str]
     """The directories of the script's machine that this host has too."""
     tree: str
-    """The prefix of the mirror; empty without one."""
+    """The directory that contains the mirror; empty without a mirror."""
     running: str
     """The directory in which a worker process marks that it runs tasks; empty without ``mirror=``."""
     has_chosen_directory: bool
+    """Whether the script has chosen a working directory for this host."""
 
     def at_home(self, path: str) -> str:
-        """Return the home of a path in the copy, or that path if it has none."""
+        """Translate a path in the copy to the same path in its home. A path without a home is returned unchanged."""
         return _moved(path, self.homes) or path
 
     def in_copy(self, path: str) -> str:
@@ -51,11 +63,11 @@ class Layout(NamedTuple):
 
 
 current: Layout | None = None
-"""In a worker process on a host."""
+"""The layout of this process if it is a worker process on a host; otherwise None."""
 
 
 def install(text: str) -> None:
-    """Make this process import by a layout, given as JSON."""
+    """Set the layout of this process, given as JSON, and make imports follow it."""
     global current  # noqa: PLW0603 - it describes the process, like sys.path
     layout = current = Layout(*json.loads(text))
 
@@ -80,13 +92,13 @@ def _moved(path: str, pairs: Iterable[Sequence[str]]) -> str:
 
 
 def in_file(code: CodeType, path: str) -> CodeType:
-    """Return code whose frames name another file."""
-    constants = tuple(in_file(each, path) if isinstance(each, CodeType) else each for each in code.co_consts)
+    """Return a copy of a code object that claims to come from ``path``, as do the functions and classes inside it."""
+    constants = tuple(in_file(value, path) if isinstance(value, CodeType) else value for value in code.co_consts)
     return code.replace(co_filename=path, co_consts=constants)
 
 
 class _Finder(machinery.FileFinder):
-    """Finds the modules of a directory, and prefers those of its copy."""
+    """Finds the modules of a directory, and prefers the versions in the copy of that directory."""
 
     def __init__(self, path: str, copy: str, layout: Layout) -> None:
         super().__init__(path, *_LOADERS)
@@ -96,15 +108,16 @@ class _Finder(machinery.FileFinder):
     def find_spec(self, fullname: str, target: ModuleType | None = None) -> machinery.ModuleSpec | None:
         spec = self._copy.find_spec(fullname, target)
         if spec is None or spec.loader is None:
+            # The copy has no such module, or only a directory without `__init__.py`. The home may have more.
             return super().find_spec(fullname, target) or spec
         if not isinstance(spec.loader, machinery.SourceFileLoader):
-            return spec
+            return spec  # An extension module or a .pyc file is simply loaded from the copy.
         path = self._layout.at_home(spec.loader.path)
         return spec_from_file_location(fullname, path, loader=_Loader(fullname, path, spec.loader))
 
 
 class _Loader(machinery.SourceFileLoader):
-    """Loads a module from its copy, and its resources from its home."""
+    """Loads the code of a module from the copy, and its resources from its home."""
 
     def __init__(self, name: str, path: str, copy: machinery.SourceFileLoader) -> None:
         super().__init__(name, path)

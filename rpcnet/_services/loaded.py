@@ -1,11 +1,26 @@
-"""``@loaded``: a method that opens a value, which the node keeps for later calls.
+"""``@loaded``: a method that opens an expensive value, such as a model, which the node keeps for later calls.
+
+For example::
+
+    @rpcnet.loaded(max_items=2)
+    def model(self, name: str) -> Model:
+        return load_from_disk(name)
+
+
+    @rpcnet.rpc
+    def predict(self, name: str, text: str) -> str:
+        with self.model(name) as model:  # Only the first use of each name loads the model.
+            return model.predict(text)
+
+This file has the decorator, and the context manager that handlers use. The cache itself belongs to the node that serves
+the object; see ``_handlers/loaded_values.py``.
 
 The rules of this file:
 
-* The decorator returns a method whose result is a block, for ``with`` and ``async with`` alike. The value is in use
-  from the beginning of the block to its end.
-* The node that serves the object keeps the values; see ``_handlers/loaded_values.py``. Without a node nothing could
-  close them later, so each block opens a value of its own, and closes it at its end.
+* The decorated method returns a context manager, which works with both ``with`` and ``async with``. The value counts as
+  in use from the beginning of that block to its end.
+* If no node serves the object, nothing could close a cached value later. So each block then opens a value of its own,
+  and closes that value at its end.
 """
 
 from __future__ import annotations
@@ -40,6 +55,7 @@ T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 LOADER = "__rpcnet_loaded__"
+"""The attribute of a decorated method that holds its :class:`Loader`."""
 _RPC_MARK = "__rpcnet_rpc__"
 
 
@@ -58,7 +74,7 @@ class LoadedStatistics:
     load_seconds: float = 0.0
     """The total time that loads have taken, including those that failed."""
     items: int = 0
-    """Values that count towards ``max_items``: the open ones, and those that are being opened or closed."""
+    """Values that count towards ``max_items``: values that are open, being opened or being closed."""
     waiting: int = 0
     """Uses that wait for a load, or for room."""
 
@@ -68,13 +84,15 @@ class Loader:
     """What ``@loaded`` has recorded about a method."""
 
     function: Callable[..., Any]
-    """The method as it is written."""
+    """The method as its author wrote it."""
     is_async: bool
     is_generator: bool
+    """Whether the method yields its value, instead of returning it."""
     max_items: int
     idle_timeout: float
     """Seconds after which an unused value is closed; may be infinite."""
     interleave: bool
+    """Whether a handler that waits for a value always lets other handlers run; see :func:`loaded`."""
 
     def manager(self, start: Callable[[], Any]) -> Any:
         """Return a context manager, async like the method, that opens the value, given a call of the method."""
@@ -92,24 +110,24 @@ async def _awaiting(start: Callable[[], Any]) -> AsyncIterator[Any]:
 
 
 class Cache(Protocol):
-    """The values of one method of one object."""
+    """The open values of one method of one service object."""
 
     def use(self, key: Hashable, start: Callable[[], Any]) -> AbstractContextManager[Any]:
-        """Return a block for a thread."""
+        """Return a context manager with which a thread uses the value for ``key``. ``start`` loads a missing value."""
 
     def use_async(self, key: Hashable, start: Callable[[], Any]) -> AbstractAsyncContextManager[Any]:
-        """Return a block for a task of Trio or asyncio."""
+        """Return a context manager like that of :meth:`use`, for a task of Trio or asyncio."""
 
 
 served_caches: dict[int, dict[object, Mapping[Loader, Cache]]] = {}
-"""The caches of each service object that is being served, by its id and then by its node."""
+"""The caches of the service objects that are being served: ``served_caches[id(service)][node][loader]``."""
 
 
 class LoadedValue(Generic[T_co]):
-    """The result of a method with :func:`loaded`: a block in which its value is open.
+    """The result of a method with :func:`loaded`: a context manager, inside which the value is open.
 
-    Enter it with ``with`` in a plain method, and with ``async with`` in an async one. That waits for the load, and
-    raises its error. Cancelling only ends the wait, and the load goes on.
+    Enter it with ``with`` in a plain method, and with ``async with`` in an async one. Entering waits for the load, and
+    raises the error of a failed load. Cancelling only ends the wait, and the load continues.
     """
 
     def __init__(self, loader: Loader, service: object, key: Hashable, start: Callable[[], Any]) -> None:
@@ -119,11 +137,14 @@ class LoadedValue(Generic[T_co]):
         self._start = start
         self._name = loader.function.__qualname__
         self._block: Any = None
+        """The context manager that was entered. It is None before that, and ``()`` after it has been left."""
 
     def _cache(self) -> Cache | None:
+        """Return the cache to use; None if no node serves the object. Raise if this block was entered before."""
         if self._block is not None:
             raise RuntimeError(f"{self._name}: a block can be entered once; call the method again")
         by_node = served_caches.get(id(self._service), {}).copy()
+        # Several nodes may serve the same object. Prefer the node for which the current code runs.
         caches = by_node.get(own_node.get()) or next(iter(by_node.values()), None)
         if caches is None and served_call.get() is not None:
             log.warning("%s is loaded for each use, because no node serves this object", self._name)
@@ -141,7 +162,7 @@ class LoadedValue(Generic[T_co]):
         return value
 
     def __exit__(self, *error: object) -> None:
-        """End the use. The method does not see an error of the block."""
+        """End the use of the value. An error of the block is not passed to the decorated method."""
         block = self._block
         self._block = ()
         block.__exit__(None, None, None)
@@ -154,7 +175,7 @@ class LoadedValue(Generic[T_co]):
         return value
 
     async def __aexit__(self, *error: object) -> None:
-        """End the use. The method does not see an error of the block."""
+        """End the use of the value. An error of the block is not passed to the decorated method."""
         block = self._block
         self._block = ()
         await block.__aexit__(None, None, None)
@@ -192,10 +213,11 @@ def loaded(
     Args:
         method: must not be given; the decorator is written with parentheses.
         max_items: the most values in one process. The least recently used one is closed before another is opened. If
-            all are in use, the call waits.
+            all values are in use, the call waits.
         idle_timeout: seconds after which an unused value is closed; None for never.
-        interleave: whether a handler that waits for a value always lets others run meanwhile, even in a batched method
-            or with ``max_threads=1``. It must not hold a lock or a shared buffer when it enters the block.
+        interleave: whether a handler that waits for a value always lets other handlers run meanwhile, even in a batched
+            method or with ``max_threads=1``. The handler must then not hold a lock or a shared buffer when it enters
+            the block.
 
     Raises:
         ConfigError: a setting is invalid, or the decorated object is not a method; the message names it.
@@ -224,6 +246,7 @@ def loaded(
 
 
 def _returning_blocks(loader: Loader) -> Callable[..., LoadedValue[Any]]:
+    """Return the function that replaces a method with ``@loaded``. Calling it returns a :class:`LoadedValue`."""
     name = loader.function.__qualname__
     signature = signature_of(loader.function)
     kinds = [parameter.kind for parameter in signature.parameters.values()]
@@ -238,7 +261,7 @@ def _returning_blocks(loader: Loader) -> Callable[..., LoadedValue[Any]]:
             raise ConfigError(f"{name}: @loaded is for methods of a class with @rpcnet.service")
         bound = signature.bind(service, *args, **kwargs)
         bound.apply_defaults()
-        key = tuple(bound.arguments.values())[1:]
+        key = tuple(bound.arguments.values())[1:]  # All arguments except `self`.
         try:
             hash(key)
         except TypeError as error:

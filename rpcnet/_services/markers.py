@@ -1,4 +1,12 @@
-"""Warns of decorators that have no effect where they are. Programs with them run, so these are not errors."""
+"""Warns of rpcnet's decorators in places where they have no effect.
+
+A decorator such as ``@rpc`` or ``@periodic`` leaves a *mark*: an attribute on the function. The mark only has an effect
+if the right code finds it. For example, nothing finds ``@periodic`` on a function outside of a service class, and the
+function would silently never run. So when a node starts to serve an object, it searches for such marks.
+
+These are warnings and not errors, because programs with such mistakes do run. The search uses static lookups
+throughout, so that it does not run the code of proxies and properties.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +32,17 @@ _DECORATORS = {
     SCHEDULE: "@periodic",
     LOADER: "@loaded",
 }
+"""The name of each decorator, by the attribute that it sets."""
 
 
 def warn_of_unused_markers(service: object, definition: ServiceDefinition, middleware: Sequence[object]) -> None:
-    """Look at the methods of a service object, at the objects that it holds, and at the functions of its module."""
+    """Log a warning for each ineffective decorator in a service's class, in its module, and in the objects it holds.
+
+    Args:
+        service: the service object.
+        definition: the definition of its class.
+        middleware: the middleware that runs around the calls of the service.
+    """
     if not definition.is_builtin:
         problems = *_in_class(type(service), definition, middleware), *_beside(service)
         for name, problem in dict(problems).items():
@@ -39,6 +54,7 @@ def _in_class(cls: type, definition: ServiceDefinition, middleware: Sequence[obj
     for base, name, member in _members(cls):
         where = f"{base.__name__}.{name}"
         inner = _unbound(member)
+        # The mark may be on the member itself, or on a function that another decorator hides.
         layers = [inner, *hidden_functions(member, f"{base.__qualname__}.{name}")]
         decorator = next(filter(None, map(_decorator_of, layers)), None)
         if _is_middleware(inner):
@@ -72,37 +88,44 @@ def _beside(service: object) -> Iterator[tuple[str, str]]:
 
 
 def _members(cls: type) -> list[tuple[type, str, object]]:
+    """Return the defining class, the name and the value of each member of a class and its bases, except ``object``."""
     return [(base, name, member) for base in cls.__mro__[:-1] for name, member in vars(base).copy().items()]
 
 
 def _has(member: object, mark: str) -> bool:
-    return inspect.getattr_static(member, mark, None) is not None  # a proxy would run its own code
+    return inspect.getattr_static(member, mark, None) is not None
 
 
 def _is_middleware(member: object) -> bool:
+    """Return whether a member is a hook, a function that wraps a hook, or middleware for asyncio."""
     layers = [member, *referents(member)] if type(member) is FunctionType else [member]
-    return any(_has(each, HOOK_FUNCTION) for each in layers) or _has(member, NEEDS_ASYNCIO)
+    return any(_has(layer, HOOK_FUNCTION) for layer in layers) or _has(member, NEEDS_ASYNCIO)
 
 
 def _is_marked(member: object) -> bool:
+    """Return whether a value is a function with one of rpcnet's decorators."""
     return type(member) is FunctionType and not _DECORATORS.keys().isdisjoint(vars(member))
 
 
 def _decorator_of(member: object) -> str | None:
+    """Return the name of the decorator that has marked a member, such as ``"@rpc"``; None if there is none."""
     return next((name for mark, name in _DECORATORS.items() if _has(member, mark)), None)
 
 
 def _unbound(member: object) -> object:
+    """Return the function inside a static method, a class method or a bound method; anything else as it is."""
     return member.__func__ if type(member) in (staticmethod, classmethod, MethodType) else member  # type: ignore[attr-defined]
 
 
 def _function_of(middleware: object) -> object:
+    """Return the plain function behind middleware, which is the same however often the middleware is bound."""
     return _unbound(getattr(middleware, HOOK_FUNCTION, middleware))
 
 
 def _is_mentioned(name: str, cls: type) -> bool:
+    """Return whether the code of any method of a class contains a name."""
     functions = (inspect.unwrap(member) for *_, member in _members(cls) if type(member) is FunctionType)
-    return any(_mentions(each.__code__, name) for each in functions if inspect.isfunction(each))
+    return any(_mentions(function.__code__, name) for function in functions if inspect.isfunction(function))
 
 
 def _mentions(code: CodeType, name: str) -> bool:

@@ -1,9 +1,12 @@
-"""``@periodic``: a method that a node calls on itself at intervals. ``_handlers/periodic_calls.py`` makes the calls.
+"""``@periodic``: a method that a node calls on itself at intervals.
+
+This file has the decorator, and finds the periodic methods of a class. ``_handlers/periodic_calls.py`` makes the calls.
 
 The rules of this file:
 
-* The decorator only marks the method. It is not a part of the contract, and stubs do not have it.
-* An override keeps the schedule of the original, unless it has a decorator of its own.
+* The decorator only stores the schedule on the method. The method is not a part of the service's contract, so stubs do
+  not have it.
+* An override keeps the schedule of the original method, unless the override has its own ``@periodic``.
 """
 
 from __future__ import annotations
@@ -25,6 +28,8 @@ from .loaded import LOADER
 F = TypeVar("F", bound=Callable[[Any], object])
 
 SCHEDULE = "__rpcnet_periodic__"
+"""The attribute of a periodic method that holds its ``Schedule``."""
+# The limits of `every` and `timeout`, in seconds.
 _SHORTEST = 0.01
 _LONGEST = 366 * 86400
 
@@ -40,15 +45,15 @@ def periodic(
     """Let the nodes that serve a service call one of its methods at intervals: ``@periodic(every=60)``.
 
     The method has no parameters, and may be plain or async. It runs like a handler, but only its own node can call it.
-    Runs on one node never overlap. A failed run is logged, and the next one happens. A node only starts it while it is
-    ``writable`` and does not drain, and cancels its run when it loses its turn. A graceful shutdown gives a
-    run ``drain_timeout``.
+    Runs on one node never overlap. A failed run is logged, and does not prevent the next run. A node only starts a run
+    while it is ``writable`` and does not drain. If another node takes over the method, the node cancels its run. At a
+    graceful shutdown, a run has ``drain_timeout`` to finish.
 
     Args:
         method: must not be given; the decorator is written with parentheses.
         every: seconds between the starts of two runs; required. Runs start when the Unix time is a multiple of it.
-        on: whether it runs on one of these nodes, or on each. Around a failure, two nodes or none may take themselves
-            for that one.
+        on: whether the method runs on one of the nodes with the service, or on each. Around the failure of a node, it
+            may briefly run on two nodes or on none.
         timeout: seconds after which a run is cancelled, like a call at its deadline; None for never.
 
     Raises:
@@ -82,7 +87,7 @@ def _check(method: object, where: str) -> None:
     if any(hasattr(method, mark) for mark in ("__rpcnet_rpc__", "__rpcnet_batched__", LOADER)):
         raise ConfigError(f"{where}: @periodic must be its only decorator of rpcnet")
     try:
-        signature_of(method).bind(None)
+        signature_of(method).bind(None)  # None stands for `self`.
     except TypeError:
         raise ConfigError(f"{where}: a periodic method is called with self alone") from None
 
@@ -99,8 +104,9 @@ def periodic_methods(
         asyncio: whether its async methods run under asyncio.
 
     Raises:
-        ConfigError: one of them is also an rpc, or would not run because of a decorator or an override.
+        ConfigError: a periodic method is also an rpc, or would not run because of a decorator or an override.
     """
+    # Collect the schedules, base classes first, so that the schedule of an override replaces the inherited one.
     schedules: dict[str, Schedule] = {}
     for base in reversed(cls.__mro__):
         for name, member in vars(base).copy().items():

@@ -1,13 +1,18 @@
-"""Service objects with ``__enter__`` and ``__exit__``, which run in a thread.
+"""Enters and leaves service objects that are ordinary context managers, with ``__enter__`` and ``__exit__``.
+
+A node enters each service object before it serves calls, and leaves the object at its end. The synchronous methods may
+block, so this file turns such an object into an async context manager that runs them in a thread.
 
 The rules of this file:
 
 * Both methods run in the same thread, because a database connection may have to be closed where it was opened.
-  If the object has a home thread, they run there. Only if an abandoned handler still holds that, ``__exit__`` does not.
-* An object that also has ``__aenter__`` is only entered in that way.
-* ``@service(enter=...)`` says whether the node enters an object. Without it, the node guesses, and logs its guess. It
-  leaves an object alone that the application enters itself: one that is inside a ``with`` block already, and one whose
-  methods or their decorators use ``with self``, as for a lock or a transaction.
+* A service in a worker process may have a *home thread*, in which all of its code runs. Then both methods run there.
+  Only if an abandoned handler still occupies the home thread, ``__exit__`` runs in a new thread.
+* An object that also has ``__aenter__`` is only entered with that method.
+* ``@service(enter=...)`` says whether the node enters an object. Without that option, the node guesses, and logs its
+  guess. It does not enter an object that the application seems to enter itself. That is the case if the object is
+  already inside a ``with`` block, or if its methods or their decorators contain ``with self``, as for a lock or a
+  transaction.
 """
 
 from __future__ import annotations
@@ -42,7 +47,7 @@ _entered: Counter[int] = Counter()
 
 
 def lifetime_of(service: Any, home: HomeThread | None = None) -> AbstractAsyncContextManager[Any] | None:
-    """Return what a node enters to start and stop a service object; None if there is nothing.
+    """Return the async context manager with which a node starts and stops a service object; None if it needs none.
 
     Raises:
         ConfigError: the service has ``enter=True``, but the object is not a context manager.
@@ -57,8 +62,8 @@ def lifetime_of(service: Any, home: HomeThread | None = None) -> AbstractAsyncCo
         return None
     if enter is None:
         enter = not _is_entered_by_application(service)
-        does = "calls" if enter else "does not call"
-        log.info("the node %s %s.__enter__; to change that, write @rpcnet.service(enter=%s)", does, name, not enter)
+        verb = "calls" if enter else "does not call"
+        log.info("the node %s %s.__enter__; to change that, write @rpcnet.service(enter=%s)", verb, name, not enter)
     return _in_thread(service, home) if enter else None
 
 
@@ -68,7 +73,7 @@ def _is_entered_by_application(service: object) -> bool:
 
 
 def count_entries(cls: Any) -> None:
-    """Make a service class record which of its objects are inside a ``with`` block."""
+    """Wrap ``__enter__`` and ``__exit__`` of a service class, to record which of its objects are inside a block."""
     if not issubclass(cls, AbstractContextManager) or issubclass(cls, AbstractAsyncContextManager):
         return
     enter = cls.__enter__
@@ -99,6 +104,7 @@ def _enters_self(member: object) -> bool:
 
 
 def _has_with_self(function: object) -> bool:
+    """Return whether the bytecode of a function loads its first parameter, and then begins a ``with`` block on it."""
     code = getattr(function, "__code__", None)
     if code is None:
         return False
@@ -113,19 +119,25 @@ def _has_with_self(function: object) -> bool:
 
 @asynccontextmanager
 async def _in_thread(service: AbstractContextManager[Any], home: HomeThread | None) -> AsyncGenerator[None, None]:
-    """Enter an object in a thread, which leaves it after the block. Unless it is a home, it only waits meanwhile."""
-    entered = trio.Event()
+    """Enter a service object in a thread, and leave it in the same thread at the end of the block.
+
+    Without a home thread, a thread runs ``with service:`` and waits inside that block until the service ends.
+    """
+    entered = trio.Event()  # Also set if entering has failed.
     leaving = trio.Event()
     errors: list[BaseException] = []
 
     async def stay() -> None:
+        """Wait while the service is in use. Then raise the error of the block, so that ``__exit__`` sees it."""
         entered.set()
-        with trio.CancelScope(shield=True):  # the objects that were entered later are left first
+        # A cancellation must not end the wait, because the objects that were entered later have to be left first.
+        with trio.CancelScope(shield=True):
             await leaving.wait()
         if errors:
             raise errors[0]
 
     def live(portal: Portal) -> None:
+        """Run the whole life of the service. This is the function of the thread."""
         with service:
             note_app_context()
             portal.run(stay)
@@ -149,7 +161,7 @@ async def _in_thread(service: AbstractContextManager[Any], home: HomeThread | No
         finally:
             leaving.set()
     if errors:
-        raise errors[-1]
+        raise errors[-1]  # An error of `__exit__` comes after the error of the block, and replaces it.
 
 
 async def _live_at_home(

@@ -1,10 +1,16 @@
-"""How a worker process finds a class of the program that has started it, even one from its script.
+"""Lets a worker process find the classes of the program that has started it, even if they are defined in its script.
+
+A worker process imports a service class by its name, ``"module:Class"``. That does not work for a class in the script,
+because the script's module is called ``__main__``, and the worker process has a ``__main__`` of its own. So the program
+sends the path of its script (:func:`running_script`), and the worker process runs that file (:meth:`Script.run`).
 
 The rules of this file:
 
-* Only names and paths go to a worker process, never code.
-* As in ``multiprocessing``, it runs the script under the name ``__mp_main__``. The script has both names in
-  both processes, so pickles and annotations find their classes.
+* Only names and paths are sent to a worker process, never code.
+* As in ``multiprocessing``, the worker process runs the script under the name ``__mp_main__``, so that the code below
+  ``if __name__ == "__main__":`` does not run again.
+* In both processes, the script is in ``sys.modules`` under both names. So pickles and annotations find their classes,
+  whichever process they come from.
 """
 
 from __future__ import annotations
@@ -28,20 +34,24 @@ MAIN = "__main__"
 MAIN_IN_WORKER = "__mp_main__"
 GUARD = '`if __name__ == "__main__":`'
 _PROFILERS = ("cProfile", "profile", "trace", "profiling.tracing.__main__")
+"""The modules of Python that run a script for ``python -m MODULE script.py``, and are then the main module."""
 
-if MAIN in sys.modules:  # on import, because a later run may load a job's pickle before it starts any worker
+# The second name is registered on import, and not only when a worker starts. A later run of the program may load the
+# pickled result of a job before it starts any worker.
+if MAIN in sys.modules:
     sys.modules.setdefault(MAIN_IN_WORKER, sys.modules[MAIN])
 
 
 class Script(NamedTuple):
-    """The main module of a program. Its path need not be valid text."""
+    """The main module of a program."""
 
     path: bytes
+    """The absolute path, as bytes because it need not be valid Unicode."""
     name: str
-    """As given to ``python -m``; otherwise empty."""
+    """The name of the module if the program was started with ``python -m``; otherwise empty."""
 
     def run(self) -> None:
-        """Make it the main module of this process, without running what its guard protects."""
+        """Make the script the main module of this process, without running its ``if __name__ == "__main__":`` block."""
         path = os.fsdecode(self.path)
         loader, code = _load(Path(path))
         if layout.current is not None:
@@ -50,7 +60,7 @@ class Script(NamedTuple):
         module.__name__ = MAIN_IN_WORKER
         module.__file__ = path
         if not self.name:
-            module.__spec__ = None
+            module.__spec__ = None  # As for any script that was started by its path.
         sys.modules[MAIN] = sys.modules[MAIN_IN_WORKER] = module
         exec(code, vars(module))  # noqa: S102 - the user's own script
 
@@ -73,7 +83,7 @@ def running_script() -> Script | None:
     path = Path(main.get("__file__") or "")
     name = getattr(main.get("__spec__"), "name", "")
     if _is_profiled():
-        path = Path(sys.argv[0])
+        path = Path(sys.argv[0])  # The profiler has put the profiled script here.
         name = ""
         if not path.is_file():  # as in `python -m cProfile -m package`
             return _profiled_module(sys.argv[0])
@@ -83,14 +93,15 @@ def running_script() -> Script | None:
 
 
 def _is_profiled() -> bool:
-    """Return whether the main module is a tool of Python that runs the script in a namespace without a module."""
+    """Return whether the main module is a profiler, which runs the script in a namespace that is not a module."""
     return getattr(getattr(sys.modules[MAIN], "__spec__", None), "name", "") in _PROFILERS
 
 
 def _profiled_module(name: str) -> Script | None:
+    """Return the script that ``python -m name`` runs; None if it cannot be found."""
     with suppress(ImportError, ValueError):
         spec = find_spec(name)
-        if spec is not None and spec.submodule_search_locations is not None:
+        if spec is not None and spec.submodule_search_locations is not None:  # It is a package.
             spec = find_spec(f"{name}.{MAIN}")
         if spec is not None and spec.origin is not None:
             return Script(os.fsencode(spec.origin), spec.name)
@@ -98,9 +109,13 @@ def _profiled_module(name: str) -> Script | None:
 
 
 def lost_roots(names: Iterable[str]) -> list[str]:
-    """Return the directories from which some modules were imported, and to which ``sys.path`` no longer leads.
+    """Return the directories from which certain modules were imported, but which are no longer on ``sys.path``.
 
-    In a notebook it contains the working directory, which may have changed since the import.
+    A worker process needs these directories to import the same modules. In a notebook, for example, ``sys.path``
+    contains the working directory, which may have changed since the import.
+
+    Args:
+        names: the modules, as ``"module"`` or ``"module:attribute"``.
     """
     searched = {finder.path for finder in list(sys.path_importer_cache.values()) if isinstance(finder, FileFinder)}
     lost = set(map(os.path.realpath, searched)) - {os.path.realpath(str(entry)) for entry in sys.path}
@@ -117,7 +132,7 @@ def name_of_class(cls: type) -> str:
     """Return ``"module:attribute"`` for a class.
 
     Raises:
-        ConfigError: a worker process could not import it.
+        ConfigError: a worker process could not import the class.
     """
     module = sys.modules.get(cls.__module__)
     name = cls.__qualname__

@@ -1,12 +1,20 @@
-"""From a marked function to the definition of a method: which signatures are allowed.
+"""Reads the signature of a method with ``@rpc``, checks it, and turns it into a ``MethodDefinition``.
+
+``@service`` calls :func:`define` for each marked method. If an undecorated subclass overrides such a method,
+:func:`check_override` compares the override with the *contract*: the decorated class, which is all that callers know.
+
+Two properties of a method follow from its signature. Its *shape* says which sides of a call are streams. Its *kind*
+says where it runs: in a Trio task, in a thread or in an asyncio task.
 
 The rules of this file:
 
-* Anything unsupported is rejected; the error names the class, method, parameter and rule.
-* The shape follows from the annotations. At most one parameter is a stream of requests; it has no default. A stream is
-  an ``AsyncIterator``, ``AsyncIterable`` or ``AsyncGenerator``, and in functions that run in threads the same without
-  ``Async``.
-* A plain ``def`` runs in a thread. If it returns an async iterator, it does not block, and runs like an ``async def``.
+* Anything unsupported is rejected with a ``ConfigError`` that names the class, the method, the parameter and the rule.
+  The parameter ``where`` of many functions is the start of that message, such as ``"Printing.submit"``.
+* The shape follows from the annotations. A stream is an ``AsyncIterator``, ``AsyncIterable`` or ``AsyncGenerator``. In
+  a function that runs in a thread, it is an ``Iterator``, ``Iterable`` or ``Generator`` instead.
+* At most one parameter is a stream, and that parameter has no default.
+* A plain ``def`` runs in a thread. The exception is a plain ``def`` that returns an async iterator: it does not block,
+  so it runs like an ``async def``.
 """
 
 from __future__ import annotations
@@ -51,14 +59,14 @@ MAX_NAME_LENGTH = 128
 
 @attrs.frozen
 class Mark:
-    """The options of ``@rpc``."""
+    """The options of ``@rpc``, which that decorator stores on the method."""
 
     idempotent: bool = False
-    """Whether running it twice is harmless."""
+    """Whether running the method twice is harmless."""
     raises: tuple[type[ApplicationError], ...] = ()
     """The declared errors."""
     asyncio: bool = False
-    """Whether it runs under trio-asyncio."""
+    """Whether the method runs under trio-asyncio."""
     allow: Selector | None = None
     """A selector for the tags of allowed callers."""
     key: str | None = None
@@ -68,7 +76,7 @@ class Mark:
     declines_asyncio: bool = False
     """Whether ``asyncio=False`` was passed explicitly."""
     concurrency: int | None = None
-    """How many of its calls may run concurrently in one process."""
+    """How many calls of the method may run concurrently in one process."""
     timeout: float | None = None
     """Seconds that its handler may run."""
 
@@ -94,7 +102,7 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
         names: the result of :func:`names_in` for the class.
 
     Raises:
-        ConfigError: its name, its signature, an annotation or a declared error is not supported.
+        ConfigError: the method's name, its signature, an annotation or a declared error is not supported.
     """
     where = f"{cls.__name__}.{name}"
     check_name(name, where)
@@ -103,6 +111,7 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
     if is_covered(member):
         raise ConfigError(f"{where}: there is another decorator above @rpc; put @rpc on top")
     function = written(member)
+    # A closure with another name and without annotations is the wrapper of a decorator, not the method itself.
     if function.__name__ != name and not own_annotations(function) and getattr(function, "__closure__", None):
         raise ConfigError(f"{where}: the decorator below @rpc hides the signature; it must use functools.wraps")
     hints = _unannotated(function) | _resolve(function, names, where)
@@ -136,12 +145,14 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
 
 
 def _concurrency(function: Callable[..., Any], concurrency: int | None, where: str) -> int | None:
+    """Return the option ``concurrency``, after checking that the method may have it."""
     if concurrency is not None and batching_of(function) is not None:
         raise ConfigError(f"{where}: concurrency cannot be combined with @batched, which runs one batch at a time")
     return concurrency
 
 
 def _key(function: Callable[..., Any], parameters: Sequence[Parameter], mark: Mark, where: str) -> KeyRule | None:
+    """Return the rule that finds the key of a call in its arguments; None if the method declares no key."""
     if mark.key is None:
         if mark.spill_over is not None:
             raise ConfigError(f"{where}: spill_over is for a method with key=")
@@ -151,7 +162,10 @@ def _key(function: Callable[..., Any], parameters: Sequence[Parameter], mark: Ma
         DEFAULT_SPILL_OVER if batching is None else min(max(DEFAULT_SPILL_OVER, batching.max_size), MAX_SPILL_OVER)
     )
     threshold = threshold_of(default if mark.spill_over is None else mark.spill_over, where)
-    choices = {one.name: (one.annotation, None if one.is_required else one.default) for one in parameters}
+    choices = {
+        parameter.name: (parameter.annotation, None if parameter.is_required else parameter.default)
+        for parameter in parameters
+    }
     return key_rule(mark.key, threshold, choices, where)
 
 
@@ -174,6 +188,16 @@ def is_ours(cls: type) -> bool:
 def _resolve(
     function: Callable[..., Any], names: Mapping[str, type], where: str, *, include_extras: bool = False
 ) -> dict[str, Any]:
+    """Return the evaluated annotations of a function. For a batched method, return the annotations of one item.
+
+    Args:
+        function: the method.
+        names: names that the annotations may use, in addition to the names in the function's module.
+        where: the class and the method, for errors.
+        include_extras: whether to keep ``Annotated`` with its metadata.
+    """
+    # This stand-in has the annotations of the outermost wrapper. Through `__wrapped__`, they are evaluated in the
+    # module of the innermost function.
     holder = types.SimpleNamespace(__annotations__=own_annotations(function), __wrapped__=function)
     try:
         hints = evaluate_hints(holder, localns=dict(names), include_extras=include_extras)
@@ -201,7 +225,7 @@ def _unannotated(function: Callable[..., Any]) -> dict[str, Any]:
 
 
 def _constrained(function: Callable[..., Any], names: Mapping[str, type], where: str) -> dict[str, Any]:
-    """Return the annotations that have constraints, in themselves or in a default such as ``Field(ge=1)``."""
+    """Return only the annotations that have constraints, in ``Annotated`` or in a default like ``Field(ge=1)``."""
     parameters = signature_of(function).parameters
     found = {}
     for name, hint in (_unannotated(function) | _resolve(function, names, where, include_extras=True)).items():
@@ -232,9 +256,9 @@ def _stream_item(annotation: Any, where: str) -> Any:
     """Return the annotation of a stream's items.
 
     Raises:
-        ConfigError: the item type is missing, or it is a generator that receives or returns values.
+        ConfigError: the item type is missing, or the stream is a generator that receives or returns values.
     """
-    arguments = typing.get_args(strip(annotation))
+    arguments = typing.get_args(strip(annotation))  # For a generator: what it yields, receives and returns.
     usual = "Iterator" if is_plain_stream(annotation) else "AsyncIterator"
     if not arguments:
         raise ConfigError(f"{where}: {show(annotation)} is not supported: specify what it contains, as in {usual}[str]")
@@ -246,6 +270,7 @@ def _stream_item(annotation: Any, where: str) -> Any:
 
 
 def _location(where: str, name: str) -> str:
+    """Return how an error message refers to a parameter, or to the result if ``name`` is ``"return"``."""
     return f"{where}: the result" if name == "return" else f"{where}: parameter {name!r}"
 
 
@@ -264,6 +289,7 @@ def _result(function: Callable[..., Any], hints: Mapping[str, Any], where: str) 
 
 
 def _kind(function: Callable[..., Any], shape: Shape, mark: Mark, where: str) -> Kind:
+    """Return where a method runs: in an asyncio task, in a Trio task, or in a thread."""
     if mark.asyncio:
         if shape is not Shape.UNARY or not inspect.iscoroutinefunction(function):
             raise ConfigError(f"{where}: asyncio=True is for an async def that takes and returns values, no streams")
@@ -295,9 +321,11 @@ _KIND_RULES = {
     inspect.Parameter.VAR_KEYWORD: "**kwargs is not supported; take a dict",
     inspect.Parameter.POSITIONAL_ONLY: "positional-only parameters are not supported; remove the '/'",
 }
+"""The kinds of parameters that a method cannot have, with the message for each."""
 
 
 def _first_keyword(function: Callable[..., Any]) -> int | None:
+    """Return the position of the first keyword-only parameter, counted after ``self``; None if there is none."""
     kinds = [parameter.kind for parameter in signature_of(function).parameters.values()][1:]
     return kinds.index(inspect.Parameter.KEYWORD_ONLY) if inspect.Parameter.KEYWORD_ONLY in kinds else None
 
@@ -309,6 +337,7 @@ def _parameters(
     declared = list(signature_of(function).parameters.values())
     if not declared or declared[0].kind not in _SELF_KINDS:
         raise ConfigError(f"{where}: the first parameter must be self")
+    # The first parameter may have another name. But if it is annotated with an unrelated type, `self` was forgotten.
     first = declared[0].name
     if first != "self" and first in hints and not (isinstance(hints[first], type) and issubclass(cls, hints[first])):
         raise ConfigError(f"{where}: the first parameter must be self, but is {first!r}, which has an annotation")
@@ -330,6 +359,7 @@ def _parameters(
 
 
 def _parameter(parameter: inspect.Parameter, hints: Mapping[str, Any], where: str) -> Parameter:
+    """Check one parameter, and return its definition. A stream gets the annotation of one item."""
     location = _location(where, parameter.name)
     if parameter.kind in _KIND_RULES:
         raise ConfigError(f"{location}: {_KIND_RULES[parameter.kind]}")
@@ -347,6 +377,7 @@ def _parameter(parameter: inspect.Parameter, hints: Mapping[str, Any], where: st
 
 
 def _check_errors(errors: Iterable[type[ApplicationError]], where: str) -> None:
+    """Check that the declared errors can be told apart by name, and that their fields can be sent."""
     names: dict[str, None] = {}
     for error in errors:
         if error.__name__ in names:
@@ -371,14 +402,15 @@ def _check_errors(errors: Iterable[type[ApplicationError]], where: str) -> None:
 def check_override(cls: type, contract: type, method: MethodDefinition, marks: Sequence[Mark]) -> MethodDefinition:
     """Return the definition of a method that a class overrides without being a contract itself.
 
-    The kind is that of the override. Its ``allow`` applies in addition to that of the contract.
+    The override decides where the method runs. Its ``allow`` applies in addition to the contract's. Its ``concurrency``
+    and ``timeout`` replace the contract's.
 
     Args:
-        cls: the class.
+        cls: the class with the override.
         contract: the class that declares the method.
-        method: the method as declared.
-        marks: the options of ``@rpc`` on the override and on those that it overrides below the contract, the latest
-            first.
+        method: the method as the contract declares it.
+        marks: the options of ``@rpc`` on all overrides between ``cls`` and the contract, beginning with ``cls``. An
+            override without ``@rpc`` has no entry.
 
     Raises:
         ConfigError: the override does not match the contract.
@@ -409,7 +441,10 @@ def check_override(cls: type, contract: type, method: MethodDefinition, marks: S
 
 
 def _streams_of(cls: type, function: Callable[..., Any], kind: Kind) -> Mapping[str, Any]:
-    """Return the annotations to check in an override, which may also have none, or ones that cannot be read."""
+    """Return the annotations of an override that :func:`_check_streams` has to check.
+
+    An override needs no annotations, because the contract has them. So it is not an error if they cannot be read.
+    """
     try:
         hints = _resolve(function, names_in(cls), "")
     except ConfigError:
@@ -427,7 +462,16 @@ def both(first: Selector | None, second: Selector | None) -> Selector | None:
 def _check_fit(
     function: Callable[..., Any], method: MethodDefinition, like: str, where: str, *, is_wrapped: bool
 ) -> None:
-    streams = answers_with_stream(function)
+    """Reject an override that does not deliver its result as the contract does: as a stream, or by being awaited.
+
+    Args:
+        function: the override, as its author wrote it.
+        method: the method as the contract declares it.
+        like: the end of the error message, which names the contract.
+        where: the class and the method.
+        is_wrapped: whether ``@rpc`` has wrapped the override for local calls.
+    """
+    streams = answers_with_stream(function)  # None if the annotation cannot be read.
     if method.shape.streams_results:
         if "return" in own_annotations(function) and streams is False:
             raise ConfigError(f"{where}: must be a generator or return an iterator, {like}")
@@ -439,7 +483,7 @@ def _check_fit(
 
 
 def _check_promises(mark: Mark, method: MethodDefinition, contract: str, where: str) -> None:
-    """Reject an override that promises something that callers cannot know."""
+    """Reject an override with an option that callers would have to know, since callers only see the contract."""
     if mark.idempotent and not method.idempotent:
         raise ConfigError(f"{where}: idempotent=True belongs to {contract}.{method.name}, where callers see it")
     rule = method.key

@@ -1,4 +1,8 @@
-"""Tell the services that are quick to describe from the others."""
+"""Estimates whether a service is quick to describe.
+
+A description is the schema of a service, as reflection returns it. Building the description of a service with many
+types would block the event loop, so the users of this file only do that right away for a small service.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +11,11 @@ from rpcnet._types.annotations import parts
 from .definitions import ServiceDefinition
 
 _FEW_TYPES = 50
-"""A service with at most so many types in its methods is described about as quickly as a thread is started."""
+"""A service with at most this many types in its methods is described about as quickly as a thread is started."""
 
 
 def is_small(definition: ServiceDefinition) -> bool:
-    """Return whether a service may be described in the event loop."""
+    """Return whether a service has so few types that it may be described in the event loop."""
     count = 0
     for method in definition.methods.values():
         annotations = (method.result, method.requests, *method.raises, *(one.annotation for one in method.parameters))

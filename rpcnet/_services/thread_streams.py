@@ -1,14 +1,25 @@
-"""Streams between Trio tasks and plain functions, which run in threads.
+"""Streams between Trio tasks and plain ``def`` functions, which run in threads.
+
+There are two directions:
+
+* :class:`ValuesForThread` lets a function in a thread iterate over values that come from a Trio task.
+* :func:`values_from_thread` runs a generator or another iterator in a thread, and lets a Trio task, the *reader*,
+  iterate over its values. The iterator belongs either to a handler, or to a caller that sends a stream.
+
+In both directions, the thread reaches Trio through a ``Portal``, which works like ``trio.from_thread``.
 
 The rules of this file:
 
-* A function runs in one thread from its first value to its last, so it may use objects that belong to a thread, such as
-  a database cursor. It holds its place among the node's threads for that time.
-* The values of a generator are encoded in its thread, which may run up to ``AHEAD_BYTES`` ahead of the reader. Waking
-  the other side costs more than a small value does, so it happens once for all values that are ready.
-* Between two values, the thread notices a cancellation. Then the generator is closed, also in its thread.
-* A caller's iterator may wait for its next value forever, as ``iter(queue.get, None)`` does. Its thread is abandoned,
-  so that the call can end. A handler's thread is not, because it counts towards the node's limit.
+* An iterator stays in one thread from its first value to its last, so it may use objects that belong to a thread, such
+  as a database cursor. For all that time, it occupies one of the node's threads.
+* Waking the other side costs more than a small value does. So if values are serialized in the thread, the thread may
+  run up to ``AHEAD_BYTES`` ahead of the reader, and wakes the reader only once for all values that are ready.
+* If values are not serialized, the thread only computes them when the reader asks, because a generator may change a
+  value after it has yielded it.
+* The thread notices a cancellation between two values. The generator is then closed, also in its thread.
+* A caller's iterator may wait for its next value forever, as ``iter(queue.get, None)`` does. Its thread is then
+  abandoned, so that the call can end. A handler's thread is never abandoned, because it counts towards the node's
+  limit of threads.
 """
 
 from __future__ import annotations
@@ -45,19 +56,28 @@ T = TypeVar("T")
 _T_co = TypeVar("_T_co", covariant=True)
 
 AHEAD_BYTES = 64 << 10
-"""Encoded bytes, with 64 more for each value, that a generator may be ahead of the task that reads them."""
+"""How far the thread may be ahead of the reader, in serialized bytes. It continues when half of them are read."""
 _OVERHEAD = 64
+"""Bytes that each value counts in addition to its length, so that the number of tiny values is limited too."""
 _NEXT_VALUE_TIMEOUT = 0.2
 """Seconds that an iterator has to return its next value after its reader has left, before it is abandoned."""
 CLOSE_TIMEOUT = 5.0
 """Seconds that an iterator has to close itself."""
 _MAX_SEARCHED = 200
+"""The most objects that :func:`may_move_to_thread` looks at."""
 _COLLECTIONS: tuple[Any, ...] = ([], (), range(0), set(), frozenset(), deque(), array.array("b"), {}, "", b"")
 _IN_MEMORY = frozenset(
     type(values).__iter__
     for collection in (*_COLLECTIONS, {}.keys(), {}.values(), {}.items())
     for values in (collection, iter(collection))
 )
+"""The ``__iter__`` methods of the built-in collections and of their iterators.
+
+Comparing methods instead of types also recognizes subclasses, unless they override ``__iter__``.
+"""
+
+
+# --- whether an iterable needs a thread, and can use one
 
 
 def is_in_memory(values: object) -> bool:
@@ -68,8 +88,9 @@ def is_in_memory(values: object) -> bool:
 def may_move_to_thread(values: object) -> bool:
     """Return whether an iterable may run in another thread: not if it uses sqlite3 or Trio, which refuse that.
 
-    Only the objects close to the iterable are searched: its attributes, variables and arguments, and theirs. Trio can
-    be reached from many objects, so it only counts if the code of a generator names it.
+    The objects of sqlite3 and Trio only work in their own thread. To find them, this function does a breadth-first
+    search of the objects close to the iterable: its attributes, variables and arguments, then theirs, and so on. Trio
+    can be reached from many objects, so it only counts if the code of a generator names it.
     """
     sqlite3 = sys.modules.get("sqlite3")
     found = [values]
@@ -93,6 +114,7 @@ def _uses_trio(generator: Any) -> bool:
 
 
 def _is_of_trio(value: Any) -> bool:
+    """Return whether a value is a module or a function of Trio, an object of one of its classes, or a method of one."""
     kind = type(value)
     if kind is types.MethodType:
         return _is_of_trio(value.__self__)
@@ -101,6 +123,7 @@ def _is_of_trio(value: Any) -> bool:
 
 
 def _used_by(value: Any) -> list[object]:
+    """Return the objects that a value refers to. For a generator, these are its locals and the globals it names."""
     kind = type(value)
     if kind is types.GeneratorType and value.gi_frame is not None:
         frame = value.gi_frame
@@ -116,7 +139,7 @@ class ValuesForThread(Iterator[T]):
 
     Args:
         portal: runs functions in Trio.
-        receive: waits for the next values, and returns none after the last.
+        receive: waits for the next values and returns them; returns an empty sequence after the last value.
     """
 
     def __init__(self, portal: Portal, receive: Callable[[], Awaitable[Sequence[T]]]) -> None:
@@ -156,6 +179,9 @@ def one_by_one(values: AsyncIterable[T]) -> Callable[[], Awaitable[Sequence[T]]]
     return receive
 
 
+# --- from a thread to Trio
+
+
 @asynccontextmanager
 async def values_from_thread(
     start: Callable[[Portal], object],
@@ -173,19 +199,20 @@ async def values_from_thread(
     Leaving the block early ends the function after its current value. The block ends when the thread does.
 
     Args:
-        start: the function; it is called in the thread.
-        encode: turns each value into bytes, in the thread. Without it, the next value is only computed when it is
-            requested, because the generator may change a value that it has yielded.
-        limiter: limits how many threads run, or is the thread.
-        may_abandon: whether the block ends without the thread if the current value takes long. The thread then drops
-            that value. It does not count towards ``limiter``.
+        start: the function; it is called in the thread, with the portal.
+        encode: serializes each value, in the thread. Without it, the next value is only computed when it is requested,
+            because the generator may change a value that it has yielded.
+        limiter: limits how many threads run, or is the particular thread to use.
+        may_abandon: whether the block may end without the thread, if the current value takes long. The thread then
+            drops that value. Such a thread does not count towards ``limiter``.
         wanted: without ``encode``, returns how many values to compute when the reader requests one.
-        is_large: returns whether a value ends those early.
-        on_error: sees an error of the function or its iterator first, in the thread.
-        around: surrounds the function and its iterator, in the thread.
+        is_large: without ``encode``, returns whether a value is so large that the thread should wait for the next
+            request, even if more values were wanted.
+        on_error: is called in the thread with an error of the function or its iterator, before the reader gets it.
+        around: returns a context manager that surrounds the function and its iterator, in the thread.
 
     Raises:
-        TypeError: the function returns something else.
+        TypeError: the function does not return an iterable.
     """
     values: _ValuesFromThread[Any] = _ValuesFromThread(encode, wanted, is_large, on_error, around or nullcontext)
     failure: BaseException | None = None
@@ -212,7 +239,11 @@ async def values_from_thread(
 
 
 class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
-    """The values of one function; its thread adds them, and one task takes them."""
+    """The values of one function. Its thread appends them to a deque, and the reader takes them from there.
+
+    There is no lock. A deque is thread-safe, each counter is changed by only one side, and the thread uses the Trio
+    events only through its portal.
+    """
 
     def __init__(
         self,
@@ -228,6 +259,7 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
         self._wanted = wanted
         self._is_large = is_large
         self._n_wanted = 0
+        """Without serialization: how many more values the thread may compute before it waits for a request."""
         self._values: deque[Any] = deque()
         # Each is changed in one thread only.
         self._added = self._taken = 0
@@ -295,6 +327,7 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
             self._news.set()
 
     async def _run_abandonable(self, start: Callable[[Portal], object]) -> None:
+        """Run the function in a thread. After a cancellation, wait only a limited time for that thread."""
         await trio.lowlevel.checkpoint_if_cancelled()
         try:
             await run_abandonable(lambda portal: self._produce_and_report(portal, start))
@@ -311,6 +344,7 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
     # --- in the thread
 
     def _produce_and_report(self, portal: Portal, start: Callable[[Portal], object]) -> None:
+        """Run :meth:`_produce` in a thread that can be abandoned, and report the progress to ``_run_abandonable``."""
         try:
             self._produce(portal, start, self._closing.set)
         except Exception as error:  # noqa: BLE001 - an abandoned thread has no other way to report it
@@ -322,6 +356,7 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
     def _produce(
         self, portal: Portal, start: Callable[[Portal], object], on_closing: Callable[[], None] | None = None
     ) -> None:
+        """Call the function, and pass on all values of its result."""
         try:
             with self._around():
                 self._add_all(portal, start(portal), on_closing)
@@ -330,17 +365,18 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
             raise
 
     def _add_all(self, portal: Portal, values: object, on_closing: Callable[[], None] | None) -> None:
+        """Pass on all values of an iterable, and close it. ``on_closing`` runs in Trio when the closing begins."""
         if not isinstance(values, Iterable) or isinstance(values, (str, bytes, bytearray)):
             raise TypeError(f"expected an iterator, got {type(values).__name__}")
-        file = opened_file(values)
+        file = opened_file(values)  # A binary file is sent in blocks. Iterating over it would yield lines.
         iterator = iter(values) if file is None else blocks_of(file)
         try:
-            if self._encode is None:
+            if self._encode is None:  # Even the first value is only computed on request.
                 portal.run(self._wait_for_request)
                 trio.from_thread.check_cancelled()
             for value in iterator:
                 self._add(portal, value)
-                del value  # it may have an error whose traceback leads to this frame
+                del value  # The value may contain an error whose traceback leads to this frame.
         finally:
             if on_closing is not None:
                 _report(portal, on_closing)
@@ -351,6 +387,7 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
                 file.close()
 
     def _add(self, portal: Portal, value: object) -> None:
+        """Pass on one value. If the thread is now far enough ahead, wait for the reader."""
         if self._encode is None:
             self._n_wanted -= 1
             must_wait = self._n_wanted <= 0 or self._is_large(value)
@@ -370,17 +407,19 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
     # --- in Trio, for the thread
 
     def _announce(self) -> None:
-        self._is_announced = False  # before the reader looks, so that no value is missed
+        # The flag is cleared before the reader looks at the deque. So a value that is added later is announced again.
+        self._is_announced = False
         self._news.set()
 
     async def _wait_for_request(self) -> None:
-        """Wait until the reader has taken enough or, without encoding, waits for the next value."""
+        """Wait until the thread may continue: the reader has taken enough values, or has requested the next one."""
         while self._is_ahead() and not self._is_abandoned:
             self._request = trio.Event()
             await self._request.wait()
         self._n_wanted = self._wanted()
 
     def _is_ahead(self) -> bool:
+        """Return whether the thread has to wait for the reader."""
         if self._encode is None:
             return bool(self._values) or not self._is_waiting
         return self._added - self._taken > AHEAD_BYTES // 2

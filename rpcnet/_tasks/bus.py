@@ -1,17 +1,26 @@
-"""The bus: delivers cluster events to the tasks of a node and to the application, and commands to membership.
+"""The bus: the only connection between the tasks of a node.
+
+It carries three things:
+
+* *Events* announce a change. A task publishes an event, and every task that has subscribed to its class finds it in its
+  :class:`Mailbox`. The subscriptions of the application have mailboxes too.
+* *Snapshots* hold the state of a task. A task posts a snapshot, which replaces the previous snapshot of that class, and
+  anybody may read the latest one. A snapshot is immutable, so reading it needs no lock.
+* *Commands* are requests of the application to the membership task. They need a reply and must not be merged, so they
+  have channels of their own; see ``channels/commands.py``.
 
 The rules of this file:
 
-* Senders never wait. Publishing puts the event into every mailbox that subscribed to its class, and returns.
-* A mailbox is bounded. When it is full, events are merged: the latest one of each subject is kept, and the others are
-  counted. The reader gets :class:`EventsDropped` before the merged events, so that it reads the sender's latest
-  snapshot again.
-* The latest event about a remembered node is never lost, so that a slow reader ends up with the current state; there
-  are at most as many of these as members. Nor are the start and the end of this node's isolation. Of all other merged
-  events, the oldest are dropped when there are too many.
-* Commands need a reply and must not be merged, so they take channels of their own (``commands.py``).
-* Events report changes, and snapshots hold the state: a sender posts its snapshot first and publishes its events
-  afterwards. A snapshot is immutable, so reading one needs no lock.
+* A sender never waits. The tasks send events to each other in cycles, so two tasks with full mailboxes could otherwise
+  block each other forever.
+* A mailbox is bounded. When it is full, further events are *merged*: it only keeps the latest event of each *subject*,
+  which is usually the node that the event is about. The reader gets :class:`EventsDropped` before the merged events,
+  and then reads the sender's latest snapshot again.
+* A sender posts its snapshot first, and publishes the events afterwards. So a snapshot is never older than the events
+  that a reader has seen or missed.
+* The latest event about each remembered node is never lost, so that a slow reader ends up with the current state. There
+  are at most as many such events as there are members. The start and the end of this node's isolation are never lost
+  either. Of all other merged events, the oldest are dropped when there are too many.
 """
 
 from __future__ import annotations
@@ -43,9 +52,9 @@ class MailboxStatistics:
     peak: int
     """The highest number of events that ever waited in the channel."""
     delivered: int
-    """Events that the reader has taken: the position of the inbox."""
+    """Events that the reader has taken. The log calls this the position of the mailbox."""
     dropped: int
-    """Events that were merged into later ones."""
+    """Events that arrived while the mailbox was full, and so were merged or lost."""
 
 
 def _subject(event: ClusterEvent) -> Hashable:
@@ -56,18 +65,19 @@ def _subject(event: ClusterEvent) -> Hashable:
         case Signal():
             return (type(event), event.subject())
         case UserEvent() | QueryReceived():
+            # Each user event is a subject of its own, because a later one does not replace it.
             return (type(event), event.sender, event.boot_id, event.number)
         case _:
             return (type(event), getattr(event, "node_id", None))
 
 
 def _is_droppable(event: ClusterEvent) -> bool:
-    """Return whether a full mailbox may drop the latest event of a subject."""
+    """Return whether a full mailbox may drop an event although it is the latest event of its subject."""
     match event:
         case Signal():
             return event.is_droppable
         case NodeReaped():
-            return True
+            return True  # The node is forgotten, so the number of members does not limit these events.
         case NodeEvent() | SelfIsolated():
             return False
         case _:
@@ -77,9 +87,16 @@ def _is_droppable(event: ClusterEvent) -> bool:
 class Mailbox:
     """A bounded memory channel of cluster events that merges events instead of blocking the sender.
 
+    Usually, events simply pass through the channel. After an overflow, the reader gets them in this order:
+
+    1. the events in the channel;
+    2. ``EventsDropped``;
+    3. the merged events.
+
     Args:
-        size: how many events may wait individually; beyond that, one per node is kept, and as many of other subjects.
-        kinds: the classes of events that it accepts, including subclasses.
+        size: how many events may wait in the channel. Beyond that, the mailbox keeps one merged event for each node,
+            and up to ``size`` merged events of other subjects.
+        kinds: the classes of events that the mailbox accepts, including their subclasses.
     """
 
     def __init__(self, size: int, kinds: tuple[type[ClusterEvent], ...]) -> None:
@@ -107,13 +124,14 @@ class Mailbox:
         return isinstance(event, self._kinds)
 
     def names(self, kind: type[ClusterEvent]) -> bool:
-        """Whether a class was requested itself, and not only through a base class."""
+        """Whether the reader has subscribed to exactly this class, and not only to one of its base classes."""
         return kind in self._kinds
 
     def put(self, event: ClusterEvent) -> None:
         """Add an event; never blocks and never fails."""
         if self._is_closed:
             return
+        # After an overflow, events bypass the channel even if it has room again. They must not overtake merged events.
         if not self._missed:
             try:
                 self._put.send_nowait(event)
@@ -127,6 +145,7 @@ class Mailbox:
         self._merge(event)
 
     def _merge(self, event: ClusterEvent) -> None:
+        """Store an event that has overflowed, in place of an earlier event with the same subject."""
         subject = _subject(event)
         self._merged_nodes.pop(subject, None)
         self._merged_rest.pop(subject, None)
@@ -174,25 +193,25 @@ class Mailbox:
         return dropped
 
     def close(self) -> None:
-        """Accept no more events; the reader gets the remaining ones and then the end."""
+        """Accept no more events. The reader gets the remaining events, and then ``trio.EndOfChannel``."""
         self._is_closed = True
         self._put.close()
 
 
 class Latest(Protocol):
-    """Returns the latest snapshot of a class; None before the first."""
+    """The type of ``Bus.latest``: returns the latest snapshot of a class, or None if none has been posted."""
 
     def __call__(self, kind: type[S], /) -> S | None: ...
 
 
 class CpuTime:
-    """Counts the processor time of some functions, in seconds."""
+    """Adds up the CPU time that some functions use, in seconds."""
 
     def __init__(self) -> None:
         self.seconds: float = 0.0
 
     def measured(self, function: Callable[P, None]) -> Callable[P, None]:
-        """Return a function that does the same and is counted."""
+        """Wrap a function, so that the CPU time of each call is added to :attr:`seconds`."""
 
         def run(*args: P.args, **named: P.kwargs) -> None:
             began = thread_time()
@@ -215,17 +234,19 @@ class Bus:
         self._size = size
         self._mailboxes: dict[str, Mailbox] = {}
         self._receivers: dict[type[ClusterEvent], list[Mailbox]] = {}
+        """A cache of the mailboxes that accept each class of events."""
         self._snapshots: dict[type, Any] = {}
-        self.latest: Latest = self._snapshots.get  # a method of its own would cost every call some time
+        self.latest: Latest = self._snapshots.get
+        """Returns the latest snapshot of a class. Every RPC uses this, so it is not wrapped in a method."""
         self.membership_time: CpuTime = CpuTime()
-        """The processor time of membership and the failure detector."""
+        """The CPU time of membership and the failure detector."""
         self.changes: CommandChannel = CommandChannel()
         """Commands to membership that are processed immediately."""
         self.broadcasts: CommandChannel = CommandChannel()
         """Commands to membership that wait until gossip can carry more: events and queries of the application."""
 
     def mailbox(self, owner: str, *kinds: type[ClusterEvent]) -> Mailbox:
-        """Return the mailbox of a task; a restarted task gets the same one, with its waiting events."""
+        """Return the mailbox of a task. A restarted task gets the same mailbox, with the events that wait in it."""
         if owner not in self._mailboxes:
             self._mailboxes[owner] = Mailbox(self._size, kinds)
             self._receivers.clear()
@@ -241,7 +262,7 @@ class Bus:
                 mailbox.put(event)
 
     def post(self, snapshot: object) -> None:
-        """Replace the latest snapshot of this class."""
+        """Make a snapshot the latest snapshot of its class."""
         self._snapshots[type(snapshot)] = snapshot
 
     def close(self) -> None:

@@ -1,15 +1,19 @@
-"""The failure-detector task: owns the order and timing of probes, the suspicions and verdicts, and the stall monitor.
+"""The failure-detector task: drives the ``DetectorMachine``, which decides whom to probe and whom to declare failed.
+
+The task has two loops. One passes the events from its mailbox to the machine. The other sleeps until the machine's next
+timer or the next *tick*. Ticks are how a node notices its own *stalls*: a blocked event loop delays the tick, and the
+machine is told by how much. Both loops publish the events that the machine returns.
 
 The rules of this file:
 
-* Its state is posted once and shared, so that answering a question does not copy what is known about every node.
-* It runs two loops: the inbox, and the timer of the state machine with a tick. A blocked event loop delays the tick,
-  and the delay is measured. Regular probes coincide with ticks, as does other periodic work of the node, so that they
-  share wake-ups.
-* While there is nothing to judge, a node ticks five times less often, because waking an idle process costs more than
-  what it does then. A probe without an answer or a first stall restores the regular interval.
-* When a tick is late, the name of the blocking handler is already on the bus. The inbox is read first, so that the
-  event can name it.
+* The task posts its snapshot only once. That snapshot is a live view of the machine, so that a question such as
+  ``node.membership.phi()`` needs no copy of what is known about every node.
+* Regular probes coincide with ticks, and so does other periodic work of the node, so that they share their wake-ups.
+* While the machine is *calm*, which means that all probes are answered and nothing stalls, the task ticks five times
+  less often. Waking an idle process costs more than the work that it then does. A probe without an answer, or a first
+  stall, restores the regular interval.
+* If a handler has blocked the event loop, the RPC server publishes its name. So after a late tick, the mailbox is read
+  first, and the event about the stall can name that handler.
 """
 
 from __future__ import annotations
@@ -30,22 +34,25 @@ from .channels.routes import DETECTOR_EVENTS
 from .channels.snapshots import nodes_of
 
 _CALM_FACTOR = 5
+"""How many times longer the interval between ticks is while the machine is calm."""
 _SLACK = 0.0005
+"""Seconds by which the next wake-up must have changed before the deadline of the sleeping loop is moved."""
 
 
 class FailureDetectorTask:
     """Decides which nodes to probe and which to declare failed.
 
     Args:
-        bus: delivers ``Node*``, the results of probes, accusations, news and vitals from membership, and news about
-            peers and stalls from the RPC server; receives ``ProbeDue``, ``Suspicion``, ``Verdict``, ``OwnVitals``,
-            ``ProbesSlowed``, ``SelfIsolated``, ``IsolationEnded``, ``LinkDegraded`` and ``LocalDegraded``.
+        bus: the node's bus. The task receives the events in ``DETECTOR_EVENTS``. It publishes ``ProbeDue``,
+            ``Suspicion``, ``Verdict``, ``OwnVitals``, ``ProbesSlowed``, ``SelfIsolated``, ``IsolationEnded``,
+            ``LinkDegraded`` and ``LocalDegraded``.
         local_id: this node's id, which is never probed.
         config: detector settings.
         gossip: gossip settings, which determine the dissemination time.
         rng: the node's random generator.
-        wake_ups: is told when this task wakes up regularly.
-        is_restart: whether a previous task has failed, which can no longer report the end of an isolation.
+        wake_ups: the node's schedule of regular wake-ups, which this task sets and other periodic work follows.
+        is_restart: whether a previous task has failed. That task may have reported that this node is isolated, and can
+            no longer report the end of the isolation, so the new task does.
     """
 
     def __init__(
@@ -69,6 +76,7 @@ class FailureDetectorTask:
         self._machine.reset(nodes_of(bus), now)
         self._schedule_tick(now)
         self._sleeping: trio.CancelScope | None = None
+        """The scope in which the timer loop sleeps; None while that loop is awake."""
         if is_restart:
             bus.publish(IsolationEnded(now, at=now))
 
@@ -87,7 +95,7 @@ class FailureDetectorTask:
             hear(await self._mailbox.get())
 
     def _handle_event(self, event: ClusterEvent | None) -> None:
-        """Process an event and all others that wait."""
+        """Process an event, and all other events that wait in the mailbox."""
         now = trio.current_time()
         found: list[ClusterEvent] = []
         while event is not None:
@@ -106,10 +114,12 @@ class FailureDetectorTask:
             with trio.CancelScope(deadline=self._due()) as self._sleeping:
                 await trio.sleep_forever()
             self._sleeping = None
-            lateness = trio.current_time() - self._tick_at
+            lateness = trio.current_time() - self._tick_at  # Negative if a timer is due before the tick.
             on_timer()
             if lateness > self._tick_interval:
-                await trio.lowlevel.checkpoint()  # the blocking handler is published in this turn and read in the next
+                # The RPC server publishes the blocking handler in this iteration of the scheduler, and the other loop
+                # of this task reads that event in the next iteration.
+                await trio.lowlevel.checkpoint()
                 await trio.lowlevel.checkpoint()
             if lateness >= 0.0:
                 on_tick(lateness)
@@ -134,6 +144,7 @@ class FailureDetectorTask:
         self._publish(events)
 
     def _schedule_tick(self, now: float) -> None:
+        """Choose the time of the next tick, aligned with the regular probes, and tell the machine to expect it."""
         self._is_calm = self._machine.is_calm
         interval = self._tick_interval * (_CALM_FACTOR if self._is_calm else 1)
         self._wake_ups.start = self._machine.period_at
@@ -141,6 +152,7 @@ class FailureDetectorTask:
         self._machine.expect_tick(self._tick_at)
 
     def _publish(self, events: list[ClusterEvent]) -> None:
+        """Publish the events of the machine, and move the wake-up of the timer loop if its due time has changed."""
         self._bus.publish(*events)
         if self._sleeping is not None and abs((due := self._due()) - self._sleeping.deadline) > _SLACK:
             self._sleeping.deadline = due

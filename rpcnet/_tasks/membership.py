@@ -1,17 +1,33 @@
-"""The membership task: owns the member records, and with them the gossip side of the port.
+"""The membership task: owns the records of all members, and the gossip side of the node's UDP port.
+
+The decisions are made by three state machines, which do no I/O:
+
+* ``SwimMachine`` keeps the records of the members, and gossips about them.
+* ``UserEventMachine`` handles the application's events and queries, which travel inside gossip datagrams.
+* ``PartitionMachine`` decides whether this node is writable. :class:`PartitionWatch` connects it to this task.
+
+The task passes each input to a machine, which returns *effects*: descriptions of what to do, such as "send this
+datagram" or "publish this event". :meth:`MembershipTask._perform` carries them out::
+
+    datagrams and streams from the port --+                   +--> datagrams, and exchanges over streams
+    events from the other tasks ----------+--> machines ------+--> snapshots and events on the bus
+    commands of the application ----------+      effects      +--> replies to commands
+    the timer ----------------------------+
+
+Besides SWIM's own messages, a datagram may contain *strings* of bytes that SWIM only carries. The first byte of a
+string says what it is: a report of a node's load, a message of the partition machine, or a user event or query.
 
 The rules of this file:
 
-* It drives three state machines: the members of the cluster (``swim.py``), user events and queries (``user_events.py``)
-  and, through a watch, partitions. Other code does not see which of them produced an effect.
-* Datagrams are processed by the task that reads the port, as it reads them, which saves a turn of the scheduler for
-  each. If one causes an error, it is raised in this task, which is then restarted.
-* All other input that waits at the port is processed in one turn, too. Otherwise, a busy node would process less per
-  turn than arrives, and fall further and further behind. The number per turn is still bounded.
-* Effects are performed immediately and in order. Those that need a stream run in a bounded number of background tasks.
-* A command is processed once. Its effect is part of the snapshot before the caller gets the reply, so that a restarted
-  task continues from there.
-* A node that has lost its name to another one ends, shortly after its application was notified.
+* A datagram is processed directly by the task that reads the port, which saves an iteration of the scheduler for each
+  datagram. If that causes an error, the error is raised in the membership task, which is then restarted.
+* All other input that waits at the port is processed in one iteration too, up to a limit. Otherwise a busy node would
+  process less per iteration than arrives, and would fall further and further behind.
+* Effects are performed immediately and in order. Effects that need a QUIC stream run in background tasks, whose number
+  is limited.
+* A command is processed exactly once. Its effect is part of the snapshot before the caller gets the reply, so that a
+  restarted task continues from there.
+* A node that has lost its name to another node ends, shortly after its application has been notified.
 """
 
 from __future__ import annotations
@@ -102,22 +118,30 @@ from .channels.snapshots import MembershipSnapshot, RefusedAddress, nodes_of
 
 log = logging.getLogger("rpcnet.membership")
 _MAX_STREAMS = 8
+"""Background tasks that may use a stream concurrently."""
 _MAX_DIALS = 1
+"""How many of those tasks may open a new connection, only to ask a silent node for a sign of life."""
 _STREAM_TIMEOUT = 10.0
 _LOG_INTERVAL = 10.0
+"""Seconds between two warnings about malformed messages."""
 _MAX_ITEMS_PER_TURN = 64
 _CACHE_FOR = 30.0
+"""Seconds between two clearings of the caches of encoded and decoded records. A sync postpones the next one."""
 _END_DELAY = 0.1
+"""Seconds that the application has to read ``NameConflictDetected`` before the node ends."""
 _REFUSAL_LOG_INTERVAL = 600.0
+"""Seconds without a report that this node is unreachable, after which a new report is logged again."""
 partition_logger = logging.getLogger("rpcnet.partition")
 
 
 class MembershipTask:
     """Receives datagrams, requests and signals, drives the state machines, and performs their effects.
 
+    If this is a restart, the machines continue from the snapshots that the previous task has left on the bus.
+
     Args:
-        bus: delivers signals from the detector, the RPC server and the node, and commands of the application; receives
-            ``Node*`` and all other events.
+        bus: the node's bus. The task receives the internal events of the failure detector, the RPC server and the node,
+            and the commands of the application. It publishes the events about nodes, partitions and user events.
         port: the membership side of the UDP port.
         local: this node's record at the start of the process.
         config: all settings.
@@ -135,7 +159,7 @@ class MembershipTask:
     ) -> None:
         self._bus = bus
         self._port = port
-        last = bus.latest(MembershipSnapshot)
+        last = bus.latest(MembershipSnapshot)  # None unless this is a restart.
         now = trio.current_time()
         self._user = UserEventMachine(
             local=self._local,
@@ -159,7 +183,7 @@ class MembershipTask:
         port.was_pinged = lambda: self._swim.was_pinged
         self._routes = membership_routes(self._swim)
         self._mailbox = bus.mailbox("membership", *self._routes, QueryCancelled, ProbesSlowed, IsolationEnded)
-        bus.post(self._swim.queue)  # shared, because readers only need its length
+        bus.post(self._swim.queue)  # The queue itself is posted, and not a copy, because readers only need its length.
         if (seeds := bus.latest(SeedsResolved)) is not None:
             self._swim.seeds_resolved(seeds.addresses)
         if (load := bus.latest(LoadChanged)) is not None:
@@ -171,7 +195,9 @@ class MembershipTask:
         self._streams: dict[Hashable, None] = {}
         self._nursery: trio.Nursery | None = None
         self._has_room = trio.Event()
+        """Set when gossip can carry another user event or query."""
         self._log_at = now
+        """The earliest time for the next warning about a malformed message."""
         self._clear_caches_at = now + _CACHE_FOR
 
     def _local(self) -> NodeInfo:
@@ -198,7 +224,7 @@ class MembershipTask:
             finally:
                 self._port.on_datagram = None
 
-    # --- inbox
+    # --- input from the port and from the other tasks
 
     @enable_ki_protection
     async def _read_port(self) -> None:
@@ -211,28 +237,29 @@ class MembershipTask:
                 self._receive_measured(item)
 
     def _receive_datagram(self, datagram: ReceivedDatagram) -> None:
-        """Process a datagram in the task that reads the port."""
+        """Process a datagram. This runs in the task that reads the port, so it must not raise."""
         try:
             self._receive_measured(datagram)
-        except Exception as error:  # noqa: BLE001 - this task raises it
-            self._port.on_datagram = None
+        except Exception as error:  # noqa: BLE001 - the membership task raises it
+            self._port.on_datagram = None  # The machines may be inconsistent now, so they must get no more datagrams.
             if self._nursery is not None:
                 self._nursery.start_soon(_raise, error, name="rpcnet membership error")
 
     def _receive(self, item: Inbound) -> None:
+        """Pass one input from the port to the SWIM machine, and perform the effects."""
         now = trio.current_time()
         try:
             match item:
                 case ReceivedDatagram():
                     self._perform(self._swim.handle_datagram(item.payload, item.source, item.at), now)
-                case ReceivedRefusal():
+                case ReceivedRefusal():  # The network has reported that a peer's port is closed.
                     self._perform(self._swim.refused(item.address, item.at))
-                case ReceivedRecords():
+                case ReceivedRecords():  # This node is joining, and has read the records of a seed.
                     try:
                         self._perform(self._swim.joined(item.records, item.address, now))
                     finally:
                         item.taken.set()
-                case StateRequest():
+                case StateRequest():  # Another node asks for records over a stream.
                     reply, effects = self._swim.answer_exchange(item.payload, now)
                     self._perform(effects)
                     item.reply(reply)
@@ -257,6 +284,7 @@ class MembershipTask:
         self._perform(self._handle(event, now), now)
 
     def _handle(self, event: ClusterEvent, now: float) -> Sequence[Effect]:
+        """Pass an event from another task to the machines that need it, and return the effects."""
         match event:
             case QueryCancelled():
                 self._user.cancel_query(event.number)
@@ -264,10 +292,10 @@ class MembershipTask:
             case EventsDropped():
                 log.warning("the inbox of membership was full: %d events were merged or dropped", event.count)
                 return ()
-            case ProbesSlowed() | IsolationEnded():
+            case ProbesSlowed() | IsolationEnded():  # These only concern the partition machine.
                 self._bus.publish(*self._watch.take([event], now))
                 return ()
-            case SelfIsolated():
+            case SelfIsolated():  # This concerns the partition machine, and also the SWIM machine below.
                 self._bus.publish(*self._watch.take([event], now))
         return self._routes[type(event)](event, now)
 
@@ -280,15 +308,18 @@ class MembershipTask:
 
     @enable_ki_protection
     async def _serve_broadcasts(self) -> None:
+        """Process the application's events and queries, each as soon as gossip can carry it."""
         while True:
             command = await self._bus.broadcasts.get()
             if self._user.has_room:
                 self._process(command, self._bus.broadcasts)
-            else:  # meanwhile, the caller may give up
+            else:
+                # The command is fetched again after the wait, because its caller may have given up by then.
                 self._has_room = trio.Event()
                 await self._has_room.wait()
 
     def _process(self, command: Command[Any], channel: CommandChannel) -> None:
+        """Execute a command, record its effect in the snapshots, and only then reply."""
         now = trio.current_time()
         try:
             effects = self._execute(command, now)
@@ -298,7 +329,7 @@ class MembershipTask:
             return
         self._post()
         channel.done()
-        if not isinstance(command, Ask):  # whose result is the effect EndQuery
+        if not isinstance(command, Ask):  # A query gets its reply later, through the effect EndQuery.
             command.reply(Result(at=now))
         self._perform(effects, now)
 
@@ -326,18 +357,22 @@ class MembershipTask:
         if (due := self._watch.next_timer()) is not None and now >= due:
             self._bus.publish(*self._watch.on_timer(now))
             self._announce_halt(now)
-        if now >= self._clear_caches_at:  # they help while many nodes join; later, they only hold outdated records
+        if now >= self._clear_caches_at:
+            # The caches help while many nodes join. Later, they only hold outdated records.
             self._clear_caches_at = now + _CACHE_FOR
             clear_record_caches()
 
     def _rearm(self) -> None:
+        """React to a change of the partition machine that has happened outside of :meth:`_perform`."""
         self._announce_halt(trio.current_time())
         self._timer.rearm()
 
     # --- effects
 
     def _perform(self, effects: Sequence[Effect | user.UserEffect], at: float | None = None) -> None:
+        """Carry out the effects of the machines, and then bring everything that depends on their state up to date."""
         now = trio.current_time() if at is None else at
+        # Events and the messages for single nodes are collected, and everything else is done immediately.
         events: list[ClusterEvent] = []
         private: list[user.Send] = []
         for effect in effects:
@@ -360,6 +395,8 @@ class MembershipTask:
         self._bus.publish(*events, *self._watch.take(events, now))
         self._route_proof_messages(now)
         self._announce_halt(now)
+
+        # Wake the tasks that wait for the new state.
         if self._swim.is_leave_spread:
             self._port.left.set()
         if not self._has_room.is_set() and self._user.has_room:
@@ -371,7 +408,10 @@ class MembershipTask:
                 self._report_refusal(event.at)
 
     def _route_proof_messages(self, now: float) -> None:
-        """Process the strings about proofs, after the watch has taken the news that came with them."""
+        """Process the received messages about proofs.
+
+        They have waited until now, so that the partition machine already knows the news from the same datagram.
+        """
         for message, source in self._proof_messages:
             for answer in route_proof_message(self._swim, self._watch.machine.prover, message, source, now):
                 self._port.send(answer.address, answer.payload)
@@ -383,6 +423,7 @@ class MembershipTask:
             self._perform(effects, now)
 
     def _deliver(self, delivery: Deliver, now: float) -> list[ClusterEvent]:
+        """Pass each string from a datagram to the machine that it is meant for, and return the events to publish."""
         events: list[ClusterEvent] = []
         private: list[user.Send] = []
         for text in delivery.strings:
@@ -412,7 +453,7 @@ class MembershipTask:
         return events
 
     def _send_user(self, sends: Sequence[user.Send], now: float) -> None:
-        """Send strings that are addressed to single nodes; those for the same node are sent together."""
+        """Send strings that are addressed to single nodes. The strings for the same node are sent together."""
         texts: dict[tuple[str, str | None], list[bytes]] = {}
         for send in sends:
             texts.setdefault((send.node_id, send.address), []).append(send.data)
@@ -453,6 +494,7 @@ class MembershipTask:
     # --- streams
 
     def _open_stream(self, effect: OpenSync | FetchMetadata | AskOverStream) -> None:
+        """Start the background task for an effect that needs a stream. If there is no room, the effect is skipped."""
         match effect:
             case OpenSync():
                 self._start(("sync", effect.address), self._sync, effect)
@@ -463,7 +505,7 @@ class MembershipTask:
                 self._open_ask(effect)
 
     def _open_ask(self, effect: AskOverStream) -> None:
-        """Ask over the existing connection; only a few are opened for it, because many nodes miss the same one."""
+        """Ask a silent node for a sign of life over QUIC."""
         if self._port.is_connected(effect.address, effect.name):
             self._start(("ask", effect.node_id), self._ask, effect)
         else:
@@ -491,8 +533,10 @@ class MembershipTask:
             del self._streams[key]
 
     async def _sync(self, effect: OpenSync) -> None:
+        """Compare the records of all members with another node (anti-entropy), in as many round trips as it takes."""
         exchange = self._swim.exchange()
         request: bytes | None = exchange.start(trio.current_time())
+        # The address may belong to another cluster by now. The first reply shows that, so only that reply is checked.
         accepts: Accepts | None = partial(self._swim.recognizes, effect.address)
         while request is not None:
             reply = await self._port.exchange(effect.address, request, accepts=accepts)
@@ -503,6 +547,7 @@ class MembershipTask:
             self._perform(self._swim.receive(exchange.records, now, effect.address))
 
     async def _fetch(self, effect: FetchMetadata) -> None:
+        """Fetch tags and services that are too large for gossip. The machine is also told if that fails."""
         reply = None
         try:
             reply = await self._port.exchange(effect.address, encode_fetch(effect.fetch.digests))
@@ -510,6 +555,7 @@ class MembershipTask:
             self._perform(self._swim.fetched(effect.fetch, reply, trio.current_time()))
 
     async def _ask(self, effect: AskOverStream) -> None:
+        """Make an exchange without any records. If the node answers, it is alive."""
         empty = AskerExchange.show(self._swim, ())
         await self._port.exchange(effect.address, empty.start(trio.current_time()), effect.name)
         self._bus.publish(PeerHeard(effect.node_id, at=trio.current_time()))
@@ -526,15 +572,16 @@ async def _end(error: NameConflict) -> None:
 
 
 class PartitionWatch:
-    """Derives from the events of membership whether the cluster is partitioned.
+    """Drives the ``PartitionMachine``, which derives from the events of membership whether the cluster is partitioned.
 
-    If the task is restarted, the watch continues from its last snapshot on the bus and that of membership.
+    The watch posts the machine's snapshots, logs its events, and requests the lease if the strategy is ``LeaseQuorum``.
+    If the membership task is restarted, the watch continues from the snapshots on the bus.
 
     Args:
-        bus: receives a ``PartitionSnapshot`` and the events that follow from an answer about the lease.
-        swim: the members.
+        bus: where the watch posts its ``PartitionSnapshot``, and publishes the events that follow from a lease request.
+        swim: the machine that knows the members.
         config: all settings of the node.
-        rearm: called if :meth:`next_timer` may have changed outside :meth:`take` and :meth:`on_timer`.
+        rearm: is called if :meth:`next_timer` may have changed outside of :meth:`take` and :meth:`on_timer`.
     """
 
     def __init__(self, *, bus: Bus, swim: SwimMachine, config: NodeConfig, rearm: Callable[[], None]) -> None:
@@ -543,6 +590,7 @@ class PartitionWatch:
         self._strategy = config.partition.strategy
         self._lease_wanted = trio.Event()
         self._heard: list[AskStanding | Standing] = []
+        """Received messages that wait for :meth:`take`."""
         now = trio.current_time()
         last = bus.latest(PartitionSnapshot)
         self.machine = PartitionMachine(
@@ -558,7 +606,10 @@ class PartitionWatch:
         self._pending = self._post(self.machine.reset(nodes_of(bus), now) if last is not None else [], now)
 
     def hear(self, text: bytes) -> None:
-        """Keep a string about standings for :meth:`take`, which first processes the news that came with it."""
+        """Store a message about standings, with which nodes compare whose voters are newer.
+
+        The message waits for :meth:`take`, which first processes the news that came in the same datagram.
+        """
         self._heard.append(decode_standing(text))
 
     def take(self, events: Sequence[ClusterEvent], now: float) -> list[ClusterEvent]:
@@ -603,7 +654,10 @@ class PartitionWatch:
             await trio.sleep_until(began + self._strategy.renew_interval)
 
     async def _acquire(self, strategy: LeaseQuorum) -> bool:
-        try:  # outside the scope: only here is an error that is raised during the cancellation an ordinary error
+        """Call the application's function for the lease. An error or a late answer counts as not having the lease."""
+        # The `try` is outside of the cancel scope. If the function raises an error while it is being cancelled, that is
+        # only an ordinary error after the scope has removed its `Cancelled`.
+        try:
             with trio.move_on_after(strategy.timeout) as scope:
                 has_lease = await strategy.acquire() is True
                 if trio.current_time() <= scope.deadline:
@@ -619,11 +673,12 @@ class PartitionWatch:
         before, snapshot = self._bus.latest(PartitionSnapshot), machine.snapshot()
         post_partition(self._bus, snapshot)
         if snapshot.writable and is_joining(self._bus):
-            pass  # The node reports that it is writable when it has joined.
+            pass  # The node itself reports that it is writable, when it has joined.
         elif before is not None and snapshot.writable != before.writable:
             found = [*found, WritableChanged(writable=snapshot.writable, at=now)]
         elif before is not None and before.writable and now >= before.valid_until:
-            # The proof had expired for readers before this late task could renew it.
+            # This task was late, and the proof of the quorum had expired before it was renewed. Readers have seen that
+            # the node was not writable in between, so the events must show it too.
             lapse = WritableChanged(writable=False, at=now)
             found = [*found, lapse, WritableChanged(writable=True, at=now)]
         if machine.wants_lease:
@@ -646,6 +701,7 @@ def _level(event: ClusterEvent) -> int:
 
 
 def _describe(event: ClusterEvent, snapshot: PartitionSnapshot) -> str:
+    """Return the log message for an event of the partition machine."""
     match event:
         case PartitionSuspected(lost=lost, kept=kept, zones=zones):
             return (

@@ -1,7 +1,8 @@
-"""The registry task: owns the immutable snapshots for readers and clients, and feeds the subscriptions.
+"""The registry task: keeps the snapshot of all nodes that applications and clients read, and feeds the subscriptions.
 
-All events that wait are processed together, and result in one snapshot. It is posted before the events are forwarded,
-so a subscriber that reads an event finds its effect in the snapshot.
+The task receives the events of the other tasks, and applies them to a ``RegistryMachine``. It processes all waiting
+events together, so that a burst of events results in only one new snapshot. The snapshot is posted before the events
+are forwarded to the application, so a subscriber that reads an event finds its effect in the snapshot.
 """
 
 from __future__ import annotations
@@ -41,14 +42,15 @@ _FOR_APPLICATIONS = (
     *(SelfIsolated, LinkDegraded, LocalDegraded, NameConflictDetected),
     *(UserEvent, QueryReceived),
 )
+"""The events that the task forwards to the application's subscriptions."""
 
 
 class RegistryTask:
     """Turns events about nodes into snapshots, posts them, and forwards the events.
 
     Args:
-        bus: delivers all events for applications and the reported loads; receives a ``RegistrySnapshot`` and
-            ``ReportedLoads``.
+        bus: the node's bus. The task receives the events for applications and ``LoadReported``, and posts
+            ``RegistrySnapshot`` and ``ReportedLoads``.
         hub: the application's subscriptions.
         is_restart: whether a previous registry task of this node failed; subscribers are told that they may have missed
             an event.
@@ -67,7 +69,8 @@ class RegistryTask:
         self._adopt()
         if self._is_restart:
             self._hub.publish(EventsDropped(at=trio.current_time(), count=1))
-        else:  # services may have subscribed while they were entered
+        else:
+            # Services may have subscribed while they were entered, when no node was known yet.
             for node in nodes_of(self._bus):
                 self._hub.publish(NodeJoined(node, at=trio.current_time()))
         task_status.started()
@@ -82,6 +85,7 @@ class RegistryTask:
         self._bus.post(self._machine.snapshot())
 
     def _take(self, events: Sequence[ClusterEvent]) -> None:
+        """Apply a batch of events, post the new snapshots, and then forward the events to the subscribers."""
         for event in events:
             if isinstance(event, EventsDropped):
                 self._adopt()

@@ -1,4 +1,13 @@
-"""The RPC-server task: runs the handlers, and closes the connections of nodes that are gone."""
+"""The RPC-server task: serves the incoming calls of a node, and connects the RPC layer with membership.
+
+It has three jobs:
+
+* It owns the ``Dispatcher`` (``_handlers/dispatch.py``), which takes calls from the port's queue and runs the handlers.
+* When membership reports that a node has failed, left or restarted, it closes the connections to that node. So calls
+  that wait for the node end immediately, instead of after a timeout.
+* It tells membership and the failure detector what the RPC layer observes: this node's load, which peers were heard on
+  a connection, which peers cannot be dialled, and which handlers block the event loop.
+"""
 
 from __future__ import annotations
 
@@ -26,14 +35,15 @@ from .bus import Bus
 from .channels.snapshots import nodes_of
 
 _BUSY_INTERVAL = 0.1
+"""Seconds between two measurements of the load while the node has work."""
 
 
 class RpcServerTask:
     """Serves the calls that arrive at the port.
 
     Args:
-        bus: delivers ``NodeFailed``, ``NodeLeft`` and ``NodeReplaced``; receives ``PeerHeard``, ``PeerUnreachable``,
-            ``Stalled`` and ``LoadChanged``.
+        bus: the node's bus. The task receives ``NodeFailed``, ``NodeLeft`` and ``NodeReplaced``. It publishes
+            ``PeerHeard``, ``PeerUnreachable``, ``Stalled`` and ``LoadChanged``.
         endpoint: the port; it keeps the connections and the queue if this task is restarted.
         table: the methods that are served.
         config: limits.
@@ -67,7 +77,8 @@ class RpcServerTask:
         endpoint = self._endpoint
         async with trio.open_nursery() as nursery:
             config = self._config.rpc
-            clock = trio.lowlevel.current_clock().current_time  # faster than trio.current_time; virtual in simulations
+            # This is faster than trio.current_time, and is still the virtual time in a simulation.
+            clock = trio.lowlevel.current_clock().current_time
             self._table.threads.queued = endpoint.calls.waiting
             dispatcher = Dispatcher(
                 nursery,
@@ -85,7 +96,7 @@ class RpcServerTask:
                 nursery.start_soon(self._observe, dispatcher, name="rpcnet peers and load")
                 if self._periodic is not None:
                     self._periodic.start(nursery, self._table.periodic, dispatcher.start_own)
-                dispatcher.on_calls()
+                dispatcher.on_calls()  # Calls may have arrived before this task started.
                 task_status.started()
                 while True:
                     self._take(await self._mailbox.get())
@@ -104,6 +115,10 @@ class RpcServerTask:
         self._bus.publish(Stalled(seconds, handler, at=trio.current_time()))
 
     def _take(self, event: ClusterEvent) -> None:
+        """Close the connections to the node that an event is about.
+
+        ``cut`` only closes connections up to the given boot id. So ``boot_id - 1`` spares the node's current process.
+        """
         match event:
             case NodeFailed(node=node):
                 self._endpoint.cut(node.name, node.boot_id, f"{node.name} was declared failed")
@@ -111,7 +126,7 @@ class RpcServerTask:
                 self._endpoint.cut(node.name, node.boot_id, f"{node.name} has left")
             case NodeReplaced(node=node):
                 self._endpoint.cut(node.name, node.boot_id - 1, f"{node.name} was restarted")
-            case EventsDropped():
+            case EventsDropped():  # Events are missing, so check all nodes.
                 for node in nodes_of(self._bus):
                     if node.is_usable:
                         self._endpoint.cut(node.name, node.boot_id - 1, f"{node.name} was restarted")
@@ -120,7 +135,7 @@ class RpcServerTask:
 
     @enable_ki_protection
     async def _end_handlers(self, dispatcher: Dispatcher) -> None:
-        """Make sure that no handler delays this task's end."""
+        """Wait until this task ends, and then end the handlers, so that none of them can delay that end."""
         try:
             await trio.sleep_forever()
         finally:
@@ -129,10 +144,10 @@ class RpcServerTask:
 
     @enable_ki_protection
     async def _observe(self, dispatcher: Dispatcher) -> None:
-        """Report, once per probe interval, the peers on connections, and this node's load after changes.
+        """Measure this node's load and publish its changes. Report on the peers once per probe interval.
 
-        The load is measured more often while there is work, and not at all without connections. The check for
-        lost callers shares these wake-ups.
+        The load is measured more often while there is work, and not at all while there are no connections. The check
+        for callers that have died shares these wake-ups.
         """
         calls = self._endpoint.calls
         last = self._bus.latest(LoadChanged)  # published by the previous task, if that failed
@@ -146,6 +161,7 @@ class RpcServerTask:
             dispatcher.calls.watch.on_late_timer(due)
             if calls.active:
                 self._endpoint.lost_callers.check(now)
+
             was_called = calls.was_called
             calls.was_called = False
             if meter.observe(calls.in_progress, now - due, now, is_full=dispatcher.is_full, was_called=was_called):
@@ -160,12 +176,12 @@ class RpcServerTask:
                 report_at = self._next_report()
 
     def _next_report(self) -> float:
-        """Return the next time midway between two regular probes, so that the next one uses what is reported."""
+        """Return the time of the next report: midway between two regular probes, so that the second probe can use it."""
         interval = self._config.detector.probe_interval
         return self._endpoint.wake_ups.next(interval, trio.current_time(), offset=interval / 2)
 
     def _report_peers(self, now: float) -> None:
-        """Report the peers heard on connections since the last report, and those that no connection reaches."""
+        """Report the peers that were heard on a connection since the last report, and the unreachable peers."""
         heard = {session.peer_name: None for session in self._endpoint.heard_since(self._heard_until)}
         self._heard_until = now
         if not (heard or self._dials or self._endpoint.redialling.unreachable):

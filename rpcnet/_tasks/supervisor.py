@@ -1,11 +1,13 @@
-"""Supervision: a failed task of a node is replaced by a new one; a task that keeps failing ends the node.
+"""Supervision: a failed task of a node is replaced by a new task, and a task that keeps failing ends the node.
 
 The rules of this file:
 
-* Each start creates a new task object, with a new state machine; state that must survive is kept in the bus, the port
-  or the hub.
-* More than ``max_restarts`` within ``restart_window`` seconds end the node, with all errors.
-* Cancellation is not a failure. Neither is losing the node's name, which ends the node immediately.
+* Each start creates a new task object with a new state machine, because the failure may have left the old state
+  inconsistent. State that must survive is kept outside of the task: on the bus, in the port, or in the hub of the
+  application's subscriptions.
+* More than ``max_restarts`` restarts within ``restart_window`` seconds end the node, with a group of all these errors.
+* Cancellation is not a failure.
+* ``NameConflict`` ends the node immediately. Another node has the name, and a restart would not change that.
 """
 
 from __future__ import annotations
@@ -57,7 +59,7 @@ class Supervisor:
     bus: Bus
     """Has the mailboxes of the tasks, for the log."""
     restarts: dict[str, int] = attrs.field(factory=dict)
-    """How often each task was restarted."""
+    """How often each task was restarted, by its name."""
 
     async def supervise(
         self,
@@ -74,7 +76,7 @@ class Supervisor:
             task_status: started when the task has started for the first time.
 
         Raises:
-            ExceptionGroup: the task failed too often; contains its errors.
+            ExceptionGroup: the task failed too often; the group contains its errors.
             NameConflict: another node keeps this node's name.
         """
         failures: deque[tuple[float, Exception]] = deque()

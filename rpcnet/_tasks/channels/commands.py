@@ -1,11 +1,14 @@
-"""Commands: requests of the application to a task, which get exactly one reply.
+"""Commands: requests of the application to the membership task, such as "publish this event" or "leave the cluster".
+
+Unlike an ordinary event, a command must never be merged or dropped, and its sender needs exactly one reply. The sender
+calls :meth:`CommandChannel.request`. The task calls ``get``, processes the command, calls ``done``, and replies.
 
 The rules of this file:
 
-* A command is a cluster event that travels over a memory channel without a buffer. So it is never merged or dropped,
-  callers wait while the task is busy, and their commands are processed in the order in which they arrived.
-* The task has one command in hand at a time. If the task fails before it has processed the command, the restarted task
-  gets it again. If the caller gives up before that, the command has no effect.
+* A command travels over a memory channel without a buffer. So callers wait while the task is busy, and their commands
+  are processed in the order in which they arrived.
+* The task works on one command at a time: the *current* command. If the task fails before it has called ``done``, the
+  restarted task gets the same command again. If the caller gives up before that, the command has no effect.
 * When the task has ended for good, every caller gets an error.
 """
 
@@ -48,19 +51,19 @@ class CommandChannel:
         finally:
             del self._results[put]
             if self._current is command:
-                self._current = None
+                self._current = None  # The caller has given up, so the task must not get this command again.
         if result.error is not None:
             raise result.error
         return result.value
 
     async def get(self) -> Command[Any]:
-        """Return the command in hand, or wait for the next one."""
+        """Return the current command if there is one, and otherwise wait for the next command."""
         if self._current is None:
             self._current = await self._get.receive()
         return self._current
 
     def done(self) -> None:
-        """Let go of the command in hand: its effect is recorded, so a restarted task must not process it again."""
+        """Forget the current command. Its effect is recorded, so a restarted task must not process it again."""
         self._current = None
 
     def close(self) -> None:

@@ -1,4 +1,10 @@
-"""Reading the proof of a quorum (``_core/partition/prover.py``) from outside the membership task."""
+"""Lets code outside the membership task read whether the node is writable, and wait for a proof.
+
+With ``StaticQuorum`` and ``LeaseQuorum``, a node is only writable while it has a *proof*: recent answers from a quorum
+of nodes (see ``_core/partition/prover.py``). The membership task posts the proof as part of its ``PartitionSnapshot``.
+But a proof expires after a fixed time, and the task may be late just then. So readers do not take the snapshot as it
+is: :func:`partition_of` first compares it with the clock.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +17,12 @@ from rpcnet._core.partition.partition import PartitionSnapshot
 from rpcnet._tasks.bus import Bus
 
 PROOF_PATIENCE = 1.0
-"""Seconds for which a proof is expected: a round trip, and one repetition."""
+"""Seconds to wait for a missing proof: enough for a round trip, and for one repetition of the question."""
 
 
 @attrs.frozen
 class NodeTime:
-    """The clock against which the times in snapshots are compared."""
+    """Posted on the bus: the clock against which the times in snapshots are compared."""
 
     now: Callable[[], float]
     """Returns the node's Trio time, in any thread."""
@@ -24,9 +30,11 @@ class NodeTime:
 
 @attrs.frozen
 class RequiredJoin:
-    """The join without which a node with ``LeaseQuorum`` is not writable, because alone it is its own quorum.
+    """Posted on the bus: whether a node with ``LeaseQuorum`` still has to join its cluster.
 
-    Only the node's own readers see this. If it published a halt, other new nodes would follow it.
+    Before it has joined, such a node is the only member that it knows, and so is a quorum by itself. It must not count
+    as writable. Only the node's own readers see this restriction. If the node announced that it is not writable, other
+    new nodes would follow it, and stop being writable too.
     """
 
     is_pending: bool
@@ -40,6 +48,8 @@ def is_joining(bus: Bus) -> bool:
 
 @attrs.frozen
 class _NextProof:
+    """Posted on the bus: an event that is set when the next snapshot with a proof is posted."""
+
     posted: trio.Event = attrs.field(factory=trio.Event)
 
 
@@ -54,23 +64,27 @@ def post_partition(bus: Bus, snapshot: PartitionSnapshot) -> None:
 
 
 def partition_of(bus: Bus) -> PartitionSnapshot | None:
-    """Return the partition state as of now: a proof also expires while the membership task does not run."""
-    last = bus.latest(PartitionSnapshot)
+    """Return the partition state as of now; None before the node runs.
+
+    If the proof in the latest snapshot has expired since, the result is not writable.
+    """
+    snapshot = bus.latest(PartitionSnapshot)
     time = bus.latest(NodeTime)
-    if last is None or last.proof is None or time is None:
-        return last
-    return last.at(time.now())
+    if snapshot is None or snapshot.proof is None or time is None:
+        return snapshot
+    return snapshot.at(time.now())
 
 
 async def await_proof(bus: Bus) -> None:
-    """If the node has found its quorum but lacks the answers, wait briefly for them. Only then a checkpoint."""
+    """If enough nodes are alive but their answers are missing, wait briefly for the answers. Only then a checkpoint."""
     await _wait_while(bus, lambda seen: seen.lacks_only_proof, PROOF_PATIENCE)
 
 
 async def await_first_proof(bus: Bus) -> None:
-    """Wait until ``writable`` tells which side the node has joined; that usually takes one round trip."""
+    """After a join, wait until ``writable`` is based on real answers; that usually takes one round trip."""
 
     def is_presumed(seen: PartitionSnapshot) -> bool:
+        """Return whether the node is only writable because it has just begun to need a proof, and gets time for it."""
         return seen.writable and seen.proof is not None and seen.proof.is_provisional(trio.current_time())
 
     first = bus.latest(PartitionSnapshot)
@@ -80,6 +94,7 @@ async def await_first_proof(bus: Bus) -> None:
 
 
 async def _wait_while(bus: Bus, is_pending: Callable[[PartitionSnapshot], bool], seconds: float) -> None:
+    """Wait while a condition holds for the partition state, for at most ``seconds``. Each new proof is checked."""
     deadline = trio.current_time() + seconds
     while trio.current_time() < deadline:
         seen = partition_of(bus)

@@ -1,4 +1,18 @@
-"""Which state machine gets which event: the same in a node, where tasks exchange them, and in a simulation."""
+"""The wiring between the state machines of a node: which machine gets which event, and which messages it sends.
+
+A real node drives the machines from its tasks. The membership simulator drives the same machines without any task.
+Both use the tables and functions of this file, so that they cannot behave differently.
+
+The second half of the file concerns partitions, and uses these terms from ``_core/partition/``:
+
+* A node is *halted* while it is not writable, because its side of a partition has no quorum.
+* The *voters* are the members that count towards the quorum. They change over time, in *generations*.
+* Halted nodes exchange *standings*, to find out whose voters are newer.
+* With ``StaticQuorum`` and ``LeaseQuorum``, a node is only writable while it has a *proof*: recent answers of a quorum.
+  The *prover* is the state machine that asks for these answers.
+* Each node reports an *epoch* as a part of its vitals. Newer releases start with higher epochs, so the epoch also shows
+  which messages a node understands.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +55,7 @@ from rpcnet.events import ClusterEvent, NodeEvent, NodeState, SelfIsolated
 from rpcnet.quorum import LeaseQuorum, StaticQuorum
 
 DETECTOR_EVENTS = (
+    # From membership.
     NodeEvent,
     *(ProbeAnswered, ProbeNacked, ProbeRefused, Accused, NewsAgeMeasured, VitalsHeard, LeaseExpired),
     *(PeerHeard, PeerUnreachable, Stalled, SuspectHeard),
@@ -52,7 +67,10 @@ PARTITION_EVENTS = (NodeEvent, DeathConfirmed, SelfIsolated, IsolationEnded, Pro
 
 
 def membership_routes(machine: SwimMachine) -> dict[type[ClusterEvent], Callable[[Any, float], Sequence[Effect]]]:
-    """Return the method of the membership machine for each event from the other tasks."""
+    """Return the function that passes an event from another task to the membership machine, by the event's class.
+
+    Each function takes the event and the current time, and returns the effects to perform.
+    """
 
     def change_load(event: LoadChanged, now: float) -> Sequence[Effect]:
         return [Emit(machine.loads.set_own(event.load, now))]
@@ -77,10 +95,13 @@ def membership_routes(machine: SwimMachine) -> dict[type[ClusterEvent], Callable
     }
 
 
-def renews_voters(machine: SwimMachine, node_id: str) -> bool:
-    """Return whether a node has generations of voters.
+# --- partitions
 
-    This one has. It is assumed of a forgotten one, and of a process known only from accusations, which have no epoch.
+
+def renews_voters(machine: SwimMachine, node_id: str) -> bool:
+    """Return whether a node runs a release that has generations of voters, as this release does.
+
+    If the node's epoch is unknown, the answer is assumed to be yes.
     """
     member = machine.roster.get(node_id)
     if member is None or (member.record.state is not NodeState.ALIVE and member.record.vitals == NO_VITALS):
@@ -91,7 +112,7 @@ def renews_voters(machine: SwimMachine, node_id: str) -> bool:
 def make_prover(
     roster: Callable[[], Roster], config: NodeConfig, now: float, last: Proof | None = None
 ) -> Prover | None:
-    """Return the prover of a node, or None if its strategy needs no proof."""
+    """Return the prover of a node, or None if its strategy needs no proof. After a restart, ``last`` is its proof."""
     strategy = config.partition.strategy
     duration = proof_duration(config.detector.pause_tolerance)
     last = last or Proof()
@@ -105,20 +126,32 @@ def make_prover(
 def route_proof_message(
     machine: SwimMachine, prover: Prover | None, message: AskProof | ProofAnswer, source: str, now: float
 ) -> list[SendDatagram]:
-    """Pass a message from the address ``source`` to the prover, and return the answer, if any."""
+    """Pass a question or an answer from the address ``source`` to the prover, and return the datagrams to send back."""
     if isinstance(message, ProofAnswer):
         if prover is not None:
             prover.hear(message, now)
         return []
+    # A node without a prover answers too, because nodes have different strategies while a rollout changes them.
     answer = bare_answer(machine.local, message) if prover is None else prover.answer(message, now)
-    # The asker may not be a member here yet, or its advertised address may be unreachable.
+    # The answer goes to the source of the datagram. The asker may not be a member here yet, or its advertised address
+    # may be unreachable.
     return machine.send_bare(source, encode_proof_message(answer))
 
 
 def announce_halt(
     machine: SwimMachine, partition: PartitionMachine, seen: PartitionSnapshot, now: float
 ) -> list[Effect]:
-    """Tell the other nodes when this one stops or resumes being writable, and send its waiting messages."""
+    """Return the effects that carry the output of the partition machine to other nodes.
+
+    These are the news that this node has stopped or resumed being writable, and the messages about standings and proofs
+    that wait to be sent.
+
+    Args:
+        machine: the membership machine, which gossips this node's vitals.
+        partition: the partition machine.
+        seen: the latest snapshot of the partition machine.
+        now: the current time.
+    """
     effects: list[Effect] = []
     reported = machine.local.vitals
     if (reported.is_halted, reported.is_following) != (seen.is_halted, seen.is_following):
@@ -131,17 +164,17 @@ def announce_halt(
 
 
 def prover_datagrams(machine: SwimMachine, prover: Prover) -> list[SendDatagram]:
-    """Return the datagrams that a prover has waiting."""
+    """Return the datagrams that a prover wants to send, and remove them from its queue."""
     datagrams = []
     for address, question in prover.take_questions():
         datagrams += machine.send_bare(address, encode_proof_message(question))
-    if isinstance(prover, LeaseProver):
+    if isinstance(prover, LeaseProver):  # A knock is an empty datagram, which finds out whether a port is closed.
         datagrams += map(machine.knock, prover.take_knocks())
     return datagrams
 
 
 def _encode_for(machine: SwimMachine, node_id: str, message: AskStanding | Standing) -> bytes:
-    """Encode a message without the parts that its receiver would reject."""
+    """Encode a message about standings, without the parts that a receiver with an older release would reject."""
     member = machine.roster.get(node_id)
     if isinstance(message, AskStanding) and (member is None or member.record.vitals.epoch < TALLYING_EPOCH):
         message = AskStanding(message.sender, message.asked_at)

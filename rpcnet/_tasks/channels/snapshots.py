@@ -1,4 +1,4 @@
-"""The state that membership posts on the bus, for other tasks and for readers outside."""
+"""The snapshots that the membership task posts on the bus, for the other tasks and for the application's views."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from rpcnet.events import NodeInfo
 
 @attrs.frozen
 class MembershipSnapshot:
-    """The complete state of membership, after its last effect was performed."""
+    """The complete state of membership, after its last effect was performed. A restarted task continues from it."""
 
     local: MemberRecord
     """This node's own record."""
     records: tuple[MemberRecord, ...]
-    """Every record, including this node's."""
+    """The records of all nodes, including this node."""
     nodes: tuple[NodeInfo, ...]
-    """The same for readers, sorted by id."""
+    """The same nodes in the form that applications see, sorted by id."""
 
 
 @attrs.frozen
 class RefusedAddress:
-    """Other nodes do not reach this node at its address."""
+    """Posted when other nodes report that they do not reach this node at the address that it advertises."""
 
     address: str
-    """The address."""
+    """The advertised address."""
     at: float
-    """When they last reported this, in Trio time."""
+    """When other nodes last reported this, in Trio time."""
 
 
 def own_tags(bus: Bus) -> Mapping[str, str]:
@@ -40,6 +40,6 @@ def own_tags(bus: Bus) -> Mapping[str, str]:
 
 
 def nodes_of(bus: Bus) -> tuple[NodeInfo, ...]:
-    """Return every node in membership's latest snapshot; empty before the first."""
-    last = bus.latest(MembershipSnapshot)
-    return () if last is None else last.nodes
+    """Return every node in membership's latest snapshot; empty before the first snapshot."""
+    snapshot = bus.latest(MembershipSnapshot)
+    return () if snapshot is None else snapshot.nodes

@@ -1,4 +1,10 @@
-"""Subscriptions of the application: bounded mailboxes that start with the known nodes and continue without a gap."""
+"""The application's subscriptions to cluster events, as in ``async with node.events() as events``.
+
+Each subscription is a bounded ``Mailbox``, which the registry task fills through the :class:`SubscriptionHub`.
+
+A subscriber should be able to build its own picture of the cluster from the events alone. So a subscription starts with
+a ``NodeJoined`` for each live node, and then continues with every change, without a gap.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +44,7 @@ class EventStream:
 
 
 class SubscriptionHub:
-    """All subscriptions of one node; outlives the registry task that feeds it.
+    """All subscriptions of one node. The hub survives a restart of the registry task, which feeds it.
 
     Args:
         size: how many events may wait for one subscriber before they are merged per node.
@@ -47,13 +53,17 @@ class SubscriptionHub:
     def __init__(self, size: int) -> None:
         self._size = size
         self._mailboxes: dict[Mailbox, set[str]] = {}
-        """For each subscription, the ids of nodes that were gone when it started and were not reported to it."""
+        """The mailbox of each subscription, with the ids of the nodes that its subscriber has not been told about.
+
+        These nodes had already failed or left when the subscription started.
+        """
         self._is_closed = False
         self.thread: int | None = None
         """The thread of the node's Trio run, once it runs."""
         self.listeners: Listeners = {}
         """Called when a node has changed, for readers that only use the snapshot and need no events."""
         self._dropped = 0
+        """The events that were missed by subscriptions that have ended."""
 
     @property
     def dropped(self) -> int:
@@ -63,8 +73,8 @@ class SubscriptionHub:
     def subscribe(self, kinds: tuple[type[ClusterEvent], ...], known: Iterable[NodeInfo]) -> Mailbox:
         """Open a subscription that starts with one ``NodeJoined`` for each known and usable node.
 
-        For a node that is known, but gone, ``NodeJoined`` follows when it is back. The caller must not await between
-        reading ``known`` and this call, so that no event is missed in between.
+        If a known node has failed or left, its ``NodeJoined`` is sent when the node comes back. The caller must not
+        await between reading ``known`` and this call, so that no event is missed in between.
         """
         mailbox = Mailbox(self._size, (*kinds, EventsDropped))
         now = trio.current_time()
@@ -72,7 +82,7 @@ class SubscriptionHub:
         for node in known:
             joined = NodeJoined(node, at=now)
             if not mailbox.wants(joined):
-                break
+                break  # The subscriber is not interested in NodeJoined.
             if node.is_usable:
                 mailbox.put(joined)
             else:
@@ -89,8 +99,9 @@ class SubscriptionHub:
         mailbox.close()
 
     def publish(self, event: ClusterEvent) -> None:
-        """Send an event to subscribers of its class, a signal only to those of its exact class; never blocks."""
+        """Send an event to the subscribers of its class or of a base class; never blocks."""
         if isinstance(event, Signal):
+            # A signal is an internal event. It only goes to subscribers that have asked for exactly its class.
             for mailbox in self._mailboxes:
                 if mailbox.names(type(event)):
                     mailbox.put(event)
@@ -111,7 +122,12 @@ class SubscriptionHub:
 
 
 def _as_joined(event: NodeEvent, gone: set[str]) -> NodeEvent:
-    """Return the event for subscribers that have not heard of its node before."""
+    """Turn an event into ``NodeJoined`` if it is the return of a node that the subscriber has never heard of.
+
+    Args:
+        event: the event as the registry task has published it.
+        gone: the ids of the nodes that the subscriber has not been told about. A node that returns is removed.
+    """
     node = event.node
     if node.id not in gone or not node.is_usable:
         return event

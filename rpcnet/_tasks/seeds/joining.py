@@ -1,20 +1,32 @@
-"""Seeds: how a node joins a cluster through them, and finds its other members again after a partition.
+"""How a node joins a cluster through its seeds, and keeps the addresses of the seeds up to date.
+
+The user lists *sources* of seeds: plain addresses, DNS names, files or custom objects. Each source has a *label*, by
+which messages refer to it. Querying a source returns the addresses of *seeds*: nodes through which this node can join.
+
+A join is a tree of tasks, and the first seed that answers cancels all of them::
+
+    Joiner._join_once
+        _ask_source("dns://seeds:7946")    queries DNS again and again
+        _ask_source("10.0.0.9:7946")
+        _ask_seed("10.0.0.1:7946")         one task for each address that a source has returned
+        _ask_seed("10.0.0.9:7946")
 
 The rules of this file:
 
-* All seeds are contacted at once, and the first answer is enough. Each one is retried with jittered pauses until the
-  timeout, unless it has refused permanently or nothing can be sent to it. When no seed is left, joining fails
-  immediately. The error contains the last answer of each seed.
-* The sources of seeds are queried in the same way. An address from a source is contacted until the source returns
-  others. A source that hangs or fails does not delay the rest.
-* A node whose seeds all lead to itself is the first one, and has joined.
-* At first, a node only listens. If the cluster knows a live node with its name at another address, that node is
-  contacted directly. If it answers, this node does not join, and has disturbed nothing. Only after this check does the
-  node send its own state.
-* With the first answer, the node also takes over the key ring of the other side if that is newer, so that it can read
-  the cluster's datagrams from the moment it is known.
-* After that, all seeds are queried every ``heal_interval``, plus or minus a fifth, and membership decides when to
-  contact an address. The latest addresses are also posted as a snapshot, for a restarted membership task.
+* All seeds are contacted concurrently, and the first answer is enough. Each seed is retried with exponential backoff
+  and jitter until the timeout, unless it has refused permanently or there is no route to it. When no seed is left,
+  joining fails immediately. The error contains the last answer of each seed.
+* The sources are also queried concurrently and repeatedly, so a source that hangs or fails does not delay the others.
+  An address is contacted for as long as a source lists it.
+* If all seeds of a node lead to the node itself, it is the first node of its cluster, and counts as joined.
+* At first, a joining node only reads the seed's records. If they contain a live node with the same name at another
+  address, that node is contacted directly. If it answers, this node does not join, and has disturbed nothing. Only
+  after this check does the node send its own record.
+* With the first answer, the node also takes over the seed's key ring if that is newer. So it can decrypt the cluster's
+  datagrams from the moment at which other nodes know it.
+* After the join, :class:`SeedTask` queries the sources every ``heal_interval``, plus or minus a fifth. Membership
+  decides when to contact these addresses, which is how it finds the other side of a partition again. The latest
+  addresses are also posted as a snapshot, for a restarted membership task.
 """
 
 from __future__ import annotations
@@ -47,9 +59,11 @@ from rpcnet.errors import JoinError, NameConflict, RpcNetError, Unauthenticated,
 from rpcnet.events import NodeState
 
 log = logging.getLogger("rpcnet.membership")
+# The limits of the backoff between two attempts, in seconds.
 _FIRST_PAUSE = 0.1
 _LONGEST_PAUSE = 2.0
 _HEAL_JITTER = 0.2
+# What a JoinError says about a seed.
 _NO_ANSWER = "no answer"
 _IS_SELF = "is this node itself"
 _WAIT_HINT = (
@@ -57,9 +71,9 @@ _WAIT_HINT = (
     "file of --config"
 )
 _UNPINGED_INTERVALS = 20
-"""On average, a reachable node gets one ping in each probe interval."""
+"""Probe intervals without a ping after which a node seems unreachable. On average, it gets one in each interval."""
 _NAMESAKE_TIMEOUT = 1.0
-"""Seconds that a node of the same name has to answer; usually, it is the previous run of this node."""
+"""Seconds that a node with the same name has to answer. Usually it is the previous run of this node, and is gone."""
 
 
 class Joiner:
@@ -70,7 +84,7 @@ class Joiner:
         endpoint: the node's port.
         local: the node's initial record.
         config: how long to try.
-        rng: for the pauses.
+        rng: the random generator for the jitter of the backoff.
     """
 
     def __init__(self, bus: Bus, endpoint: Endpoint, local: MemberRecord, config: NodeConfig, rng: Random) -> None:
@@ -79,18 +93,20 @@ class Joiner:
         self._local = local
         self._config = config
         self._rng = rng
-        self._seed = ""  # the last one through which the node has joined
+        self._seed = ""
+        """The last seed through which the node has joined."""
         self._has_joined = trio.Event()
 
     async def join(self, seeds: SeedBook, *, is_patient: bool = False) -> None:
         """Join through the first seed that answers. A checkpoint; cancelling stops the attempt.
 
         Args:
-            seeds: the seeds.
-            is_patient: whether to begin again while a seed is starting or unknown to DNS, unless another has refused.
+            seeds: the sources of seeds.
+            is_patient: whether to start again after the timeout while there is hope: while a seed is still starting,
+                or is not in DNS yet. If any seed has refused permanently, there is no second attempt.
 
         Raises:
-            JoinError: none answered within ``join_timeout``; the message lists each with its answer.
+            JoinError: no seed answered within ``join_timeout``; the message lists each seed with its answer.
             NameConflict: another live node has this node's name.
         """
         while True:
@@ -136,7 +152,7 @@ class Joiner:
                 attempt.awaits_seed = True
 
     async def keep_joining(self, seeds: SeedBook) -> None:
-        """Join through the seeds, and retry until it succeeds."""
+        """Join through the seeds, and retry until that succeeds."""
         while True:
             try:
                 await self.join(seeds)
@@ -147,11 +163,15 @@ class Joiner:
                 return
 
     async def check_guessed_address(self, environment: RealEnvironment) -> None:
-        """Warn if no ping arrives after a join, and the node advertises another interface than the one to its seed."""
+        """Warn if the node seems to advertise the wrong one of its addresses.
+
+        That is the case if no ping has arrived for a while after the join, and the route to the seed uses another local
+        address than the one that the node advertises.
+        """
         await self._has_joined.wait()
         await trio.sleep(_UNPINGED_INTERVALS * self._config.detector.probe_interval)
-        last = self._bus.latest(MembershipSnapshot)
-        has_peers = last is not None and sum(node.state is not NodeState.LEFT for node in last.nodes) > 1
+        snapshot = self._bus.latest(MembershipSnapshot)
+        has_peers = snapshot is not None and sum(node.state is not NodeState.LEFT for node in snapshot.nodes) > 1
         if self._endpoint.membership.was_pinged() or not has_peers:
             return
         host, port = parse_address(self._local.address)
@@ -170,7 +190,7 @@ class Joiner:
             )
 
     async def _ask_source(self, label: str, attempt: _Attempt) -> None:
-        """Query a source and contact its addresses, until cancelled; only once if its result never changes."""
+        """Query a source again and again, and start a task for each new address. A plain address is only read once."""
         pauses = self._pauses()
         while True:
             finding = await attempt.seeds.ask(label)
@@ -183,6 +203,7 @@ class Joiner:
             await trio.sleep(next(pauses))
 
     async def _ask_seed(self, seed: str, attempt: _Attempt) -> None:
+        """Try to join through one seed. End the whole attempt if that succeeds, or if the node's name is taken."""
         try:
             if await self._ask_until_it_answers(seed, attempt):
                 self._seed = seed
@@ -214,10 +235,11 @@ class Joiner:
             else:
                 return True
             await trio.sleep(next(pauses))
-        del attempt.asked[seed]
+        del attempt.asked[seed]  # No source lists this address any more.
         return False
 
     def _pauses(self) -> Iterator[float]:
+        """Yield the pauses of an exponential backoff. Each is shortened by a random part of up to one half."""
         pause = _FIRST_PAUSE
         while True:
             yield pause * (0.5 + self._rng.random() / 2)
@@ -231,6 +253,8 @@ class Joiner:
         is_alike = hello is not None and (hello.node_id, hello.boot_id) == (local.id, local.boot_id)
         if is_alike and self._endpoint.has_accepted(local.name):
             raise _IsSelf
+
+        # Read the seed's records without revealing this node, and make sure that its name is free.
         listing = AskerExchange.listen(EmptyView(), max_records=self._config.gossip.max_members)
         heard = await self._run(listing, seed)
         await self._check_name([item.record for item in heard])
@@ -255,6 +279,7 @@ class Joiner:
         return heard
 
     async def _check_name(self, records: list[MemberRecord]) -> None:
+        """Raise ``NameConflict`` if the records contain another node with this node's name, and that node answers."""
         for record in records:
             is_elsewhere = record.id == self._local.id and record.address != self._local.address
             if is_elsewhere and record.is_present and await self._answers(record):
@@ -275,23 +300,23 @@ class Joiner:
 
 
 class _IsSelf(Exception):
-    """The node at that address is this node."""
+    """The address of a seed leads to this node itself."""
 
 
 @attrs.define(eq=False)
 class _Attempt:
-    """The state of one attempt to join."""
+    """The state of one attempt to join, which all tasks of that attempt share."""
 
     seeds: SeedBook
     nursery: trio.Nursery = attrs.field(init=False)
     found: dict[str, SeedResult] = attrs.field(factory=dict)
     """The latest result of each source, by label."""
     asked: dict[str, str] = attrs.field(factory=dict)
-    """The latest answer of each address."""
+    """The latest answer of each seed, by its address, in the words of the error message."""
     conflict: NameConflict | None = None
     is_joined: bool = False
     awaits_seed: bool = False
-    """Whether a seed was starting or unknown to DNS at some time."""
+    """Whether a seed was still starting, or was not in DNS, at some time. A later attempt may then succeed."""
     was_refused: bool = False
     """Whether a seed has refused permanently."""
 
@@ -320,11 +345,11 @@ class _Attempt:
             self.joined("this node is the first one")
 
     def is_first_node(self) -> bool:
-        """Return whether every source has listed this node, and none has listed another."""
+        """Return whether every source has listed this node, and no source has listed another node."""
         findings = [self.found.get(label, SeedResult()) for label in self.seeds.labels]
-        named = [address for finding in findings for address in finding.addresses]
-        all_named = bool(findings) and all(finding.is_answer and finding.addresses for finding in findings)
-        return all_named and all(self.seeds.is_own(address) for address in named)
+        addresses = [address for finding in findings for address in finding.addresses]
+        all_have_answered = bool(findings) and all(finding.is_answer and finding.addresses for finding in findings)
+        return all_have_answered and all(self.seeds.is_own(address) for address in addresses)
 
     def answers(self) -> dict[str, str]:
         """Return the result of each source, followed by the answer of each address that it listed."""
@@ -337,13 +362,13 @@ class _Attempt:
 
 
 class SeedTask:
-    """Queries the seeds of a node for addresses, and publishes ``SeedsResolved``.
+    """Queries the sources of a node's seeds at intervals, and publishes their addresses as ``SeedsResolved``.
 
     Args:
-        bus: delivers the addresses to membership.
-        seeds: the seeds.
-        config: how often they are queried.
-        rng: for the intervals.
+        bus: carries the addresses to membership.
+        seeds: the sources of seeds.
+        config: how often the sources are queried.
+        rng: the random generator for the jitter of the intervals.
     """
 
     def __init__(self, *, bus: Bus, seeds: SeedBook, config: GossipConfig, rng: Random) -> None:

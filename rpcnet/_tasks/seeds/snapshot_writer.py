@@ -1,13 +1,16 @@
-"""The snapshot writer: keeps the snapshot file of a node up to date.
+"""The snapshot writer: keeps the file of ``Node(snapshot=...)`` up to date.
+
+That file stores the node's boot id and some of the nodes that it knows. After a restart, the node can then find its
+cluster without seeds, and choose a higher boot id even if the clock was set back.
 
 The rules of this file:
 
-* The nodes to save are read from membership's snapshot; events only trigger that.
-* The file is written when the task starts, so that the boot id is saved before other nodes see it; then after changes,
-  with a pause after each write; and at the end. A failed write is retried after the pause.
-* While other members are present, they are saved, followed by those that have failed, which may be the other side of a
-  partition. A node that is alone keeps the nodes it saved before, except for those that have left.
-* The wait for a disk that does not answer is always bounded: at the start, in between and at the end.
+* The nodes to save are read from the state that membership has posted on the bus. Events only trigger a write.
+* The file is first written when the task starts, so that the boot id is saved before other nodes see it. It is written
+  again after changes, with a pause after each write, and at the end. A failed write is retried after the pause.
+* Live members are saved first. Failed members follow, because they may be the other side of a partition.
+* A node that is alone also keeps the nodes from its previous file, except for nodes that it has seen leave.
+* Every write has a timeout, so that a disk that does not answer cannot hold up the start or the end of the node.
 """
 
 from __future__ import annotations
@@ -34,23 +37,27 @@ def snapshot_of(last: Snapshot | None, local: MemberRecord, nodes: Iterable[Node
 
     Args:
         last: the previous snapshot; None if there is none.
-        local: its own record.
-        nodes: every node that it knows.
+        local: the node's own record.
+        nodes: every node that this node knows.
     """
     others = [node for node in nodes if node.id != local.id]
     present = [node for node in others if node.state in (NodeState.ALIVE, NodeState.SUSPECT)]
     failed = [node for node in others if node.state is NodeState.FAILED]
     peers = [*_nearest(present, local), *_nearest(failed, local)]
     if not present and last is not None:
+        # Add the previously saved nodes about which nothing newer is known.
         known = {node.id for node in others}
         peers += [peer for peer in last.peers if peer.id not in known]
     return Snapshot(local.boot_id, local.incarnation, tuple(peers[:MAX_PEERS]))
 
 
 def _nearest(nodes: list[NodeInfo], local: MemberRecord) -> list[KnownPeer]:
-    """Return nodes in an order that is stable as others come and go, and differs between nodes."""
-    own = int(local.id, 16)
-    ordered = sorted(nodes, key=lambda node: int(node.id, 16) ^ own)
+    """Return at most ``MAX_PEERS`` nodes, ordered by the XOR distance of their ids from this node's id.
+
+    This order stays the same while other nodes come and go, and it is different on each node.
+    """
+    own_id = int(local.id, 16)
+    ordered = sorted(nodes, key=lambda node: int(node.id, 16) ^ own_id)
     return [KnownPeer(node.id, node.name, node.address) for node in ordered[:MAX_PEERS]]
 
 
@@ -58,10 +65,10 @@ class SnapshotWriter:
     """Writes the snapshot file of a node.
 
     Args:
-        bus: delivers ``Node*`` and membership's state.
+        bus: the source of the events about nodes, and of membership's state.
         file: the file, already loaded.
         local: this node's record at the start of the process.
-        is_killed: whether the node ends as if its process were killed, without a last write.
+        is_killed: returns whether the node ends as if its process were killed, without a last write.
         pause: seconds between two writes.
     """
 
@@ -82,6 +89,7 @@ class SnapshotWriter:
         self._mailbox = bus.mailbox("snapshot writer", NodeEvent)
         self._changed = trio.Event()
         self._is_late = False
+        """Whether the previous write has timed out. Only the first of several timeouts in a row is logged."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled; then write once more, within two seconds."""
@@ -118,7 +126,7 @@ class SnapshotWriter:
         with trio.move_on_after(_WRITE_TIMEOUT) as scope:
             is_done = await self._file.save(snapshot_of(self._file.last, local, nodes))
         if not is_done:
-            self._changed.set()
+            self._changed.set()  # Try again after the pause.
         if scope.cancelled_caught and not self._is_late:
             log.warning("the snapshot file could not be written within %g s", _WRITE_TIMEOUT)
         self._is_late = scope.cancelled_caught
