@@ -158,7 +158,8 @@ class ClusterClient:
     def statistics(self) -> ClientStatistics:
         """Return the counters of this client."""
         caller = self._caller
-        (calls, retries, failures), ejections = caller.counts, caller.watch.ejections
+        calls, retries, failures = caller.counts
+        ejections = caller.watch.ejections
         return ClientStatistics(
             calls=calls,
             retries=retries,
@@ -166,9 +167,11 @@ class ClusterClient:
             per_node={node_id: NodeCalls(*counts) for node_id, counts in caller.counts_by_node().items()},
             hedges=caller.hedges,
             hedges_won=caller.hedges_won,
-            ejected=tuple(dict.fromkeys(each.node.id for each in ejections.current.values())),
+            ejected=tuple(dict.fromkeys(ejection.node.id for ejection in ejections.current.values())),
             ejections=ejections.count,
-            avoided=tuple((each.node.name, each.method, each.reason.value) for each in ejections.current.values()),
+            avoided=tuple(
+                (ejection.node.name, ejection.method, ejection.reason.value) for ejection in ejections.current.values()
+            ),
             waiting=caller.waiting.for_room,
             shed=caller.waiting.shed,
             cold=caller.cold,
@@ -369,9 +372,11 @@ class ClusterClient:
             remote = remote_method(method, self.stub).narrowed(selector)
             target = remote.target
             remote.check_unary()
-        nodes = self._caller.usable(target, len(args)) or self._host.registry.snapshot().workers(
-            target.name[0], target.where
-        )
+        nodes = self._caller.usable(target, len(args))
+        if not nodes:
+            # If all workers have an incompatible version, call them anyway, so that the caller gets their errors.
+            service_name, _ = target.name
+            nodes = self._host.registry.snapshot().workers(service_name, target.where)
 
         # The calls start later, in other tasks, and the application could change the arguments in the meantime.
         args, _ = copied_arguments(target.codec, args, {})

@@ -30,19 +30,19 @@ from .errors import ConfigError
 __all__ = ["connect_cluster"]
 
 
-def _checked(
+def _check_arguments(
     seeds: Sequence[str | SeedSource], join: object, hedge: Any, breaker: Any, limit: Any
 ) -> tuple[list[Seed], list[RelayUrl]]:
     """Check the arguments that the client would only use once it is entered, and return the seeds and relays."""
-    checked = check_seeds_or_relays(seeds)
-    if not any(checked):
+    checked_seeds, relays = check_seeds_or_relays(seeds)
+    if not checked_seeds and not relays:
         raise ConfigError("seeds: must name at least one node")
     if join not in ("required", "background"):
         raise ConfigError(f"join = {join!r}: must be 'required' or 'background'")
     policy_or_none("hedge", hedge, HedgePolicy)
     policy_or_none("breaker", breaker, CircuitBreaker)
     policy_or_none("limit", limit, LoadLimit)
-    return checked
+    return checked_seeds, relays
 
 
 def connect_cluster(
@@ -99,7 +99,7 @@ def connect_cluster(
         JoinError: no seed could be followed, and ``join`` is ``"required"``; the message lists each with its answer.
         NodeCrashed: the client failed internally, which is a bug.
     """
-    checked = _checked(seeds, join, hedge, breaker, limit)
+    checked = _check_arguments(seeds, join, hedge, breaker, limit)  # The seeds and the relays.
     assembly = ClientAssembly(name=name, security=security, config=config, retry=retry, middleware=middleware)
     opened = assembly.connect_cluster(
         *checked, is_required=join == "required", balancing=balancing, hedge=hedge, breaker=breaker, limit=limit

@@ -64,7 +64,7 @@ class Connection:
         self._stubs = Stubs(caller, config)
         self._by_name = MethodsByName(config)
         self._server = ""
-        self._see_server()
+        self._remember_server_name()
 
     def __repr__(self) -> str:
         """Return the names and addresses of both ends."""
@@ -84,7 +84,7 @@ class Connection:
     @property
     def server(self) -> str:
         """The name that the server proved when it last connected."""
-        self._see_server()
+        self._remember_server_name()
         return self._server
 
     @property
@@ -92,7 +92,8 @@ class Connection:
         """Whether a call could be sent immediately; otherwise, the next call waits for a connection."""
         return self._parts.endpoint.session(self._peer.address, self._peer.name) is not None
 
-    def _see_server(self) -> None:
+    def _remember_server_name(self) -> None:
+        """Store the name that the server has proved, so that it is still known after the connection has closed."""
         session = self._parts.endpoint.session(self._peer.address, self._peer.name)
         if session is not None and session.peer_name is not None:
             self._server = session.peer_name

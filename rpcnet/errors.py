@@ -225,7 +225,10 @@ class Internal(StatusError):
 
     def __str__(self) -> str:
         """Also name the node whose log has the call id."""
-        return super().__str__() + (f" (on {self.hops[0].node})" if self.call_id and len(self.hops) == 1 else "")
+        text = super().__str__()
+        if self.call_id and len(self.hops) == 1:  # With more hops, the text already lists the nodes.
+            text += f" (on {self.hops[0].node})"
+        return text
 
 
 class Unavailable(StatusError):
@@ -275,8 +278,11 @@ class _Message:
 
     def __get__(self, error: Any, kind: type) -> Any:
         text = None if error is None else vars(error).get(_TEXT)
-        is_field = any(vars(error).get(field.name) is text for field in _fields(kind)) if text is not None else False
-        return repr(error) if text is None or is_field else text
+        if text is None:
+            return repr(error)
+        # In `super().__init__(name)`, the string may be the value of a field instead of a message.
+        is_field = any(vars(error).get(field.name) is text for field in _fields(kind))
+        return repr(error) if is_field else text
 
 
 @dataclass_transform(field_specifiers=(attrs.field,))
@@ -306,23 +312,26 @@ class ApplicationError(StatusError):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         if type(self) is ApplicationError:
             raise TypeError("ApplicationError is a base class: declare a subclass")
-        if type(self).__init__ is not ApplicationError.__init__:
-            self._begin(args, kwargs)
+        has_custom_init = type(self).__init__ is not ApplicationError.__init__
+        if has_custom_init:
+            self._init_from_subclass(args, kwargs)
             return
         self.__attrs_init__(*args, **kwargs)  # type: ignore[attr-defined]
         super().__init__(self.__dict__["message"] if "message" in self.__dict__ else repr(self))
 
-    def _begin(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """Take the arguments of a custom ``__init__``: the fields, or a message as in other exceptions."""
+    def _init_from_subclass(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Handle ``super().__init__(...)`` in a custom ``__init__``, which passes either the fields or a message."""
         text = args[0] if args and isinstance(args[0], str) else None
-        before = dict(self.__dict__)
+        set_by_subclass = dict(self.__dict__)
         try:
             self.__attrs_init__(*args, **kwargs)  # type: ignore[attr-defined]
         except Exception:
             # The arguments are not the fields. That is fine if there are no arguments, or if they are a message.
             if kwargs or (args and text is None):
                 raise
-        self.__dict__.update(before)
+        # Attributes that the custom __init__ has already set take precedence.
+        self.__dict__.update(set_by_subclass)
+        # Fields that are still missing get their default, if that is a plain value.
         for field in _fields(type(self)):
             if field.name not in self.__dict__ and not isinstance(field.default, (attrs.Factory, type(attrs.NOTHING))):  # type: ignore[arg-type]
                 self.__dict__[field.name] = field.default
@@ -338,15 +347,17 @@ class ApplicationError(StatusError):
         status: object = cls.status
         if not isinstance(status, Status) or status is Status.OK:
             raise ConfigError(f"{cls.__name__}.status = {status!r}: must be a Status other than OK")
-        made: Any = cls  # type checkers allow no changes to a class
-        for name, annotation in _kept_parameters(cls).items():
-            made.__annotations__ = {**own_annotations(cls), name: annotation}
+        mutable_cls: Any = cls  # Type checkers allow no changes to a class.
+        # The parameters that a custom __init__ stores become fields, so that they are sent to the caller.
+        for name, annotation in _stored_parameters(cls).items():
+            mutable_cls.__annotations__ = {**own_annotations(cls), name: annotation}
             setattr(cls, name, attrs.field(init=False, default=None))
         has_own_repr = "__repr__" in vars(cls)
         attrs.define(cls, slots=False, init=False, eq=False, auto_exc=False, getstate_setstate=False)
         if not has_own_repr:
-            made.__repr__ = _without_large_fields(made.__repr__)
-        made.__attrs_init__.__qualname__ = cls.__qualname__  # for TypeErrors about calls
+            mutable_cls.__repr__ = _without_large_fields(mutable_cls.__repr__)
+        # The TypeError for wrong arguments should name the class, not `__attrs_init__`.
+        mutable_cls.__attrs_init__.__qualname__ = cls.__qualname__
         for field in _fields(cls):
             if field.name in _RESERVED:
                 raise ConfigError(f"{cls.__name__}.{field.name}: every error has an attribute of this name")
@@ -371,36 +382,40 @@ def _fields(cls: Any) -> "tuple[attrs.Attribute[Any], ...]":
     return fields
 
 
-def _without_large_fields(whole: Callable[[Any], str]) -> Callable[[ApplicationError], str]:
-    """Return a ``__repr__`` that is quick however many objects an error has."""
+def _without_large_fields(full_repr: Callable[[Any], str]) -> Callable[[ApplicationError], str]:
+    """Wrap a ``__repr__`` so that it abbreviates large fields, and stays fast however many objects an error has."""
 
     def show(error: ApplicationError) -> str:
         shown = [(field, getattr(error, field.name, None)) for field in _fields(type(error)) if field.repr]
         if not any(has_more_parts(value, _MAX_SHOWN_PARTS) for _, value in shown):
-            return whole(error)
-        return f"{type(error).__name__}({', '.join(f'{field.name}={_shown(field, value)}' for field, value in shown)})"
+            return full_repr(error)
+        listed = ", ".join(f"{field.name}={_field_repr(field, value)}" for field, value in shown)
+        return f"{type(error).__name__}({listed})"
 
     return show
 
 
-def _shown(field: "attrs.Attribute[Any]", value: object) -> str:
+def _field_repr(field: "attrs.Attribute[Any]", value: object) -> str:
     if callable(field.repr):
         return field.repr(value)
     return f"<large {type(value).__name__}>" if has_more_parts(value, _MAX_SHOWN_PARTS) else repr(value)
 
 
-def _kept_parameters(cls: type) -> dict[str, Any]:
-    """Return the parameters that a custom ``__init__`` stores as attributes, and that are not yet fields."""
+def _stored_parameters(cls: type) -> dict[str, Any]:
+    """Return the annotation of each parameter that a custom ``__init__`` stores in an attribute of the same name.
+
+    Parameters that are already fields, or attributes of every error, are left out.
+    """
     function = vars(cls).get("__init__")
     if not isinstance(function, types.FunctionType):
         return {}
-    kept = [step.argval for step in dis.get_instructions(function) if step.opname == "STORE_ATTR"]
+    stored = [step.argval for step in dis.get_instructions(function) if step.opname == "STORE_ATTR"]
     known = {"message", *_RESERVED}.union(*map(own_annotations, cls.__mro__))
     try:
         hints = typing.get_type_hints(function)
     except Exception:  # noqa: BLE001 - a name that only exists for type checkers, or that is defined later
         hints = {}
-    names = [name for name in signature_of(function).parameters if name in kept and name not in known]
+    names = [name for name in signature_of(function).parameters if name in stored and name not in known]
     return {name: hints.get(name, _Plain) for name in names}
 
 
@@ -447,7 +462,8 @@ def error_for_status(
     """Return an error of the class for a status number; :class:`Unknown` if there is none."""
     kind = _BY_STATUS.get(status)
     if kind is None:
-        kind, message = Unknown, f"status {status}: {message}"
+        kind = Unknown
+        message = f"status {status}: {message}"
     return kind(message, call_id=call_id, never_ran=never_ran, hops=hops, remote_traceback=remote_traceback)
 
 

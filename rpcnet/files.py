@@ -103,11 +103,13 @@ def _blocks_of_one_version(file: IO[bytes], raw: io.FileIO) -> Iterator[bytes]:
 
     after = os.fstat(raw.fileno())
     name = os.path.basename(str(file.name))  # noqa: PTH119 - it may also be a number
-    if (size := min(end, after.st_size)) < before.st_size:
+    size = min(end, after.st_size)
+    if size < before.st_size:
         raise DataLoss(f"{name}: became shorter while it was sent: {size} bytes instead of {before.st_size}")
-    if not before.st_size and not after.st_size:  # as in /proc, whose files are different each time
-        return
-    if (is_recent or _version(after) != _version(before)) and _checksum(raw, start, end) != checksum:
+    if not before.st_size and not after.st_size:
+        return  # The files in /proc have the size 0, and a different content each time they are read.
+    may_have_changed = is_recent or _version(after) != _version(before)
+    if may_have_changed and _checksum(raw, start, end) != checksum:
         raise DataLoss(f"{name}: was changed while it was sent")
 
 
@@ -135,14 +137,17 @@ def _read_range(raw: io.FileIO, start: int, end: int) -> Iterator[bytes]:
 
 
 def _blocks_of_pipe(file: IO[bytes]) -> Iterator[bytes]:
-    read = getattr(file, "read1", file.read)
+    """Yield the data of a pipe or a device: in full blocks if the file is buffered, and otherwise as it arrives."""
+    read = getattr(file, "read1", file.read)  # `read1` returns what is available, instead of waiting for more.
+    is_unbuffered = isinstance(file, io.FileIO)
     block = bytearray()
     while True:
         file_system.wait_until_ready(file.fileno())
-        if not (piece := read(BLOCK_BYTES - len(block))):
+        piece = read(BLOCK_BYTES - len(block))
+        if not piece:
             break
         block += piece
-        if len(block) == BLOCK_BYTES or isinstance(file, io.FileIO):  # without a buffer, data is sent as it arrives
+        if len(block) == BLOCK_BYTES or is_unbuffered:
             yield bytes(block)
             block.clear()
     if block:
@@ -166,7 +171,8 @@ class FileBlocks(AsyncIterator[bytes]):
         self._position = start
         self._progress = progress
         self._owned = owned
-        self._is_begun = self._is_closed = False
+        self._is_begun = False
+        self._is_closed = False
 
     async def __anext__(self) -> bytes:
         """Read the next block. A checkpoint."""
@@ -339,11 +345,12 @@ class _Transfer:
                     del transfers[output.path]
                 self._ended.set()
 
-    async def _take_over(self, other: _Transfer | None) -> None:
-        """End another transfer if it has stalled."""
-        if other is not None and other.is_stalled:
-            self._stalled_after = 2 * other._stalled_after  # noqa: SLF001 - two slow senders must not alternate forever
-            await other.give_way()
+    async def _take_over(self, previous: _Transfer | None) -> None:
+        """End the previous transfer of the same file, if there is one and it has stalled."""
+        if previous is not None and previous.is_stalled:
+            # Each successor is twice as patient. Otherwise two slow senders could take over from each other forever.
+            self._stalled_after = 2 * previous._stalled_after  # noqa: SLF001 - of the same class
+            await previous.give_way()
 
     @property
     def is_stalled(self) -> bool:
@@ -403,9 +410,12 @@ def _output_for(path: Path, start: int, sha256: str | None) -> _Output:
     # The path is resolved a second time, in case a link was replaced during the check.
     if file_system.is_foreign_link(path, target) or _followed(path) != target:
         raise FailedPrecondition(f"{path.name}: is a link of another user to a file that is not theirs; remove it")
-    if status is None or (stat.S_ISREG(status.st_mode) and (status.st_nlink or target.exists())):
+    if status is None:
         return _PartialFile(target, path.name, start, sha256)
-    return _Output(path, path.name, start, sha256, status)  # /dev/stdout may also be a file without a name
+    # A regular file can only be replaced if it has a name. /dev/stdout, for example, may lead to a deleted file.
+    if stat.S_ISREG(status.st_mode) and (status.st_nlink or target.exists()):
+        return _PartialFile(target, path.name, start, sha256)
+    return _Output(path, path.name, start, sha256, status)
 
 
 class _Output:
@@ -454,8 +464,10 @@ class _Output:
             self._hash.update(data)
 
     def finish(self) -> None:
-        if self._sha256 not in (None, found := self._hash.hexdigest()):
-            raise DataLoss(f"{self.name}: the SHA-256 is {found} instead of {self._sha256}")
+        """Check the data after the last block."""
+        actual = self._hash.hexdigest()
+        if self._sha256 is not None and self._sha256 != actual:
+            raise DataLoss(f"{self.name}: the SHA-256 is {actual} instead of {self._sha256}")
 
     def close(self) -> None:
         if self._file is not None:
@@ -517,7 +529,8 @@ class _PartialFile(_Output):
             return
         with suppress(OSError):  # The transfer has already failed, and that first error is more informative.
             try:
-                if (self.is_damaged or not os.fstat(file.fileno()).st_size) and file_system.has_name(file, partial):
+                is_useless = self.is_damaged or not os.fstat(file.fileno()).st_size
+                if is_useless and file_system.has_name(file, partial):
                     self._before_renaming(file)
                     partial.unlink()
             finally:

@@ -18,7 +18,7 @@ import attrs
 
 from ._services.application import ApplicationConfigError, split_name
 from ._services.inheritance import Inheritance
-from ._services.scripts import MAIN, lost_roots, name_of_class, running_script
+from ._services.scripts import MAIN, Script, lost_roots, name_of_class, running_script
 from ._util.checks import is_number, is_whole_number
 from ._util.hidden import Hidden, hides_variables
 from ._util.processors import usable_processors
@@ -116,9 +116,8 @@ class ProcessPool:
         apps = _names_of(app)
         if arguments and len(apps) > 1:
             raise ConfigError("arguments: can only be given to a single class")
-        for argument, names in (("middleware", middleware), ("client_middleware", client_middleware)):
-            for name in () if names is None else names if isinstance(names, (list, tuple)) else [names]:
-                _check_name(argument, name)
+        _check_middleware_names("middleware", middleware)
+        _check_middleware_names("client_middleware", client_middleware)
         count = min(usable_processors(), MAX_WORKERS) if workers == "auto" else workers
         if not (is_whole_number(count) and 1 <= count <= MAX_WORKERS):
             raise ConfigError(f"workers = {workers!r}: must be 'auto' or a whole number from 1 to {MAX_WORKERS}")
@@ -127,7 +126,8 @@ class ProcessPool:
         for argument, limit in (("max_calls", max_calls), ("max_memory_bytes", max_memory_bytes)):
             if limit is not None and not (is_whole_number(limit) and limit > 0):
                 raise ConfigError(f"{argument} = {limit!r}: must be a whole number above 0")
-        if not (is_whole_number(max_calls_jitter) and max_calls_jitter >= 0) or (max_calls_jitter and not max_calls):
+        is_valid_jitter = is_whole_number(max_calls_jitter) and max_calls_jitter >= 0
+        if not is_valid_jitter or (max_calls_jitter and not max_calls):
             raise ConfigError(f"max_calls_jitter = {max_calls_jitter!r}: must be a whole number, and needs max_calls")
         self.app: str = ",".join(apps)
         """The name of the application."""
@@ -144,12 +144,13 @@ class ProcessPool:
         self.middleware: str | Sequence[str] | None = middleware
         """The name of the middleware in the worker processes."""
         self.client_middleware: str | Sequence[str] | None = client_middleware
-        """The name of their client middleware."""
-        pickled = self._set_arguments({} if arguments is None else arguments)
-        names = apps + [name_of_class(each) for each in pickled if each.__module__ == MAIN and not isinstance(app, str)]
-        script = running_script() if any(each.startswith(f"{MAIN}:") for each in names) else None
+        """The name of the client middleware in the worker processes."""
+        referenced = self._set_arguments({} if arguments is None else arguments)
+        is_given_by_name = isinstance(app, str)
+        script = _needed_script(apps, [] if is_given_by_name else referenced)
         self._inheritance = Inheritance.of_this_program(script, with_warning_filters=self._passes_warning_filters)
-        self._roots = [] if isinstance(app, str) else lost_roots([*apps, *(str(each.__module__) for each in pickled)])
+        self._roots = [] if is_given_by_name else lost_roots([*apps, *(str(value.__module__) for value in referenced)])
+        """Directories that the processes need for their imports, although they are no longer on ``sys.path``."""
         self._on_reload: list[Callable[[], None]] = []
 
     def _set_arguments(self, arguments: Mapping[str, object]) -> list[Any]:
@@ -172,22 +173,33 @@ class ProcessPool:
             reload()
 
 
+def _needed_script(apps: list[str], referenced: list[Any]) -> Script | None:
+    """Return the running script if the worker processes need something that it defines; otherwise None.
+
+    Args:
+        apps: the names of the service classes, as ``"module:attribute"``.
+        referenced: the classes and functions that the pickled arguments refer to.
+    """
+    names = apps + [name_of_class(value) for value in referenced if value.__module__ == MAIN]
+    return running_script() if any(name.startswith(f"{MAIN}:") for name in names) else None
+
+
 def _pickled(arguments: object) -> tuple[Hidden[bytes], list[Any]]:
-    """Return a pickle, and the classes and functions that it refers to by name."""
-    named: list[Any] = []
+    """Return the pickle of a pool's arguments, and the classes and functions that the pickle refers to by name."""
+    referenced: list[Any] = []
 
     class Pickler(pickle.Pickler):
         def reducer_override(self, value: object) -> Any:
             if isinstance(value, (type, FunctionType)):
-                named.append(value)
-            return NotImplemented
+                referenced.append(value)
+            return NotImplemented  # This method only observes. The value is pickled as usual.
 
     if not isinstance(arguments, Mapping) or not all(isinstance(name, str) for name in arguments):
         raise ConfigError("arguments: must be a dictionary with the names of parameters as keys")
     try:
         with io.BytesIO() as file:
             Pickler(file).dump(dict(arguments))
-            return Hidden(file.getvalue()), named
+            return Hidden(file.getvalue()), referenced
     except Exception as error:  # noqa: BLE001 - pickling runs code of the application
         raise ConfigError(f"arguments: cannot be pickled for the worker processes: {error}") from None
 
@@ -204,6 +216,14 @@ def _names_of(app: object) -> list[str]:
                 f"app = {cls!r}: must be an importable name, as in 'shop.services:app', or a class with @rpcnet.service"
             )
     return [name_of_class(cls) for cls in classes]
+
+
+def _check_middleware_names(argument: str, names: object) -> None:
+    """Check an argument that is None, one importable name, or a list of such names."""
+    if names is None:
+        return
+    for name in names if isinstance(names, (list, tuple)) else [names]:
+        _check_name(argument, name)
 
 
 def _check_name(argument: str, name: object) -> None:

@@ -188,11 +188,11 @@ class _Parser:
         self.skip_space()
         if self.at_end():
             return []
-        found = [self.term()]
+        terms = [self.term()]
         while not self.at_end():
             self.expect(",", "',' or the end")
-            found.append(self.term())
-        return found
+            terms.append(self.term())
+        return terms
 
     def term(self) -> Term:
         if self.accept("!"):
@@ -250,12 +250,13 @@ class _Parser:
         return value
 
     def token(self, pattern: re.Pattern[str]) -> str | None:
-        found = pattern.match(self.text, self.position)
-        if found is None:
+        """Consume and return the next token if it matches a pattern; otherwise return None."""
+        match = pattern.match(self.text, self.position)
+        if match is None:
             return None
-        self.position = found.end()
+        self.position = match.end()
         self.skip_space()
-        return found.group()
+        return match.group()
 
     def accept(self, sign: str) -> bool:
         """Consume the next token if it is ``sign``, and return whether it was."""
@@ -270,8 +271,9 @@ class _Parser:
             raise self.error(f"expected {what}")
 
     def skip_space(self) -> None:
-        found = _SPACE.match(self.text, self.position)
-        self.position = found.end() if found else self.position
+        match = _SPACE.match(self.text, self.position)
+        if match:
+            self.position = match.end()
 
     def at_end(self) -> bool:
         return self.position >= len(self.text)

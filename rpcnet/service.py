@@ -235,7 +235,9 @@ def _mark(
     name = method.__qualname__
     if hasattr(method, LOADER):
         raise ConfigError(f"{name}: @loaded must be its only decorator of rpcnet")
-    declines_asyncio, asyncio = asyncio is False, False if asyncio is None else asyncio
+    declines_asyncio = asyncio is False
+    if asyncio is None:
+        asyncio = False
     for option, value in (("idempotent", idempotent), ("asyncio", asyncio)):
         if not isinstance(value, bool):
             raise ConfigError(f"rpc: {option} = {value!r} of {name}: must be True or False")
@@ -249,7 +251,8 @@ def _mark(
         check_whole(f"rpc: {name}: concurrency", concurrency, 1, _MAX_CONCURRENCY)
     if timeout is not None and not (is_number(timeout) and timeout > 0):
         raise ConfigError(f"rpc: {name}: timeout = {timeout!r}: must be a positive number of seconds, or None")
-    timeout = timeout and float(timeout)
+    if timeout is not None:
+        timeout = float(timeout)
     mark = Mark(idempotent, tuple(raises), asyncio, selector, key, spill_over, declines_asyncio, concurrency, timeout)
     setattr(method, _MARK, mark)
     return direct(awaitable(method, asyncio=asyncio))
@@ -316,47 +319,69 @@ def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: A
     """Do the work of ``@service``: build the definition of a class, store it on the class, and return the class."""
     if not isinstance(cls, type):
         raise ConfigError(f"service: {cls!r} is not a class")
-    chosen = cls.__name__ if name is None else name
-    if not is_ours(cls) or chosen != f"{BUILTIN_PREFIX}{cls.__name__}":
-        check_name(chosen, f"service {cls.__name__}: name")
+    service_name = cls.__name__ if name is None else name
+    is_builtin = is_ours(cls) and service_name == f"{BUILTIN_PREFIX}{cls.__name__}"
+    if not is_builtin:  # Only the names of built-in services may contain a dot.
+        check_name(service_name, f"service {cls.__name__}: name")
     check_whole(f"service {cls.__name__}: version", version, 1)
+
+    # An option that is not given is inherited from a decorated base class, if there is one.
+    inherited = getattr(cls, _DEFINITION, None)
     if asyncio is None:
-        asyncio = getattr(getattr(cls, _DEFINITION, None), "asyncio", False)
+        asyncio = getattr(inherited, "asyncio", False)
     if not isinstance(asyncio, bool):
         raise ConfigError(f"service {cls.__name__}: asyncio = {asyncio!r}: must be True or False")
     if enter is None:
-        enter = getattr(getattr(cls, _DEFINITION, None), "enter", None)
+        enter = getattr(inherited, "enter", None)
     elif not isinstance(enter, bool):
         raise ConfigError(f"service {cls.__name__}: enter = {enter!r}: must be True or False")
-    marked = {name: (_awaited(cls, name, asyncio=mark.asyncio), mark) for name, mark in _marked_methods(cls).items()}
-    periodic = periodic_methods(cls, chosen, marked, asyncio=asyncio)
-    if not marked and not periodic:
+    if concurrency is None:
+        concurrency = getattr(inherited, "concurrency", None)
+
+    # Read and check the methods.
+    marks = _marked_methods(cls)
+    functions = {method: _make_awaitable(cls, method, asyncio=mark.asyncio) for method, mark in marks.items()}
+    periodic = periodic_methods(cls, service_name, marks, asyncio=asyncio)
+    if not marks and not periodic:
         raise ConfigError(f"service {cls.__name__}: no method is marked with @rpcnet.rpc")
     names = names_in(cls)
-    methods = {method: define(cls, chosen, method, *marked[method], names) for method in sorted(marked)}
-    concurrency = getattr(getattr(cls, _DEFINITION, None), "concurrency", None) if concurrency is None else concurrency
-    methods = _sharing_slots(cls, methods, concurrency)
+    methods = {
+        method: define(cls, service_name, method, functions[method], marks[method], names) for method in sorted(marks)
+    }
+    methods = _with_service_concurrency(cls, methods, concurrency)
+
+    # Prepare the class for use, and register it.
     for method, definition in methods.items():
-        member, _ = marked[method]
-        if written(member) is member:  # an override without @rpc is called like the method that it overrides
-            seen = direct(member, streams=definition.shape.streams_results)
-            if seen is not member:
-                setattr(cls, method, seen)
-        vars(getattr(cls, method)).setdefault(_CONTRACTS, WeakSet()).add(cls)
+        _adopt_method(cls, functions[method], definition)
     count_entries(cls)
-    service_functions.update(written(each) for each in vars(cls).copy().values() if type(each) is types.FunctionType)
+    members = vars(cls).copy().values()
+    service_functions.update(written(member) for member in members if type(member) is types.FunctionType)
     if asyncio:
         methods = _under_asyncio(cls, methods)
         asyncio_services.add(cls)
     declared = ServiceDefinition(
-        chosen, version, types.MappingProxyType(methods), cls, asyncio, enter, periodic, concurrency=concurrency
+        service_name, version, types.MappingProxyType(methods), cls, asyncio, enter, periodic, concurrency=concurrency
     )
     setattr(cls, _DEFINITION, declared)
     declared_services.add(cls)
     return cls
 
 
-def _sharing_slots(cls: type, methods: dict[str, MethodDefinition], slots: int | None) -> dict[str, MethodDefinition]:
+def _adopt_method(cls: type, function: Callable[..., Any], method: MethodDefinition) -> None:
+    """Prepare a method of a decorated class for local calls, and record on the method that it belongs to the class."""
+    if written(function) is function:
+        # The function has no wrapper. If it is an override without @rpc, it may need one, because it must be called in
+        # the same way as the method that it overrides.
+        wrapper = direct(function, streams=method.shape.streams_results)
+        if wrapper is not function:
+            setattr(cls, method.name, wrapper)
+    vars(getattr(cls, method.name)).setdefault(_CONTRACTS, WeakSet()).add(cls)
+
+
+def _with_service_concurrency(
+    cls: type, methods: dict[str, MethodDefinition], slots: int | None
+) -> dict[str, MethodDefinition]:
+    """Apply ``@service(concurrency=slots)``: all methods share these slots, so no method can have more of its own."""
     if slots is None:
         return methods
     check_whole(f"service {cls.__name__}: concurrency", slots, 1, _MAX_CONCURRENCY)
@@ -377,7 +402,10 @@ def _sharing_slots(cls: type, methods: dict[str, MethodDefinition], slots: int |
 def _under_asyncio(cls: type, methods: dict[str, MethodDefinition]) -> dict[str, MethodDefinition]:
     """Apply ``@service(asyncio=True)``: the async methods run in asyncio tasks instead of Trio tasks."""
     for name, method in methods.items():
-        if method.kind is Kind.ASYNC and (mark := _mark_of(getattr(cls, name))) and mark.declines_asyncio:
+        if method.kind is not Kind.ASYNC:
+            continue
+        mark = _mark_of(getattr(cls, name))
+        if mark is not None and mark.declines_asyncio:
             logging.getLogger("rpcnet.rpc").warning(
                 "%s runs in asyncio like its service, despite @rpc(asyncio=False): remove that argument, or move the "
                 "method to a service without asyncio=True",
@@ -407,8 +435,9 @@ def definition_of(service: object) -> ServiceDefinition:
         return definition
     served = vars(cls).get(_SERVED)
     if not isinstance(served, ServiceDefinition):
-        served = _served_by(cls, definition)
-        # Another thread may be reading the class, so every loop over the members of a service uses a copy.
+        served = _definition_with_overrides(cls, definition)
+        # This adds a member to the class while another thread may be reading the class. That is why every loop over
+        # the members of a service iterates over a copy.
         setattr(cls, _SERVED, served)
     return served
 
@@ -443,13 +472,19 @@ def implementation_of(service: object, method: MethodDefinition) -> Callable[...
     """
     member = getattr(service, method.name)
     function = getattr(member, "__func__", None)
-    inner = member if function is None else written(function)
-    bound = member if inner is function or function is None else types.MethodType(inner, member.__self__)
-    return by_position(bound, method)
+    if function is None:  # The attribute is not a bound method.
+        return by_position(member, method)
+    original = written(function)
+    if original is not function:  # Skip the wrapper that @rpc has added for local calls.
+        member = types.MethodType(original, member.__self__)
+    return by_position(member, method)
 
 
-def _awaited(cls: type, name: str, *, asyncio: bool) -> Any:
-    """Return a method of a class; if it is a plain wrapper around an ``async def``, replace it with an async one."""
+def _make_awaitable(cls: type, name: str, *, asyncio: bool) -> Any:
+    """Return a method of a class, after making sure that it can be awaited if it wraps an ``async def``.
+
+    If the method is a plain wrapper around an ``async def``, it is replaced in the class with an async wrapper.
+    """
     member = getattr(cls, name)
     # If @rpc has wrapped the method, it has already taken care of this.
     if isinstance(member, types.FunctionType) and written(member) is member and not is_covered(member):
@@ -459,26 +494,35 @@ def _awaited(cls: type, name: str, *, asyncio: bool) -> Any:
     return getattr(cls, name)
 
 
-def _served_by(cls: type, definition: ServiceDefinition) -> ServiceDefinition:
-    contract = definition.contract
-    below = cls.__mro__[: cls.__mro__.index(contract)]
-    methods: dict[str, MethodDefinition] = {}
-    for name, method in definition.methods.items():
-        owners = [base for base in below if name in vars(base)]
-        found = (_mark_of(vars(base)[name]) or _hidden_mark(base, name) for base in owners)
-        marks = [mark for mark in found if mark is not None]
-        if owners:
-            if definition.asyncio:  # the override may be of any kind, unlike one of a method with its own flag
-                method = attrs.evolve(method, kind=Kind.ASYNC)  # noqa: PLW2901 - as it would be without the flag
-            _awaited(cls, name, asyncio=marks[0].asyncio if marks else method.kind is Kind.ASYNCIO)
-        methods[name] = check_override(cls, contract, method, marks) if owners else method
-    methods = _sharing_slots(cls, methods, definition.concurrency)
+def _definition_with_overrides(cls: type, definition: ServiceDefinition) -> ServiceDefinition:
+    """Return the definition of a contract as an undecorated subclass implements it, after checking the overrides."""
+    methods = {name: _method_with_override(cls, definition, method) for name, method in definition.methods.items()}
+    methods = _with_service_concurrency(cls, methods, definition.concurrency)
     if definition.asyncio:
         methods = _under_asyncio(cls, methods)
     periodic = periodic_methods(cls, definition.name, methods, asyncio=definition.asyncio)
     if methods == definition.methods and periodic == definition.periodic:
         return definition
     return attrs.evolve(definition, methods=types.MappingProxyType(methods), periodic=periodic)
+
+
+def _method_with_override(cls: type, definition: ServiceDefinition, method: MethodDefinition) -> MethodDefinition:
+    """Return the definition of one method of a contract as an undecorated subclass implements it."""
+    name = method.name
+    contract = definition.contract
+    classes_before_contract = cls.__mro__[: cls.__mro__.index(contract)]
+    overriding_classes = [base for base in classes_before_contract if name in vars(base)]
+    if not overriding_classes:
+        return method
+    marks_or_none = (_mark_of(vars(base)[name]) or _hidden_mark(base, name) for base in overriding_classes)
+    marks = [mark for mark in marks_or_none if mark is not None]
+    if definition.asyncio:
+        # The override of a method with @rpc(asyncio=True) must be an async def. But here the flag belongs to the whole
+        # service, and the override may be of any kind. So check it as if there were no flag; the caller applies the
+        # flag afterwards.
+        method = attrs.evolve(method, kind=Kind.ASYNC)
+    _make_awaitable(cls, name, asyncio=marks[0].asyncio if marks else method.kind is Kind.ASYNCIO)
+    return check_override(cls, contract, method, marks)
 
 
 def _mark_of(member: object) -> Mark | None:
@@ -500,10 +544,12 @@ def _marked_methods(cls: type) -> dict[str, Mark]:
         for name, member in vars(base).copy().items():
             mark = _mark_of(member)
             if mark is not None:
-                before = marks.get(name, Mark())
-                allow, concurrency = both(before.allow, mark.allow), mark.concurrency or before.concurrency
+                inherited = marks.get(name, Mark())
                 marks[name] = attrs.evolve(
-                    mark, allow=allow, concurrency=concurrency, timeout=mark.timeout or before.timeout
+                    mark,
+                    allow=both(inherited.allow, mark.allow),
+                    concurrency=mark.concurrency or inherited.concurrency,
+                    timeout=mark.timeout or inherited.timeout,
                 )
             elif _hidden_mark(base, name) is not None:
                 raise ConfigError(f"{base.__name__}.{name}: there is another decorator above @rpc; put @rpc on top")

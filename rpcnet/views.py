@@ -103,9 +103,12 @@ class ClusterMembership:
         Args:
             node_id: the id or the name of the node.
         """
-        snapshot, node_id = self._bus.latest(DetectorSnapshot), self._id_of(node_id)
-        is_judged = node_id != self.local.id and any(node.id == node_id for node in self.members())
-        return snapshot.phi(node_id, trio.current_time()) if snapshot is not None and is_judged else 0.0
+        snapshot = self._bus.latest(DetectorSnapshot)
+        node_id = self._id_of(node_id)
+        is_other_member = node_id != self.local.id and any(node.id == node_id for node in self.members())
+        if snapshot is None or not is_other_member:
+            return 0.0
+        return snapshot.phi(node_id, trio.current_time())
 
     def rtt(self, node_id: str) -> float | None:
         """Return the round-trip time to a node in seconds, without a ping: a recent measurement, or an estimate.
@@ -132,16 +135,16 @@ class ClusterMembership:
     @property
     def partition(self) -> PartitionView:
         """Whether the cluster is partitioned, and which nodes are on this side."""
-        last = self._bus.latest(PartitionSnapshot)
-        if last is None:
+        snapshot = self._bus.latest(PartitionSnapshot)
+        if snapshot is None:
             raise RuntimeError("the node is not running: use it inside its `async with` block")
         return PartitionView(
-            status=last.status,
+            status=snapshot.status,
             reachable=tuple([node for node in self.members() if node.state is NodeState.ALIVE]),
-            unreachable=last.lost,
-            since=last.since,
-            is_suspected=last.is_suspected,
-            has_quorum=last.has_quorum,
+            unreachable=snapshot.lost,
+            since=snapshot.since,
+            is_suspected=snapshot.is_suspected,
+            has_quorum=snapshot.has_quorum,
             writable=self.writable,
         )
 
@@ -164,15 +167,17 @@ class ClusterMembership:
         checks that against the clock, so read it immediately before each write. With ``LeaseQuorum`` and
         ``join="required"``, it is False until the node has joined.
         """
-        last = partition_of(self._bus)
+        partition = partition_of(self._bus)
         membership = self._bus.latest(MembershipSnapshot)
         has_left = membership is None or membership.local.state is NodeState.LEFT
-        return last is not None and last.writable and not has_left and not is_joining(self._bus)
+        return partition is not None and partition.writable and not has_left and not is_joining(self._bus)
 
     @property
     def health(self) -> ClusterHealth:
         """A summary: members by state, slow nodes, and whether the cluster is whole."""
-        nodes, partition, refused = self.members(), self.partition, self._bus.latest(RefusedAddress)
+        nodes = self.members()
+        partition = self.partition
+        refused = self._bus.latest(RefusedAddress)
         states = Counter(node.state for node in nodes)
         slow = [node.name for node in nodes if node.state is NodeState.ALIVE and node.is_degraded]
         snapshot = partition_of(self._bus)

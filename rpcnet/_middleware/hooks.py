@@ -124,12 +124,15 @@ class _FunctionHook(Hook):
     def __reduce__(self) -> str | tuple[Any, ...]:
         """Support pickling, which is needed because blocking clients can be pickled with their middleware."""
         name = _name_of(self)
-        return name if getattr(sys.modules.get(self.__module__), name, None) is self else (hook, (self._around,))
+        if getattr(sys.modules.get(self.__module__), name, None) is self:
+            # The hook has replaced its function in the module, so pickle could not find the function by its name.
+            return name
+        return hook, (self._around,)
 
 
-def _name_of(each: Hook) -> str:
-    function = each._around  # noqa: SLF001 - private only for users
-    return getattr(function, "__qualname__", type(function).__name__)  # a repr could show a token
+def _name_of(middleware: Hook) -> str:
+    function = middleware._around  # noqa: SLF001 - private only for users
+    return getattr(function, "__qualname__", type(function).__name__)  # A repr could reveal a token.
 
 
 def is_hook(middleware: object) -> bool:
@@ -167,26 +170,28 @@ def enter_hooks(hooks: Sequence[Hook], call: Call) -> OpenHooks:
     """
     opened: OpenHooks = []
     try:
-        for each in hooks:
-            if (returned := each._around(call)) is not None:  # noqa: SLF001 - private only for users
-                _open(each, returned, opened)
+        for current_hook in hooks:
+            returned = current_hook._around(call)  # noqa: SLF001 - private only for users
+            if returned is not None:
+                _start_generator(current_hook, returned, opened)
     except BaseException as error:
         leave_hooks(opened, error)
         raise
     return opened
 
 
-def _open(each: Hook, returned: object, opened: OpenHooks) -> None:
+def _start_generator(current_hook: Hook, returned: object, opened: OpenHooks) -> None:
+    """Run the generator that a hook has returned up to its ``yield``, and add it to ``opened`` if it gets there."""
     if not isinstance(returned, GeneratorType):
         if isinstance(returned, CoroutineType):
-            returned.close()
-        raise _unexpected(_name_of(each), "returned", returned)
+            returned.close()  # Otherwise Python would warn that it was never awaited.
+        raise _unexpected(_name_of(current_hook), "returned", returned)
     scope = innermost_scope()
     if _step(returned, None):
         opened.append(returned)
         # A hook may be resumed in another task, and a cancel scope must be left in the task that has entered it.
         if innermost_scope() is not scope:
-            name = _name_of(each)
+            name = _name_of(current_hook)
             raise RuntimeError(f"the hook {name} yields inside a cancel scope; write an async def (call, proceed)")
 
 
@@ -219,24 +224,24 @@ def leave_hooks(opened: OpenHooks, error: BaseException | None = None, deadline:
     if error is not None and _is_cancellation(error):
         cancel_hooks(opened, deadline)
         return
-    latest = error
+    current_error = error
     traceback = None if error is None else error.__traceback__
     while opened:
         generator = opened.pop()
         try:
-            if _step(generator, latest):
+            if _step(generator, current_error):
                 generator.close()
-                latest = RuntimeError(f"the hook {generator.__qualname__} yields more than once")
+                current_error = RuntimeError(f"the hook {generator.__qualname__} yields more than once")
         except BaseException as raised:  # noqa: BLE001 - it becomes the error of the call
-            latest = raised
+            current_error = raised
     if error is not None:
         # Remove the frames of the hooks from the traceback. A frozen class would refuse an assignment to __traceback__.
         error.with_traceback(traceback)
     try:
-        if latest is not None and latest is not error:
-            raise latest
+        if current_error is not None and current_error is not error:
+            raise current_error
     finally:
-        del latest  # its traceback refers to this frame
+        del current_error  # its traceback refers to this frame
 
 
 def cancel_hooks(opened: OpenHooks, deadline: float, status: Exception | None = None) -> None:
@@ -260,4 +265,6 @@ def cancel_hooks(opened: OpenHooks, deadline: float, status: Exception | None = 
 def _is_cancellation(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(map(_is_cancellation, error.exceptions))
-    return isinstance(error, (trio.Cancelled, GeneratorExit, getattr(sys.modules.get("asyncio"), "CancelledError", ())))
+    # asyncio is not imported for this check. The empty tuple matches nothing.
+    asyncio_cancelled = getattr(sys.modules.get("asyncio"), "CancelledError", ())
+    return isinstance(error, (trio.Cancelled, GeneratorExit, asyncio_cancelled))

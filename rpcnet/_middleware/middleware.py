@@ -123,21 +123,22 @@ def check_middleware(middleware: Iterable[Middleware[C]], name: str = "middlewar
     """
     if callable(middleware) or not isinstance(middleware, Iterable):
         raise ConfigError(f"{name} = {middleware!r}: must be a list of async functions (call, proceed)")
-    found = tuple(middleware)
-    for index, each in enumerate(found):
-        if not callable(each):
-            raise ConfigError(f"{name}[{index}] = {each!r}: must be an async function (call, proceed)")
-        _check_form(each, f"{name}[{index}]")
-    return found
+    layers = tuple(middleware)
+    for index, layer in enumerate(layers):
+        if not callable(layer):
+            raise ConfigError(f"{name}[{index}] = {layer!r}: must be an async function (call, proceed)")
+        _check_signature(layer, f"{name}[{index}]")
+    return layers
 
 
-def _check_form(each: Any, where: str) -> None:
-    if hasattr(type(each), HOOK_FUNCTION):
-        function = getattr(each, HOOK_FUNCTION)
+def _check_signature(layer: Any, where: str) -> None:
+    """Reject a hook that does not take ``(call)``, and other middleware that does not take ``(call, proceed)``."""
+    if hasattr(type(layer), HOOK_FUNCTION):
+        function = getattr(layer, HOOK_FUNCTION)
         is_valid = _takes(function, 1) and not inspect.isclass(function)
     else:
-        is_marked = getattr(each, NEEDS_ASYNCIO, None) is each
-        function = each.__wrapped__ if is_marked else each
+        is_asyncio_wrapper = getattr(layer, NEEDS_ASYNCIO, None) is layer
+        function = layer.__wrapped__ if is_asyncio_wrapper else layer
         is_valid = _takes(function, 2) and not inspect.isasyncgenfunction(function)
     if not is_valid:
         name = getattr(function, "__qualname__", type(function).__name__)  # A repr could reveal a token.

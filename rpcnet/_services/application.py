@@ -134,16 +134,16 @@ def import_named(spec: str) -> object:
         ApplicationFailure: the module raised an exception.
     """
     module_name, path = split_name(spec)
-    found: object = _import(module_name)
+    value: object = _import(module_name)
     origin = module_name
     for part in path.split("."):
         try:
-            found = getattr(found, part)
+            value = getattr(value, part)
         except AttributeError:
             advice = f"; define it above {scripts.GUARD}" if origin == scripts.MAIN else ""
             raise ApplicationConfigError(f"{spec!r}: {origin} has no attribute {part!r}{advice}") from None
         origin = f"{origin}.{part}"
-    return found
+    return value
 
 
 def import_pool(app: str, script: scripts.Script | None = None) -> object:
@@ -201,7 +201,7 @@ def _create_here(call: Callable[[], Any]) -> Any:
     return call()
 
 
-def _called(maker: Callable[..., Any], arguments: Arguments, create: Create) -> Any:
+def _create_with_arguments(maker: Callable[..., Any], arguments: Arguments, create: Create) -> Any:
     return create(lambda: maker(**arguments.reveal()))
 
 
@@ -223,7 +223,7 @@ async def make_application(
     if _is_function(found):
         _check_required(f"{spec}: the function", found, arguments)
         with _users_code():
-            found = _called(found, arguments, create)
+            found = _create_with_arguments(found, arguments, create)
             if inspect.isawaitable(found):
                 found = await found
         # Continue with the result of the function, which has used up the arguments.
@@ -240,14 +240,15 @@ async def make_application(
 
 async def make_services(spec: str, found: object, arguments: Arguments, create: Create | None = None) -> list[object]:
     """Return the service objects of an application for worker processes; see :func:`make_application`."""
-    made = await make_application(spec, found, arguments, create or _create_here)
-    if not isinstance(made, list):
+    services = await make_application(spec, found, arguments, create or _create_here)
+    if not isinstance(services, list):
         raise ApplicationConfigError(
-            f"{spec}: is a {type(made).__name__}, but worker processes run services; give it a ProcessPool as a service"
+            f"{spec}: is a {type(services).__name__}, but worker processes run services; "
+            "give it a ProcessPool as a service"
         )
-    if not all(map(_is_service, made)):
+    if not all(map(_is_service, services)):
         raise ApplicationConfigError(f"{spec}: contains a ProcessPool, but pools cannot be nested")
-    return made
+    return services
 
 
 def import_middleware(specs: str | Sequence[str] | None) -> list[Any]:
@@ -260,16 +261,19 @@ def import_middleware(specs: str | Sequence[str] | None) -> list[Any]:
         ApplicationFailure: a module or a constructor raised an exception.
     """
     middleware: list[Any] = []
-    for spec in [specs] if isinstance(specs, str) else specs or ():
-        found = import_named(spec)
-        if isinstance(found, Iterable) and not isinstance(found, (str, bytes)):
-            middleware += [_middleware(f"{spec}[{number}]", each) for number, each in enumerate(found)]
+    if isinstance(specs, str):
+        specs = [specs]
+    for spec in specs or ():
+        imported = import_named(spec)
+        if isinstance(imported, Iterable) and not isinstance(imported, (str, bytes)):
+            middleware += [_as_middleware(f"{spec}[{number}]", item) for number, item in enumerate(imported)]
         else:
-            middleware.append(_middleware(spec, found))
+            middleware.append(_as_middleware(spec, imported))
     return middleware
 
 
-def _middleware(origin: str, found: object) -> object:
+def _as_middleware(origin: str, found: object) -> object:
+    """Check one imported middleware and return it. A class is instantiated. ``origin`` names it in errors."""
     if isinstance(found, type) and not _is_service(found) and _accepts(found):
         with _users_code():
             found = found()
@@ -303,8 +307,10 @@ def parameter_for(spec: str, found: object, name: str) -> inspect.Parameter:
     if not (isinstance(found, type) or _is_function(found)):
         raise ApplicationConfigError(f"{spec}: takes no argument {name!r}, because it is not a class or a function")
     parameters = _parameters(found)
-    named = {each.name: each for each in parameters if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)}
-    parameter = named.get(name) or next((each for each in parameters if each.kind is each.VAR_KEYWORD), None)
+    named_kinds = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
+    named = {parameter.name: parameter for parameter in parameters if parameter.kind in named_kinds}
+    kwargs = next((parameter for parameter in parameters if parameter.kind is inspect.Parameter.VAR_KEYWORD), None)
+    parameter = named.get(name, kwargs)
     if parameter is None:
         raise ApplicationConfigError(f"{spec}: has no parameter {name!r}; it takes {', '.join(named) or 'none'}")
     return parameter
@@ -328,7 +334,7 @@ def _service(origin: str, found: object, arguments: Arguments, create: Create) -
         raise ApplicationConfigError(f"{origin}: the class {found.__name__} is only a contract: {_RULE}")
     _check_required(f"{origin}: the class {found.__name__}", found, arguments)
     with _users_code():
-        return _called(found, arguments, create)
+        return _create_with_arguments(found, arguments, create)
 
 
 def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
@@ -387,9 +393,13 @@ def _users_code() -> Iterator[None]:
 
 
 def users_traceback(error: BaseException) -> str:
-    """Return the traceback of an error from the application's first frame; without one, from below the command."""
-    trace = _skip(error.__traceback__, _is_ours)
-    return "".join(traceback.format_exception(type(error), error, _skip(trace, _is_runner) or trace)).rstrip()
+    """Return the traceback of an error as text, beginning with the first frame of the application.
+
+    If no frame belongs to the application, the traceback begins below the code that has loaded the application.
+    """
+    below_loader = _skip(error.__traceback__, _is_ours)
+    from_application = _skip(below_loader, _is_runner)
+    return "".join(traceback.format_exception(type(error), error, from_application or below_loader)).rstrip()
 
 
 def _skip(trace: TracebackType | None, is_skipped: Callable[[TracebackType], bool]) -> TracebackType | None:

@@ -85,23 +85,44 @@ def around_of(service: object, definition: ServiceDefinition) -> AroundCalls:
     bases = reversed(type(service).__mro__)
     marked = (name for base in bases for name, member in vars(base).copy().items() if _is_marked(member))
     methods: list[types.MethodType] = [getattr(service, name) for name in dict.fromkeys(marked)]
-    plain = [each for each in methods if not _is_async(each)]
-    handlers = (*definition.methods.values(), *definition.periodic.values())
-    kinds = {*map(_is_async, methods)}
-    skipped = [handler.name for handler in handlers if (handler.kind is not Kind.THREAD) not in kinds]
-    if methods and skipped:
-        has, needs = ("plain def", "an async def") if plain else ("async def", "a plain def")
-        problem = f"{definition.name}: @around_calls only surrounds {has} methods here"
-        name = methods[0].__name__
-        if len(skipped) == len(handlers):
-            raise ConfigError(f"{problem}, and there are none; write {name} as {needs} that yields")
-        logging.getLogger("rpcnet.rpc").warning(
-            "%s, so %s does not run for %s; add %s with @around_calls, which may just yield",
-            *(problem, name, ", ".join(skipped), needs),
-        )
-    blocks: list[Around] = [contextmanager(each) if inspect.isgeneratorfunction(each) else each for each in plain]
-    in_task = [partial(_async_block, each) for each in methods if _is_async(each)]
+    plain_methods = [method for method in methods if not _is_async(method)]
+    async_methods = [method for method in methods if _is_async(method)]
+    if methods and not (plain_methods and async_methods):
+        _report_skipped_handlers(definition, methods[0].__name__, is_plain=bool(plain_methods))
+    blocks: list[Around] = [
+        contextmanager(method) if inspect.isgeneratorfunction(method) else method for method in plain_methods
+    ]
+    in_task = [partial(_async_block, method) for method in async_methods]
     return AroundCalls(partial(_nested, blocks) if blocks else None, in_task)
+
+
+def _report_skipped_handlers(definition: ServiceDefinition, name: str, *, is_plain: bool) -> None:
+    """Report the handlers that nothing surrounds, in a service whose methods with ``@around_calls`` are of one sort.
+
+    Args:
+        definition: the service.
+        name: the first method with ``@around_calls``.
+        is_plain: True if all of these methods are plain, and False if all are async.
+
+    Raises:
+        ConfigError: no handler is surrounded. If some handlers are, a warning is logged instead.
+    """
+    handlers = (*definition.methods.values(), *definition.periodic.values())
+    skipped = [handler.name for handler in handlers if (handler.kind is Kind.THREAD) != is_plain]
+    if not skipped:
+        return
+    surrounded = "plain def" if is_plain else "async def"
+    needed = "an async def" if is_plain else "a plain def"
+    problem = f"{definition.name}: @around_calls only surrounds {surrounded} methods here"
+    if len(skipped) == len(handlers):
+        raise ConfigError(f"{problem}, and there are none; write {name} as {needed} that yields")
+    logging.getLogger("rpcnet.rpc").warning(
+        "%s, so %s does not run for %s; add %s with @around_calls, which may just yield",
+        problem,
+        name,
+        ", ".join(skipped),
+        needed,
+    )
 
 
 def _is_async(method: types.MethodType) -> bool:
@@ -109,8 +130,11 @@ def _is_async(method: types.MethodType) -> bool:
 
 
 def _async_block(method: types.MethodType) -> AbstractAsyncContextManager[object]:
-    made = method()
-    return made if isinstance(made, AbstractAsyncContextManager) else asynccontextmanager(lambda: made)()
+    """Call an async method with ``@around_calls``, and return its result as a context manager."""
+    result = method()
+    if isinstance(result, AbstractAsyncContextManager):
+        return result  # The method is already decorated with @asynccontextmanager.
+    return asynccontextmanager(lambda: result)()
 
 
 def _is_marked(member: object) -> bool:
@@ -148,7 +172,10 @@ async def run_inside(blocks: AsyncAround, function: Callable[[], Awaitable[T]]) 
             except Exception as error:
                 raised.append(error)
                 raise
+        # The context manager has suppressed an error or a cancellation, so there is no result.
+        if raised:
+            raise raised[0]
         # A cancellation must not be raised again outside of the scope that has caught it.
-        raise raised[0] if raised else CallCancelled("a method with @around_calls has cancelled the handler")
+        raise CallCancelled("a method with @around_calls has cancelled the handler")
     finally:
         raised.clear()  # The traceback of the error refers to this frame.

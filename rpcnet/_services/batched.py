@@ -130,10 +130,11 @@ def batching_of(function: Callable[..., Any]) -> Batching | None:
     Raises:
         ConfigError: there is a decorator between ``@rpc`` and ``@batched``.
     """
-    found: Batching | None = getattr(function, _BATCHING, None)
-    if found is not None and found.for_one is not function:
+    batching: Batching | None = getattr(function, _BATCHING, None)
+    # `functools.wraps` copies the attribute, so the wrapper of another decorator has it too.
+    if batching is not None and batching.for_one is not function:
         raise ConfigError(f"{function.__qualname__}: put @batched directly below @rpc, and other decorators below it")
-    return found
+    return batching
 
 
 def _for_one(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -144,7 +145,8 @@ def _for_one(method: Callable[..., Any]) -> Callable[..., Any]:
         raise ConfigError(f"{name}: a batched method returns a list, and cannot be a generator")
     if len(signature.parameters) < 2:  # The first parameter is `self`.
         raise ConfigError(f"{name}: a batched method needs a parameter, whose list tells the size of the batch")
-    signature = signature.replace(parameters=[_with_default_of_one(one, name) for one in signature.parameters.values()])
+    parameters = [_with_default_of_one(parameter, name) for parameter in signature.parameters.values()]
+    signature = signature.replace(parameters=parameters)
 
     def start(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """Call the method, with each argument in a list of its own."""
@@ -177,11 +179,11 @@ def _for_one(method: Callable[..., Any]) -> Callable[..., Any]:
 def _result_annotation(method: Callable[..., Any]) -> Any:
     """Return the annotation of one call's result; ``Any`` if the method has no annotation that can be read."""
     try:
-        found = item_annotations({"return": evaluate_hints(method)["return"]}, "")["return"]
-        describe(found)
+        annotation = item_annotations({"return": evaluate_hints(method)["return"]}, "")["return"]
+        describe(annotation)  # This raises for a type that cannot be sent.
     except (KeyError, NameError, ConfigError, Unsupported):
         return Any
-    return found
+    return annotation
 
 
 def _with_default_of_one(parameter: inspect.Parameter, method: str) -> inspect.Parameter:
@@ -225,23 +227,28 @@ def split_results(returned: Any, size: int, method: str, result: Any) -> list[An
 
 
 def _rows(array: Any, annotation: Any) -> list[Any]:
-    """Return the rows of an array or a tensor as values of an annotation, as far as that is possible."""
-    whole = describe(annotation)
-    members = map(describe, union_members(whole.type)) if whole.form is Form.UNION else [whole]
-    wanted = [one for one in members if one.type is not type(None)]
-    forms = {one.form for one in wanted}
-    if any(one.form is Form.CUSTOM and isinstance(array, one.type) for one in wanted):
-        return list(array.clone() if hasattr(array, "clone") else array)  # the handler may fill the tensor again
+    """Split an array or a tensor into rows, and convert each row to the type in ``annotation``, as far as possible."""
+    described = describe(annotation)
+    members = map(describe, union_members(described.type)) if described.form is Form.UNION else [described]
+    wanted = [member for member in members if member.type is not type(None)]
+    forms = {member.form for member in wanted}
+
+    # Callers expect the array's own class, such as a tensor. It is cloned, because the handler may fill it again.
+    if any(member.form is Form.CUSTOM and isinstance(array, member.type) for member in wanted):
+        return list(array.clone() if hasattr(array, "clone") else array)
+    # Each row is a single value, and callers expect a Python object.
     if array.ndim == 1 and (forms != {Form.ARRAY} or getattr(array.dtype, "hasobject", False)):
         return list(array.tolist())
     # Callers expect NumPy arrays, or accept anything.
     if forms & {Form.ARRAY, Form.ANY} and (numpy := sys.modules.get("numpy")) is not None:
-        numbers = numpy.asanyarray(array.numpy(force=True) if hasattr(array, "requires_grad") else array)
-        return [numbers[index, ...] for index in range(len(numbers))]  # a single number stays an array too
-    for one in wanted:
-        if one.form in (Form.LIST, Form.RUN, Form.TUPLE) and one.arguments:
-            make = list if one.form is Form.LIST else tuple
-            return [make(_rows(row, one.arguments[0])) for row in array]
+        is_tensor = hasattr(array, "requires_grad")
+        numbers = numpy.asanyarray(array.numpy(force=True) if is_tensor else array)
+        return [numbers[index, ...] for index in range(len(numbers))]  # With `...`, a single number stays an array.
+    # Callers expect lists or tuples, which may be nested.
+    for member in wanted:
+        if member.form in (Form.LIST, Form.RUN, Form.TUPLE) and member.arguments:
+            container = list if member.form is Form.LIST else tuple
+            return [container(_rows(row, member.arguments[0])) for row in array]
     return list(array)
 
 
@@ -251,20 +258,22 @@ def item_annotations(hints: Mapping[str, Any], method: str) -> dict[str, Any]:
     Raises:
         ConfigError: an annotation is not a list.
     """
-    found = {}
+    items = {}
     for name, hint in hints.items():
         if typing.get_origin(hint) is typing.Annotated:
             raise ConfigError(f"{method}: {name!r}: put Annotated inside the list, where it describes one item")
         # If the result is an array, each call gets one row, which is an array too.
         if name == "self" or (name == "return" and _is_array_class(strip(hint))):
-            found[name] = hint  # each call gets a row of the array
+            items[name] = hint
             continue
-        item = (*typing.get_args(hint), Any)[0]
-        if (typing.get_origin(hint) or hint) not in _LISTS or is_stream(item):
+        type_arguments = typing.get_args(hint)
+        item = type_arguments[0] if type_arguments else Any
+        container = typing.get_origin(hint) or hint
+        if container not in _LISTS or is_stream(item):
             place = "the result" if name == "return" else f"parameter {name!r}"
             raise ConfigError(f"{method}: {place}: {show(hint)} is not a list of values, one for each call of a batch")
-        found[name] = _without_exceptions(item) if name == "return" else item
-    return found
+        items[name] = _without_exceptions(item) if name == "return" else item
+    return items
 
 
 def _is_array_class(annotation: Any) -> bool:

@@ -35,8 +35,9 @@ def default_of(parameter: inspect.Parameter) -> Any:
         return attrs.Factory(default.default_factory)
     if default.is_required():
         return Requirement.REQUIRED
-    # pydantic copies a default that can be modified.
-    return default.default if default.get_default() is default.default else attrs.Factory(default.get_default)
+    # `get_default` returns a copy if the default is mutable. Then each call must get a copy of its own.
+    is_immutable = default.get_default() is default.default
+    return default.default if is_immutable else attrs.Factory(default.get_default)
 
 
 def misplaced(function: Callable[..., Any], method: MethodDefinition) -> str | None:
@@ -45,50 +46,74 @@ def misplaced(function: Callable[..., Any], method: MethodDefinition) -> str | N
     That happens if an override lists the parameters of the contract in a different order.
     """
     declared = list(signature_of(function).parameters.values())[1:]
-    own = [one.name for one in declared if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
-    names = method.names
-    if hasattr(function, "__wrapped__"):  # a decorator may add arguments, so only the order is known
-        own, names = [name for name in own if name in names], tuple(name for name in names if name in own)
-    by_position = len(names) if method.first_keyword is None else method.first_keyword
-    for position, name in enumerate(own):
-        if name in names and names.index(name) != position and min(names.index(name), position) < by_position:
+    positional_kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+    own_names = [parameter.name for parameter in declared if parameter.kind in positional_kinds]
+    contract_names = method.names
+    if hasattr(function, "__wrapped__"):
+        # A decorator may add arguments, so only the order of the common parameters can be compared.
+        own_names = [name for name in own_names if name in contract_names]
+        contract_names = tuple(name for name in contract_names if name in own_names)
+    n_positional = len(contract_names) if method.first_keyword is None else method.first_keyword
+    for position, name in enumerate(own_names):
+        if name not in contract_names:
+            continue
+        contract_position = contract_names.index(name)
+        # The order only matters for arguments that are passed by position.
+        if contract_position != position and min(contract_position, position) < n_positional:
             return name
     return None
 
 
 def by_position(function: Callable[..., Any], method: MethodDefinition) -> Callable[..., Any]:
-    """Return a function that takes the arguments of a method by position, and calls a bound implementation."""
-    own, names = signature_of(function).parameters, method.names
-    keywords = [at for at, name in enumerate(names) if name in own and own[name].kind is inspect.Parameter.KEYWORD_ONLY]
-    first = min([len(names) if method.first_keyword is None else method.first_keyword, *keywords])
-    defaults = _defaults(own, method)
-    if first == len(names) and not defaults:
+    """Return a function that takes the arguments of a method by position, and calls its bound implementation."""
+    own_parameters = signature_of(function).parameters
+    names = method.names
+    keyword_only_positions = [
+        position
+        for position, name in enumerate(names)
+        if name in own_parameters and own_parameters[name].kind is inspect.Parameter.KEYWORD_ONLY
+    ]
+    first_in_contract = len(names) if method.first_keyword is None else method.first_keyword
+    first_by_name = min([first_in_contract, *keyword_only_positions])
+    defaults = _explicit_defaults(own_parameters, method)
+    if first_by_name == len(names) and not defaults:
         return function
 
     @functools.wraps(function)
     def call(*args: Any) -> Any:
         omitted = {name: defaults[name].make_default() for name in names[len(args) :] if name in defaults}
-        return function(*args[:first], **dict(zip(names[first:], args[first:], strict=False)), **omitted)
+        by_name = dict(zip(names[first_by_name:], args[first_by_name:], strict=False))
+        return function(*args[:first_by_name], **by_name, **omitted)
 
     return call
 
 
 def with_own_defaults(function: Callable[..., Any], method: MethodDefinition) -> list[Parameter]:
-    """Return the parameters of a method, with the defaults of an implementation where that has one."""
-    own = signature_of(function).parameters
-    defaults = {name: default_of(one) for name, one in own.items() if one.default is not one.empty}
-    return [attrs.evolve(one, default=defaults.get(one.name, one.default)) for one in method.parameters]
+    """Return the parameters of a method, with the default of the implementation wherever that has one."""
+    own_defaults = {
+        name: default_of(parameter)
+        for name, parameter in signature_of(function).parameters.items()
+        if parameter.default is not parameter.empty
+    }
+    return [
+        attrs.evolve(parameter, default=own_defaults.get(parameter.name, parameter.default))
+        for parameter in method.parameters
+    ]
 
 
-def _defaults(own: Mapping[str, inspect.Parameter], method: MethodDefinition) -> dict[str, Parameter]:
-    """Return the optional parameters to which Python would not give the right default."""
-    found = {}
+def _explicit_defaults(
+    own_parameters: Mapping[str, inspect.Parameter], method: MethodDefinition
+) -> dict[str, Parameter]:
+    """Return the optional parameters whose default we must pass, because Python would not supply the right one."""
+    named_kinds = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
+    explicit = {}
     for parameter in method.parameters:
-        one = own.get(parameter.name)
-        if one is None or one.kind not in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY) or parameter.is_required:
+        own_parameter = own_parameters.get(parameter.name)
+        if own_parameter is None or own_parameter.kind not in named_kinds or parameter.is_required:
             continue
-        if default_of(one) is Requirement.REQUIRED:
-            found[one.name] = parameter
-        elif is_field_info(one.default):
-            found[one.name] = attrs.evolve(parameter, default=default_of(one))
-    return found
+        if default_of(own_parameter) is Requirement.REQUIRED:
+            explicit[parameter.name] = parameter  # Only the contract has a default.
+        elif is_field_info(own_parameter.default):
+            # Python would pass the `Field` object itself, instead of the value in it.
+            explicit[parameter.name] = attrs.evolve(parameter, default=default_of(own_parameter))
+    return explicit

@@ -29,7 +29,7 @@ import os
 import re
 import sys
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
@@ -121,18 +121,31 @@ def note_start() -> None:
 
 
 def code_of(services: Iterable[object], *, is_worker: bool = False) -> Code | None:
-    """Return the code of this process; None if none of these service objects belongs to the application."""
-    own = [each for each in services if type(each).__module__.partition(".")[0] != "rpcnet"]
-    if not own:
+    """Return the code of this process; None if none of the service objects belongs to the application.
+
+    Args:
+        services: the service objects that the process serves.
+        is_worker: whether this is a worker process, which has only just imported the application.
+    """
+    app_services = [service for service in services if type(service).__module__.partition(".")[0] != "rpcnet"]
+    if not app_services:
         return None
-    packages = {type(each).__module__.partition(".")[0] for each in own}
+    packages = {type(service).__module__.partition(".")[0] for service in app_services}
     files = {}
     for name in _own_modules(packages):
-        if (source := _source_of(name)) is not None:
-            if is_worker and _began_at < source.stamp[-1] <= time.time_ns():  # it may have imported either version
-                source = _sources[name] = source._replace(digest=_digest(source.digest.encode()), stamp=())
-            files[_file_of(name)] = source.digest
-    places = {definition_of(each).name: f"{_file_of(type(each).__module__)}:{type(each).__qualname__}" for each in own}
+        source = _source_of(name)
+        if source is None:
+            continue
+        if is_worker and _began_at < source.stamp[-1] <= time.time_ns():
+            # The file was modified after the process had started, so the process may have imported either version.
+            # Give the file a digest that matches neither version.
+            source = source._replace(digest=_digest(source.digest.encode()), stamp=())
+            _sources[name] = source
+        files[_file_of(name)] = source.digest
+    places = {
+        definition_of(service).name: f"{_file_of(type(service).__module__)}:{type(service).__qualname__}"
+        for service in app_services
+    }
     return Code(places, files)
 
 
@@ -143,22 +156,30 @@ def imported_digest(file: str) -> str | None:
 
 
 def imported_class(place: str) -> type | None:
-    """Return this program's copy of a class in ``Code.services``; None if it has not imported one."""
-    file, _, name = place.rpartition(":")
-    first, *inner = name.split(".")
-    found = _variables(_module_of(file)).get(first)
-    for part in inner:
-        found = vars(found).get(part) if isinstance(found, type) else None
-    return found if isinstance(found, type) else None
+    """Return this process's class for a value of another process's ``Code.services``; None if it is not imported."""
+    file, _, qualified_name = place.rpartition(":")
+    outermost, *nested = qualified_name.split(".")
+    value = _variables(_module_of(file)).get(outermost)
+    for part in nested:
+        value = vars(value).get(part) if isinstance(value, type) else None
+    return value if isinstance(value, type) else None
 
 
 def stamps() -> Stamps:
-    """Return what :func:`has_changed` needs, for the files that :func:`code_of` has read and the places around them."""
-    places = [each for each in map(str, sys.path) if _INSTALLED.search(each)]  # pip changes their times
-    found = {os.fsencode(path): _stamp(path) for path in (*places, *map(str, _records()))}
-    if link := os.environ.get("PWD"):  # it may lead to the next release; its time only shows that jobs write files
-        found[os.fsencode(link)] = _stamp(link)[:1]
-    return found | {os.fsencode(source_of(each.path)): each.stamp or (-1,) for each in _sources.values()}
+    """Return the stamps of everything that decides which code this process has imported, for :func:`has_changed`."""
+    # Installing or removing a package changes the modification time of site-packages, or a RECORD.
+    package_directories = [entry for entry in map(str, sys.path) if _INSTALLED.search(entry)]
+    result: dict[bytes, Sequence[int]] = {
+        os.fsencode(path): _stamp(path) for path in (*package_directories, *map(str, _records()))
+    }
+    if working_directory := os.environ.get("PWD"):
+        # This may be a link that a deployment points to the next release. Only its inode is compared, because its
+        # modification time also changes when jobs write files there.
+        result[os.fsencode(working_directory)] = _stamp(working_directory)[:1]
+    for source in _sources.values():
+        # No file has the inode -1, so a file whose imported version is unknown always counts as changed.
+        result[os.fsencode(source_of(source.path))] = source.stamp or (-1,)
+    return result
 
 
 def has_changed(earlier: Stamps) -> bool:
@@ -187,34 +208,38 @@ def _own_modules(packages: set[str]) -> list[str]:
             return True
         return os.path.normpath(path) in recorded or _INSTALLED.search(os.path.realpath(path)) is not None
 
-    def names() -> Iterator[tuple[bool, str]]:
-        for name in list(sys.modules):
-            if isinstance(path := _variables(name).get("__file__"), str):
-                package = _imported_as(name).partition(".")[0]
-                if (is_served := name.partition(".")[0] in packages) or not is_library(package, path):
-                    yield not is_served, name
-
-    return [name for _, name in sorted(names())[:MAX_FILES]]
+    in_packages: list[str] = []
+    elsewhere: list[str] = []
+    for name in list(sys.modules):
+        path = _variables(name).get("__file__")
+        if not isinstance(path, str):
+            continue
+        if name.partition(".")[0] in packages:
+            in_packages.append(name)
+        elif not is_library(_imported_as(name).partition(".")[0], path):
+            elsewhere.append(name)
+    return (sorted(in_packages) + sorted(elsewhere))[:MAX_FILES]
 
 
 def _records() -> list[Path]:
-    """Return the lists of the files that were installed outside of ``site-packages``, as by ``pip --target``."""
-    found: list[Path] = []
+    """Return the ``RECORD`` of each package that is installed outside of ``site-packages``, as by ``pip --target``."""
+    records: list[Path] = []
     for entry in map(str, sys.path):
         if not _INSTALLED.search(entry):
             with suppress(OSError, ValueError):
-                found += Path(entry).absolute().glob("*.dist-info/RECORD")
-    return found
+                records += Path(entry).absolute().glob("*.dist-info/RECORD")
+    return records
 
 
 def _recorded_files() -> set[str]:
-    found: set[str] = set()
+    """Return the paths of the Python files that are installed outside of ``site-packages``."""
+    paths: set[str] = set()
     for record in _records():
         with suppress(OSError):
             root = record.parents[1]
             files = _RECORDED_MODULE.findall(record.read_text("utf-8", "replace"))
-            found.update(os.path.normpath(f"{root}/{file}") for file in files)
-    return found
+            paths.update(os.path.normpath(f"{root}/{file}") for file in files)
+    return paths
 
 
 def _variables(module: str) -> Mapping[str, Any]:
@@ -267,13 +292,16 @@ def _digest_of_source(text: bytes) -> str:
     return _digest(_MAIN_BLOCK.sub(b"", blurred).rstrip())
 
 
-def _blur_unless_main(found: re.Match[bytes]) -> bytes:
-    if found[0][1:-1] == b"__main__":
-        return found[0]
-    value = 0
-    for byte in found[0]:
-        value = (value * _BASE + byte) % _SECRET_VALUES
-    return (b"#%d" if found[0].startswith(b"#") else b'"%d"') % value  # only a comment continues the main block
+def _blur_unless_main(match: re.Match[bytes]) -> bytes:
+    """Return the checksum that replaces a comment, a string or a number."""
+    literal = match[0]
+    if literal[1:-1] == b"__main__":
+        return literal  # _MAIN_BLOCK has to find this string afterwards.
+    checksum = 0
+    for byte in literal:
+        checksum = (checksum * _BASE + byte) % _SECRET_VALUES
+    # A comment must remain a comment, because at the start of a line it continues the main block, and a string ends it.
+    return (b"#%d" if literal.startswith(b"#") else b'"%d"') % checksum
 
 
 def _digest(data: bytes) -> str:

@@ -56,8 +56,13 @@ def awaitable(function: Any, *, asyncio: bool) -> Any:
 
 
 def hidden_functions(member: object, name: str, depth: int = _MAX_DECORATORS) -> Iterator[Callable[..., Any]]:
-    """Yield the functions with a qualified name that the wrappers of a class's member refer to."""
-    for inner in referents(member) if depth else ():
+    """Yield the functions with the qualified name ``name`` that are hidden inside the wrappers of a class's member.
+
+    The search follows the references of at most ``depth`` nested wrappers.
+    """
+    if not depth:
+        return
+    for inner in referents(member):
         if isinstance(inner, types.FunctionType) and inner.__qualname__ == name:
             yield inner
         if callable(inner) and not isinstance(inner, type):

@@ -177,8 +177,9 @@ class MethodDefinition:
 
     @property
     def least_arguments(self) -> int:
-        """How many arguments every call sends: all up to the last required one."""
-        return max((number for number, one in enumerate(self.parameters, 1) if one.is_required), default=0)
+        """How many arguments every call sends: all arguments up to the last required one."""
+        required = (number for number, parameter in enumerate(self.parameters, 1) if parameter.is_required)
+        return max(required, default=0)
 
     @property
     def full_name(self) -> str:

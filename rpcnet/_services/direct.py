@@ -81,27 +81,37 @@ def direct(function: Callable[..., Any], *, streams: bool | None = None) -> Call
             streams = answers_with_stream(function)
         start = functools.partial(function, *args, **kwargs)
         is_plain = not streams or streams_from_thread(function)
-        if is_plain and _in_plain_code():
+        if is_plain and _caller_cannot_await():
             return start()
         if not streams:
             return _in_thread(start)
         if in_asyncio_task():
             return _in_asyncio(start, streams=True)
-        return Block(values_from_thread(_with_plain_streams(start)) if is_plain else _open(start), usage)
+        if is_plain:
+            return Block(values_from_thread(_with_plain_streams(start)), usage)
+        return Block(_open_in_new_task(start), usage)
 
     setattr(call, _WRITTEN, (call, function))
     return call
 
 
-def _in_plain_code() -> bool:
-    return not in_event_loop() and (threading.current_thread() is not threading.main_thread() or is_worker_thread())
+def _caller_cannot_await() -> bool:
+    """Return whether the current code is synchronous for certain; see the last two rules of this file."""
+    if in_event_loop():
+        return False
+    return threading.current_thread() is not threading.main_thread() or is_worker_thread()
+
+
+def _has_async_argument(call: functools.partial[Any]) -> bool:
+    """Return whether one of the arguments of a call is an async stream."""
+    return any(isinstance(value, AsyncIterable) for value in (*call.args, *call.keywords.values()))
 
 
 async def _in_thread(start: functools.partial[Any]) -> Any:
     """Run a plain function in a thread of whichever event loop awaits it."""
     if in_asyncio_task():
         return await _in_asyncio(start, streams=False)
-    if any(isinstance(value, AsyncIterable) for value in (*start.args, *start.keywords.values())):
+    if _has_async_argument(start):
         return await run_with_portal(_with_plain_streams(start))
     return await run_in_thread(start)
 
@@ -110,7 +120,7 @@ def _in_asyncio(start: functools.partial[Any], *, streams: bool) -> Any:
     """Make a local call from an asyncio task. Return a context manager for a stream, and otherwise a coroutine."""
     if streams and not streams_from_thread(start.func):
         return _open_in_this_task(start)
-    if streams or any(isinstance(value, AsyncIterable) for value in (*start.args, *start.keywords.values())):
+    if streams or _has_async_argument(start):
         raise RuntimeError(
             f"{start.func.__qualname__} is a plain def with a stream: from asyncio, call it through a stub"
         )
@@ -134,13 +144,15 @@ def written(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def is_covered(function: Callable[..., Any]) -> bool:
-    """Return whether another decorator was applied after the wrapper, and hides it."""
-    return getattr(function, _WRITTEN, (function,))[0] is not function
+    """Return whether another decorator was applied on top of the wrapper of :func:`direct`, and so hides it."""
+    wrapper, _ = getattr(function, _WRITTEN, (function, None))
+    return wrapper is not function
 
 
 def answers_with_stream(function: Callable[..., Any]) -> bool | None:
     """Return whether a function's result is a stream; None if its annotation contains an undefined name."""
-    if inspect.isasyncgenfunction(_acting(function)) or inspect.isgeneratorfunction(_acting(function)):
+    deciding = _deciding_function(function)
+    if inspect.isasyncgenfunction(deciding) or inspect.isgeneratorfunction(deciding):
         return True
     try:
         return is_stream(_result_of(function))
@@ -153,15 +165,21 @@ def streams_from_thread(function: Callable[..., Any]) -> bool:
     if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
         return False
     try:
-        return inspect.isgeneratorfunction(_acting(function)) or is_plain_stream(_result_of(function))
+        return inspect.isgeneratorfunction(_deciding_function(function)) or is_plain_stream(_result_of(function))
     except NameError:
         return False
 
 
-def _acting(function: Callable[..., Any]) -> Any:
-    """Return the function that shows whether a result is a stream: without an annotation, that below the decorators."""
-    is_known = "return" in own_annotations(function) or inspect.isgeneratorfunction(function)
-    return function if is_known or inspect.isasyncgenfunction(function) else inspect.unwrap(function)
+def _deciding_function(function: Callable[..., Any]) -> Any:
+    """Return the function that shows whether the result of a decorated method is a stream.
+
+    That is the outermost wrapper if it has a return annotation or is a generator itself. Otherwise it is the function
+    below all decorators.
+    """
+    is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+    if "return" in own_annotations(function) or is_generator:
+        return function
+    return inspect.unwrap(function)
 
 
 def _result_of(function: Callable[..., Any]) -> Any:
@@ -191,38 +209,47 @@ def _with_plain_streams(call: functools.partial[Any]) -> Callable[[Portal], Any]
 
 
 @asynccontextmanager
-async def _open(start: Callable[[], Any]) -> AsyncIterator[AsyncIterator[Any]]:
+async def _open_in_new_task(start: Callable[[], Any]) -> AsyncIterator[AsyncIterator[Any]]:
+    """Run an async generator in a child task, and yield an iterator over its values.
+
+    The nursery would wrap errors in an exception group. So they are caught, and raised after the nursery has closed.
+    """
     values = _Values()
-    failure: BaseException | None = None
-    ending: BaseException | None = None
+    block_error: BaseException | None = None
+    generator_error: BaseException | None = None
     try:
         async with trio.open_nursery() as nursery:
             await nursery.start(values.run, start)
             try:
                 yield values
             except BaseException as error:  # noqa: BLE001 - raised again below, outside the nursery
-                failure = error
+                block_error = error
             values.leave()
             nursery.cancel_scope.cancel("the stream was left")
     except BaseExceptionGroup as group:
-        ending = group.exceptions[0]  # the only child's, from its start or its end
+        generator_error = group.exceptions[0]  # The only child has failed while it started or closed the generator.
     except trio.Cancelled as cancelled:
-        failure = failure or cancelled
+        block_error = block_error or cancelled
+    # If there are both errors, the generator's is raised, with the error of the block as its context.
     try:
-        if failure is not None:
-            raise failure
+        if block_error is not None:
+            raise block_error
     finally:
-        if ending is not None:
-            raise ending
+        if generator_error is not None:
+            raise generator_error
 
 
 class _Values(AsyncIterator[Any]):
     """The values of one stream. The reader sends a request for each value, and the generator's task replies."""
 
     def __init__(self) -> None:
-        self._ask, self._asked = trio.open_memory_channel[None](1)
-        self._give, self._given = trio.open_memory_channel[tuple[Any, Exception | None]](1)
-        self._is_asked = self._is_read = self._is_over = False
+        self._send_request, self._requests = trio.open_memory_channel[None](1)
+        # A reply is (value, None) or (None, error).
+        self._send_reply, self._replies = trio.open_memory_channel[tuple[Any, Exception | None]](1)
+        self._has_open_request = False
+        """Whether a reply is still due. It may be for an earlier read, which was cancelled."""
+        self._has_reader = False
+        self._is_over = False
 
     def leave(self) -> None:
         """Stop giving values to readers."""
@@ -230,20 +257,20 @@ class _Values(AsyncIterator[Any]):
 
     async def __anext__(self) -> Any:
         """Return the next value. A checkpoint; cancelling it loses no value."""
-        if self._is_read:
+        if self._has_reader:
             raise trio.BusyResourceError("another task reads this stream")
         if self._is_over:
             await trio.lowlevel.checkpoint()
             raise StopAsyncIteration
-        if not self._is_asked:
-            self._ask.send_nowait(None)
-            self._is_asked = True
-        self._is_read = True
+        if not self._has_open_request:
+            self._send_request.send_nowait(None)
+            self._has_open_request = True
+        self._has_reader = True
         try:
-            value, error = await self._given.receive()
+            value, error = await self._replies.receive()
         finally:
-            self._is_read = False
-        self._is_asked = False
+            self._has_reader = False
+        self._has_open_request = False
         if error is not None:
             self._is_over = True
             raise error
@@ -257,12 +284,12 @@ class _Values(AsyncIterator[Any]):
             iterator = await _begin(start)
             try:
                 task_status.started()
-                async for _ in self._asked:
-                    self._give.send_nowait((await anext(iterator), None))
-            except Exception as error:  # the reader gets it, including StopAsyncIteration
+                async for _ in self._requests:
+                    self._send_reply.send_nowait((await anext(iterator), None))
+            except Exception as error:
                 if self._is_over:
-                    raise
-                self._give.send_nowait((None, error))
+                    raise  # The reader has left, so the error is raised at the end of its block.
+                self._send_reply.send_nowait((None, error))  # The error may also be StopAsyncIteration.
             finally:
                 scope.deadline = trio.current_time() + CLOSE_TIMEOUT
                 scope.shield = True

@@ -72,12 +72,16 @@ class _NamedCategory(type):
 
 
 def _name_of(category: type) -> str:
-    return f"{MAIN if category.__module__ == MAIN_IN_WORKER else category.__module__}:{category.__qualname__}"
+    """Return ``"module:name"`` for a class. The name of the script's module is the same in every process."""
+    module = MAIN if category.__module__ == MAIN_IN_WORKER else category.__module__
+    return f"{module}:{category.__qualname__}"
 
 
 def _current_filters() -> list[WarningFilter]:
-    def pattern(part: Any) -> str:  # Python's default filters have a plain string, which must match exactly
-        return rf"{re.escape(part)}\Z" if isinstance(part, str) else str(getattr(part, "pattern", ""))
+    def pattern(part: Any) -> str:
+        if isinstance(part, str):  # Python's default filters have a plain string, which must match exactly.
+            return rf"{re.escape(part)}\Z"
+        return str(getattr(part, "pattern", ""))  # A compiled pattern, or None.
 
     return [
         WarningFilter(action, pattern(message), _name_of(category), pattern(module), line)
@@ -106,29 +110,33 @@ class Inheritance:
     def of_this_program(cls, script: Script | None, *, with_warning_filters: bool) -> Self:
         """Return the current state."""
         multiprocessing = sys.modules.get("multiprocessing")
+        argv = sys.argv[:1] if is_rpcnet_command() else sys.argv
         return cls(
             script=script,
-            argv=[os.fsencode(str(each)) for each in (sys.argv[:1] if is_rpcnet_command() else sys.argv)],
+            argv=[os.fsencode(str(argument)) for argument in argv],
             start_method=_chosen_start_method(),
             authkey=None if multiprocessing is None else bytes(multiprocessing.current_process().authkey),
             warning_filters=_current_filters() if with_warning_filters else (),
         )
 
     def as_data(self) -> dict[str, Any]:
-        """Return its fields, for CBOR. A worker process of an older release would refuse an empty layout."""
-        return attrs.asdict(self, recurse=False, filter=lambda field, value: field.name != "layout" or bool(value))
+        """Return the fields as a dict, which can be serialized as CBOR."""
+        data = attrs.asdict(self, recurse=False)
+        if not self.layout:
+            del data["layout"]  # A worker process of an older release would refuse this field.
+        return data
 
     @classmethod
     def from_data(cls, data: Mapping[str, Any]) -> Self:
         """Undo :meth:`as_data`."""
-        script = data["script"] and Script(*data["script"])
-        filters = [WarningFilter(*each) for each in data.get("warning_filters", ())]
+        script = Script(*data["script"]) if data["script"] else None
+        filters = [WarningFilter(*fields) for fields in data.get("warning_filters", ())]
         return cls(**{**data, "script": script, "warning_filters": filters})
 
     @contextmanager
     def applied(self) -> Iterator[None]:
-        """Give this process the state, around a block that imports the application."""
-        sys.argv[:] = [os.fsdecode(each) for each in self.argv] or sys.argv[:1]
+        """Give this process the inherited state. The body of the ``with`` block imports the application."""
+        sys.argv[:] = [os.fsdecode(argument) for argument in self.argv] or sys.argv[:1]
         if self.layout:
             install_layout(self.layout)
         if self.authkey is not None:
@@ -137,7 +145,7 @@ class Inheritance:
             multiprocessing.current_process().authkey = self.authkey
         if self.start_method is not None:
             _allow_repetition(self.start_method)
-        before = _current_filters()
+        filters_before_import = _current_filters()
         yield
         # The application has been imported. It may have chosen a start method itself.
         if self.start_method is not None and _chosen_start_method() is None:
@@ -145,10 +153,12 @@ class Inheritance:
 
             multiprocessing.set_start_method(self.start_method, force=True)
         if self.warning_filters:
-            of_imports = takewhile(lambda each: each not in before, _current_filters())
-            only_here = [each for each in of_imports if each not in self.warning_filters]
-            for each in reversed([*only_here, *self.warning_filters]):
-                each.install()
+            # New filters are at the front of the list. A filter that the import has added only in this process keeps
+            # its precedence over the inherited filters.
+            added_by_import = takewhile(lambda entry: entry not in filters_before_import, _current_filters())
+            only_here = [entry for entry in added_by_import if entry not in self.warning_filters]
+            for entry in reversed([*only_here, *self.warning_filters]):
+                entry.install()
 
 
 def _allow_repetition(inherited: str) -> None:
@@ -161,9 +171,12 @@ def _allow_repetition(inherited: str) -> None:
     original = multiprocessing.set_start_method
 
     def set_start_method(method: str | None, force: bool = False) -> None:  # noqa: FBT001, FBT002 - as the original
-        original(method, force or method == inherited == _chosen_start_method())
+        is_repetition = method == inherited == _chosen_start_method()
+        original(method, force or is_repetition)
 
-    set_start_method.__module__, set_start_method.__qualname__ = "multiprocessing", "set_start_method"  # for pickle
+    # With these names, pickle finds the function.
+    set_start_method.__module__ = "multiprocessing"
+    set_start_method.__qualname__ = "set_start_method"
     multiprocessing.set_start_method = set_start_method
 
 
@@ -175,7 +188,8 @@ def _chosen_start_method() -> str | None:
     if (multiprocessing := sys.modules.get("multiprocessing")) is None:
         return None
     method: str | None = multiprocessing.get_start_method(allow_none=True)
-    return None if method == multiprocessing.get_all_start_methods()[0] else method
+    default = multiprocessing.get_all_start_methods()[0]
+    return None if method == default else method
 
 
 def is_rpcnet_command() -> bool:

@@ -85,7 +85,8 @@ class KeyRule:
         for name in path[1:]:
             if value is _OMITTED:
                 break
-            value, step = _field(value, name), step + 1
+            value = _field(value, name)
+            step += 1
         return self.defaults[step] if value is _OMITTED else value
 
 
@@ -93,7 +94,8 @@ def key_text(value: object) -> str | None:
     """Return a key as a string; None if the value is None, or has a type that cannot be a key."""
     if type(value) is str:
         return value
-    match value := python_number(value):
+    value = python_number(value)  # A NumPy integer counts as an int.
+    match value:
         case enum.Enum():
             return key_text(value.value)
         case str():
@@ -166,9 +168,10 @@ def key_rule(key: object, threshold: int, parameters: Mapping[str, tuple[Any, An
         if step:
             choices = _fields_in(annotation, f"{where}: {owner}")
         if name not in choices:
-            missing = (
-                f"{owner} has no field {name!r}" if step else f"there is no parameter {name!r} that is not a stream"
-            )
+            if step:
+                missing = f"{owner} has no field {name!r}"
+            else:
+                missing = f"there is no parameter {name!r} that is not a stream"
             raise ConfigError(f"{where}: {missing}; choose from: {', '.join(choices) or 'nothing'}")
         annotation, default = choices[name]
         defaults.append(_default_key(default, path[step + 1 :]))
@@ -193,11 +196,12 @@ def _members(annotation: Any) -> list[Any]:
 
 
 def _fields_in(annotation: Any, where: str) -> dict[str, tuple[Any, Any]]:
-    """Return the annotation and the default of each field of a class, which may be optional."""
-    first, *others = [one for one in map(describe, _members(annotation)) if one.type is not _NONE] or [describe(Any)]
+    """Return the annotation and the default of each field of a class. The annotation may also be ``Class | None``."""
+    members = [member for member in map(describe, _members(annotation)) if member.type is not _NONE]
+    first = members[0] if members else describe(Any)
     if is_message_type(first.type):
         raise ConfigError(f"{where} is a protobuf message, whose fields cannot be keys; add a parameter for the key")
-    if others or first.form is not Form.CLASS or is_root_model(first.type):
+    if len(members) > 1 or first.form is not Form.CLASS or is_root_model(first.type):
         raise ConfigError(f"{where} is {show(annotation)}, which is not one class with fields")
     return {name: (field.annotation, field.default) for name, field in fields_of(first).items()}
 
@@ -205,8 +209,12 @@ def _fields_in(annotation: Any, where: str) -> dict[str, tuple[Any, Any]]:
 def _can_be_key(annotation: Any) -> bool:
     """Return whether the values of an annotation, apart from None, are all sent as a bare string, integer or bytes."""
     members = _members(annotation)
-    is_plain = all(
-        one.form in (Form.PLAIN, Form.ENUM, Form.LITERAL) or one.type is uuid.UUID for one in map(describe, members)
+    is_simple = all(
+        member.form in (Form.PLAIN, Form.ENUM, Form.LITERAL) or member.type is uuid.UUID
+        for member in map(describe, members)
     )
-    sent = {kind for member in members for kind in wire_types(member)} - {_NONE} if is_plain else set()
-    return bool(sent) and sent <= {str, int, bytes} and not union_tags(members)
+    if not is_simple:
+        return False
+    sent_types = {kind for member in members for kind in wire_types(member)} - {_NONE}
+    # A union whose members look alike on the wire is sent with a tag, and then the value is no longer bare.
+    return bool(sent_types) and sent_types <= {str, int, bytes} and not union_tags(members)

@@ -25,5 +25,6 @@ async def without_asyncio(main: Callable[[], Awaitable[T]]) -> T:
 
 
 def is_asyncio_imported_late() -> bool:
-    """Return whether an asyncio service was declared inside :func:`without_asyncio`."""
-    return len(asyncio_services) > _declared_at_start.get(len(asyncio_services))
+    """Return whether an asyncio service was declared inside :func:`without_asyncio`; always False outside of it."""
+    declared_now = len(asyncio_services)
+    return declared_now > _declared_at_start.get(declared_now)

@@ -58,8 +58,8 @@ class Layout(NamedTuple):
         return _moved(path, self.homes) or path
 
     def in_copy(self, path: str) -> str:
-        """Undo :meth:`at_home`; empty if the path is in no home."""
-        return _moved(path, [pair[::-1] for pair in self.homes])
+        """Translate a path in a home to the same path in the copy; empty if the path is in no home."""
+        return _moved(path, [(home, copied) for copied, home in self.homes])
 
 
 current: Layout | None = None
@@ -69,13 +69,17 @@ current: Layout | None = None
 def install(text: str) -> None:
     """Set the layout of this process, given as JSON, and make imports follow it."""
     global current  # noqa: PLW0603 - it describes the process, like sys.path
-    layout = current = Layout(*json.loads(text))
+    layout = Layout(*json.loads(text))
+    current = layout
 
     def finder(entry: str) -> _Finder:
-        for directory in (layout.in_copy(os.path.abspath(entry)), entry * entry.startswith(layout.copy)):
-            if os.path.isdir(directory):
-                return _Finder(entry, directory, layout)
-        raise ImportError(entry)
+        """Return the finder for an entry of ``sys.path``, or of the ``__path__`` of a package."""
+        copied = layout.in_copy(os.path.abspath(entry))
+        if os.path.isdir(copied):  # The entry is in a home, and has a copy.
+            return _Finder(entry, copied, layout)
+        if entry.startswith(layout.copy) and os.path.isdir(entry):  # The entry is in the copy itself.
+            return _Finder(entry, entry, layout)
+        raise ImportError(entry)  # This makes Python try the next path hook.
 
     if layout.homes:
         sys.path_hooks.insert(0, finder)
@@ -83,12 +87,19 @@ def install(text: str) -> None:
 
 
 def source_of(path: str) -> str:
-    """Return the file from which a module with a ``__file__`` was loaded."""
-    return copied if current is not None and os.path.isfile(copied := current.in_copy(path)) else path
+    """Return the file from which a module was really loaded, given its ``__file__``."""
+    if current is None:
+        return path
+    copied = current.in_copy(path)
+    return copied if os.path.isfile(copied) else path
 
 
 def _moved(path: str, pairs: Iterable[Sequence[str]]) -> str:
-    return next((new + path[len(old) :] for old, new in pairs if f"{path}/".startswith(f"{old}/")), "")
+    """Replace the directory at the start of a path, by the first pair ``(old, new)`` that fits; empty if none fits."""
+    for old, new in pairs:
+        if f"{path}/".startswith(f"{old}/"):
+            return new + path[len(old) :]
+    return ""
 
 
 def in_file(code: CodeType, path: str) -> CodeType:

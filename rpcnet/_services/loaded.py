@@ -95,13 +95,18 @@ class Loader:
     """Whether a handler that waits for a value always lets other handlers run; see :func:`loaded`."""
 
     def manager(self, start: Callable[[], Any]) -> Any:
-        """Return a context manager, async like the method, that opens the value, given a call of the method."""
-        if self.is_generator:
-            started = start()
-            if isinstance(started, (AbstractContextManager, AbstractAsyncContextManager)):  # by @contextmanager
-                return started
-            return (asynccontextmanager if self.is_async else contextmanager)(lambda: started)()
-        return _awaiting(start) if self.is_async else nullcontext(start())
+        """Return a context manager that opens the value and closes it again. It is async if the method is async.
+
+        Args:
+            start: calls the original method with its arguments.
+        """
+        if not self.is_generator:
+            return _awaiting(start) if self.is_async else nullcontext(start())
+        started = start()
+        if isinstance(started, (AbstractContextManager, AbstractAsyncContextManager)):
+            return started  # The method is already decorated with @contextmanager.
+        as_manager = asynccontextmanager if self.is_async else contextmanager
+        return as_manager(lambda: started)()
 
 
 @asynccontextmanager
@@ -170,7 +175,7 @@ class LoadedValue(Generic[T_co]):
     async def __aenter__(self) -> T_co:
         """Wait for the value, in Trio or asyncio. A checkpoint only if it waits."""
         cache = self._cache()
-        self._block = self._alone() if cache is None else cache.use_async(self._key, self._start)
+        self._block = self._uncached() if cache is None else cache.use_async(self._key, self._start)
         value: T_co = await self._block.__aenter__()
         return value
 
@@ -181,7 +186,8 @@ class LoadedValue(Generic[T_co]):
         await block.__aexit__(None, None, None)
 
     @asynccontextmanager
-    async def _alone(self) -> AsyncIterator[Any]:
+    async def _uncached(self) -> AsyncIterator[Any]:
+        """Open a value for this block alone."""
         if self._loader.is_async:
             async with self._loader.manager(self._start) as value:
                 yield value
@@ -250,7 +256,7 @@ def _returning_blocks(loader: Loader) -> Callable[..., LoadedValue[Any]]:
     name = loader.function.__qualname__
     signature = signature_of(loader.function)
     kinds = [parameter.kind for parameter in signature.parameters.values()]
-    if not kinds or kinds[0] > inspect.Parameter.POSITIONAL_OR_KEYWORD:
+    if not kinds or kinds[0] not in (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD):
         raise ConfigError(f"{name}: the first parameter must be self")
     if inspect.Parameter.VAR_KEYWORD in kinds:
         raise ConfigError(f"{name}: **kwargs is not supported, because the arguments are the key of the value")
@@ -273,7 +279,14 @@ def _returning_blocks(loader: Loader) -> Callable[..., LoadedValue[Any]]:
 
 
 def loaders_of(cls: type) -> dict[Loader, str]:
-    """Return the methods with ``@loaded`` of a class and their names; overridden ones come first, for ``super()``."""
-    members = [item for base in reversed(cls.__mro__[:-1]) for item in vars(base).copy().items()]
-    marks = [(inspect.getattr_static(member, LOADER, None), name) for name, member in members]
-    return {loader: name for loader, name in marks if isinstance(loader, Loader)}
+    """Return the name of each method with ``@loaded`` in a class and its base classes, by its loader.
+
+    Overridden methods are included, because ``super()`` can still call them. They come before their overrides.
+    """
+    loaders: dict[Loader, str] = {}
+    for base in reversed(cls.__mro__[:-1]):  # All but `object`.
+        for name, member in vars(base).copy().items():
+            loader = inspect.getattr_static(member, LOADER, None)
+            if isinstance(loader, Loader):
+                loaders[loader] = name
+    return loaders

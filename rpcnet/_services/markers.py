@@ -44,13 +44,16 @@ def warn_of_unused_markers(service: object, definition: ServiceDefinition, middl
         middleware: the middleware that runs around the calls of the service.
     """
     if not definition.is_builtin:
-        problems = *_in_class(type(service), definition, middleware), *_beside(service)
-        for name, problem in dict(problems).items():
+        problems = (*_problems_in_class(type(service), definition, middleware), *_problems_outside_class(service))
+        for name, problem in dict(problems).items():  # The dict removes duplicates.
             log.warning("%s: %s", name, problem)
 
 
-def _in_class(cls: type, definition: ServiceDefinition, middleware: Sequence[object]) -> Iterator[tuple[str, str]]:
-    listed = {id(_function_of(each)) for each in middleware}
+def _problems_in_class(
+    cls: type, definition: ServiceDefinition, middleware: Sequence[object]
+) -> Iterator[tuple[str, str]]:
+    """Yield the name and the problem of each member of a service class whose decorator has no effect."""
+    installed = {id(_function_of(layer)) for layer in middleware}
     for base, name, member in _members(cls):
         where = f"{base.__name__}.{name}"
         inner = _unbound(member)
@@ -58,33 +61,44 @@ def _in_class(cls: type, definition: ServiceDefinition, middleware: Sequence[obj
         layers = [inner, *hidden_functions(member, f"{base.__qualname__}.{name}")]
         decorator = next(filter(None, map(_decorator_of, layers)), None)
         if _is_middleware(inner):
-            if id(_function_of(inner)) not in listed and not _is_mentioned(name, cls):  # as for a client of its own
+            # If the class mentions the middleware, it may use it for something else, such as a client of its own.
+            if id(_function_of(inner)) not in installed and not _is_mentioned(name, cls):
                 yield where, "it does not run for the service's calls: list it in middleware=, or use @around_calls"
         elif decorator == "@rpc" and name not in definition.methods:
             yield where, f"@rpc has no effect, because {definition.name} lacks this method: add @service to its class"
         elif decorator == "@batched" and name not in definition.methods:
             yield where, "@batched has no effect without @rpc above it"
-        elif (decorator == "@loaded" and not _has(member, LOADER)) or (
-            decorator == "@around_calls" and not (inspect.isfunction(member) and _decorator_of(member))
-        ):
+        elif _is_hidden(decorator, member):
             yield where, f"{decorator} has no effect below another decorator: put it on top of an ordinary method"
 
 
-def _beside(service: object) -> Iterator[tuple[str, str]]:
-    names = getattr(sys.modules.get(type(service).__module__), "__dict__", {})
-    classes = [type(service), *(each for each in list(names.values()) if issubclass(type(each), type))]
-    found = [
-        each
-        for each in list(names.values())
-        if _is_marked(each)
-        and each not in service_functions
-        and not any(each is member for cls in classes for *_, member in _members(cls))
-    ]
+def _is_hidden(decorator: str | None, member: object) -> bool:
+    """Return whether ``@loaded`` or ``@around_calls`` is below another decorator, where its mark is not found."""
+    if decorator == "@loaded":
+        return not _has(member, LOADER)
+    if decorator == "@around_calls":
+        return not (inspect.isfunction(member) and _decorator_of(member))
+    return False
+
+
+def _problems_outside_class(service: object) -> Iterator[tuple[str, str]]:
+    """Yield the name and the problem of each marked function near a service that belongs to no service class."""
+    module_globals = getattr(sys.modules.get(type(service).__module__), "__dict__", {})
+    module_values = list(module_globals.values())
+    classes = [type(service), *(value for value in module_values if issubclass(type(value), type))]
+
+    def is_method(function: object) -> bool:
+        return any(function is member for cls in classes for *_, member in _members(cls))
+
+    # Functions at the top level of the service's module. Such a function is fine if a class uses it as a method.
+    stray = [value for value in module_values if _is_marked(value) and value not in service_functions]
+    stray = [function for function in stray if not is_method(function)]
+    # Methods of the objects in the service's attributes, unless those objects are services themselves.
     for held in list(getattr(service, "__dict__", {}).values()):
         if not _has(type(held), "__rpcnet_service__"):
-            found += [member for *_, member in _members(type(held)) if _is_marked(member)]
-    for each in found:
-        yield each.__qualname__, f"{_decorator_of(each)} has no effect outside of a class with @service"
+            stray += [member for *_, member in _members(type(held)) if _is_marked(member)]
+    for function in stray:
+        yield function.__qualname__, f"{_decorator_of(function)} has no effect outside of a class with @service"
 
 
 def _members(cls: type) -> list[tuple[type, str, object]]:
@@ -129,5 +143,6 @@ def _is_mentioned(name: str, cls: type) -> bool:
 
 
 def _mentions(code: CodeType, name: str) -> bool:
-    values = (each.argval for each in dis.get_instructions(code))  # also the string in getattr(self, "name")
-    return any(_mentions(each, name) if isinstance(each, CodeType) else each == name for each in values)
+    """Return whether code, or a function nested in it, contains a name. The string in ``getattr`` counts too."""
+    operands = (instruction.argval for instruction in dis.get_instructions(code))
+    return any(_mentions(operand, name) if isinstance(operand, CodeType) else operand == name for operand in operands)

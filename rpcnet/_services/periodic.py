@@ -64,7 +64,7 @@ def periodic(
 
     def decorate(method: F, /) -> F:
         where = getattr(method, "__qualname__", "periodic")
-        _check(method, where)
+        _check_method(method, where)
         check_number(f"{where}: every", every, _SHORTEST, _LONGEST)
         if timeout is not None:
             check_number(f"{where}: timeout", timeout, _SHORTEST, _LONGEST)
@@ -72,13 +72,17 @@ def periodic(
             raise ConfigError(f"{where}: on = {on!r}: must be 'one' or 'each'")
         if hasattr(method, SCHEDULE):
             raise ConfigError(f"{where}: @periodic must be its only decorator of rpcnet")
-        setattr(method, SCHEDULE, Schedule(float(every or 0), on == "each", timeout and float(timeout)))
+        schedule = Schedule(
+            float(every or 0), on_each=on == "each", timeout=None if timeout is None else float(timeout)
+        )
+        setattr(method, SCHEDULE, schedule)
         return method
 
     return decorate
 
 
-def _check(method: object, where: str) -> None:
+def _check_method(method: object, where: str) -> None:
+    """Reject a method that a node could not call periodically."""
     if not isinstance(method, types.FunctionType):
         raise ConfigError(f"{where}: a periodic method must be written with def, and not be {type(method).__name__}")
     inner = inspect.unwrap(method)
@@ -111,21 +115,26 @@ def periodic_methods(
     for base in reversed(cls.__mro__):
         for name, member in vars(base).copy().items():
             function = member.__func__ if isinstance(member, (staticmethod, classmethod)) else member
-            if (schedule := inspect.getattr_static(function, SCHEDULE, None)) is not None:
+            schedule = inspect.getattr_static(function, SCHEDULE, None)
+            if schedule is not None:
                 schedules[name] = schedule
-            elif any(hasattr(each, SCHEDULE) for each in hidden_functions(member, f"{base.__qualname__}.{name}")):
+            elif any(hasattr(hidden, SCHEDULE) for hidden in hidden_functions(member, f"{base.__qualname__}.{name}")):
                 raise ConfigError(f"{base.__name__}.{name}: another decorator hides @periodic; put @periodic on top")
-    found = {}
+
+    # Check the method that will really be called, which may be an override without the decorator.
+    definitions = {}
     for name, schedule in sorted(schedules.items()):
         where = f"{cls.__name__}.{name}"
         member = inspect.getattr_static(cls, name)
         if name in rpcs:
             raise ConfigError(f"{where}: a method cannot be both periodic and an rpc; let one call the other")
-        _check(member, where)
-        is_async = inspect.iscoroutinefunction(awaitable(member, asyncio=asyncio))
-        kind = Kind.THREAD if not is_async else Kind.ASYNCIO if asyncio else Kind.ASYNC
-        found[name] = periodic_definition(service, name, schedule, kind)
-    return types.MappingProxyType(found)
+        _check_method(member, where)
+        if inspect.iscoroutinefunction(awaitable(member, asyncio=asyncio)):
+            kind = Kind.ASYNCIO if asyncio else Kind.ASYNC
+        else:
+            kind = Kind.THREAD
+        definitions[name] = periodic_definition(service, name, schedule, kind)
+    return types.MappingProxyType(definitions)
 
 
 def periodic_definition(service: str, name: str, schedule: Schedule, kind: Kind = Kind.ASYNC) -> MethodDefinition:

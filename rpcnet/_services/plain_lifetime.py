@@ -108,13 +108,26 @@ def _has_with_self(function: object) -> bool:
     code = getattr(function, "__code__", None)
     if code is None:
         return False
-    steps = [step for step in dis.get_instructions(code) if step.opname != "COPY"]
+    first_parameter = code.co_varnames[:1]  # Empty if the function has no variables.
+    instructions = [instruction for instruction in dis.get_instructions(code) if instruction.opname != "COPY"]
     return any(
-        (then.opname == "BEFORE_WITH" or (then.opname == "LOAD_SPECIAL" and then.argrepr == "__exit__"))  # 3.14
-        and ("LOAD_FAST" in load.opname or load.opname == "LOAD_DEREF")
-        and (load.argval[-1] if isinstance(load.argval, tuple) else load.argval) in code.co_varnames[:1]
-        for load, then in pairwise(steps)
+        _begins_with_block(following) and _loaded_variable(load) in first_parameter
+        for load, following in pairwise(instructions)
     )
+
+
+def _begins_with_block(instruction: dis.Instruction) -> bool:
+    if instruction.opname == "LOAD_SPECIAL":  # Since Python 3.14.
+        return instruction.argrepr == "__exit__"
+    return instruction.opname == "BEFORE_WITH"
+
+
+def _loaded_variable(instruction: dis.Instruction) -> object:
+    """Return the name of the local variable that an instruction loads; None for any other instruction."""
+    if "LOAD_FAST" not in instruction.opname and instruction.opname != "LOAD_DEREF":
+        return None
+    # A combined instruction such as LOAD_FAST_LOAD_FAST has two names. The last one ends up on top of the stack.
+    return instruction.argval[-1] if isinstance(instruction.argval, tuple) else instruction.argval
 
 
 @asynccontextmanager
@@ -167,17 +180,21 @@ async def _in_thread(service: AbstractContextManager[Any], home: HomeThread | No
 async def _live_at_home(
     service: AbstractContextManager[Any], home: HomeThread, stay: Callable[[], Awaitable[None]]
 ) -> None:
-    context, entered = copy_context(), ExitStack()  # `__exit__` may reset a variable that `__enter__` has set
+    """Enter a service object in its home thread, await ``stay``, and leave it. Meanwhile the thread runs handlers."""
+    # Both methods run in one context, because `__exit__` may reset a context variable that `__enter__` has set.
+    context = copy_context()
+    entered = ExitStack()
 
     def enter() -> None:
         entered.enter_context(service)
         note_app_context()
 
     async def leave(*error: Any) -> bool | None:
-        free = home
-        if home.is_busy:
-            (free := HomeThread()).start(f"rpcnet exit of {type(service).__name__}")
-        return await free.run(context.run, entered.__exit__, *error)
+        thread = home
+        if home.is_busy:  # An abandoned handler is still running there.
+            thread = HomeThread()
+            thread.start(f"rpcnet exit of {type(service).__name__}")
+        return await thread.run(context.run, entered.__exit__, *error)
 
     await trio.lowlevel.checkpoint_if_cancelled()
     async with AsyncExitStack() as stack:

@@ -55,7 +55,9 @@ class Script(NamedTuple):
         path = os.fsdecode(self.path)
         loader, code = _load(Path(path))
         if layout.current is not None:
-            code = layout.in_file(code, path := layout.current.at_home(path))
+            # On a remote host, the path leads to a temporary copy. `__file__` and tracebacks should show the project.
+            path = layout.current.at_home(path)
+            code = layout.in_file(code, path)
         module = module_from_spec(ModuleSpec(self.name or MAIN_IN_WORKER, loader, origin=path))
         module.__name__ = MAIN_IN_WORKER
         module.__file__ = path
@@ -67,7 +69,8 @@ class Script(NamedTuple):
 
 def _load(path: Path) -> tuple[Any, Any]:
     """Return the loader and the code of a script, which may be compiled, or in an archive."""
-    if any(parent.is_file() for parent in path.parents):
+    is_in_archive = any(parent.is_file() for parent in path.parents)
+    if is_in_archive:
         archive = zipimporter(str(path.parent))
         return archive, archive.get_code(path.stem)
     if path.suffix == ".pyc":
@@ -87,7 +90,8 @@ def running_script() -> Script | None:
         name = ""
         if not path.is_file():  # as in `python -m cProfile -m package`
             return _profiled_module(sys.argv[0])
-    if not (path.is_file() or isinstance(main.get("__loader__"), zipimporter)) or path.suffix == ".ipynb":
+    exists = path.is_file() or isinstance(main.get("__loader__"), zipimporter)
+    if not exists or path.suffix == ".ipynb":
         return None
     return Script(os.fsencode(path.absolute()), name)
 
@@ -122,9 +126,15 @@ def lost_roots(names: Iterable[str]) -> list[str]:
     roots: list[str] = []
     for name in names:
         spec = getattr(sys.modules.get(name.partition(":")[0]), "__spec__", None)
-        if spec is not None and spec.has_location:
-            depth = spec.name.count(".") + (spec.submodule_search_locations is not None)
-            roots += map(os.path.realpath, Path(spec.origin).parents[depth : depth + 1])
+        if spec is None or not spec.has_location:
+            continue
+        # Go up from the module's file to the directory that contains its top-level package.
+        depth = spec.name.count(".")
+        if spec.submodule_search_locations is not None:
+            depth += 1  # The file is the `__init__.py` of a package.
+        parents = Path(spec.origin).parents
+        if depth < len(parents):
+            roots.append(os.path.realpath(parents[depth]))
     return [root for root in dict.fromkeys(roots) if root in lost]
 
 
@@ -142,13 +152,17 @@ def name_of_class(cls: type) -> str:
             f"{name} is defined in a notebook cell, a REPL or `python -c`, where worker processes cannot import it: "
             f"put it in a file, as with `%%writefile jobs.py`, and use `from jobs import {name.partition('.')[0]}`"
         )
-    is_found = reduce(lambda found, part: getattr(found, part, None), name.split("."), module) is not None
-    if not is_found and is_main and "<locals>" not in name:
+    is_found = reduce(lambda owner, part: getattr(owner, part, None), name.split("."), module) is not None
+    if not is_found:
+        if not is_main or "<locals>" in name:
+            raise ConfigError(
+                f"worker processes cannot import {name}: define it at the top level of a module or a script"
+            )
+        # Under one of Python's own profilers, the main module is the profiler. The class cannot be found in it, but a
+        # worker process runs the real script, and finds the class there.
         if not _is_profiled():
             raise ConfigError(
                 f"worker processes cannot import {name}: it is not at the top level of {vars(module).get('__file__')}. "
                 "If that is a tool which runs your script, such as a profiler, move the class to a module"
             )
-    elif not is_found:
-        raise ConfigError(f"worker processes cannot import {name}: define it at the top level of a module or a script")
     return f"{MAIN if is_main else cls.__module__}:{name}"

@@ -26,7 +26,7 @@ import re
 import types
 import typing
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import attrs
 
@@ -78,7 +78,16 @@ class Mark:
     concurrency: int | None = None
     """How many calls of the method may run concurrently in one process."""
     timeout: float | None = None
-    """Seconds that its handler may run."""
+    """Seconds that the handler may run."""
+
+
+class _StreamParameter(NamedTuple):
+    """The parameter through which a method receives a stream of requests."""
+
+    position: int
+    """The position among the parameters after ``self``."""
+    parameter: Parameter
+    """The parameter, with the annotation of one item of the stream."""
 
 
 def names_in(cls: type) -> Mapping[str, type]:
@@ -114,7 +123,7 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
     # A closure with another name and without annotations is the wrapper of a decorator, not the method itself.
     if function.__name__ != name and not own_annotations(function) and getattr(function, "__closure__", None):
         raise ConfigError(f"{where}: the decorator below @rpc hides the signature; it must use functools.wraps")
-    hints = _unannotated(function) | _resolve(function, names, where)
+    hints = _default_hints(function) | _resolve(function, names, where)
     hints |= _constrained(function, names, where)
     result, streams_results = _result(function, hints, where)
     parameters, stream = _parameters(cls, function, hints, where)
@@ -132,12 +141,12 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
         kind=kind,
         raises=mark.raises,
         allow=mark.allow,
-        requests=None if stream is None else stream[1].annotation,
-        requests_name="" if stream is None else stream[1].name,
-        requests_index=None if stream is None else stream[0],
+        requests=None if stream is None else stream.parameter.annotation,
+        requests_name="" if stream is None else stream.parameter.name,
+        requests_index=None if stream is None else stream.position,
         first_keyword=_first_keyword(function),
         key=_key(function, parameters, mark, where),
-        annotations=_written(function, names, where),
+        annotations=_full_annotations(function, names, where),
         doc=function.__doc__ or "",
         concurrency=_concurrency(function, mark.concurrency, where),
         timeout=mark.timeout,
@@ -157,10 +166,12 @@ def _key(function: Callable[..., Any], parameters: Sequence[Parameter], mark: Ma
         if mark.spill_over is not None:
             raise ConfigError(f"{where}: spill_over is for a method with key=")
         return None
-    batching = batching_of(function)  # a batch that fills is no reason to load its model elsewhere too
-    default = (
-        DEFAULT_SPILL_OVER if batching is None else min(max(DEFAULT_SPILL_OVER, batching.max_size), MAX_SPILL_OVER)
-    )
+    default = DEFAULT_SPILL_OVER
+    batching = batching_of(function)
+    if batching is not None:
+        # Calls that wait for their batch to fill are no sign of overload. Sending them to another process would only
+        # make that process load the same model too.
+        default = min(max(DEFAULT_SPILL_OVER, batching.max_size), MAX_SPILL_OVER)
     threshold = threshold_of(default if mark.spill_over is None else mark.spill_over, where)
     choices = {
         parameter.name: (parameter.annotation, None if parameter.is_required else parameter.default)
@@ -202,10 +213,10 @@ def _resolve(
     try:
         hints = evaluate_hints(holder, localns=dict(names), include_extras=include_extras)
     except NameError as error:
-        word = re.compile(rf"\b{re.escape(str(error.name))}\b")
-        texts = own_annotations(function).items()
-        holders = [name for name, text in texts if word.search(str(text))]
-        location = _location(where, holders[0]) if holders else where
+        # Find the parameter whose annotation contains the undefined name, for the message.
+        undefined = re.compile(rf"\b{re.escape(str(error.name))}\b")
+        affected = [name for name, text in own_annotations(function).items() if undefined.search(str(text))]
+        location = _location(where, affected[0]) if affected else where
         raise ConfigError(
             f"{location}: {error.name!r} is not defined at module level, so its annotation cannot be read"
         ) from None
@@ -214,9 +225,13 @@ def _resolve(
     return hints if batching_of(function) is None else item_annotations(hints, where)
 
 
-def _unannotated(function: Callable[..., Any]) -> dict[str, Any]:
-    """Return what the parameters after ``self`` and the result are without an annotation: plain data, as in FastAPI."""
-    hints: dict[str, Any] = dict.fromkeys([*list(signature_of(function).parameters)[1:], "return"], Any)
+def _default_hints(function: Callable[..., Any]) -> dict[str, Any]:
+    """Return the annotations to assume for the result and the parameters after ``self``, if they have none.
+
+    As in FastAPI, a value without an annotation is plain data. The result of a generator is a stream of plain data.
+    """
+    parameter_names = list(signature_of(function).parameters)[1:]
+    hints: dict[str, Any] = dict.fromkeys([*parameter_names, "return"], Any)
     if inspect.isasyncgenfunction(inspect.unwrap(function)):
         hints["return"] = AsyncIterator[Any]
     elif inspect.isgeneratorfunction(inspect.unwrap(function)):
@@ -227,29 +242,39 @@ def _unannotated(function: Callable[..., Any]) -> dict[str, Any]:
 def _constrained(function: Callable[..., Any], names: Mapping[str, type], where: str) -> dict[str, Any]:
     """Return only the annotations that have constraints, in ``Annotated`` or in a default like ``Field(ge=1)``."""
     parameters = signature_of(function).parameters
-    found = {}
-    for name, hint in (_unannotated(function) | _resolve(function, names, where, include_extras=True)).items():
+    hints = _default_hints(function) | _resolve(function, names, where, include_extras=True)
+    constrained = {}
+    for name, hint in hints.items():
         location = _location(where, name)
+        # The default as it is written, such as `Field(10, ge=1)`, and the value that it stands for, such as 10.
+        written_default = None
+        default = None
         parameter = parameters.get(name)
-        declared, default = (None, None) if parameter is None else (parameter.default, default_of(parameter))
-        if any(map(is_dependency, (declared, *getattr(hint, "__metadata__", ())))):
+        if parameter is not None:
+            written_default = parameter.default
+            default = default_of(parameter)
+        if any(map(is_dependency, (written_default, *getattr(hint, "__metadata__", ())))):
             logger.warning("%s: Depends() does not run, and the caller chooses the value; use middleware", location)
-        full = typing.Annotated[hint, declared] if is_field_info(declared) else hint
+        full_hint = typing.Annotated[hint, written_default] if is_field_info(written_default) else hint
         try:
-            found[name] = with_constraints(full, location, converts=name != "return", default=default)
+            constrained[name] = with_constraints(full_hint, location, converts=name != "return", default=default)
         except Unsupported as error:
             raise ConfigError(f"{location}: {show(hint)} is not supported: {error}") from None
-    return {name: annotation for name, annotation in found.items() if annotation is not None}
+    # `with_constraints` returns None for an annotation without constraints.
+    return {name: annotation for name, annotation in constrained.items() if annotation is not None}
 
 
-def _written(function: Callable[..., Any], names: Mapping[str, type], where: str) -> dict[str, Any]:
-    """Return the annotations with all their metadata, including a default such as ``Field(ge=1)``."""
-    found = _unannotated(function) | _resolve(function, names, where, include_extras=True)
-    found = {name: _stream_item(hint, where) if is_stream(hint) else hint for name, hint in found.items()}
+def _full_annotations(function: Callable[..., Any], names: Mapping[str, type], where: str) -> dict[str, Any]:
+    """Return the annotations with all their metadata, including a default such as ``Field(ge=1)``.
+
+    For a stream, the result has the annotation of one item.
+    """
+    hints = _default_hints(function) | _resolve(function, names, where, include_extras=True)
+    hints = {name: _stream_item(hint, where) if is_stream(hint) else hint for name, hint in hints.items()}
     for name, parameter in signature_of(function).parameters.items():
-        if name in found and is_field_info(parameter.default):
-            found[name] = typing.Annotated[found[name], parameter.default]
-    return found
+        if name in hints and is_field_info(parameter.default):
+            hints[name] = typing.Annotated[hints[name], parameter.default]
+    return hints
 
 
 def _stream_item(annotation: Any, where: str) -> Any:
@@ -300,13 +325,14 @@ def _kind(function: Callable[..., Any], shape: Shape, mark: Mark, where: str) ->
 
 
 def _check_streams(hints: Mapping[str, Any], kind: Kind, where: str) -> None:
-    """Reject plain iterators in a function that runs in Trio, and async ones in a thread."""
+    """Reject plain iterators in a function that runs in the event loop, and async iterators in a thread."""
+    runs_in_thread = kind is Kind.THREAD
     for name, annotation in hints.items():
-        if not is_stream(annotation) or is_plain_stream(annotation) is (kind is Kind.THREAD):
+        if not is_stream(annotation) or is_plain_stream(annotation) == runs_in_thread:
             continue
         location = _location(where, name)
-        item = show(_stream_item(annotation, _location(where, name)))
-        if kind is Kind.THREAD:
+        item = show(_stream_item(annotation, location))
+        if runs_in_thread:
             raise ConfigError(f"{location}: a plain def runs in a thread; write Iterator[{item}], or async def")
         raise ConfigError(f"{location}: a plain iterator would block the event loop; write AsyncIterator[{item}]")
 
@@ -316,7 +342,7 @@ def _check_streams(hints: Mapping[str, Any], kind: Kind, where: str) -> None:
 
 _SELF_KINDS = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.POSITIONAL_ONLY)
 
-_KIND_RULES = {
+_UNSUPPORTED_KINDS = {
     inspect.Parameter.VAR_POSITIONAL: "*args is not supported; take a list",
     inspect.Parameter.VAR_KEYWORD: "**kwargs is not supported; take a dict",
     inspect.Parameter.POSITIONAL_ONLY: "positional-only parameters are not supported; remove the '/'",
@@ -332,37 +358,38 @@ def _first_keyword(function: Callable[..., Any]) -> int | None:
 
 def _parameters(
     cls: type, function: Callable[..., Any], hints: Mapping[str, Any], where: str
-) -> tuple[tuple[Parameter, ...], tuple[int, Parameter] | None]:
-    """Return the value parameters, and the stream parameter with its position."""
+) -> tuple[tuple[Parameter, ...], _StreamParameter | None]:
+    """Return the parameters after ``self`` that are not streams, and the stream parameter if there is one."""
     declared = list(signature_of(function).parameters.values())
     if not declared or declared[0].kind not in _SELF_KINDS:
         raise ConfigError(f"{where}: the first parameter must be self")
     # The first parameter may have another name. But if it is annotated with an unrelated type, `self` was forgotten.
     first = declared[0].name
-    if first != "self" and first in hints and not (isinstance(hints[first], type) and issubclass(cls, hints[first])):
-        raise ConfigError(f"{where}: the first parameter must be self, but is {first!r}, which has an annotation")
+    if first != "self" and first in hints:
+        is_own_class = isinstance(hints[first], type) and issubclass(cls, hints[first])
+        if not is_own_class:
+            raise ConfigError(f"{where}: the first parameter must be self, but is {first!r}, which has an annotation")
     values: list[Parameter] = []
-    stream: tuple[int, Parameter] | None = None
-    for index, parameter in enumerate(declared[1:]):
-        read = _parameter(parameter, hints, where)
+    stream: _StreamParameter | None = None
+    for position, declared_parameter in enumerate(declared[1:]):
+        parameter = _parameter(declared_parameter, hints, where)
+        location = _location(where, parameter.name)
         if not is_stream(hints[parameter.name]):
-            values.append(read)
+            values.append(parameter)
         elif not all(value.is_required for value in values):
-            raise ConfigError(f"{_location(where, read.name)}: a stream must come before the parameters with defaults")
+            raise ConfigError(f"{location}: a stream must come before the parameters with defaults")
         elif stream is None:
-            stream = index, read
+            stream = _StreamParameter(position, parameter)
         else:
-            raise ConfigError(
-                f"{_location(where, read.name)}: {stream[1].name!r} is already a stream, and only one is allowed"
-            )
+            raise ConfigError(f"{location}: {stream.parameter.name!r} is already a stream, and only one is allowed")
     return tuple(values), stream
 
 
 def _parameter(parameter: inspect.Parameter, hints: Mapping[str, Any], where: str) -> Parameter:
     """Check one parameter, and return its definition. A stream gets the annotation of one item."""
     location = _location(where, parameter.name)
-    if parameter.kind in _KIND_RULES:
-        raise ConfigError(f"{location}: {_KIND_RULES[parameter.kind]}")
+    if parameter.kind in _UNSUPPORTED_KINDS:
+        raise ConfigError(f"{location}: {_UNSUPPORTED_KINDS[parameter.kind]}")
     annotation = hints[parameter.name]
     default = default_of(parameter)
     if is_stream(annotation):
@@ -386,8 +413,10 @@ def _check_errors(errors: Iterable[type[ApplicationError]], where: str) -> None:
         location = f"{where}: raises {error.__name__}"
         try:
             fields = class_fields(error)
-            if error.__init__ is not ApplicationError.__init__ and not any(field.argument for field in fields.values()):
-                fields = read_fields(error)  # the attributes set by its __init__ are all its data, so all must be sent
+            has_custom_init = error.__init__ is not ApplicationError.__init__
+            if has_custom_init and not any(field.argument for field in fields.values()):
+                # The attributes that the custom __init__ sets are the error's only data, so all of them must be sent.
+                fields = read_fields(error)
         except Unsupported as problem:
             raise ConfigError(f"{location}: {problem}") from None
         for name, field in fields.items():
@@ -420,8 +449,8 @@ def check_override(cls: type, contract: type, method: MethodDefinition, marks: S
     if not isinstance(member, types.FunctionType) or is_covered(member):
         raise ConfigError(f"{where}: must be a plain method, with no decorator above @rpc")
     function = written(member)
-    batching_of(function)  # raises if a decorator would be skipped
-    _check_fit(function, method, f"as in {contract.__name__}", where, is_wrapped=member is not function)
+    batching_of(function)  # This raises if there is a decorator between @rpc and @batched, which would be skipped.
+    _check_result_shape(function, method, f"as in {contract.__name__}", where, is_wrapped=member is not function)
     name = misplaced(function, method)
     if name is not None:
         order = ", ".join(method.names)
@@ -453,13 +482,15 @@ def _streams_of(cls: type, function: Callable[..., Any], kind: Kind) -> Mapping[
 
 
 def both(first: Selector | None, second: Selector | None) -> Selector | None:
-    """Return a selector that requires everything that two selectors require."""
-    if first is None or second is None:
-        return second if first is None else first
+    """Return a selector that requires everything that two selectors require. None requires nothing."""
+    if first is None:
+        return second
+    if second is None:
+        return first
     return Selector(first.terms + second.terms)
 
 
-def _check_fit(
+def _check_result_shape(
     function: Callable[..., Any], method: MethodDefinition, like: str, where: str, *, is_wrapped: bool
 ) -> None:
     """Reject an override that does not deliver its result as the contract does: as a stream, or by being awaited.
@@ -475,10 +506,11 @@ def _check_fit(
     if method.shape.streams_results:
         if "return" in own_annotations(function) and streams is False:
             raise ConfigError(f"{where}: must be a generator or return an iterator, {like}")
-    elif streams or not (
-        # A plain def that @rpc has not made awaitable is only awaitable on the server.
-        inspect.iscoroutinefunction(function) or is_wrapped or method.kind is Kind.THREAD
-    ):
+        return
+    # A plain def without @rpc would work on a server, but could not be awaited on the service object itself. So it may
+    # only override another plain def.
+    is_allowed = inspect.iscoroutinefunction(function) or is_wrapped or method.kind is Kind.THREAD
+    if streams or not is_allowed:
         raise ConfigError(f"{where}: must be an async def, {like}")
 
 

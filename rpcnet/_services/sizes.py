@@ -18,7 +18,8 @@ def is_small(definition: ServiceDefinition) -> bool:
     """Return whether a service has so few types that it may be described in the event loop."""
     count = 0
     for method in definition.methods.values():
-        annotations = (method.result, method.requests, *method.raises, *(one.annotation for one in method.parameters))
+        parameter_types = [parameter.annotation for parameter in method.parameters]
+        annotations = (method.result, method.requests, *method.raises, *parameter_types)
         count += len({part for annotation in annotations for part in parts(annotation)})
         if count > _FEW_TYPES:
             return False

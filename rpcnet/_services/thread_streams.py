@@ -93,24 +93,26 @@ def may_move_to_thread(values: object) -> bool:
     can be reached from many objects, so it only counts if the code of a generator names it.
     """
     sqlite3 = sys.modules.get("sqlite3")
-    found = [values]
-    for value in found:
+    reached = [values]
+    for value in reached:  # The list grows during the loop, up to _MAX_SEARCHED objects.
         if sqlite3 is not None and issubclass(type(value), (sqlite3.Cursor, sqlite3.Connection)):
             return False
         if type(value) is types.GeneratorType and _uses_trio(value):
             return False
-        found += _used_by(value)[: _MAX_SEARCHED - len(found)]
+        reached += _used_by(value)[: _MAX_SEARCHED - len(reached)]
     return True
 
 
 def _uses_trio(generator: Any) -> bool:
-    """Return whether a variable of a generator, or an attribute of one that its code names, is a part of Trio."""
-    names = generator.gi_code.co_names
-    found = _used_by(generator)
-    if "from_thread" in names:  # it is written for a thread
-        return False
-    found += [inspect.getattr_static(value, name, None) for value in found if value is not None for name in names]
-    return any(map(_is_of_trio, found))
+    """Return whether the code of a generator uses an object of Trio, as in ``channel`` or ``self.channel``."""
+    names = generator.gi_code.co_names  # The names of the globals and attributes in its code.
+    variables = _used_by(generator)
+    if "from_thread" in names:
+        return False  # The generator calls `trio.from_thread`, so it is written for a thread.
+    attributes = [
+        inspect.getattr_static(value, name, None) for value in variables if value is not None for name in names
+    ]
+    return any(map(_is_of_trio, variables + attributes))
 
 
 def _is_of_trio(value: Any) -> bool:
@@ -118,7 +120,12 @@ def _is_of_trio(value: Any) -> bool:
     kind = type(value)
     if kind is types.MethodType:
         return _is_of_trio(value.__self__)
-    module = value.__name__ if kind is types.ModuleType else (value if kind is types.FunctionType else kind).__module__
+    if kind is types.ModuleType:
+        module = value.__name__
+    elif kind is types.FunctionType:
+        module = value.__module__
+    else:
+        module = kind.__module__
     return f"{module}.".startswith("trio.")
 
 
@@ -128,10 +135,14 @@ def _used_by(value: Any) -> list[object]:
     if kind is types.GeneratorType and value.gi_frame is not None:
         frame = value.gi_frame
         return [*frame.f_locals.values(), *map(frame.f_globals.get, frame.f_code.co_names)]
-    if issubclass(kind, (type, types.ModuleType, types.FunctionType)):  # through these, everything can be reached
-        return []
-    is_large = kind in (list, tuple, set, dict, deque) and len(value) > _MAX_SEARCHED // 4
-    return [] if is_large else [other for other in gc.get_referents(value)[:_MAX_SEARCHED] if gc.is_tracked(other)]
+    if issubclass(kind, (type, types.ModuleType, types.FunctionType)):
+        return []  # Through these, the search would reach the whole program.
+    if kind in (list, tuple, set, dict, deque) and len(value) > _MAX_SEARCHED // 4:
+        return []  # The items of a large collection would use up the search.
+    return [referent for referent in gc.get_referents(value)[:_MAX_SEARCHED] if gc.is_tracked(referent)]
+
+
+# --- from Trio to a thread
 
 
 class ValuesForThread(Iterator[T]):
@@ -170,7 +181,8 @@ def one_by_one(values: AsyncIterable[T]) -> Callable[[], Awaitable[Sequence[T]]]
 
     async def receive() -> Sequence[T]:
         nonlocal iterator
-        iterator = aiter(values) if iterator is None else iterator
+        if iterator is None:
+            iterator = aiter(values)
         try:
             return [await anext(iterator)]
         except StopAsyncIteration:
@@ -215,27 +227,27 @@ async def values_from_thread(
         TypeError: the function does not return an iterable.
     """
     values: _ValuesFromThread[Any] = _ValuesFromThread(encode, wanted, is_large, on_error, around or nullcontext)
-    failure: BaseException | None = None
+    block_error: BaseException | None = None
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(values.run, start, limiter, may_abandon)
             try:
                 yield values
             except BaseException as error:  # noqa: BLE001 - raised again below, outside the nursery
-                failure = error
+                block_error = error
             values.leave()
             nursery.cancel_scope.cancel("the stream was left")
     except trio.Cancelled as cancelled:
-        failure = failure or cancelled
+        block_error = block_error or cancelled
     except BaseException:
-        del failure  # its traceback refers to this frame
+        del block_error  # its traceback refers to this frame
         raise
     try:
-        if failure is not None:
-            raise failure
+        if block_error is not None:
+            raise block_error
     finally:
-        del failure
-        values.raise_error()  # if the generator has failed while it was closed
+        del block_error
+        values.raise_error()  # The generator may have failed while it was closed.
 
 
 class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
@@ -261,12 +273,25 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
         self._n_wanted = 0
         """Without serialization: how many more values the thread may compute before it waits for a request."""
         self._values: deque[Any] = deque()
-        # Each is changed in one thread only.
-        self._added = self._taken = 0
+        # The difference between these two is how far the thread is ahead.
+        self._added_bytes = 0
+        """Only the thread changes this."""
+        self._taken_bytes = 0
+        """Only the reader changes this."""
         self._is_announced = False
-        self._is_over = self._is_waiting = self._is_abandoned = False
-        self._news, self._request = trio.Event(), trio.Event()
-        self._closing, self._ended = trio.Event(), trio.Event()
+        """Whether a wake-up of the reader is already on its way to the event loop."""
+        self._is_over = False
+        self._is_waiting = False
+        """Whether the reader is waiting for a value."""
+        self._is_abandoned = False
+        self._news = trio.Event()
+        """Wakes the reader: there are new values, or the function has ended."""
+        self._request = trio.Event()
+        """Wakes the thread: the reader may want more values."""
+        self._closing = trio.Event()
+        """Set when a thread that can be abandoned has stopped iterating, and begins to close the iterator."""
+        self._ended = trio.Event()
+        """Set when a thread that can be abandoned has finished."""
         self.error: Exception | None = None
         """The error that ended the function, until the reader gets it."""
 
@@ -287,8 +312,8 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
                 self._is_waiting = False
         value = self._values.popleft()
         if self._encode is not None:
-            self._taken += len(value) + _OVERHEAD
-            if self._added - self._taken <= AHEAD_BYTES // 2:
+            self._taken_bytes += len(value) + _OVERHEAD
+            if self._added_bytes - self._taken_bytes <= AHEAD_BYTES // 2:
                 self._request.set()
         return value  # type: ignore[no-any-return]
 
@@ -334,11 +359,12 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
         except trio.Cancelled:
             self._is_abandoned = True
             self._request.set()
-            for event, timeout in ((self._closing, _NEXT_VALUE_TIMEOUT), (self._ended, CLOSE_TIMEOUT)):
-                with trio.move_on_after(timeout, shield=True):
-                    await event.wait()
-                if not event.is_set():
-                    break
+            # First the iterator must return from computing its next value. If it does, it gets time to close itself.
+            with trio.move_on_after(_NEXT_VALUE_TIMEOUT, shield=True):
+                await self._closing.wait()
+            if self._closing.is_set():
+                with trio.move_on_after(CLOSE_TIMEOUT, shield=True):
+                    await self._ended.wait()
             raise
 
     # --- in the thread
@@ -393,8 +419,8 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
             must_wait = self._n_wanted <= 0 or self._is_large(value)
         else:
             value = self._encode(value)
-            self._added += len(value) + _OVERHEAD
-            must_wait = self._added - self._taken > AHEAD_BYTES
+            self._added_bytes += len(value) + _OVERHEAD
+            must_wait = self._added_bytes - self._taken_bytes > AHEAD_BYTES
         trio.from_thread.check_cancelled()
         self._values.append(value)
         if not self._is_announced:
@@ -422,7 +448,7 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
         """Return whether the thread has to wait for the reader."""
         if self._encode is None:
             return bool(self._values) or not self._is_waiting
-        return self._added - self._taken > AHEAD_BYTES // 2
+        return self._added_bytes - self._taken_bytes > AHEAD_BYTES // 2
 
 
 def _report(portal: Portal, function: Callable[[], object]) -> None:

@@ -101,19 +101,27 @@ class Mailbox:
 
     def __init__(self, size: int, kinds: tuple[type[ClusterEvent], ...]) -> None:
         self._kinds = kinds
-        self._put, self._get = trio.open_memory_channel[ClusterEvent](size)
-        self._merged_nodes: dict[Hashable, ClusterEvent] = {}
-        self._merged_rest: BoundedDict[Hashable, ClusterEvent] = BoundedDict(size)
-        self._behind: deque[ClusterEvent] = deque()
-        self._missed = self._delivered = self._dropped = 0
-        self._n_unread = 0  # in the channel; asking an empty one would cost an exception after every event
+        self._send_channel, self._receive_channel = trio.open_memory_channel[ClusterEvent](size)
+        self._merged_essential: dict[Hashable, ClusterEvent] = {}
+        """The merged events that must not be dropped, by subject."""
+        self._merged_droppable: BoundedDict[Hashable, ClusterEvent] = BoundedDict(size)
+        """The other merged events, by subject. The oldest is dropped when there are too many."""
+        self._released: deque[ClusterEvent] = deque()
+        """The merged events that the reader gets next, after it has received ``EventsDropped``."""
+        self._missed = 0
+        """Events that have overflowed since the last ``EventsDropped``."""
+        self._delivered = 0
+        self._dropped = 0
+        self._n_unread = 0
+        """Events in the channel. Without this count, each event would cost a ``WouldBlock`` from the empty channel."""
         self._is_closed = False
 
     def statistics(self) -> MailboxStatistics:
         """Return the counters."""
-        channel = self._get.statistics()
+        channel = self._receive_channel.statistics()
+        n_merged = len(self._merged_essential) + len(self._merged_droppable) + len(self._released)
         return MailboxStatistics(
-            waiting=channel.current_buffer_used + len(self._merged_nodes) + len(self._merged_rest) + len(self._behind),
+            waiting=channel.current_buffer_used + n_merged,
             peak=channel.peak_buffer_used,
             delivered=self._delivered,
             dropped=self._dropped,
@@ -134,7 +142,7 @@ class Mailbox:
         # After an overflow, events bypass the channel even if it has room again. They must not overtake merged events.
         if not self._missed:
             try:
-                self._put.send_nowait(event)
+                self._send_channel.send_nowait(event)
             except trio.WouldBlock:
                 pass
             else:
@@ -147,12 +155,12 @@ class Mailbox:
     def _merge(self, event: ClusterEvent) -> None:
         """Store an event that has overflowed, in place of an earlier event with the same subject."""
         subject = _subject(event)
-        self._merged_nodes.pop(subject, None)
-        self._merged_rest.pop(subject, None)
-        if not _is_droppable(event):
-            self._merged_nodes[subject] = event
-            return
-        self._merged_rest[subject] = event
+        self._merged_essential.pop(subject, None)
+        self._merged_droppable.pop(subject, None)
+        if _is_droppable(event):
+            self._merged_droppable[subject] = event
+        else:
+            self._merged_essential[subject] = event
 
     async def get(self) -> ClusterEvent:
         """Return the next event. A checkpoint unless one is waiting; cancelling loses nothing.
@@ -162,32 +170,33 @@ class Mailbox:
         """
         event = self.get_nowait()
         if event is None:
-            event = await self._get.receive()
+            event = await self._receive_channel.receive()
             self._n_unread -= 1
             self._delivered += 1
         return event
 
     def get_nowait(self) -> ClusterEvent | None:
-        """Return the next event if one is waiting."""
-        if self._behind:
-            event = self._behind.popleft()
+        """Return the next event; None if no event is waiting."""
+        if self._released:
+            event = self._released.popleft()
         elif self._n_unread or self._missed:
             try:
-                event = self._get.receive_nowait()
+                event = self._receive_channel.receive_nowait()
                 self._n_unread -= 1
             except (trio.WouldBlock, trio.EndOfChannel):
                 if not self._missed:
                     return None
-                event = self._next_merged()
+                event = self._end_overflow()
         else:
             return None
         self._delivered += 1
         return event
 
-    def _next_merged(self) -> ClusterEvent:
+    def _end_overflow(self) -> ClusterEvent:
+        """Queue the merged events for the reader, and return the ``EventsDropped`` that comes before them."""
         dropped = EventsDropped(at=trio.current_time(), count=self._missed)
-        for merged in (self._merged_nodes, self._merged_rest):
-            self._behind.extend(merged.values())
+        for merged in (self._merged_essential, self._merged_droppable):
+            self._released.extend(merged.values())
             merged.clear()
         self._missed = 0
         return dropped
@@ -195,7 +204,7 @@ class Mailbox:
     def close(self) -> None:
         """Accept no more events. The reader gets the remaining events, and then ``trio.EndOfChannel``."""
         self._is_closed = True
-        self._put.close()
+        self._send_channel.close()
 
 
 class Latest(Protocol):
@@ -257,7 +266,8 @@ class Bus:
         for event in events:
             receivers = self._receivers.get(type(event))
             if receivers is None:
-                receivers = self._receivers[type(event)] = [box for box in self._mailboxes.values() if box.wants(event)]
+                receivers = [mailbox for mailbox in self._mailboxes.values() if mailbox.wants(event)]
+                self._receivers[type(event)] = receivers
             for mailbox in receivers:
                 mailbox.put(event)
 

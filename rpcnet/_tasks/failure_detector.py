@@ -90,21 +90,21 @@ class FailureDetectorTask:
 
     @enable_ki_protection
     async def _read_inbox(self) -> None:
-        hear = self._bus.membership_time.measured(self._handle_event)
+        handle_event = self._bus.membership_time.measured(self._handle_event)
         while True:
-            hear(await self._mailbox.get())
+            handle_event(await self._mailbox.get())
 
     def _handle_event(self, event: ClusterEvent | None) -> None:
         """Process an event, and all other events that wait in the mailbox."""
         now = trio.current_time()
-        found: list[ClusterEvent] = []
+        resulting_events: list[ClusterEvent] = []
         while event is not None:
             if isinstance(event, EventsDropped):
                 self._machine.reset(nodes_of(self._bus), now)
             else:
-                found += self._machine.handle(event, now)
+                resulting_events += self._machine.handle(event, now)
             event = self._mailbox.get_nowait()
-        self._publish(found)
+        self._publish(resulting_events)
 
     @enable_ki_protection
     async def _run_timer(self) -> None:
@@ -125,9 +125,12 @@ class FailureDetectorTask:
                 on_tick(lateness)
 
     def _due(self) -> float:
-        """Return when the next timer or tick is due; a change of calm changes the time of a tick that is not late."""
-        if self._machine.is_calm is not self._is_calm and (now := trio.current_time()) < self._tick_at:
-            self._schedule_tick(now)
+        """Return when the machine's next timer or the next tick is due."""
+        if self._machine.is_calm is not self._is_calm:
+            # The interval between ticks has changed. A late tick is not moved, so that its delay is measured.
+            now = trio.current_time()
+            if now < self._tick_at:
+                self._schedule_tick(now)
         timer = self._machine.next_timer()
         return self._tick_at if timer is None else min(self._tick_at, timer)
 
@@ -154,5 +157,7 @@ class FailureDetectorTask:
     def _publish(self, events: list[ClusterEvent]) -> None:
         """Publish the events of the machine, and move the wake-up of the timer loop if its due time has changed."""
         self._bus.publish(*events)
-        if self._sleeping is not None and abs((due := self._due()) - self._sleeping.deadline) > _SLACK:
-            self._sleeping.deadline = due
+        if self._sleeping is not None:
+            due = self._due()
+            if abs(due - self._sleeping.deadline) > _SLACK:
+                self._sleeping.deadline = due

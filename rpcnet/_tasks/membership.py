@@ -34,7 +34,7 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -133,6 +133,9 @@ _REFUSAL_LOG_INTERVAL = 600.0
 """Seconds without a report that this node is unreachable, after which a new report is logged again."""
 partition_logger = logging.getLogger("rpcnet.partition")
 
+_StreamKey = tuple[str, str]
+"""Identifies a background task by its purpose and its peer, as in ``("sync", address)``."""
+
 
 class MembershipTask:
     """Receives datagrams, requests and signals, drives the state machines, and performs their effects.
@@ -169,9 +172,12 @@ class MembershipTask:
             now=now,
             known=bus.latest(UserState) or UserState(local.boot_id),
         )
-        restarted = local if last is None else attrs.evolve(last.local, incarnation=last.local.incarnation + 1)
+        own_record = local
+        if last is not None:
+            # With a higher incarnation, the restart looks like a harmless refutation to other nodes.
+            own_record = attrs.evolve(last.local, incarnation=last.local.incarnation + 1)
         self._swim = SwimMachine(
-            local=restarted,
+            local=own_record,
             config=config.gossip,
             rng=rng,
             now=now,
@@ -191,8 +197,10 @@ class MembershipTask:
         self._watch = PartitionWatch(bus=bus, swim=self._swim, config=config, rearm=self._rearm)
         self._timer = DeadlineTimer(self._next_timer, bus.membership_time.measured(self._on_timer))
         self._receive_measured = bus.membership_time.measured(self._receive)
-        self._proof_messages: list[tuple[AskProof | ProofAnswer, str]] = []  # each with its source
-        self._streams: dict[Hashable, None] = {}
+        self._proof_messages: list[tuple[AskProof | ProofAnswer, str]] = []
+        """Received messages about proofs, each with the address of its sender, until :meth:`_perform` routes them."""
+        self._streams: dict[_StreamKey, None] = {}
+        """The background tasks that are running."""
         self._nursery: trio.Nursery | None = None
         self._has_room = trio.Event()
         """Set when gossip can carry another user event or query."""
@@ -210,7 +218,7 @@ class MembershipTask:
         """Serve until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            self._post()
+            self._post_snapshots()
             nursery.start_soon(self._read_port, name="rpcnet membership port")
             nursery.start_soon(self._read_inbox, name="rpcnet membership inbox")
             nursery.start_soon(self._serve_changes, name="rpcnet membership commands")
@@ -264,9 +272,10 @@ class MembershipTask:
                     self._perform(effects)
                     item.reply(reply)
         except MessageError as error:
-            self._drop(error)
+            self._drop_malformed(error)
 
-    def _drop(self, error: MessageError) -> None:
+    def _drop_malformed(self, error: MessageError) -> None:
+        """Count a malformed message, and log it unless that was done recently."""
         self._port.count_malformed()
         now = trio.current_time()
         if now >= self._log_at:
@@ -275,9 +284,9 @@ class MembershipTask:
 
     @enable_ki_protection
     async def _read_inbox(self) -> None:
-        hear = self._bus.membership_time.measured(self._handle_event)
+        handle_event = self._bus.membership_time.measured(self._handle_event)
         while True:
-            hear(await self._mailbox.get())
+            handle_event(await self._mailbox.get())
 
     def _handle_event(self, event: ClusterEvent) -> None:
         now = trio.current_time()
@@ -327,7 +336,7 @@ class MembershipTask:
             channel.done()
             command.reply(Result(error=error, at=now))
             return
-        self._post()
+        self._post_snapshots()
         channel.done()
         if not isinstance(command, Ask):  # A query gets its reply later, through the effect EndQuery.
             command.reply(Result(at=now))
@@ -354,7 +363,8 @@ class MembershipTask:
 
     def _on_timer(self, now: float) -> None:
         self._perform([*self._user.on_timer(now), *self._swim.on_timer(now)], now)
-        if (due := self._watch.next_timer()) is not None and now >= due:
+        partition_due = self._watch.next_timer()
+        if partition_due is not None and now >= partition_due:
             self._bus.publish(*self._watch.on_timer(now))
             self._announce_halt(now)
         if now >= self._clear_caches_at:
@@ -374,7 +384,7 @@ class MembershipTask:
         now = trio.current_time() if at is None else at
         # Events and the messages for single nodes are collected, and everything else is done immediately.
         events: list[ClusterEvent] = []
-        private: list[user.Send] = []
+        unicasts: list[user.Send] = []
         for effect in effects:
             match effect:
                 case SendDatagram():
@@ -384,14 +394,16 @@ class MembershipTask:
                 case Deliver():
                     events += self._deliver(effect, now)
                 case user.Send():
-                    private.append(effect)
+                    unicasts.append(effect)
                 case user.EndQuery():
                     effect.query.reply(Result(effect.outcome, at=now))
                 case _:
                     self._open_stream(effect)
-        if private:
-            self._send_user(private, now)
-        self._post()
+        if unicasts:
+            self._send_user(unicasts, now)
+
+        # The snapshots come before the events, so that a reader of an event finds its effect in them.
+        self._post_snapshots()
         self._bus.publish(*events, *self._watch.take(events, now))
         self._route_proof_messages(now)
         self._announce_halt(now)
@@ -402,7 +414,8 @@ class MembershipTask:
         if not self._has_room.is_set() and self._user.has_room:
             self._has_room.set()
         self._timer.rearm()
-        self._check_name(events)
+
+        self._end_if_name_is_lost(events)
         for event in events:
             if isinstance(event, AddressRefused):
                 self._report_refusal(event.at)
@@ -418,38 +431,43 @@ class MembershipTask:
         self._proof_messages.clear()
 
     def _announce_halt(self, now: float) -> None:
-        seen = self._bus.latest(PartitionSnapshot)
-        if seen is not None and (effects := announce_halt(self._swim, self._watch.machine, seen, now)):
+        """Tell other nodes if ``writable`` has changed here, and send the waiting messages of the partition machine."""
+        snapshot = self._bus.latest(PartitionSnapshot)
+        if snapshot is None:
+            return
+        effects = announce_halt(self._swim, self._watch.machine, snapshot, now)
+        if effects:
             self._perform(effects, now)
 
     def _deliver(self, delivery: Deliver, now: float) -> list[ClusterEvent]:
         """Pass each string from a datagram to the machine that it is meant for, and return the events to publish."""
         events: list[ClusterEvent] = []
-        private: list[user.Send] = []
+        unicasts: list[user.Send] = []
         for text in delivery.strings:
+            kind = text[0:1]
             try:
-                if text[0:1] == LOADS:
+                if kind == LOADS:
                     events += self._swim.loads.receive(text, now)
                     continue
-                if text[0:1] in STANDING_KINDS:
+                if kind in STANDING_KINDS:
                     self._watch.hear(text)
                     continue
-                if text[0:1] in PROOF_KINDS:
+                if kind in PROOF_KINDS:
                     self._proof_messages.append((decode_proof_message(text), delivery.source))
                     continue
                 effects = self._user.handle(text, delivery.source, now)
             except MessageError as error:
-                self._drop(error)
+                self._drop_malformed(error)
                 continue
             for effect in effects:
                 match effect:
                     case user.Send():
-                        private.append(effect)
+                        unicasts.append(effect)
                     case user.Emit():
                         events.append(effect.event)
                     case user.EndQuery():
                         effect.query.reply(Result(effect.outcome, at=now))
-        self._send_user(private, now)
+        self._send_user(unicasts, now)
         return events
 
     def _send_user(self, sends: Sequence[user.Send], now: float) -> None:
@@ -462,7 +480,9 @@ class MembershipTask:
                 self._port.send(sent.address, sent.payload)
 
     def _report_refusal(self, now: float) -> None:
-        last, address = self._bus.latest(RefusedAddress), self._swim.local.address
+        """Record that other nodes cannot reach this node's address. Log it, unless it was also reported recently."""
+        last = self._bus.latest(RefusedAddress)
+        address = self._swim.local.address
         self._bus.post(RefusedAddress(address, now))
         if last is None or now > last.at + _REFUSAL_LOG_INTERVAL:
             log.warning(
@@ -471,7 +491,7 @@ class MembershipTask:
                 address,
             )
 
-    def _check_name(self, events: Sequence[ClusterEvent]) -> None:
+    def _end_if_name_is_lost(self, events: Sequence[ClusterEvent]) -> None:
         for event in events:
             if isinstance(event, NameConflictDetected) and event.is_lost:
                 error = NameConflict(
@@ -481,7 +501,8 @@ class MembershipTask:
                 if self._nursery is not None:
                     self._nursery.start_soon(_end, error, name="rpcnet membership end")
 
-    def _post(self) -> None:
+    def _post_snapshots(self) -> None:
+        """Post the state of the members and of user events. The machines return the same objects if nothing changed."""
         machine = self._swim
         last = self._bus.latest(MembershipSnapshot)
         nodes = machine.members()
@@ -497,36 +518,39 @@ class MembershipTask:
         """Start the background task for an effect that needs a stream. If there is no room, the effect is skipped."""
         match effect:
             case OpenSync():
-                self._start(("sync", effect.address), self._sync, effect)
+                self._start_stream(("sync", effect.address), self._sync, effect)
             case FetchMetadata():
-                if not self._start(("fetch", effect.address), self._fetch, effect):
-                    self._swim.fetched(effect.fetch, None, trio.current_time())
+                if not self._start_stream(("fetch", effect.address), self._fetch, effect):
+                    self._swim.fetched(effect.fetch, None, trio.current_time())  # Report the fetch as failed.
             case AskOverStream():
                 self._open_ask(effect)
 
     def _open_ask(self, effect: AskOverStream) -> None:
         """Ask a silent node for a sign of life over QUIC."""
         if self._port.is_connected(effect.address, effect.name):
-            self._start(("ask", effect.node_id), self._ask, effect)
-        else:
-            n_dials = sum(isinstance(key, tuple) and key[0] == "dial" for key in self._streams)
-            if n_dials < _MAX_DIALS:
-                self._start(("dial", effect.node_id), self._ask, effect)
+            self._start_stream(("ask", effect.node_id), self._ask, effect)
+            return
+        # New connections are rationed, because many nodes usually miss the same node at the same time.
+        n_dials = sum(purpose == "dial" for purpose, _ in self._streams)
+        if n_dials < _MAX_DIALS:
+            self._start_stream(("dial", effect.node_id), self._ask, effect)
 
-    def _start(self, key: Hashable, run: Callable[..., Awaitable[None]], effect: Effect) -> bool:
+    def _start_stream(self, key: _StreamKey, run: Callable[..., Awaitable[None]], effect: Effect) -> bool:
+        """Start ``run(effect)`` in a background task. Return False if the same task runs already, or too many do."""
         if self._nursery is None or key in self._streams or len(self._streams) >= _MAX_STREAMS:
             return False
         self._streams[key] = None
-        self._nursery.start_soon(self._run, key, run, effect, name=f"rpcnet membership {key}")
+        self._nursery.start_soon(self._run_stream, key, run, effect, name=f"rpcnet membership {key}")
         return True
 
     @enable_ki_protection
-    async def _run(self, key: Hashable, run: Callable[..., Awaitable[None]], effect: Effect) -> None:
+    async def _run_stream(self, key: _StreamKey, run: Callable[..., Awaitable[None]], effect: Effect) -> None:
+        """Run a background task with a timeout. The failure of a peer is not a failure of the membership task."""
         try:
             with trio.move_on_after(_STREAM_TIMEOUT):
                 await run(effect)
         except MessageError as error:
-            self._drop(error)
+            self._drop_malformed(error)
         except RpcNetError as error:
             log.debug("no %s: %s", key, error)
         finally:
@@ -603,7 +627,9 @@ class PartitionWatch:
             last=last,
             prover=make_prover(lambda: swim.roster, config, now, None if last is None else last.proof),
         )
-        self._pending = self._post(self.machine.reset(nodes_of(bus), now) if last is not None else [], now)
+        events_of_restart = [] if last is None else self.machine.reset(nodes_of(bus), now)
+        self._pending = self._post(events_of_restart, now)
+        """Events from the start of the watch, which the next :meth:`take` or :meth:`on_timer` returns."""
 
     def hear(self, text: bytes) -> None:
         """Store a message about standings, with which nodes compare whose voters are newer.
@@ -613,18 +639,19 @@ class PartitionWatch:
         self._heard.append(decode_standing(text))
 
     def take(self, events: Sequence[ClusterEvent], now: float) -> list[ClusterEvent]:
-        """Process the events that membership is about to publish, and return those to publish after them."""
-        if not (self._pending or self._heard) and not any(isinstance(event, PARTITION_EVENTS) for event in events):
+        """Process the events that membership is about to publish, and return further events to publish after them."""
+        has_work = self._pending or self._heard or any(isinstance(event, PARTITION_EVENTS) for event in events)
+        if not has_work:
             return []
         pending = self._pending
         self._pending = []
-        found: list[ClusterEvent] = []
+        new_events: list[ClusterEvent] = []
         for event in events:
             if isinstance(event, PARTITION_EVENTS):
-                found += self.machine.handle(event, now)
+                new_events += self.machine.handle(event, now)
         while self._heard:
-            found += self.machine.hear(self._heard.pop(0), now)
-        return pending + self._post(found, now)
+            new_events += self.machine.hear(self._heard.pop(0), now)
+        return pending + self._post(new_events, now)
 
     def next_timer(self) -> float | None:
         """Return the Trio time at which :meth:`on_timer` must be called."""
@@ -668,28 +695,33 @@ class PartitionWatch:
         partition_logger.warning("the lease was not acquired within %s s", strategy.timeout)
         return False
 
-    def _post(self, found: list[ClusterEvent], now: float) -> list[ClusterEvent]:
+    def _post(self, events: list[ClusterEvent], now: float) -> list[ClusterEvent]:
+        """Post the machine's snapshot after a step. Return the events of that step, plus any ``WritableChanged``."""
         machine = self.machine
-        before, snapshot = self._bus.latest(PartitionSnapshot), machine.snapshot()
+        before = self._bus.latest(PartitionSnapshot)
+        snapshot = machine.snapshot()
         post_partition(self._bus, snapshot)
         if snapshot.writable and is_joining(self._bus):
             pass  # The node itself reports that it is writable, when it has joined.
         elif before is not None and snapshot.writable != before.writable:
-            found = [*found, WritableChanged(writable=snapshot.writable, at=now)]
+            events = [*events, WritableChanged(writable=snapshot.writable, at=now)]
         elif before is not None and before.writable and now >= before.valid_until:
             # This task was late, and the proof of the quorum had expired before it was renewed. Readers have seen that
             # the node was not writable in between, so the events must show it too.
             lapse = WritableChanged(writable=False, at=now)
-            found = [*found, lapse, WritableChanged(writable=True, at=now)]
+            events = [*events, lapse, WritableChanged(writable=True, at=now)]
+
+        # Start or stop the requests for the lease.
         if machine.wants_lease:
             self._lease_wanted.set()
         elif self._lease_wanted.is_set():
             self._lease_wanted = trio.Event()
-        for event in found:
+
+        for event in events:
             partition_logger.log(_level(event), "%s", _describe(event, snapshot))
-        if snapshot.is_halted and any(isinstance(event, PartitionDetected) for event in found):
+        if snapshot.is_halted and any(isinstance(event, PartitionDetected) for event in events):
             partition_logger.warning("this node is still not writable: %s", snapshot.halt_reason)
-        return found
+        return events
 
 
 def _level(event: ClusterEvent) -> int:

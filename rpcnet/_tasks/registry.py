@@ -38,9 +38,16 @@ from .channels.subscriptions import SubscriptionHub
 
 _FOR_APPLICATIONS = (
     NodeEvent,
-    *(PartitionSuspected, PartitionDetected, PartitionHealed, WritableChanged),
-    *(SelfIsolated, LinkDegraded, LocalDegraded, NameConflictDetected),
-    *(UserEvent, QueryReceived),
+    PartitionSuspected,
+    PartitionDetected,
+    PartitionHealed,
+    WritableChanged,
+    SelfIsolated,
+    LinkDegraded,
+    LocalDegraded,
+    NameConflictDetected,
+    UserEvent,
+    QueryReceived,
 )
 """The events that the task forwards to the application's subscriptions."""
 
@@ -66,7 +73,7 @@ class RegistryTask:
     @enable_ki_protection
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled."""
-        self._adopt()
+        self._reset_from_membership()
         if self._is_restart:
             self._hub.publish(EventsDropped(at=trio.current_time(), count=1))
         else:
@@ -80,7 +87,8 @@ class RegistryTask:
                 events.append(event)
             self._take(events)
 
-    def _adopt(self) -> None:
+    def _reset_from_membership(self) -> None:
+        """Replace the state with the nodes in the latest snapshot of the membership task."""
         self._machine.reset(nodes_of(self._bus), trio.current_time())
         self._bus.post(self._machine.snapshot())
 
@@ -88,12 +96,13 @@ class RegistryTask:
         """Apply a batch of events, post the new snapshots, and then forward the events to the subscribers."""
         for event in events:
             if isinstance(event, EventsDropped):
-                self._adopt()
+                self._reset_from_membership()
             else:
                 self._machine.apply(event)
         self._bus.post(self._machine.snapshot())
         loads = self._bus.latest(ReportedLoads) or NO_REPORTS
-        if (updated := loads.after(*events)) is not loads:
+        updated = loads.after(*events)
+        if updated is not loads:
             self._bus.post(updated)
         for event in events:
             self._hub.publish(event)

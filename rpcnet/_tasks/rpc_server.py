@@ -69,7 +69,9 @@ class RpcServerTask:
         self._rng = rng
         self._mailbox = bus.mailbox("RPC server", NodeFailed, NodeLeft, NodeReplaced)
         self._heard_until = trio.current_time()
-        self._dials: dict[DialKey, int] = {}
+        """The time of the last report about peers."""
+        self._dial_failures: dict[DialKey, int] = {}
+        """How often each unreachable address had failed at the last report."""
 
     @enable_ki_protection
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -104,12 +106,18 @@ class RpcServerTask:
                 endpoint.pump.on_calls = None
 
     def _check_draining(self, call: IncomingCall, handler: Handler | None) -> None:
-        """Refuse new calls while the node drains. Those that it makes itself are parts of calls that are running."""
-        if not self._endpoint.draining.is_set() or (handler is not None and handler.is_builtin):
+        """Refuse a call if the node is draining, unless the call belongs to work that the node has already taken on."""
+        if not self._endpoint.draining.is_set():
             return
-        is_awaited = handler is not None and handler.slots in self._table.awaited and call.binding is Binding.BOUND
-        if not (is_awaited or call.binding is Binding.QUEUED or call.session.peer_name == self._endpoint.name):
-            raise Unavailable("the node is draining")
+        if handler is not None and handler.is_builtin:
+            return  # Health checks and administration must still work.
+        if handler is not None and handler.slots in self._table.awaited and call.binding is Binding.BOUND:
+            return  # Callers were already waiting for this method when the drain began, and the call must stay here.
+        if call.binding is Binding.QUEUED:
+            return  # The call was accepted earlier, and has only waited because of `max_running_handlers`.
+        if call.session.peer_name == self._endpoint.name:
+            return  # A call that the node makes to itself is a part of a call that is still running.
+        raise Unavailable("the node is draining")
 
     def _report_stall(self, seconds: float, handler: str) -> None:
         self._bus.publish(Stalled(seconds, handler, at=trio.current_time()))
@@ -150,8 +158,8 @@ class RpcServerTask:
         for callers that have died shares these wake-ups.
         """
         calls = self._endpoint.calls
-        last = self._bus.latest(LoadChanged)  # published by the previous task, if that failed
-        meter = LoadMeter(trio.current_time(), 0 if last is None else last.load)
+        published = self._bus.latest(LoadChanged)  # If this task is a restart, the previous task may have left one.
+        meter = LoadMeter(trio.current_time(), 0 if published is None else published.load)
         report_at = self._next_report()
         while True:
             is_busy = calls.in_progress or meter.load
@@ -164,13 +172,16 @@ class RpcServerTask:
 
             was_called = calls.was_called
             calls.was_called = False
-            if meter.observe(calls.in_progress, now - due, now, is_full=dispatcher.is_full, was_called=was_called):
-                last = LoadChanged(meter.load, at=now)
-                self._bus.post(last)
-                self._bus.publish(last)
+            lateness = now - due
+            if meter.observe(calls.in_progress, lateness, now, is_full=dispatcher.is_full, was_called=was_called):
+                published = LoadChanged(meter.load, at=now)
+                self._bus.post(published)
+                self._bus.publish(published)
+
             if now >= report_at:
                 self._report_peers(now)
-                if not (calls.active or meter.load or self._endpoint.is_used):
+                is_idle = not (calls.active or meter.load or self._endpoint.is_used)
+                if is_idle:  # Without connections there is nothing to observe, so the process need not wake up.
                     await self._endpoint.wait_used()
                     meter = LoadMeter(trio.current_time())
                 report_at = self._next_report()
@@ -184,7 +195,7 @@ class RpcServerTask:
         """Report the peers that were heard on a connection since the last report, and the unreachable peers."""
         heard = {session.peer_name: None for session in self._endpoint.heard_since(self._heard_until)}
         self._heard_until = now
-        if not (heard or self._dials or self._endpoint.redialling.unreachable):
+        if not (heard or self._dial_failures or self._endpoint.redialling.unreachable):
             return
         ids = {node.name: node.id for node in nodes_of(self._bus)}
         for name in heard:
@@ -193,12 +204,13 @@ class RpcServerTask:
         self._report_unreachable(ids)
 
     def _report_unreachable(self, ids: Mapping[str, str]) -> None:
-        before = self._dials
-        self._dials = {}
+        """Report each member to which a dial has failed since the last report. ``ids`` maps names to node ids."""
+        earlier_failures = self._dial_failures
+        self._dial_failures = {}
         for key in self._endpoint.redialling.unreachable:
             count = self._endpoint.redialling.failures(key)
-            name = key[1]
-            self._dials[key] = count
-            if name is not None and name in ids and count > before.get(key, 0):
+            _, name = key
+            self._dial_failures[key] = count
+            if name is not None and name in ids and count > earlier_failures.get(key, 0):
                 reason = f"no connection: {self._endpoint.redialling.error(key)}"
                 self._bus.publish(PeerUnreachable(ids[name], reason, at=self._heard_until))

@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import attrs
 import trio
@@ -34,6 +34,11 @@ class NodeTask(Protocol):
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled; call ``task_status.started()`` once the task reads its mailbox."""
+
+
+class _Failure(NamedTuple):
+    at: float
+    error: Exception
 
 
 class _FirstStart(trio.TaskStatus[None]):
@@ -79,22 +84,24 @@ class Supervisor:
             ExceptionGroup: the task failed too often; the group contains its errors.
             NameConflict: another node keeps this node's name.
         """
-        failures: deque[tuple[float, Exception]] = deque()
-        first = _FirstStart(task_status)
+        failures: deque[_Failure] = deque()  # The failures within the window, the oldest first.
+        first_start = _FirstStart(task_status)
         self.restarts[name] = 0
         while True:
             try:
-                await make(self.restarts[name] > 0).run(task_status=first)
+                is_restart = self.restarts[name] > 0
+                await make(is_restart).run(task_status=first_start)
             except Exception as error:
-                if isinstance(lost := sole_error(error), NameConflict):
-                    raise lost from None
+                cause = sole_error(error)
+                if isinstance(cause, NameConflict):
+                    raise cause from None
                 now = trio.current_time()
-                failures.append((now, error))
-                while now - failures[0][0] > self.config.restart_window:
+                failures.append(_Failure(now, error))
+                while now - failures[0].at > self.config.restart_window:
                     failures.popleft()
                 if len(failures) > self.config.max_restarts:
                     message = f"the {name} task failed {len(failures)} times in {self.config.restart_window} s"
-                    raise ExceptionGroup(message, [each for _, each in failures]) from None
+                    raise ExceptionGroup(message, [failure.error for failure in failures]) from None
                 self.restarts[name] += 1
                 position = self.bus.position(name)
                 log.exception("the %s task failed after %d events and is restarted", name, position)

@@ -29,9 +29,11 @@ class CommandChannel:
     """Carries commands to one task, and the results back."""
 
     def __init__(self) -> None:
-        self._put, self._get = trio.open_memory_channel[Command[Any]](0)
+        self._send_channel, self._receive_channel = trio.open_memory_channel[Command[Any]](0)
         self._current: Command[Any] | None = None
-        self._results: dict[trio.MemorySendChannel[Result[Any]], None] = {}
+        """The command that the task has received, and has not finished yet."""
+        self._reply_channels: dict[trio.MemorySendChannel[Result[Any]], None] = {}
+        """The channel through which each waiting caller gets its reply. The dict serves as an ordered set."""
 
     async def request(self, command: Command[T]) -> T | None:
         """Send a command and return its result. A checkpoint; a cancelled command may or may not have been processed.
@@ -40,16 +42,16 @@ class CommandChannel:
             RuntimeError: the task has ended.
             Exception: the error with which the task replied.
         """
-        put, get = trio.open_memory_channel[Result[T]](math.inf)
-        command = attrs.evolve(command, reply=put.send_nowait)
-        self._results[put] = None
+        send_reply, receive_reply = trio.open_memory_channel[Result[T]](math.inf)
+        command = attrs.evolve(command, reply=send_reply.send_nowait)
+        self._reply_channels[send_reply] = None
         try:
-            await self._put.send(command)
-            result = await get.receive()
+            await self._send_channel.send(command)
+            result = await receive_reply.receive()
         except (trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel):
             raise RuntimeError("the node has stopped") from None
         finally:
-            del self._results[put]
+            del self._reply_channels[send_reply]
             if self._current is command:
                 self._current = None  # The caller has given up, so the task must not get this command again.
         if result.error is not None:
@@ -59,7 +61,7 @@ class CommandChannel:
     async def get(self) -> Command[Any]:
         """Return the current command if there is one, and otherwise wait for the next command."""
         if self._current is None:
-            self._current = await self._get.receive()
+            self._current = await self._receive_channel.receive()
         return self._current
 
     def done(self) -> None:
@@ -68,7 +70,7 @@ class CommandChannel:
 
     def close(self) -> None:
         """Accept no more commands, and let all waiting callers fail."""
-        self._put.close()
-        self._get.close()
-        for put in self._results:
-            put.close()
+        self._send_channel.close()
+        self._receive_channel.close()
+        for send_reply in self._reply_channels:
+            send_reply.close()

@@ -57,8 +57,18 @@ from rpcnet.quorum import LeaseQuorum, StaticQuorum
 DETECTOR_EVENTS = (
     # From membership.
     NodeEvent,
-    *(ProbeAnswered, ProbeNacked, ProbeRefused, Accused, NewsAgeMeasured, VitalsHeard, LeaseExpired),
-    *(PeerHeard, PeerUnreachable, Stalled, SuspectHeard),
+    ProbeAnswered,
+    ProbeNacked,
+    ProbeRefused,
+    Accused,
+    NewsAgeMeasured,
+    VitalsHeard,
+    LeaseExpired,
+    SuspectHeard,
+    # From the RPC server. Membership sends PeerHeard too.
+    PeerHeard,
+    PeerUnreachable,
+    Stalled,
 )
 """The events that ``DetectorMachine.handle`` takes."""
 
@@ -104,9 +114,12 @@ def renews_voters(machine: SwimMachine, node_id: str) -> bool:
     If the node's epoch is unknown, the answer is assumed to be yes.
     """
     member = machine.roster.get(node_id)
-    if member is None or (member.record.state is not NodeState.ALIVE and member.record.vitals == NO_VITALS):
-        return True
-    return member.record.vitals.epoch >= RENEWING_EPOCH
+    if member is None:
+        return True  # The node has been forgotten.
+    record = member.record
+    if record.state is not NodeState.ALIVE and record.vitals == NO_VITALS:
+        return True  # The node is only known from accusations, which contain no epoch.
+    return record.vitals.epoch >= RENEWING_EPOCH
 
 
 def make_prover(

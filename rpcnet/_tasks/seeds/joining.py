@@ -114,42 +114,54 @@ class Joiner:
             try:
                 return await self._join_once(attempt)
             except JoinError as error:
-                if not (is_patient and attempt.awaits_seed) or attempt.was_refused:
+                should_retry = is_patient and attempt.awaits_seed and not attempt.was_refused
+                if not should_retry:
                     raise
                 log.warning("%s cannot join yet: %s", self._local.name, error)
                 await trio.sleep(_FIRST_PAUSE)
 
     async def _join_once(self, attempt: _Attempt) -> None:
-        seeds = attempt.seeds
+        """Try all seeds for ``join_timeout`` seconds, and raise an error unless the node has joined."""
         with trio.move_on_after(self._config.join_timeout) as limit:
             async with trio.open_nursery() as attempt.nursery:
-                for label in seeds.labels:
+                for label in attempt.seeds.labels:
                     attempt.nursery.start_soon(self._ask_source, label, attempt, name=f"rpcnet seeds of {label}")
         if attempt.conflict is not None:
             raise attempt.conflict
         if attempt.is_joined:
             return
-        attempt.asked |= dict.fromkeys(filter(self._endpoint.is_starting, attempt.asked), STARTING)
-        self._note_slow_lookups(attempt)
-        attempt.awaits_seed |= any(STARTING in answer for answer in attempt.asked.values())
-        attempt.awaits_seed |= any(seeds.is_in_dns(label) and label not in attempt.found for label in seeds.labels)
-        answers = attempt.answers()
-        if not answers:
-            raise JoinError("there are no seeds to join through")
-        listed = "; ".join(f"{seed}: {answer}" for seed, answer in answers.items())
-        within = f" within {self._config.join_timeout} s" if limit.cancelled_caught else ""
-        hint = f" {UDP_HINT}" if _NO_ANSWER in attempt.asked.values() and UDP_HINT not in listed else ""
-        if limit.cancelled_caught and self._config.join == "required" and not attempt.was_refused:
-            hint += _WAIT_HINT
-        raise JoinError(f"no seed could be joined{within}: {listed}{hint}", answers)
+        self._note_pending_seeds(attempt)
+        raise self._join_error(attempt, has_timed_out=limit.cancelled_caught)
 
-    def _note_slow_lookups(self, attempt: _Attempt) -> None:
-        """Record the seeds that are silent because their names have no address yet."""
+    def _note_pending_seeds(self, attempt: _Attempt) -> None:
+        """After a failed attempt, record the seeds that are not ready yet, and so may still answer later."""
         for seed, answer in attempt.asked.items():
             host, _ = parse_address(seed)
-            if answer == _NO_ANSWER and self._endpoint.names.awaits_first_answer(host):
+            if self._endpoint.is_starting(seed):
+                attempt.asked[seed] = STARTING
+            elif answer == _NO_ANSWER and self._endpoint.names.awaits_first_answer(host):
+                # The seed is only silent because the DNS lookup of its name has not finished.
                 attempt.asked[seed] = unresolved(host)
                 attempt.awaits_seed = True
+        seeds = attempt.seeds
+        is_any_starting = any(STARTING in answer for answer in attempt.asked.values())
+        is_dns_silent = any(seeds.is_in_dns(label) and label not in attempt.found for label in seeds.labels)
+        if is_any_starting or is_dns_silent:
+            attempt.awaits_seed = True
+
+    def _join_error(self, attempt: _Attempt, *, has_timed_out: bool) -> JoinError:
+        """Return the error for a failed attempt. It lists the answer of each seed, and suggests remedies."""
+        answers = attempt.answers()
+        if not answers:
+            return JoinError("there are no seeds to join through")
+        listed = "; ".join(f"{seed}: {answer}" for seed, answer in answers.items())
+        within = f" within {self._config.join_timeout} s" if has_timed_out else ""
+        hint = ""
+        if _NO_ANSWER in attempt.asked.values() and UDP_HINT not in listed:
+            hint += f" {UDP_HINT}"
+        if has_timed_out and self._config.join == "required" and not attempt.was_refused:
+            hint += _WAIT_HINT
+        return JoinError(f"no seed could be joined{within}: {listed}{hint}", answers)
 
     async def keep_joining(self, seeds: SeedBook) -> None:
         """Join through the seeds, and retry until that succeeds."""
@@ -175,11 +187,13 @@ class Joiner:
         if self._endpoint.membership.was_pinged() or not has_peers:
             return
         host, port = parse_address(self._local.address)
+        seed_host, _ = parse_address(self._seed)
         try:
-            ips = await environment.resolve(parse_address(self._seed)[0])
+            seed_ips = await environment.resolve(seed_host)
         except OSError:
             return
-        source = next((source_towards(ip) for ip in ips if (":" in ip) == (":" in host)), None)
+        # Only compare addresses of the same family. An IPv6 address contains colons.
+        source = next((source_towards(ip) for ip in seed_ips if (":" in ip) == (":" in host)), None)
         if source is not None and source != host:
             log.warning(
                 "other nodes cannot reach this node at %s, and its route to the seed %s has another address. "
@@ -218,20 +232,22 @@ class Joiner:
         pauses = self._pauses()
         while attempt.is_wanted(seed):
             try:
-                await self._ask(seed)
+                await self._join_through(seed)
             except NameConflict:
                 raise
             except _IsSelf:
                 attempt.found_self(seed)
                 return False
             except (Unauthenticated, VersionMismatch) as error:
-                attempt.asked[seed], attempt.was_refused = str(error), True
+                attempt.asked[seed] = str(error)
+                attempt.was_refused = True
                 return False
             except (RpcNetError, OSError) as error:
                 attempt.asked[seed] = str(error)
                 if isinstance(error.__cause__, NoRouteError):
                     return False
-                attempt.awaits_seed |= isinstance(error.__cause__, OSError)  # its name does not resolve
+                if isinstance(error.__cause__, OSError):  # The name of the seed does not resolve yet.
+                    attempt.awaits_seed = True
             else:
                 return True
             await trio.sleep(next(pauses))
@@ -245,28 +261,42 @@ class Joiner:
             yield pause * (0.5 + self._rng.random() / 2)
             pause = min(_LONGEST_PAUSE, pause * 2)
 
-    async def _ask(self, seed: str) -> None:
-        port = self._endpoint.membership
-        last = self._bus.latest(MembershipSnapshot)
-        local = self._local if last is None else last.local
-        hello = (await self._endpoint.connect(seed, pause=Pause.IGNORE)).peer_hello
-        is_alike = hello is not None and (hello.node_id, hello.boot_id) == (local.id, local.boot_id)
-        if is_alike and self._endpoint.has_accepted(local.name):
+    def _own_record(self) -> MemberRecord:
+        """Return the current record of this node."""
+        snapshot = self._bus.latest(MembershipSnapshot)
+        return self._local if snapshot is None else snapshot.local
+
+    async def _join_through(self, seed: str) -> None:
+        """Take all steps of a join through one seed.
+
+        Raises:
+            _IsSelf: the seed is this node itself.
+            NameConflict: another live node has this node's name.
+        """
+        # Connect. If the seed has this node's identity, and this node has accepted a connection from its own name, then
+        # the node has dialled itself.
+        local = self._own_record()
+        session = await self._endpoint.connect(seed, pause=Pause.IGNORE)
+        hello = session.peer_hello
+        has_own_identity = hello is not None and (hello.node_id, hello.boot_id) == (local.id, local.boot_id)
+        if has_own_identity and self._endpoint.has_accepted(local.name):
             raise _IsSelf
 
         # Read the seed's records without revealing this node, and make sure that its name is free.
         listing = AskerExchange.listen(EmptyView(), max_records=self._config.gossip.max_members)
-        heard = await self._run(listing, seed)
-        await self._check_name([item.record for item in heard])
-        answer = ReceivedRecords(tuple(heard), seed, trio.Event())
-        if port.deliver(answer):
-            await answer.taken.wait()
-        last = self._bus.latest(MembershipSnapshot)
-        local = self._local if last is None else last.local
-        await self._run(AskerExchange.show(EmptyView(), [local]), seed)
+        received = await self._run_exchange(listing, seed)
+        await self._check_name([item.record for item in received])
 
-    async def _run(self, exchange: AskerExchange, seed: str) -> list[ReceivedRecord]:
-        """Run an exchange to its end and return the received records."""
+        # Give the records to the membership task, and wait until it has processed them.
+        records = ReceivedRecords(tuple(received), seed, trio.Event())
+        if self._endpoint.membership.deliver(records):
+            await records.taken.wait()
+
+        # Announce this node. Its record is read again, because it may have changed in the meantime.
+        await self._run_exchange(AskerExchange.show(EmptyView(), [self._own_record()]), seed)
+
+    async def _run_exchange(self, exchange: AskerExchange, seed: str) -> list[ReceivedRecord]:
+        """Run an exchange of member records to its end, and return the received records."""
         heard: list[ReceivedRecord] = []
         request: bytes | None = exchange.start(trio.current_time())
         while request is not None:
@@ -281,14 +311,16 @@ class Joiner:
     async def _check_name(self, records: list[MemberRecord]) -> None:
         """Raise ``NameConflict`` if the records contain another node with this node's name, and that node answers."""
         for record in records:
-            is_elsewhere = record.id == self._local.id and record.address != self._local.address
-            if is_elsewhere and record.is_present and await self._answers(record):
+            # The id of a node is derived from its name.
+            is_namesake = record.id == self._local.id and record.address != self._local.address
+            if is_namesake and record.is_present and await self._is_running(record):
                 raise NameConflict(
                     f"the name {record.name!r} belongs to a live node at {record.address}; "
                     f"this one, at {self._local.address}, did not join"
                 )
 
-    async def _answers(self, record: MemberRecord) -> bool:
+    async def _is_running(self, record: MemberRecord) -> bool:
+        """Return whether the very process that a record describes answers at its address."""
         with trio.move_on_after(_NAMESAKE_TIMEOUT):
             try:
                 session = await self._endpoint.connect(record.address, record.name, pause=Pause.IGNORE)
@@ -328,10 +360,12 @@ class _Attempt:
     def take(self, label: str, finding: SeedResult) -> list[str]:
         """Store the result of a source, and return the addresses that are not being contacted yet."""
         self.found[label] = finding
-        self.awaits_seed |= self.seeds.is_in_dns(label) and not finding.addresses
-        new = [address for address in finding.addresses if address not in self.asked]
-        self.asked.update((address, _IS_SELF if self.seeds.is_own(address) else _NO_ANSWER) for address in new)
-        return [address for address in new if not self.seeds.is_own(address)]
+        if self.seeds.is_in_dns(label) and not finding.addresses:
+            self.awaits_seed = True
+        new_addresses = [address for address in finding.addresses if address not in self.asked]
+        for address in new_addresses:
+            self.asked[address] = _IS_SELF if self.seeds.is_own(address) else _NO_ANSWER
+        return [address for address in new_addresses if not self.seeds.is_own(address)]
 
     def is_wanted(self, address: str) -> bool:
         """Return whether any source still lists an address."""

@@ -120,8 +120,9 @@ class SnapshotWriter:
 
     @enable_ki_protection
     async def _save(self) -> None:
-        seen = self._bus.latest(MembershipSnapshot)
-        local, nodes = (self._local, ()) if seen is None else (seen.local, seen.nodes)
+        membership = self._bus.latest(MembershipSnapshot)
+        local = self._local if membership is None else membership.local
+        nodes = () if membership is None else membership.nodes
         is_done = False
         with trio.move_on_after(_WRITE_TIMEOUT) as scope:
             is_done = await self._file.save(snapshot_of(self._file.last, local, nodes))
