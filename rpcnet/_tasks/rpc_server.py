@@ -187,7 +187,7 @@ class RpcServerTask:
                 report_at = self._next_report()
 
     def _next_report(self) -> float:
-        """Return the time of the next report: midway between two regular probes, so that the second probe can use it."""
+        """Return the time of the next report: midway between two regular probes, so that the later probe can use it."""
         interval = self._config.detector.probe_interval
         return self._endpoint.wake_ups.next(interval, trio.current_time(), offset=interval / 2)
 
