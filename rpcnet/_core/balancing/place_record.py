@@ -5,8 +5,9 @@ place fails jobs quickly, but so does a healthy place that gets a row of bad inp
 evidence about one place. ``places.py`` compares the places with each other, and ``retry_choice.py`` ranks them for
 retries. A place moves between these states, and returns to ``HEALTHY`` from any of them as soon as it works::
 
-    HEALTHY --(a job fails)--> SUSPECT --(it is to blame)--> PAUSED <--(the trial fails)-- ON_TRIAL
-                                                                +-----(the pause is over)----->
+    HEALTHY --(a job fails)--> SUSPECT --(it is to blame)--> PAUSED --(the pause is over)--> ON_TRIAL
+                                                               ^                                |
+                                                               +-----(its one job fails)--------+
 
 The rules of this file:
 

@@ -134,7 +134,7 @@ class Places(Generic[K]):
         run.quickest = min(run.quickest, took)
 
         # A retry says little about this place if it got much further than the other failures here, or if it has already
-        # failed in two other places. It then does not restart the place's rest.
+        # failed in two other places. It then does not postpone the time from which retries may test this place.
         got_further = bool(earlier) and took > max(2 * run.quickest + _JITTER, (self.job_seconds or 0.0) / 2)
         seems_bad_input = got_further or len({failure.place for failure in failed_elsewhere}) > 1
         if run.length == 1 or not seems_bad_input:

@@ -3,7 +3,10 @@
 A *job* is a call of a method with ``concurrency``, and a *place* is a node or a worker process that runs jobs. A job
 has only a few attempts. The places with a free slot are often the broken ones, because they fail quickly. So a retry
 does not take any free slot, but waits for a place that is likely to work, even if that place is busy.
-``place_record.py`` has the evidence about each place, and explains *proven broken*, *bad input* and *run*.
+
+``place_record.py`` has the evidence about each place. A place's *run* is its failures since its latest success. The
+place is *proven broken* if a job that failed there has then succeeded elsewhere, and a job that fails elsewhere too is
+a *bad input*. A place *hangs* if its latest failure was a timeout.
 
 The rules of this file:
 

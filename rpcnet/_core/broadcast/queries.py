@@ -541,7 +541,7 @@ class QueryMachine:
         self._received.acknowledged(ack)
 
     def _route(self, sends: Sequence[Send], now: float) -> list[UserEffect]:
-        """Return the messages to send, and handle those to this node immediately."""
+        """Return the messages to send, and handle the messages to this node itself immediately."""
         effects: list[UserEffect] = []
         for send in sends:
             if send.node_id != self._local().id:

@@ -13,7 +13,7 @@ The rules of this file:
   part is greater the less certain this node is and the more certain the other one is (adaptive timestep, section 3.5;
   both constants are 1/4).
 * Two nodes at the same point are moved apart in a random direction.
-* Received coordinates are validated. Invalid numbers, and those larger than any network, are ignored. No node counts as
+* Received coordinates are validated. Invalid or implausibly large numbers are ignored. No node counts as
   more certain than ``_SUREST``, so a node that claims an error of zero gains no special influence.
 """
 

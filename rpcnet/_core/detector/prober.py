@@ -256,7 +256,7 @@ class Prober:
         return distance(self.position.coordinates, theirs)
 
     def silence(self, cycle: Cycle, now: float) -> float:
-        """Return how probable the silence of a cycle, and of those it repeats, is if the member is alive."""
+        """Return how probable the silence of a cycle, and of the cycles that it repeats, is if the member is alive."""
         return cycle.silence * silence_probability(self.round_trips, cycle.node_id, cycle.trials, now)
 
     # --- cycles

@@ -127,6 +127,7 @@ class LoadMeter:
         if is_full:
             self.load = FULL
         elif reported == FULL or mean > reported * _HYSTERESIS + 1.0 or mean < reported / _HYSTERESIS - 0.5:
+            # The node is no longer full, or its mean has left the band around the reported load.
             self.load = value_of(min(step_of(mean + 0.5), _FULL_STEP - 1))
         return self.load != reported
 

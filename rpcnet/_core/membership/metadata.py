@@ -303,7 +303,7 @@ class MetadataStore:
     def _choose(
         self, ready: Sequence[tuple[bytes, _Wanted]], now: float, peers: Sequence[str], *, is_many: bool
     ) -> dict[str, list[bytes]]:
-        """Return which bodies to request from which node; postpone those that cannot be requested now."""
+        """Return which bodies to request from which node; postpone the bodies that cannot be requested now."""
         if not ready:
             return {}
         responsive = [node_id for node_id in peers if node_id not in self._silent] or peers

@@ -161,7 +161,7 @@ _MAX_UNPROBED_REFUTATIONS = 3
 
 
 class ProbeResponder:
-    """Sends pings, answers those of other nodes, and helps other nodes to probe.
+    """Sends pings, answers the pings of other nodes, and helps other nodes to probe.
 
     Args:
         refute: called with this node's status as another node lists it, and the time.

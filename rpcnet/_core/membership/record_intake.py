@@ -220,10 +220,10 @@ class RecordIntake:
             is_present = member is not None and member.record.is_present
             if member is not None and is_present and not supersedes(record, member.record):
                 continue
-            is_history = not record.is_present and not is_present
+            is_history = not record.is_present and not is_present  # Neither side counts the node as a member.
             if is_history and item.age >= forgettable and member is None:
                 continue  # The other nodes are about to forget this node.
-            age = 0.0 if item.age <= lease else item.age
+            age = 0.0 if item.age <= lease else item.age  # Within its lease, a record counts as fresh.
             origin = self._origins(now, age, heard_at=now - item.age)
             is_newer = is_news(record, None if member is None else member.record)
             is_quiet = was_alone or is_history or not is_newer or (is_spread and member is None)

@@ -149,7 +149,7 @@ class _SortedById(Generic[T]):
 
 
 class Roster:
-    """All remembered nodes, including this one.
+    """All remembered nodes, including this node itself.
 
     Args:
         local: this node's own record.

@@ -141,7 +141,7 @@ class SwimMachine:
         local: this node's own record, alive.
         seeds: the initial seed addresses; see :meth:`seeds_resolved`.
         known: records of a previous machine of this process; they cause no events.
-        started: the boot id with which this process started; by default that of ``local``.
+        started: the boot id with which this process started; by default the boot id of ``local``.
         hashes: the hashes of ``known``, if already computed.
 
     Raises:
@@ -221,7 +221,7 @@ class SwimMachine:
         return self.has_lost_name or self.local.id not in self._queue or not self.roster.peers()
 
     def members(self) -> tuple[NodeInfo, ...]:
-        """Return all remembered nodes, including this one and those that failed or left, sorted by id."""
+        """Return all remembered nodes, including this node and the failed or departed ones, sorted by id."""
         return self.roster.infos()
 
     def records(self) -> tuple[MemberRecord, ...]:

@@ -67,7 +67,7 @@ class SyncSchedule:
 
     @property
     def _interval(self) -> float:
-        """The seconds between regular exchanges: the configured interval, plus one for each doubling above 32 nodes."""
+        """The seconds between regular exchanges: the configured interval, times 2 above 32 nodes, 3 above 64, ..."""
         scale = 1 + max(0, (self._roster.n_present - 1).bit_length() - _SCALE_FROM.bit_length() + 1)
         return scale * self._least_interval
 

@@ -71,7 +71,7 @@ class UnverifiedRecords:
         return min(check.due_at for check in self._checks.values()) if self._checks else None
 
     def due(self, now: float) -> list[Check]:
-        """Return the records to check now, a few at a time, and drop those that were checked often enough."""
+        """Return the records whose nodes must be pinged now, a few at a time; drop a record after its last ping."""
         asking: list[Check] = []
         for check in list(self._checks.values()):
             if check.due_at > now or len(asking) == _PER_TURN:

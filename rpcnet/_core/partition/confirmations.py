@@ -9,8 +9,8 @@ when a quorum of it has answered since the next generation began.
 Nodes are blind when they are short of CPU time, and often all nodes are. If each of N nodes asked a quorum after every
 change, N² datagrams would make them later still. Asking slowly is no remedy: until a change is confirmed, a smaller
 loss halts the cluster. So an answer includes a *tally*: the answers that its sender has collected so far. For example,
-if b has heard from c and d, one question from a to b gives a three answers. Answers thus multiply with each round of
-questions, like gossip.
+if b has heard from c and d, one question from a to b brings the answers of b, c and d. Answers thus multiply with
+each round of questions, like gossip.
 
 The rules that keep tallies safe:
 
@@ -22,7 +22,8 @@ The rules that keep tallies safe:
   quorum has never heard. Two generations of the same processes have the same digest, and count as one. That is safe,
   because the voters that remain after expiry are then voters that the sender has had too.
 
-The rules of asking, where a *step* is one run of the timer in ``renewal.py``:
+The rules of asking, where a *step* is one run of the timer in ``renewal.py``, and a node is *collecting* while it has
+unconfirmed generations:
 
 * A node asks four members in each step, until all of its generations are confirmed.
 * While tallies come from nodes that are collecting too, the node is *sharing*, and asks only one or two members in each
@@ -139,6 +140,7 @@ class Confirmations:
         pause = max(_LEAST_PAUSE, _PAUSE_PER_VOTER * n_voters)
         if n_voters <= _LARGE or self._is_urgent(unconfirmed, now, interval):
             return 0.0, min(pause, interval)
+        # Without sharing, a node would ask half of the additional voters itself, a few in each step.
         saved_steps = (n_voters - _LARGE) / 2 / MOST_QUESTIONS
         wait = min(saved_steps / 2, _MOST_WAITING_STEPS) * interval
         return wait, pause + _EXTRA_PAUSE_PER_VOTER * (n_voters - _LARGE)

@@ -65,6 +65,6 @@ class Departure:
             was_needed_before = self._needed_at > -math.inf
             if was_needed_before or not is_spare:
                 return True
-        # Nobody is known to be missing, but a small old generation would be left too small for an unnoticed loss.
+        # A host may have vanished unnoticed, and a small old generation could not bear that loss without this node.
         n_newest = len(seen.generations.newest)
         return any(1 < len(generation.boots) <= _BEARS_A_LOSS < n_newest for generation in voted_in)

@@ -135,15 +135,15 @@ class PartitionSnapshot:
     voters: Mapping[str, int]
     """The boot ids of the voters."""
     generations: Generations
-    """Which of them decide."""
-    lost: tuple[NodeInfo, ...]
     """The generations of voters; with ``KeepMajority`` and ``KeepOldest``, each of them must have a quorum."""
+    lost: tuple[NodeInfo, ...]
+    """The voters that are failed, or suspect for longer than a refutation takes; sorted by id."""
     detected: tuple[str, ...]
     """The ids that were unreachable when the partition was last detected; empty if there is none."""
     is_suspected: bool
     """Whether a large loss awaits the next stable point."""
     is_held_back: bool
-    """Whether the quorum was lost and no stable point has restored it."""
+    """Whether failures have cost the quorum, and no stable point or return of all voters has restored it yet."""
     has_quorum: bool
     """Whether this side may continue, judging only by the nodes that are reachable now."""
     writable: bool
@@ -461,7 +461,7 @@ class PartitionMachine:
         return self._voters.follower.trust is Trust.NEW or not is_one_more
 
     def reset(self, nodes: Iterable[NodeInfo], now: float) -> list[ClusterEvent]:
-        """Reload all nodes that membership remembers, including those that left; the voters stay."""
+        """Reload all nodes that membership remembers, including the nodes that have left; the voters stay."""
         self._voters.reset({node.id: node for node in nodes}, now, keeps_forgotten=self._is_held_back)
         self._restart_clock(now)
         return self._conclude(now, 0)
@@ -621,7 +621,7 @@ class PartitionMachine:
             voters.drop_forgotten()
         failed = voters.failed()
         finding = self._assess(failed)
-        # If the outcome would differ were all suspects to fail, the stable point waits for them.
+        # If the failure of the present suspects would change the outcome, the stable point waits for them.
         self._waits_for_suspects = finding != self._assess(self._missing(with_suspected=True))
         if self._waits_for_suspects:
             return []
@@ -635,12 +635,13 @@ class PartitionMachine:
         self._changed_at = None
         self._is_suspected = False
         if not (is_renewing and voters.follower.trust is Trust.NEW):
+            # The node may stop following halted members now. With generations, a new node does not stop in this way.
             voters.follower = voters.follower.after_stable_point(voters.halt_counts(), voters.n_not_halted())
         self._is_held_back = self._config.strategy is not None and finding.quorum is not True
         if finding.is_partition:
             return self._detect(self._status_of(quorum=finding.quorum), tuple(sorted(failed)), now, cause)
         if not (self._follows or is_renewing):
-            # Without generations, this is the only moment at which the voters change.
+            # Without generations, this is the only moment at which new members get a vote.
             self._voters.reset_votes(now)
             if len(self._voters.boots) > 1 and self._isolated_until is None and not self._is_held_back:
                 self._voters.follower = self._voters.follower.sure()

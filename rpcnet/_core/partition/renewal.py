@@ -9,13 +9,14 @@ node notices a cut within one overlap. Most of this file is about the cases in w
 
 * A node is *sure* when it trusts its own count of the voters (``halt_follower.py``). Until it has first been sure, it
   is *new*. Only a sure node lets generations expire.
-* A voter is *away* if it may have continued without this node. If it then restarts, it has forgotten that, so it goes
-  on counting as missing.
+* A voter is *away* if it may have continued without this node. If such a voter restarts, it has forgotten the newer
+  voters, and cannot warn this node. So it goes on counting as missing.
 
 On a writable node:
 
 * The overlap is ``stable_after``, or at least its default. After a large loss, the old generation is kept for a minute,
-  unless nodes are joining or leaving, because then the next loss may not be far.
+  unless nodes are joining or leaving. In that case the next loss may come soon, and the old generation would no longer
+  have a quorum.
 * A node becomes sure after it has been writable for one overlap. A node that was paused is no longer sure.
 * A new node has only one generation until it misses a voter: it does not know in which order the others have joined.
 
@@ -61,9 +62,7 @@ from .voters import Voters
 
 _PROMPTLY = 0.25  # Seconds from a change to the next step. A step that is later than this also counts as a stall.
 _STEPS_PER_OVERLAP = 14
-_OVERLAPS_TO_OUTDATE = (
-    3  # If another node was sure this many overlaps after this node, this node's voters are outdated.
-)
+_OVERLAPS_TO_OUTDATE = 3  # This node's voters are outdated if another node was still sure this many overlaps later.
 _FEW = 3  # In a cluster with at most this many voters, no voter is ever away.
 
 
@@ -239,6 +238,7 @@ class Renewal:
         if now < self._halted_at + overlap or not self._is_unchallenged():
             return
         if self._is_after_mass_join(now) and voters.follower.trust is not Trust.SURE:
+            # The detector would not have noticed a cut, so the node cannot be sure yet.
             voters.follower = voters.follower.established(now)
             return
         voters.follower = voters.follower.sure(is_lagging=self._lag > 0)
@@ -269,7 +269,7 @@ class Renewal:
     # --- standings
 
     def _ask(self, now: float) -> None:
-        """On a halted node: ask halted members whose voters are newer, and ask one writable member to vouch."""
+        """On a halted node: ask some halted members how new their voters are, and one writable member to vouch."""
         voters = self._voters
         others = [node for node in voters.alive() if node.id != voters.local_id and self._renews(node.id)]
         halted = [node for node in others if node.is_halted and not node.is_following and node.id not in voters.sure_at]
@@ -328,6 +328,7 @@ class Renewal:
             return True
         is_halted_by_own_count = voters.halted.get(standing.sender) is False  # True would mean that it only follows.
         if self.is_active and is_halted_by_own_count:
+            # Remember how new the sender's voters are. That decides whether this node must halt along with it.
             voters.sure_at[standing.sender] = sure_at
             if sure_at > voters.follower.sure_at + _OVERLAPS_TO_OUTDATE * overlap:
                 voters.follower = voters.follower.outdated()

@@ -6,7 +6,7 @@ is the table behind that decision. ``partition.py`` feeds it the events of membe
 
 The rules of this file:
 
-* The voters are the members at the last *stable point* (a moment after which nothing had changed for a while), plus the
+* The voters are the members at the last *stable point* (a moment at which nothing had changed for a while), plus the
   members of the generations since. The lost voters of a partition stay listed after their generation has expired, so
   that the healing of the partition can be reported.
 * A voter is *lost* while it is failed, or suspect for longer than a refutation takes to arrive. So the suspicions that
@@ -219,7 +219,7 @@ class Voters:
         return True
 
     def reset(self, known: Mapping[str, NodeInfo], now: float, *, keeps_forgotten: bool) -> None:
-        """Reload all nodes that membership remembers, including those that left; the votes stay."""
+        """Reload all nodes that membership remembers, including the nodes that have left; the votes stay."""
         gone = [node_id for node_id in self.boots if node_id not in known and node_id != self.local_id]
         if keeps_forgotten:
             self.forgotten.update({node_id: None for node_id in gone if node_id in self.lost})

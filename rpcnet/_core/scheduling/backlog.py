@@ -89,7 +89,7 @@ class Workers(Protocol):
         """Return the slots of a worker, or why it cannot be asked for any. Dial the worker if necessary."""
 
     def in_flight(self, node: NodeInfo) -> int:
-        """Return how many calls the client has on a worker, including those that were just woken for it."""
+        """Return how many calls the client has on a worker, including calls that were just woken for it."""
 
     def is_at_limit(self, node: NodeInfo) -> bool:
         """Return whether the client itself allows no further call on a worker: by its limit, or during a cooldown."""
@@ -185,7 +185,7 @@ class RemoteSlots:
         for backlog in list(self.backlogs):
             backlog.check_workers()
 
-        # Each iteration either uses an offer, or removes a backlog from those that ask these slots.
+        # Each iteration either uses an offer, or makes one backlog stop asking these slots.
         while left and self.backlogs:
             backlog = min(self.backlogs, key=Backlog.first_order)
             node = self.backlogs[backlog]

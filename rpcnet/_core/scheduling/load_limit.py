@@ -1,4 +1,7 @@
-"""Client-side load shedding: a limit on the calls in flight per worker, and on those that wait in ``backlog.py``."""
+"""Client-side load shedding: limits on a client's calls in flight per worker, and on its waiting calls.
+
+This file only has the settings. The calls wait in ``backlog.py``.
+"""
 
 from __future__ import annotations
 
