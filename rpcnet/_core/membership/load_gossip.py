@@ -182,12 +182,10 @@ class LoadGossip:
         local = self._roster.local
         silence = now - self._reported_at
         must_repeat = self._own and silence >= self._repeat_after
-        if (
-            (self._own == self._reported and not must_repeat)
-            or silence < self._interval
-            or (self._roster.n_present > MUCH_NEWS and self._is_new(now))
-            or local.state is not NodeState.ALIVE
-        ):
+        has_nothing_to_say = self._own == self._reported and not must_repeat
+        is_new_in_large_cluster = self._roster.n_present > MUCH_NEWS and self._is_new(now)
+        is_alive = local.state is NodeState.ALIVE
+        if has_nothing_to_say or silence < self._interval or is_new_in_large_cluster or not is_alive:
             return
         self._reported = self._own
         self._reported_at = now
@@ -213,7 +211,8 @@ class LoadGossip:
         member = self._roster.by_key(key)
         if member is None or not member.record.is_present or member.record.boot_id & 0xFFFF != boot:
             return None
-        node_id, boot_id = member.record.id, member.record.boot_id
+        node_id = member.record.id
+        boot_id = member.record.boot_id
         heard = self._heard.get(node_id)
         if heard is not None and heard.boot_id == boot_id and published_at < heard.published_at + _DOUBT:
             return None

@@ -263,7 +263,8 @@ def encode_head(head: Head | None) -> bytes:
             start = _head_bytes(_PING_REQ, head.seq, head.sender, head.target, head.known)
             return start + _MILLIS.pack(min(int(head.remaining * 1000), 0xFFFF_FFFF)) + _text(head.address)
         case Nack():
-            sender, target = bytes.fromhex(head.sender), bytes.fromhex(head.target)
+            sender = bytes.fromhex(head.sender)
+            target = bytes.fromhex(head.target)
             return _NACK_HEAD.pack(_NACK, head.seq, sender, target, head.refused)
         case Claim(status=status):
             status_fields = (status.boot_id, status.incarnation, rank(status.state), status.meta_version)

@@ -337,9 +337,7 @@ class MetadataStore:
         digests = chosen.get(node_id)
         if digests is None:
             return node_id not in self._asked and len(chosen) + len(self._asked) < _MAX_FETCHES
-        return (
-            len(digests) < MAX_BODIES and sum(size_of(other) for other in digests) + size_of(digest) <= MAX_FETCH_BYTES
-        )
+        return len(digests) < MAX_BODIES and sum(map(size_of, digests)) + size_of(digest) <= MAX_FETCH_BYTES
 
     def _ask(self, node_id: str, digests: Sequence[bytes], now: float) -> Fetch:
         fetch = Fetch(node_id, tuple(digests))

@@ -317,7 +317,8 @@ class OwnRecord:
         self.publish(now)
 
     def _updated(self, old: MemberRecord, now: float) -> Effect:
-        node, cause = self._roster.local.info(), self._origins(now).cause
+        node = self._roster.local.info()
+        cause = self._origins(now).cause
         return Emit(NodeUpdated(node=node, previous=old.info(), at=now, cause=cause))
 
     def _with_digest(self, record: MemberRecord) -> MemberRecord:

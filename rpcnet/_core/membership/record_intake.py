@@ -114,8 +114,10 @@ class RecordIntake:
         member = self._roster.get(record.id)
         is_arrival = record.is_present and (member is None or not member.record.is_present)
         is_unheard_of = member is None and record.state is NodeState.SUSPECT
-        if is_unheard_of or (is_arrival and origin.age and origin.age > self._fresh_for):
-            # The record may be about a node that is long gone, so it is not merged.
+        is_old_arrival = is_arrival and origin.age and origin.age > self._fresh_for
+        if is_unheard_of or is_old_arrival:
+            # The record may be about a node that is long gone, so it must be verified first. A new node that has much
+            # to do drops gossip of this kind instead, and lets its next exchange come sooner.
             is_crowded = self._roster.n_present > MUCH_NEWS or len(self._checks) >= _MAX_CHECKS_IF_NEW
             if encoded and is_crowded and self._syncs.is_new(origin.at):
                 self._syncs.count_turnover(origin.at)

@@ -453,7 +453,8 @@ class Roster:
 
     def _arrival(self, member: Member, old: MemberRecord | None, node: NodeInfo, origin: Origin) -> list[ClusterEvent]:
         """Return the event for a present node that has joined, restarted or recovered, if it has."""
-        at, cause = origin.at, origin.cause
+        at = origin.at
+        cause = origin.cause
         if old is None or not member.announced:
             member.announced = True
             return [NodeJoined(node=node, at=at, cause=cause)]

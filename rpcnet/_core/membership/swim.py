@@ -121,7 +121,8 @@ class KnownUpdates:
 
     def remember(self, update: Update) -> None:
         """Remember an update, if nothing in it is news any more."""
-        record, member = update.record, self._roster.get(update.record.id)
+        record = update.record
+        member = self._roster.get(record.id)
         if member is not None and (member.record is record or not supersedes(record, member.record)):
             self.encoded.renew(update.encoded[:ID_BYTES], update.encoded)
 

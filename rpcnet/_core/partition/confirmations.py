@@ -149,9 +149,8 @@ class Confirmations:
         """Return whether the members change so quickly, or so many have gone, that waiting could cost the quorum."""
         n_recent = sum(generation.since > now - _MOST_WAITING_STEPS * interval for generation in unconfirmed)
         oldest = self._voters.generations.live[0].boots
-        return n_recent > MAX_DIGESTS / 2 or (
-            len(oldest.items() - unconfirmed[-1].boots.items()) > _MANY_GONE * len(oldest)
-        )
+        n_gone = len(oldest.items() - unconfirmed[-1].boots.items())
+        return n_recent > MAX_DIGESTS / 2 or n_gone > _MANY_GONE * len(oldest)
 
     def candidates(self) -> list[NodeInfo]:
         """Return the members that are worth asking.

@@ -429,9 +429,10 @@ class PartitionMachine:
         if not isinstance(event, NodeEvent):
             return []
 
-        may_wait = not isinstance(event, NodeUpdated) or self._waits_for(event.node)
-        is_change = self._voters.apply(event, now, keeps_forgotten=self._is_held_back) and may_wait
-        if is_change:
+        # This must be decided first, because ``apply`` replaces what was known about the node.
+        may_postpone = not isinstance(event, NodeUpdated) or self._waits_for(event.node)
+        is_change = self._voters.apply(event, now, keeps_forgotten=self._is_held_back)
+        if is_change and may_postpone:
             self._postpone(now)
             if not isinstance(event, NodeFailed | NodeUpdated | NodeReaped):
                 self._renewal.resized_at = now

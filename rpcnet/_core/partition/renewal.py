@@ -287,9 +287,11 @@ class Renewal:
         is_too_early = not is_sure and now < self._mass_join_at + self._overlap / 2
         if is_too_early or not (is_writable and len(live) > 1 and needs_answers):
             confirmations.stop()
-        elif most := confirmations.collect(now, self._overlap / _STEPS_PER_OVERLAP):
+            return
+        n_questions = confirmations.collect(now, self._overlap / _STEPS_PER_OVERLAP)
+        if n_questions:
             self._turn += 1
-            self._ask_some(confirmations.candidates(), most, now, confirmations.wanted)
+            self._ask_some(confirmations.candidates(), n_questions, now, confirmations.wanted)
 
     def _ask_some(self, nodes: list[NodeInfo], most: int, now: float, generations: tuple[bytes, ...] = ()) -> None:
         """Queue questions to at most ``most`` of these nodes; each turn takes the next ones."""
