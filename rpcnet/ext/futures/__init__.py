@@ -11,9 +11,11 @@ except ModuleNotFoundError as _error:
         f"{__name__} needs the package {_error.name}, which the extra 'futures' installs", name=_error.name
     ) from None
 
-from rpcnet._hosts import early_imports as _early_imports  # noqa: F401 - before the script changes its path
+# The next two modules are imported for their side effects: `early_imports` before the script can change its import
+# path, and `exit_handlers` before the script registers exit handlers of its own.
+from rpcnet._hosts import early_imports as _early_imports  # noqa: F401 - see above
 from rpcnet._hosts.host import Host as Host
-from rpcnet._util import exit_handlers as _exit_handlers  # noqa: F401 - before those of the program
+from rpcnet._util import exit_handlers as _exit_handlers  # noqa: F401 - see above
 
 from ._errors import WorkerLost as WorkerLost
 from ._executor import ClusterExecutor as ClusterExecutor

@@ -1,10 +1,17 @@
-"""Lets waiting tasks share the equal parts of their pickle streams, such as a model of many small arrays.
+"""Lets waiting tasks share the equal parts of their pickle streams.
 
-The rules of this file:
+The executor pickles each task when it is submitted. If a thousand tasks have the same large argument, such as a model
+that consists of many small arrays, their pickles would hold a thousand copies of it until the tasks are sent.
 
-* A pickler writes frames of about 64 KiB, and each long string by itself. Equal ones are stored once, as a block.
-* Frames are only equal if all before them had the same length and number of objects. So the values that the previous
-  task had too are pickled first.
+A pickler writes its stream in *pieces*: frames of about 64 KiB, and each long string by itself. A *block* is a long
+piece that is stored only once, however many streams contain it. This file has three parts:
+
+* :func:`shared` replaces the long pieces of a stream with blocks, for the time that the task waits.
+* :func:`joined` puts the pieces together for sending, and :class:`Reader` presents pieces to an unpickler.
+* :class:`Repeats` makes equal pieces likely. Two pickles of the same value only have equal frames if everything before
+  the value has the same length and the same number of objects. In the tasks ``(1, model)`` and ``(1000, model)``, the
+  frames of ``model`` would be shifted. So the values that a task has in common with the previous task are pickled
+  first.
 """
 
 from __future__ import annotations
@@ -21,18 +28,22 @@ from rpcnet._core.codec.buffer_copies import unchanging
 from rpcnet._core.codec.shared_parts import SHARED_BYTES
 
 _LEAST_BYTES = 32 << 10
+"""The shortest piece that becomes a block."""
 _JOINED_BYTES = 8 << 20
 """A large stream is sent in parts of this size, so that no second copy of the whole is needed."""
 _FEW_FRAMES = 8
+"""If a stream has more pieces than this, its last piece is sent separately."""
 _SAMPLES = 64
+"""About how many bytes of a piece are used to look up an equal block."""
 _MAX_VALUES = 64
 _MAX_ITEMS = 16
 _MAX_LEVELS = 4
-"""How much of a task is searched for repeated values."""
+"""These three limit the search for repeated values in a task: the values in all, the length of a container that is
+searched, and the depth of nested containers."""
 
 
 class Block:
-    """Bytes that can have a weak reference."""
+    """A piece that several streams share. ``bytes`` itself does not support weak references."""
 
     __slots__ = ("__weakref__", "data")
 
@@ -44,11 +55,12 @@ class Block:
 
 
 _blocks: weakref.WeakValueDictionary[tuple[int, bytes, int], Block] = weakref.WeakValueDictionary()
-"""By their size, a sample, and their rank among the blocks of one stream that agree in both."""
+"""The blocks that are in use. The key is the size, a sample of the bytes, and a rank. The rank tells apart the pieces
+of one stream that have the same size and the same sample."""
 
 
 def shared(pieces: Iterable[bytes]) -> Iterator[bytes | Block]:
-    """Yield the pieces of a stream, with blocks in place of the longer ones."""
+    """Yield the pieces of a stream, with a shared block in place of each long piece."""
     ranks = Counter[tuple[int, bytes]]()
     for piece in pieces:
         if len(piece) < _LEAST_BYTES:
@@ -87,7 +99,7 @@ class Reader(io.RawIOBase):
     """The pieces of a stream as one file, because joining them would take as much memory again."""
 
     def __init__(self, pieces: Iterable[bytes | memoryview]) -> None:
-        self._unread = deque(memoryview(each) for each in pieces if len(each))
+        self._unread = deque(memoryview(piece) for piece in pieces if len(piece))
 
     def readable(self) -> bool:
         return True
@@ -104,24 +116,28 @@ class Reader(io.RawIOBase):
 
 
 def one_copy_of(piece: Any) -> Any:
-    """Return a joined piece in memory that the calls with an equal one share."""
+    """Return a full part from :func:`joined` in memory that all equal parts share. Return other pieces unchanged."""
     if type(piece) is bytes and _JOINED_BYTES <= len(piece) < _JOINED_BYTES + SHARED_BYTES:
         return unchanging(memoryview(bytearray(piece)))
     return piece
 
 
 class Repeats:
-    """The values of a task with a long stream, which the next task may have too."""
+    """Remembers the values in a task with a long stream, because the next task may contain the same objects."""
 
     def __init__(self, task: object) -> None:
-        self._values = {id(each): each for each in islice(_values_in(task, _MAX_LEVELS), _MAX_VALUES)}
+        self._values = {id(value): value for value in islice(_values_in(task, _MAX_LEVELS), _MAX_VALUES)}
+        """By address. The references keep the addresses from being reused."""
 
     def put_first(self, task: object) -> object:
-        """Return something that loads as another task, and whose pickle begins with the values that both have."""
+        """Return what to pickle for the next task, so that its pickle begins with the values that both tasks contain.
+
+        Unpickling the result gives ``task``.
+        """
         values = list(islice(_values_in(task, _MAX_LEVELS), _MAX_VALUES))
-        repeated = [each for each in values if id(each) in self._values and not _is_scalar(each)]
-        is_in_order = all(one is other for one, other in zip(repeated, values, strict=False))
-        return task if is_in_order else _Reordered(repeated, task)
+        repeated = [value for value in values if id(value) in self._values and not _is_scalar(value)]
+        are_first_already = all(wanted is actual for wanted, actual in zip(repeated, values, strict=False))
+        return task if are_first_already else _Reordered(repeated, task)
 
 
 def _is_scalar(value: Any) -> bool:
@@ -129,6 +145,7 @@ def _is_scalar(value: Any) -> bool:
 
 
 def _values_in(value: Any, levels: int) -> Iterator[object]:
+    """Yield the objects in a value from left to right, looking into ``partial`` objects and small containers."""
     if type(value) is partial:
         value = value.func, *value.args, *value.keywords.values()
     if levels and type(value) in (tuple, list, dict) and len(value) <= _MAX_ITEMS:
@@ -139,6 +156,8 @@ def _values_in(value: Any, levels: int) -> Iterator[object]:
 
 
 class _Reordered(NamedTuple):
+    """Pickles ``first`` before ``task``, and loads as ``task``. The task then only refers back to those objects."""
+
     first: list[object]
     task: object
 

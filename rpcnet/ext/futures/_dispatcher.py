@@ -1,4 +1,4 @@
-"""The thread that gives the tasks of an executor to the farm, and passes on their outcomes.
+"""The thread that sends the tasks of an executor to its workers, and passes on their outcomes.
 
 ::
 
@@ -7,22 +7,38 @@
                         +-- not started +  +------------------- reply ------------------+
                                         +-> future, or iterator of the map
 
+The words of this file:
+
+* The *script* is the user's program. A *task* is one call of its function, and the task's *outcome* is a result or an
+  exception. A *group* holds the tasks of one ``submit`` or ``map``.
+* A *chunk* is one or more tasks of a group that travel in one RPC *call*.
+* The *farm* is the scheduler in the client, which assigns each call to a free worker process (a *slot*). Its *judge*
+  pauses a host that keeps failing.
+* A *host* is a machine from ``hosts=``. The *mirror* copies the files from ``mirror=`` between the script and the
+  hosts.
+
 The rules of this file:
 
-* The farm decides where a call runs. It gets a call for each slot, and as many more if calls are short or large. The
-  other tasks stay here, where they can be cancelled, and where their chunks are not fixed yet.
-* A task is in one place: waiting in its group, held, in a call, in a parcel, or finished. It is sent again only if it
-  has not started, or if the executor is idempotent.
-* No call waits for a host that does not run. Its tasks are held here, where they can be cancelled and delay no other.
-* The journal of a lost chunk tells which task was running; without one, any may have. If the executor is idempotent,
-  those tasks are sent one by one, and the farm retries them. So only a task that crashes fails.
-* If it is idempotent, a task whose error may be that of its host gets a second run elsewhere. The farm's judge learns
-  of both, and ``_unequal_hosts.py`` says which hosts to avoid. Second runs wait for particular hosts, so some of them
-  come on top of the other calls; or a healthy host would idle after a few bad inputs.
-* A large function that a worker has kept is left out of further calls. A worker that lacks it returns its chunk.
-* With a mirror, a task stays in its group until the hosts have its files. Its outcome then waits in a parcel until the
-  files of its host are back, and is lost with that host. Other threads move the files, except before the first chunk
-  of an idle executor, and before the outcomes of the last one.
+* The dispatcher keeps one call in flight for each slot. If calls are short or large, it keeps two, so that a worker
+  does not wait for its next chunk. All other tasks stay here, where they can still be cancelled, and where the size
+  of their chunks can still be chosen.
+* A task is always in exactly one place: waiting in its group, held, in a call, in a parcel, or finished. It is sent
+  again only if it has not started, or if the executor is idempotent.
+* If no running host may take a task, the task is *held* here until the hosts change. It is not sent to wait in the
+  farm, because a held task can be cancelled, and delays no other task.
+* After a crash, the worker's journal (``_journal.py``) tells which task of the chunk was running. Without a journal,
+  any of them may have been. An idempotent executor sends each suspected task again in a chunk of its own, which the
+  farm retries. So only a task that crashes fails.
+* An ``OSError`` or ``ImportError`` may be the fault of the host. So an idempotent executor gives such a task a *second
+  run* on another host, and reports both runs to the judge. ``_unequal_hosts.py`` says which hosts a task must avoid.
+* A second run may wait for a particular host. So a limited number of second runs do not count as calls in flight.
+  Otherwise a few bad inputs could use up the limit, and leave a healthy host idle.
+* With ``keep_globals``, workers keep their functions. Once some worker has kept a large function, further calls leave
+  the function out. A worker that lacks the function returns the chunk, which is then sent again with the function.
+* With a mirror, a task stays in its group until the hosts have its input files. Afterwards, the outcomes of a chunk
+  wait in a *parcel* until the output files of its host are back. If the host is lost before that, so are the results.
+* The mirror has its own threads. The dispatcher only moves files itself before the first chunk of an idle executor,
+  and before it passes on the outcomes of the last chunk. The time in between is a *round*.
 * Other threads only add tasks and cancel them. Code of the application never runs under the lock.
 """
 
@@ -78,31 +94,36 @@ log = logging.getLogger("rpcnet.client")
 _SHORT_CALL = 0.5
 """Seconds. After longer calls, a worker loses less than 1 % if its next task is not ready to be sent."""
 _LARGE_CALL = 1 << 20
-"""Bytes. Such a task should travel while another one runs."""
+"""Bytes. A task of this size should travel while the previous task runs."""
 _EXTRA_SECOND_RUNS = 64
+"""How many second runs do not count as calls in flight. With more workers than this, it is one for each worker."""
 _MAX_CALLS = 3
-"""Of a task whose hosts are lost. It may be the cause, or be longer than their time limit."""
+"""How often a task is sent if its hosts keep getting lost. It may be the cause, or take longer than their time
+limit."""
 _INITIALIZER = (Stage.LOADING_INITIALIZER, Stage.INITIALIZING)
 _Sorted = tuple[dict[int, Outcome], list[Task]]
-"""The outcomes of a chunk by position, and its tasks that are sent again."""
+"""What has become of a chunk: the outcomes of its finished tasks by position, and the tasks to send again."""
 
 
 class _Chunk(NamedTuple):
+    """The tasks of one call."""
+
     group: Group
     tasks: list[Task]
     function: FunctionPickles
     avoided: frozenset[str] = frozenset()
+    """The hosts that must not get the call."""
     verdict: Verdict | None = None
-    """Set if there are several hosts."""
+    """Tells the farm's judge whether the tasks have failed. It is None unless there are several hosts."""
     hosts: Mapping[str, Entry] = {}
-    """As they were when it was sent."""
+    """The states of the hosts at the time when the chunk was sent."""
 
 
 class Options(NamedTuple):
     """What the dispatcher needs of an executor's arguments."""
 
     workers: int
-    """How many there are at least."""
+    """The number of workers until the farm reports more."""
     idempotent: bool
     task_timeout: float | None
     keeps_globals: bool
@@ -111,7 +132,7 @@ class Options(NamedTuple):
     counts_calls: bool
     """Whether a worker is replaced after a number of calls."""
     initializer: Contents
-    """Results may name its classes, which must live as long as those can be loaded."""
+    """What the initializer's pickle contains. It keeps those classes alive, because results may refer to them."""
 
 
 class Dispatcher:
@@ -124,9 +145,9 @@ class Dispatcher:
         self.workers = options.workers
         """The most slots that the farm has had."""
         self.on_more_workers: dict[Callable[[], object], None] = {}
-        """Functions that must not block."""
+        """An ordered set of functions to call when ``workers`` grows. They must not block."""
         self.broken: Callable[[], BaseException] | None = None
-        """Makes the error of all further tasks."""
+        """Once the executor is broken, this function creates the error for all further tasks."""
         self._cluster = cluster
         self._options = options
         self._idempotent = options.idempotent
@@ -136,20 +157,25 @@ class Dispatcher:
         self._pid = os.getpid()
         self._lock = threading.RLock()  # the garbage collector may close a map in any thread
         self._mailbox: Mailbox = SimpleQueue()
+        """Functions that the dispatcher's thread has to call. None only wakes the thread."""
         self._queue: deque[Group] = deque()
+        """The groups with waiting tasks. Chunks are taken from the first group."""
         self._held: dict[Group, list[Task]] = {}
         self._calls: dict[Job, _Chunk] = {}
+        """The calls in flight. A ``Job`` is the blocking client's handle for a call."""
         self._parcels: list[Parcel] = []
         self._ended: deque[Job] = deque()
+        """The calls whose response or error has arrived, but has not been processed yet."""
         self._second_runs: set[Job] = set()
         self._method: Method = getattr(cluster.stub(Tasks), "run_idempotent" if options.idempotent else "run")
         self._finished = self._failed = 0
         self._unread = UnreadFailures()
         self._loaded = Kept[int]()
-        """The functions that some worker has kept."""
+        """The sizes of the functions that some worker has kept, by digest."""
         self._farm = Farm(self._count_workers)
         self._are_calls_short = self._is_closing = False
         self._over = threading.Event()
+        """Set when the thread has ended the workers."""
         self._thread = threading.Thread(target=Context().run, args=(self._run,), name="rpcnet executor", daemon=True)
 
     # --- in any thread
@@ -174,7 +200,7 @@ class Dispatcher:
 
     @property
     def is_inherited(self) -> bool:
-        """Whether it belongs to a process from which this one was forked."""
+        """Whether this process is a fork of the process that has created the dispatcher, and so lacks its thread."""
         return os.getpid() != self._pid
 
     def check_open(self) -> None:
@@ -187,7 +213,7 @@ class Dispatcher:
             raise RuntimeError("cannot schedule new futures after shutdown")
 
     def note_failure(self, group: Group, summary: str, node: str = "local", count: int = 1) -> None:
-        """Count failed tasks, in case that nobody reads their results."""
+        """Count failed tasks, and record them for a warning in case the script never reads their results."""
         self._unread.add(group.failures, _machine(node), summary, count)
         self._count(failed=count)
 
@@ -198,7 +224,7 @@ class Dispatcher:
 
     def statistics(self) -> ExecutorStatistics:
         """Return the numbers of tasks, and the states of the hosts."""
-        if self.is_inherited:  # the lock may be held forever
+        if self.is_inherited:  # Raise instead of taking the lock, which may stay locked forever after a fork.
             self.check_open()
         is_over = self._over.is_set()
         states = {name: entry.state for name, entry in self._roster.hosts.items()}
@@ -221,14 +247,14 @@ class Dispatcher:
         """
         if self.advisor.is_memory_due(tasks[0].arguments.size * len(tasks)):
             with self._lock:
-                waiting = [task.arguments for each in self._queue for task in each.waiting]
-                waiting += [pickled for each in self._queue for pickled in each.function.pickles]
+                waiting = [task.arguments for queued in self._queue for task in queued.waiting]
+                waiting += [pickled for queued in self._queue for pickled in queued.function.pickles]
             self.advisor.check_memory(waiting)
         with self._lock:
             if self._is_closing or self.broken is not None:
                 self.check_open()
             if not group.is_cancelled:
-                # They have the highest positions, so this is still a heap.
+                # New tasks have the highest positions, so appending them keeps the list a heap.
                 group.waiting += self._files.submitted(group, tasks)
                 if not group.is_queued:
                     self._queue.append(group)
@@ -242,7 +268,7 @@ class Dispatcher:
         self._mailbox.put(None)
 
     def cancel(self, groups: Iterable[Group] | None = None, *, kills: bool = False) -> None:
-        """Cancel the waiting tasks of some groups or of all, and perhaps those that run."""
+        """Cancel the waiting tasks of some groups, or of all groups. With ``kills``, also stop their running tasks."""
         if self.is_inherited:
             return
         with self._lock:
@@ -251,20 +277,25 @@ class Dispatcher:
             for group in chosen:
                 group.is_cancelled = True
             if groups is None:
+                # Interrupt the mirror's current transfer, and allow transfers again once the thread has got that far.
                 self._files.stop_sending(is_stopped=True)
                 self._mailbox.put(partial(self._files.stop_sending, is_stopped=False))
             self._mailbox.put(partial(self._end_cancelled, list(chosen), kills=kills))
 
     def close(self, *, cancels: bool = False) -> None:
-        """Take no further tasks, and end the workers after the last one; perhaps cancel those that have to wait."""
+        """Take no further tasks, and end the workers after the last task. With ``cancels``, cancel the unsent tasks."""
         if cancels:
-            self._mailbox.put(self._send_chunks)  # what a worker is free for does not depend on this thread's timing
+            # Tasks for which a worker is free are sent first. Otherwise the timing of the thread would decide on them.
+            self._mailbox.put(self._send_chunks)
             self._mailbox.put(self.cancel)
         self._is_closing = True
         self.wake()
 
     def shut_down(self, *, waits: bool, cancels: bool) -> None:
-        """Close, and perhaps wait for the end and raise the errors of the mirror."""
+        """Close the dispatcher.
+
+        With ``waits``, wait for its end, and raise the mirror's errors that nobody has seen.
+        """
         waits = waits and not (self.is_inherited or threading.current_thread() is self._thread)
         self._files.is_shutdown_awaited |= waits
         self.close(cancels=cancels)
@@ -273,7 +304,7 @@ class Dispatcher:
             self._files.raise_unseen()
 
     def join(self) -> None:
-        """Wait until the workers have ended. Ctrl-C ends them sooner."""
+        """Wait until the workers have ended. Ctrl-C stops the running tasks, and is raised."""
         if self.is_inherited or threading.current_thread() is self._thread:
             return
         try:
@@ -281,13 +312,14 @@ class Dispatcher:
                 pass
         except KeyboardInterrupt:
             self._files.is_shutdown_awaited = False
-            if not (self._calls or self._held or self._queue):  # it is the files that take long
+            if not (self._calls or self._held or self._queue):  # No task is left, so the wait was for the mirror.
                 self._files.abandon()
             self.cancel(kills=True)
             raise
         self._thread.join()
 
     def _count_workers(self) -> None:
+        """Raise ``workers`` if the farm has more slots than before. The farm calls this when its slots change."""
         if (supply := self._farm.supply) is not None and supply.slots > self.workers:
             self.workers = supply.slots
             self.wake()
@@ -318,6 +350,7 @@ class Dispatcher:
             return self._is_closing and not (self._queue or self._held or self._calls or self._parcels)
 
     def _step(self) -> None:
+        """Wait for a message, process all messages and ended calls, and send as many chunks as there is room for."""
         message = self._mailbox.get()
         with suppress(Empty):
             while True:
@@ -334,7 +367,9 @@ class Dispatcher:
             self._deliver_parcels()
 
     def _send_chunks(self) -> None:
+        """Send chunks until no task is ready, or enough calls are in flight."""
         while True:
+            # The mirror has transferred the files of the tasks that were submitted before the moment `sent_until`.
             sent_until, problem = self._files.sent()
             if problem:
                 self._fail_waiting(partial(self._files.error_of_sending, problem), sent_until)
@@ -348,11 +383,13 @@ class Dispatcher:
             return not (self._calls or self._held or any(group.count_waiting() for group in self._queue))
 
     def _release_held(self) -> None:
+        """Return all held tasks to their groups. ``_send`` holds them again if there is still no host for them."""
         with self._lock:
             while self._held:
                 self._requeue(*self._held.popitem())
 
     def _end_cancelled(self, groups: list[Group], *, kills: bool) -> None:
+        """End the tasks of groups that :meth:`cancel` has marked."""
         if kills:
             for job, chunk in self._calls.copy().items():
                 if chunk.group.is_cancelled and chunk.group in groups and not job.is_over:
@@ -365,6 +402,7 @@ class Dispatcher:
             group.cancel(tasks)
 
     def _break(self, error: Callable[[], BaseException]) -> None:
+        """Fail all unfinished tasks, and refuse further tasks, with the exception that ``error`` creates."""
         with self._lock:
             self.broken = error
             self._is_closing = True
@@ -383,23 +421,26 @@ class Dispatcher:
                 group.finish({task.position: error for task in tasks})
 
     def _forget(self, job: Job) -> _Chunk:
+        """Remove a call from the calls in flight, and return its chunk."""
         with self._lock:
             self._second_runs.discard(job)
             return self._calls.pop(job)
 
     def _next_chunk(self, sent_until: float) -> _Chunk | None:
+        """Take the next chunk from the first group with waiting tasks, or return None if no chunk may be sent now."""
         with self._lock:
             while self._queue:
                 group = self._queue[0]
                 if group.waiting and not group.is_cancelled:
                     may_go = group.waiting[0].submitted_at < sent_until and self._has_room(group)
                     return _Chunk(group, group.take(self.workers, sent_until), group.function) if may_go else None
-                if group.waiting:  # the message that ends them is on its way
+                if group.waiting:  # The group is cancelled, and `_end_cancelled` is already in the mailbox.
                     return None
                 self._queue.popleft().is_queued = False
         return None
 
     def _has_room(self, group: Group) -> bool:
+        """Return whether the next chunk of a group may be taken now."""
         if self._hosts.are_all_away():
             return not group.count_waiting()  # a cancelled future only has to leave the queue
         if (far_ahead := self._far_ahead()) and self._hosts.running() <= far_ahead | self._hosts.left_out:
@@ -409,6 +450,7 @@ class Dispatcher:
         return len(self._calls) - extra < self.workers * (2 if is_large or self._are_calls_short else 1)
 
     def _send(self, chunk: _Chunk) -> None:
+        """Start the call of a chunk. If that is not possible, hold its tasks or end them."""
         group, tasks, *_ = chunk
         if not ((self._files.mirror is None or self._has_files(chunk)) and group.start()):
             return
@@ -449,6 +491,7 @@ class Dispatcher:
         job.bridge.submit(job)
 
     def _hold(self, group: Group, tasks: list[Task]) -> None:
+        """Set tasks aside until the hosts change, or end them if their group was cancelled."""
         with self._lock:
             if not group.is_cancelled:
                 self._held.setdefault(group, []).extend(tasks)
@@ -456,6 +499,7 @@ class Dispatcher:
         group.cancel(tasks)
 
     def _call(self, chunk: _Chunk) -> Job:
+        """Serialize a chunk, and return its call, which has not started yet."""
         group, tasks, function, avoided, verdict, _ = chunk
         bridge, remote, _ = self._method.bind()
         if verdict is not None:
@@ -469,25 +513,31 @@ class Dispatcher:
         )
         parts = pack([task.arguments for task in tasks], limits)
         request = prepare_call(remote, (self._function_parts(chunk), parts), {})
-        if callable(request):
+        if callable(request):  # The call cannot take the fast path, and needs a Trio task.
             return BridgedTask(bridge, remote.name, NEVER, partial(request, None), self._mailbox)
         if group.waiting and type(request) is not bytes:
+            # Further chunks of the group will only differ in argument 1, the tasks. So the function's parts will
+            # repeat.
             expect_repeats(request, 1)
         return UnaryCall(bridge, remote, request, NEVER, self._mailbox)
 
     def _function_parts(self, chunk: _Chunk) -> list[memoryview]:
+        """Return the function of a chunk as parts of a message, or an empty list if its worker probably has it."""
         pickles, size, digest, independent = chunk.function
-        if self.uses_files or size < SHARED_BYTES:  # this costs less than a call that a worker returns
+        if self.uses_files or size < SHARED_BYTES:
+            # Sending the function costs less than a call that comes back because its worker lacks the function.
             return pack(pickles, independent)
         is_needed = self._options.counts_calls or chunk.tasks[0].needs_function
         if digest is not None and not is_needed and self._loaded.get(digest):
             return []
-        return pack([each.for_sending(in_files=False) for each in pickles], independent)
+        return pack([pickled.for_sending(in_files=False) for pickled in pickles], independent)
 
     def _may_repeat(self, chunk: _Chunk) -> bool:
+        """Return whether a task of the chunk may get a second run on another host."""
         return self._idempotent and chunk.verdict is not None and chunk.tasks[0].first_run is None
 
     def _receive(self, job: Job) -> None:
+        """Process a call that has ended: pass on its outcomes, and let its other tasks wait again."""
         chunk = self._calls[job]
         job.on_end = None  # it refers to the job, which holds the response
         node = None
@@ -507,13 +557,13 @@ class Dispatcher:
         self._finish(chunk, outcomes, node)
 
     def _finish(self, chunk: _Chunk, outcomes: dict[int, Outcome], node: NodeInfo | None = None) -> None:
-        """Pass on outcomes, or let them wait for the files of a node."""
+        """Pass on outcomes. With a mirror, put them into a parcel, where they wait for the files of ``node``."""
         if (mirror := self._files.mirror) is None or not outcomes:
             self._pass_on(chunk.group, outcomes)
             return
         remote = None
         is_of_former_host = False
-        if node is not None and mirror.remotes[node.name].prefix:
+        if node is not None and mirror.remotes[node.name].prefix:  # Without a prefix, the host uses the script's files.
             remote = mirror.remotes[node.name]
             is_of_former_host = self._roster.hosts[node.name] != Entry(HostState.RUNNING, node.boot_id)
         tasks = [task for task in chunk.tasks if task.position in outcomes]
@@ -521,17 +571,19 @@ class Dispatcher:
             self._parcels.append(Parcel(chunk.group, tasks, outcomes, remote, mirror.ledger.now(), is_of_former_host))
 
     def _pass_on(self, group: Group, outcomes: dict[int, Outcome]) -> None:
-        self._count(finished=sum([type(each) is Pickle for each in outcomes.values()]))
+        self._count(finished=sum([type(outcome) is Pickle for outcome in outcomes.values()]))
         group.finish(outcomes)
 
     def _after_reply(self, chunk: _Chunk, node: NodeInfo, results: list[Pickle], reply: Reply) -> _Sorted:
+        """Sort out a chunk whose worker has replied. If a task has failed, the last of ``results`` is its exception."""
         self._learn(chunk, reply, results)
         group = chunk.group
-        task = chunk.tasks[len(results) - 1]
+        task = chunk.tasks[len(results) - 1]  # The last task that the worker has begun.
         rest = chunk.tasks[len(results) :]
         if reply.failed is None:
             self._judge(chunk, has_failed=False)
             return self._taken(chunk, node.name, results, reply.files), rest
+
         stage, failure = reply.failed
         is_suspect = self._idempotent and stage is Stage.RUNNING and failure.may_be_of_host
         self._judge(chunk, has_failed=is_suspect if stage is Stage.RUNNING else None)
@@ -540,6 +592,8 @@ class Dispatcher:
         if stage in _INITIALIZER:
             self._break_for_initializer(failure, results[-1], node.name)
             return {}, []
+
+        # The exception becomes the outcome of the task, unless the task gets a second run.
         error = partial(failure.error, results[-1], _machine(node.name))
         outcomes = self._taken(chunk, node.name, [*results[:-1], error], reply.files)
         self._hosts.note_failure(node.name, failure.summary, needs_proof=is_suspect)
@@ -562,6 +616,7 @@ class Dispatcher:
         return outcomes
 
     def _judge(self, chunk: _Chunk, *, has_failed: bool | None) -> None:
+        """Tell the farm's judge whether the host has failed a chunk. None means that the call says nothing about it."""
         if chunk.verdict is not None:
             self._bridge.run_soon(partial(chunk.verdict.give, has_failed=has_failed))
 
@@ -588,8 +643,9 @@ class Dispatcher:
         (group, tasks, *_), (host, cause), hosts = chunk, _cause_of(error), self._roster.hosts
         never_ran = isinstance(error, NoWorkers) or (isinstance(error, StatusError) and error.never_ran)
         if never_ran and (self._hosts.are_all_away() or self._roster.hosts is not chunk.hosts):
-            return {}, tasks
-        # The farm gives up when no host runs, as when the allocations of a batch system expire together.
+            return {}, tasks  # A host is expected, or the hosts have changed. So a later call may succeed.
+        # The farm has already retried an idempotent call. But it gives up when no host runs, as when the allocations of
+        # a batch system expire together. And in a chunk of several tasks, only one task may be the cause.
         is_host_lost = host is not None and hosts.get(host) != chunk.hosts.get(host)
         may_go_on = len(tasks) > 1 or (is_host_lost and tasks[0].lost_calls + 1 < _MAX_CALLS)
         if self._idempotent and may_go_on and not isinstance(error, NoWorkers):
@@ -597,11 +653,13 @@ class Dispatcher:
         return self._lose(group, tasks, host, cause, is_crash=not never_ran), []
 
     def _after_crash(self, chunk: _Chunk, host: str, remains: Remains) -> _Sorted:
+        """Sort out a chunk whose process has crashed or timed out, with the help of the journal that it has left."""
         group, tasks, *_ = chunk
         self._judge(chunk, has_failed=True if remains.hung_at is None else None)
         if self._files.mirror is not None:
             self._files.mirror.note_crash(host)
         outcomes = self._taken(chunk, host, remains.results or (), FileReport(host, [], None))
+        # The suspect is the first task without a result. If the results were not recorded, all tasks are suspects.
         end = len(tasks) if remains.results is None else len(outcomes) + 1
         suspects = tasks[len(outcomes) : end]
         rest = tasks[end:]
@@ -617,6 +675,7 @@ class Dispatcher:
     def _lose(
         self, group: Group, tasks: list[Task], host: str | None, cause: str, *, is_crash: bool = False
     ) -> dict[int, Outcome]:
+        """Count tasks as failed, and return ``WorkerLost`` as the outcome of each."""
         text = cause if host is None else f"on {_machine(host)}: {cause}"
         if is_crash and len(tasks) > 1:
             text += (
@@ -627,17 +686,20 @@ class Dispatcher:
         return dict.fromkeys([task.position for task in tasks], partial(WorkerLost, text))
 
     def _after_refusal(self, group: Group, task: Task, node: NodeInfo, stage: Stage, failure: Failure) -> Task | None:
-        """Return the task to send again, if it has not run and may be loaded on another node, or without files."""
-        if stage is Stage.OPENING_FILES:  # a task has changed the worker's user, for example
+        """Return the task to send again after a worker could not start it, or None if the failure is final."""
+        if stage is Stage.OPENING_FILES:  # An earlier task has changed the user of the worker, for example.
             log.debug("the executor uses no files from now on, because a worker cannot open one: %s", failure.summary)
             self.uses_files = False
             return task
         if stage is Stage.FINDING_FUNCTION:
             return task._replace(needs_function=True)
+
+        # In all other cases, only another host can help.
         if stage in _INITIALIZER:
             self._hosts.note_failed_initializer(node.name, node.boot_id)
             has_chance = self._hosts.expects_other_than(frozenset())
-        else:  # a second run without a host ends with the error of the first
+        else:
+            # A second run always goes back to `_send`, which passes on the error of the first run if no host is left.
             avoided = group.refused_by | task.refused_by | {node.name}
             has_chance = stage in LOADING and (task.first_run is not None or self._hosts.expects_other_than(avoided))
         if not has_chance:
@@ -660,7 +722,7 @@ class Dispatcher:
         self._break(error)
 
     def _put_back(self, job: Job, tasks: list[Task]) -> None:
-        """End a call, and let those of its tasks wait again that have no outcome."""
+        """Forget a call that has ended, and return its unfinished ``tasks`` to their group."""
         with self._lock:
             group = self._forget(job).group
             if not group.is_cancelled:
@@ -669,6 +731,7 @@ class Dispatcher:
         group.cancel(tasks)
 
     def _requeue(self, group: Group, tasks: list[Task]) -> None:
+        """Return tasks to their group, and put the group first if it has left the queue. The caller holds the lock."""
         for task in tasks:
             heapq.heappush(group.waiting, task)
         if tasks and not group.is_queued:
@@ -678,7 +741,10 @@ class Dispatcher:
     # --- in its own thread, with a mirror
 
     def _has_files(self, chunk: _Chunk) -> bool:
-        """Return whether some host has the files for a chunk. Otherwise it fails, with all tasks that wait."""
+        """Begin a round if the executor was idle, and return whether some host has the files for a chunk.
+
+        If no host has them, the chunk and all waiting tasks fail.
+        """
         error = self._files.begin_round()
         if chunk.group.is_cancelled:
             chunk.group.cancel(chunk.tasks)
@@ -694,7 +760,7 @@ class Dispatcher:
         return False
 
     def _fail_waiting(self, make_outcome: Callable[[], Outcome], before: float) -> None:
-        """End the waiting tasks that were submitted before a moment."""
+        """Fail the waiting tasks that were submitted before the moment ``before``."""
         failed: dict[Group, list[int]] = {}
         with self._lock:
             for group in self._queue:
@@ -705,15 +771,18 @@ class Dispatcher:
             group.finish(dict.fromkeys(positions, make_outcome()))
 
     def _far_ahead(self) -> set[str]:
+        """Return the hosts that get no further chunks for now, because too many of their parcels wait for files."""
         return hosts_far_ahead(self._parcels, self.workers / len(self._roster.hosts)) if self._parcels else set()
 
     def _deliver_parcels(self) -> None:
+        """Deliver the parcels whose files have arrived or are lost, and end the round before the last parcel."""
         for parcel in self._parcels.copy():
             is_last = len(self._parcels) == 1 and self._is_idle()
             if (progress := parcel.progress) is Progress.LOST or (progress is Progress.ARRIVED and not is_last):
                 self._deliver(parcel)
         if len(self._parcels) <= 1 and self._is_idle():
-            # The last outcome waits for all files, including open and disputed ones, and gets the conflicts.
+            # The last outcome waits for all files, even those that are still open or that two hosts have changed. If
+            # there are conflicts, their error replaces that outcome.
             last = self._parcels[0] if self._parcels else None
             if self._files.is_in_round:
                 self._files.end_round(last)
@@ -722,6 +791,7 @@ class Dispatcher:
         self._files.request_files(self._parcels)
 
     def _deliver(self, parcel: Parcel) -> None:
+        """Pass on the outcomes of a parcel that waits no longer."""
         outcomes = self._files.hand_over(parcel) if parcel.progress is Progress.ARRIVED else self._without_files(parcel)
         with self._lock:
             self._parcels.remove(parcel)
@@ -729,9 +799,12 @@ class Dispatcher:
         self._pass_on(parcel.group, outcomes)
 
     def _without_files(self, parcel: Parcel) -> dict[int, Outcome]:
-        """Return the outcomes of a parcel whose host is lost. A result without its files counts as a lost task."""
+        """Return the outcomes of a parcel whose host is lost.
+
+        Exceptions are passed on. A result without its files counts as a lost task, which fails or is sent again.
+        """
         group = parcel.group
-        errors = {at: outcome for at, outcome in parcel.outcomes.items() if not isinstance(outcome, Pickle)}
+        errors = {position: outcome for position, outcome in parcel.outcomes.items() if not isinstance(outcome, Pickle)}
         tasks = [task._replace(lost_calls=task.lost_calls + 1) for task in parcel.tasks if task.position not in errors]
         may_repeat = self._idempotent and all(task.lost_calls < _MAX_CALLS for task in tasks)
         with self._lock:
@@ -743,6 +816,7 @@ class Dispatcher:
 
 
 def _machine(node: str) -> str:
+    """Return the name of a node's machine, for messages."""
     return socket.gethostname() if node == "local" else node
 
 

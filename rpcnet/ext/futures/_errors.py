@@ -1,4 +1,11 @@
-"""The exception of a task on its way to the script, and the error for a task without an outcome."""
+"""Carries the exception of a task from its worker to the script, which is the program that owns the executor.
+
+Many exceptions do not survive pickling: they hold a lock or a socket, or their constructor expects other arguments than
+``args``. So a worker sends two things (:func:`failure_of`): a :class:`Failure`, which is only text and always arrives,
+and the best pickle that it can load again itself. The script turns both into an exception (:meth:`Failure.error`).
+
+This file also has the errors for tasks that end without an outcome of their own: after a crash, and after a timeout.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +24,14 @@ from ._warnings.remedies import explain_missing_name
 
 _OWN_FILES = str(Path(__file__).parent) + os.sep
 OF_A_HOST = (OSError, ImportError)
+"""The exceptions that may be the fault of a machine, so that the task could succeed on another machine."""
 LOCAL_MANAGERS = (
     "the objects of a multiprocessing.Manager() work only on the script's machine, without hosts or on 'localhost': "
     "return the values instead, and combine them in the script"
 )
 _MAX_TEXT = 100_000
 _WITHOUT_SOURCE = re.compile(r'^  File "(.+)", line (\d+), in .+\n(?!    )', re.MULTILINE)
+"""Matches a frame of a formatted traceback that no line of source code follows. The groups are its file and line."""
 
 
 class WorkerLost(BrokenProcessPool):
@@ -44,17 +53,17 @@ def is_from_manager_proxy(error: BaseException) -> bool:
 
 
 class Failure(NamedTuple):
-    """An exception, in a form that always arrives."""
+    """The description of an exception. Unlike the exception itself, it can always be pickled and loaded."""
 
     summary: str
-    """Its class and its text."""
+    """The class and the message of the exception."""
     traceback: str
     pid: int
     may_be_of_host: bool = False
     """Whether it is an ``OSError`` or an ``ImportError``, which another machine may not raise."""
 
     def error(self, pickled: Pickle, machine: str) -> BaseException:
-        """Return the exception in the script."""
+        """Load the exception in the script, with the worker's traceback as its cause."""
         error: BaseException
         try:
             error = pickled.load(copies=True)
@@ -68,7 +77,7 @@ class Failure(NamedTuple):
 
 
 def timeout_error(seconds: float | None, machine: str, stack: str) -> TimeoutError:
-    """Return the exception of a task that was stopped."""
+    """Return the exception for a task that was stopped after ``task_timeout``."""
     error = TimeoutError(f"the task was stopped on {machine} after task_timeout, {seconds:g} s")
     if stack:
         error.__cause__ = RemoteTraceback(f"it was here:\n{_WITHOUT_SOURCE.sub(_with_source, stack).rstrip()}")
@@ -76,28 +85,35 @@ def timeout_error(seconds: float | None, machine: str, stack: str) -> TimeoutErr
 
 
 def _with_source(frame: re.Match[str]) -> str:
-    """Add a line that only the script has, such as one of a notebook's cell."""
+    """Return a frame with its line of source code, if the script has that line, as it does for a notebook's cell."""
     line = linecache.getline(frame[1], int(frame[2])).strip()
     return f"{frame[0]}    {line}\n" if line else frame[0]
 
 
 def failure_of(error: BaseException, pickler: ResultPickler) -> tuple[Failure, Pickle]:
     """Describe an exception in a worker, and pickle as much of it as can be loaded again."""
+    # The traceback begins in the application's code, without the executor's own frames.
     frames = error.__traceback__
     while frames is not None and frames.tb_frame.f_code.co_filename.startswith(_OWN_FILES):
         frames = frames.tb_next
     text = "".join(traceback.format_exception(type(error), error, frames)).rstrip()
     failure = Failure(summary_of(error), text[-_MAX_TEXT:], os.getpid(), isinstance(error, OF_A_HOST))
+
+    # First choice: the ordinary pickle. It calls the constructor with `args`, which may give a different exception.
     with suppress(Exception):
         copy = (pickled := pickler.pickled(error)).load(copies=True)
         if summary_of(copy) == failure.summary:  # pickle calls the constructor with `args`, which it may not expect
             return failure, pickled
+
+    # Second choice: the same class without its constructor, with those attributes that can be pickled.
     state = {name: value for name, value in vars(error).items() if _survives(value, pickler)}
     with suppress(Exception):
         base, args = _builtin_form(error)
         kept = _Rebuilt(type(error), base, args if _survives(args, pickler) else (str(error),), state)
         str((pickled := pickler.pickled(kept)).load(copies=True))
         return failure, pickled
+
+    # Last resort: only the text.
     return failure, pickler.pickled(RuntimeError(failure.summary))
 
 
@@ -110,6 +126,7 @@ def summary_of(error: BaseException) -> str:
 
 
 def _survives(value: object, pickler: ResultPickler) -> bool:
+    """Return whether a value can be pickled and loaded again."""
     try:
         pickler.pickled(value).load(copies=True)
     except Exception:  # noqa: BLE001 - pickling runs code of the application
@@ -119,7 +136,7 @@ def _survives(value: object, pickler: ResultPickler) -> bool:
 
 def _builtin_form(error: BaseException) -> tuple[Any, tuple[object, ...]]:
     """Return the nearest built-in class, and arguments from which it sets fields such as ``errno`` and ``filename``."""
-    base: Any = next(each for each in type(error).__mro__ if each.__module__ == "builtins")
+    base: Any = next(cls for cls in type(error).__mro__ if cls.__module__ == "builtins")
     return base, base.__reduce__(error)[1]
 
 

@@ -1,7 +1,10 @@
-"""The public class: its arguments, its futures, and the end of the program.
+"""``ClusterExecutor``, the public class: it checks arguments, starts the workers, and pickles the task of a ``submit``.
 
-The client is half of the imports. So ``rpcnet.ext.sync`` and the dispatcher are only imported by the first executor,
-while its fork server imports the code of the workers on another core.
+The dispatcher (``_dispatcher.py``) then sends the tasks from a thread of its own. *The script* is the user's program,
+which owns the executor. When the script ends, :func:`_finish_at_exit` waits for the remaining tasks.
+
+Importing the client takes half of the time of all imports. So ``rpcnet.ext.sync`` and the dispatcher are only imported
+when the first executor starts. Meanwhile, its fork server imports the code of the workers on another core.
 """
 
 from __future__ import annotations
@@ -69,27 +72,28 @@ class ClusterExecutor(Executor):
 
     Args:
         max_workers: how many processes, at most 256, on each host; by default one for each core that may be used.
-        hosts: the machines to use in place of this one: destinations of ssh, ``"localhost"``, or :class:`Host`. Each
-            gets a copy of the program's code. One that does not start, or has another minor version of Python, is
-            logged and left out.
+        hosts: the machines to use in place of this machine: destinations of ssh, ``"localhost"``, or :class:`Host`.
+            Each host gets a copy of the program's code. A host that does not start, or has another minor version of
+            Python, is logged and left out.
         install: whether pip installs rpcnet and the program's packages on the hosts, into cached environments. A list
-            of requirements, such as ``["torch==2.9.0"]``, also adds or replaces these.
+            of requirements, such as ``["torch==2.9.0"]``, also adds packages or replaces their versions.
         include: further files, directories and glob patterns to copy to the hosts.
         exclude: patterns as in ``.gitignore``, for files that are neither copied nor mirrored.
         mirror: files and directories of the project that every host gets, such as ``["."]``. A task sees them as they
             were when it was submitted, or newer, and what it changes there comes back with its result.
         translate_text: whether a ``str`` that is an absolute path of the mirror is translated like a ``pathlib.Path``.
-        initializer: runs in each process before its first task. A host on which it raises gets no tasks. If none is
+        initializer: runs in each process before its first task. A host on which it raises gets no tasks. If no host is
             left, all tasks fail with ``BrokenExecutor``.
-        initargs: its arguments.
-        max_tasks_per_child: tasks after which a process is replaced. A chunk counts as one, so ``map`` then makes none
-            unless it has a ``chunksize``.
+        initargs: the arguments of the initializer.
+        max_tasks_per_child: the number of tasks after which a process is replaced. A chunk of tasks counts as one task,
+            so ``map`` then sends each task by itself, unless it has a ``chunksize``.
         idempotent: whether a task may run again if its process is lost. Otherwise it fails with :class:`WorkerLost`.
-            One that raises ``OSError`` or ``ImportError`` then also runs once more, on another host.
+            If this is true, a task that raises ``OSError`` or ``ImportError`` also runs once more, on another host.
         keep_globals: whether a worker loads each function once, and keeps it with its globals, including what tasks
             change, like a forked pool. By default, each task gets its own copy.
-        task_timeout: seconds from a task's start after which its process is replaced. It fails with ``TimeoutError``.
-        env: further environment variables of the processes. A list has one value for each, and gives their number.
+        task_timeout: the seconds after which a running task fails with ``TimeoutError``. Its process is replaced.
+        env: further environment variables of the processes. A list as the value of a variable has one entry for each
+            process, and so also sets the number of processes.
 
     Raises:
         ConfigError: an argument is wrong, or this is Windows. It is a ``ValueError``.
@@ -123,6 +127,9 @@ class ClusterExecutor(Executor):
         task_timeout = _checked_timeout(task_timeout)
         grant = Grant(_pickled_initializer(initializer, initargs, contents := Contents()), task_timeout)
         self._latest_long_task: Callable[[], Submission | None] = lambda: None
+        """A weak reference to the latest task with a long pickle, whose values the next task may repeat."""
+
+        # Start the workers.
         project = Project("/") if hosts is None else find_project(mirror, exclude, translate_text=translate_text)
         files = ProjectFiles(project, idempotent=idempotent)
         roster = Roster()
@@ -159,6 +166,7 @@ class ClusterExecutor(Executor):
         hosts: Iterable[str | Host] | None,
         plan_options: Mapping[str, object],
     ) -> ClusterClient:
+        """Start the worker processes, on this machine or on ``hosts``, and return the client that calls them."""
         check_may_start()
         pool = LocalPool(
             (Tasks,),
@@ -199,7 +207,8 @@ class ClusterExecutor(Executor):
         except OSError as problem:
             if error is None:
                 raise
-            if str(problem) not in str(error):  # it must not take the place of the block's own exception
+            # An error of the mirror must not replace the exception of the `with` block, so it is only logged.
+            if str(problem) not in str(error):
                 log.error("%s", problem)  # noqa: TRY400 - its traceback says nothing
 
     @property
@@ -229,10 +238,11 @@ class ClusterExecutor(Executor):
         *,
         batch: Batch | None = None,
     ) -> Submission:
+        """Pickle a task and queue it, for ``submit`` and for joblib. An error of pickling goes to ``future``."""
         self._check_open()
         group = Submission(future)
         begun = time.perf_counter()
-        group.failures = failures or Failures(is_read=True)  # joblib reads its own
+        group.failures = failures or Failures(is_read=True)  # joblib always reads the results of its futures.
         group.batch = batch or group.batch
         try:
             pickled = despite_annotations(self._pickle, group, fn, args, kwargs)
@@ -248,14 +258,18 @@ class ClusterExecutor(Executor):
         return group
 
     def _pickle(self, group: Submission, fn: object, args: object, kwargs: object) -> Pickle:
+        """Return the pickle of a task. With ``keep_globals``, its function gets a separate pickle in ``group``."""
         fn, args, kwargs = GeneratorCopies().in_call(fn, args, kwargs)
         dispatcher = self._dispatcher
+
+        # Values that the previous long task had too are pickled first, so that both pickles can share memory.
         repeats = None
         if (previous := self._latest_long_task()) is not None:
             repeats = previous.repeats
             previous.repeats = None
-        task = [None, args, kwargs] if dispatcher.keeps_globals else (fn, args, kwargs)
+        task = [None, args, kwargs] if dispatcher.keeps_globals else (fn, args, kwargs)  # See `Task.arguments`.
         ordered = task if repeats is None else repeats.put_first(task)
+
         if dispatcher.keeps_globals:
             pickler, pickled = dispatcher.remembered.pickled(
                 fn, ordered, group.contents, in_files=dispatcher.uses_files
@@ -278,8 +292,8 @@ class ClusterExecutor(Executor):
     ) -> Iterator[_R]:
         """Call a function for each item, like the built-in ``map``, and return an iterator over the results, in order.
 
-        The iterator raises the exception of a task in its turn. That, a timeout, or closing it cancels the tasks that
-        have not been sent.
+        The iterator raises the exception of a task in place of its result. Such an exception, a timeout, or closing
+        the iterator cancels the tasks that have not been sent.
 
         Args:
             fn: the function. Each task gets its own copy, unless the executor has ``keep_globals``.
@@ -295,14 +309,15 @@ class ClusterExecutor(Executor):
         chunksize = _checked_count("chunksize", chunksize) or (1 if self._max_tasks_per_child else None)
         buffered = _checked_count("buffersize", buffersize) or math.inf
         self._check_open()
-        self._dispatcher.remembered.clear()  # a later `submit` must not go back to an earlier state
+        # This map sees the current globals. A later `submit` must not reuse a pickle with their earlier state.
+        self._dispatcher.remembered.clear()
         return Map(self._dispatcher, fn, zip(*iterables, strict=False), chunksize, buffered).results(timeout, self)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002 - standard
         """Refuse further tasks, and end the workers after the last one.
 
         Args:
-            wait: whether to wait for that. Otherwise the program does when it ends.
+            wait: whether to wait until the workers have ended. Otherwise the program waits for that when it ends.
             cancel_futures: whether to cancel the tasks that have not been sent.
 
         Raises:
@@ -329,6 +344,7 @@ class ClusterExecutor(Executor):
 
 
 def _checked_count(name: str, value: Any, most: float = math.inf) -> int | None:
+    """Return an optional argument as an ``int`` from 1 to ``most``, or raise ``ConfigError``."""
     if value is None:
         return None
     count = value.__index__() if hasattr(value, "__index__") and not isinstance(value, bool) else value
@@ -339,6 +355,7 @@ def _checked_count(name: str, value: Any, most: float = math.inf) -> int | None:
 
 
 def _checked_timeout(seconds: float | None) -> float | None:
+    """Return a valid ``task_timeout`` as a ``float``, or None if it is absent or too long to matter."""
     if seconds is not None and not (is_number(seconds) and seconds > 0):
         raise ConfigError(f"task_timeout = {seconds!r}: must be a number of seconds above 0")
     return None if seconds is None or seconds > _LONGEST_TIMEOUT else float(seconds)

@@ -1,14 +1,19 @@
-"""Long buffers that reach the workers on this machine as sealed files in memory, on Linux.
+"""Passes long buffers, such as arrays, to the workers on this machine as files in memory. It only works on Linux.
 
-A task needs a copy of its arrays anyway. If that copy is a file, the call only names it, and the worker maps it.
-Sending the bytes takes the script several times as long as copying them, all in one thread.
+The script (the program that owns the executor) has to copy the arrays of a task anyway, because it may change them
+while the task waits. If that copy is a file, the call only has to name the file, and the worker maps it. Sending the
+bytes instead would take the script several times as long as copying them, all in one thread.
+
+In the script, :class:`BufferFile` is such a copy. :class:`FileRange` is a part of an existing file on disk, for a
+``numpy.memmap`` that is too large to copy. A call names either by a :class:`FileAddress`, which the worker opens.
 
 The rules of this file:
 
-* Nothing can change a file, and each task maps it privately. So equal buffers share one.
-* A file has no name. A worker opens it through ``/proc``, which the kernel allows only to the script's own user.
-* Each file takes a descriptor, so their number is limited. Beyond that, and whenever the system refuses, a buffer
-  travels in the call.
+* A copy is *sealed*: the kernel lets nobody change the file. Each task maps it privately (copy-on-write). So buffers
+  with equal content can share one file.
+* A copy has no name. A worker opens it through ``/proc``, which the kernel allows only to the script's own user.
+* Each file takes a descriptor, so their number is limited. Beyond the limit, and whenever the system refuses a file,
+  the buffer travels in the call.
 """
 
 from __future__ import annotations
@@ -26,16 +31,19 @@ from typing import Any, NamedTuple
 from rpcnet._net.rpc.sealed_parts import O_PATH, SealedPart, create_sealed_file, has_spare_descriptors, part_behind
 
 MAX_DESCRIPTORS = 256
-"""In one program, and at most a quarter of those that it may have."""
+"""The most descriptors that this module holds. It also takes at most a quarter of the limit of the process."""
 _MAX_MAPPINGS = 16_384
-"""A task may keep its arrays forever. Linux allows a process 65,530 mappings by default."""
+"""Beyond this many mappings, a worker copies buffers. A task may keep its arrays forever, and Linux allows a process
+65,530 mappings by default."""
 _COLLECT_AFTER = 4096
-"""Mappings. Globals form cycles, so the arrays of a task may wait for the garbage collector."""
+"""The garbage collector runs after this many mappings. Globals form cycles, which keep the arrays of old tasks
+mapped."""
 _NO_RESERVE = 0x4000
-"""From the headers of Linux. Without it, a private mapping cannot be larger than the memory."""
+"""``MAP_NORESERVE``, from the headers of Linux. Without it, a private mapping cannot be larger than the memory."""
 _SAMPLES = 64
+"""About how many bytes of a buffer are used to look up a file with equal content."""
 _COMPARED_BYTES = 256 << 10
-"""A piece of this size stays in the processor's cache."""
+"""Buffers are compared in pieces of this size, which stay in the CPU's cache."""
 
 
 class FileAddress(NamedTuple):
@@ -46,7 +54,7 @@ class FileAddress(NamedTuple):
     identity: tuple[int, int]
     """The device and the inode. After a call is cancelled, its descriptor may belong to any other file."""
     span: tuple[int, int] | None = None
-    """The offset and the size, if it means only a part of the file."""
+    """The offset and the size, if the address refers to only a part of the file."""
 
     @classmethod
     def of(cls, descriptor: int) -> FileAddress:
@@ -60,7 +68,7 @@ class FileAddress(NamedTuple):
         return SealedPart(self.open(os.O_RDONLY)).private()
 
     def open(self, flags: int) -> int:
-        """Return a descriptor of this process.
+        """Open the file in this process, and return the new descriptor.
 
         Raises:
             OSError: the file is gone, or this process may not open it.
@@ -90,26 +98,27 @@ class BufferFile:
         return self._size
 
     def content(self) -> bytes:
-        """Return its bytes."""
+        """Return the bytes of the file."""
         if sys.platform != "linux":
             raise NotImplementedError
         return os.pread(self.address.descriptor, self._size, 0)
 
     def equals(self, memory: memoryview) -> bool:
-        """Compare it with as many other bytes."""
+        """Return whether the file has the same content as a buffer of the same size."""
         content = self._mapping or mmap.mmap(self.address.descriptor, 0, access=mmap.ACCESS_COPY)
-        if _has_room() and has_spare_descriptors():  # a new mapping takes as long as the comparison
+        if _has_room() and has_spare_descriptors():
+            # Keep the mapping for the next comparison, because mapping the file takes as long as comparing it.
             self._mapping = content
             _holders.add(content)
-        if not memory.readonly:  # ctypes has no address of other memory
-            starts = [ctypes.byref(ctypes.c_char.from_buffer(each)) for each in (content, memory)]
+        if not memory.readonly:  # ctypes only gives the address of writable memory.
+            starts = [ctypes.byref(ctypes.c_char.from_buffer(buffer)) for buffer in (content, memory)]
             return not _libc().memcmp(*starts, ctypes.c_size_t(self._size))
         pieces = (slice(start, start + _COMPARED_BYTES) for start in range(0, self._size, _COMPARED_BYTES))
-        return all(content[piece].startswith(memory[piece]) for piece in pieces)  # as ==, but much faster
+        return all(content[piece].startswith(memory[piece]) for piece in pieces)  # Like ==, but much faster.
 
 
 class OpenFile:
-    """A file of the application, which stays readable even if it is deleted or replaced."""
+    """An open file of the application, which stays readable even if its path is deleted or replaced."""
 
     def __init__(self, path: str) -> None:
         if not (_has_room() and has_spare_descriptors()):
@@ -131,12 +140,12 @@ class OpenFile:
         return file
 
     def has_changed(self) -> bool:
-        """Return whether something has written to it since it was opened."""
+        """Return whether something has written to the file since it was opened."""
         return os.fstat(self.address.descriptor).st_mtime_ns != self.modified
 
 
 class FileRange:
-    """A buffer that is a part of such a file, and is not copied while its task waits."""
+    """A buffer that is a part of an :class:`OpenFile`, and is not copied while its task waits."""
 
     def __init__(self, file: OpenFile, offset: int, size: int) -> None:
         self.file, self.address = file, file.address._replace(span=(offset, size))
@@ -147,16 +156,26 @@ class FileRange:
         return self._size
 
     def version(self) -> bytes:
-        """Return something that differs if the content may."""
+        """Return bytes that stand for the content in a digest. They change whenever the file is written."""
         return repr((self.address.identity, self.address.span, self.file.modified)).encode()
 
     def content(self) -> memoryview:
-        """Return its bytes, or raise ``OSError``."""
+        """Return the bytes of the range, or raise ``OSError``."""
         return _map_privately(self.address.descriptor, self._offset, self._size).toreadonly()
 
 
 class Original:
-    """In a worker: a buffer of which several tasks need private copies. Creating it may raise ``OSError``."""
+    """In a worker: a buffer of which several tasks each need a private copy.
+
+    If the buffer is in a file, a copy is a private mapping, which costs little. Otherwise the bytes are copied.
+
+    Args:
+        place: the memory of the buffer, or the address of its file.
+        maps: whether to use the file behind that memory, if the buffer has arrived in a sealed file.
+
+    Raises:
+        OSError: the file cannot be opened.
+    """
 
     def __init__(self, place: bytes | memoryview | FileAddress, *, maps: bool = True) -> None:
         self._memory: bytes | memoryview | None = None
@@ -172,9 +191,10 @@ class Original:
             self._file = descriptor, *(place.span or (0, os.fstat(descriptor).st_size))
         self.size = len(self._memory or b"") if self._file is None else self._file[2]
         self.copied_bytes = self.size if self._file is None else 0
+        """How many bytes each private copy costs."""
 
     def private(self, *, is_last: bool) -> bytes | memoryview:
-        """Return the content, in memory that no other task has."""
+        """Return the content, in memory that no other task has. The last task may take the original itself."""
         if self._memory is not None and is_last:
             return self._memory
         if self._file is None:
@@ -184,7 +204,10 @@ class Original:
 
 
 def _map_privately(descriptor: int, offset: int, size: int) -> memoryview:
-    """Map a part of a file, or raise ``OSError``. Before Python 3.13, each ``mmap.mmap`` would hold a descriptor."""
+    """Map a part of a file copy-on-write, until nothing refers to the result; or raise ``OSError``.
+
+    This calls the C library, because before Python 3.13, each ``mmap.mmap`` would hold a descriptor.
+    """
     if sys.platform != "linux":
         raise NotImplementedError
     if os.fstat(descriptor).st_size < offset + size:
@@ -214,15 +237,18 @@ def _array_type(size: int) -> Any:
 
 
 _mapped: dict[int, object] = {}
+"""By the address of each live mapping: the weak reference whose callback unmaps it."""
 _by_path: weakref.WeakValueDictionary[tuple[int, str, int], OpenFile] = weakref.WeakValueDictionary()
+"""The open files, by process id, path and inode. The process id keeps a forked child from using its parent's
+entries."""
 _holders: weakref.WeakSet[BufferFile | OpenFile | mmap.mmap] = weakref.WeakSet()
-"""Each has a descriptor."""
+"""The objects that count against ``MAX_DESCRIPTORS``. Each holds one descriptor."""
 _by_sample: weakref.WeakValueDictionary[tuple[int, int, bytes], BufferFile] = weakref.WeakValueDictionary()
-"""By the process, which differs after a fork, the size, and some of the bytes."""
+"""The copies, by process id, size, and a sample of their bytes."""
 
 
 def file_of(memory: memoryview) -> BufferFile | None:
-    """Return a file with the present content of a long buffer; None if there can be no further one."""
+    """Return a new or existing file with the present content of a long buffer, or None if no file can be created."""
     if sys.platform != "linux":
         return None
     key = os.getpid(), len(memory), memory[:: len(memory) // _SAMPLES | 1].tobytes()
@@ -248,6 +274,7 @@ def _libc() -> ctypes.CDLL:
 
 
 def _has_room() -> bool:
+    """Return whether this module may hold another descriptor."""
     return sys.platform == "linux" and len(_holders) < min(MAX_DESCRIPTORS, os.sysconf("SC_OPEN_MAX") // 4)
 
 

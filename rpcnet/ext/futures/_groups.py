@@ -1,12 +1,16 @@
-"""The tasks of one ``submit`` or one ``map``: which of them form the next chunk, and where their outcomes go.
+"""A *group* holds the tasks of one ``submit`` or one ``map``. It forms their chunks, and receives their outcomes.
 
-The rules of this file:
+A *task* is one call of the user's function, and its *outcome* is a result or an exception. A remote call costs far more
+than a short task, so the dispatcher (``_dispatcher.py``) sends several tasks in one call, as a *chunk*. A chunk that is
+too long would leave other workers idle at the end. The rules of this file:
 
-* A chunk aims at ``CHUNK_SECONDS``, judging by the latest one. With many workers it is longer, because each call costs
-  the script about 1.5 ms under one GIL.
-* A chunk has at most one worker's share of the waiting tasks, so the last ones spread over all workers. This is guided
+* A chunk should run for ``CHUNK_SECONDS``, judging by how long the tasks of the latest chunk took. The first chunk has
+  one task. With many workers, chunks are longer, because each call costs the user's program (*the script*) about
+  1.5 ms under its one GIL.
+* A chunk has at most one worker's share of the waiting tasks, so the last tasks spread over all workers. This is guided
   self-scheduling (Polychronopoulos and Kuck, 1987).
-* The tasks that a chunk returns go first.
+* A worker may return the rest of a chunk without running it. Those tasks are sent before all later tasks, because the
+  waiting tasks are a heap that is ordered by position.
 """
 
 from __future__ import annotations
@@ -31,25 +35,28 @@ if TYPE_CHECKING:
     from rpcnet._clients.verdicts import Verdict
 
 POLL_INTERVAL = 0.1
-"""A signal that another thread receives does not end a wait of the main thread."""
+"""The longest single wait. If another thread receives a signal such as Ctrl-C, the main thread is not woken."""
 CHUNK_SECONDS = 0.15
 _SECONDS_PER_WORKER = 0.01
+"""A chunk should also run for at least this long, multiplied by the number of workers."""
 _OVERRUN = 1.5
-"""A chunk that is only a little longer than planned should not cost another call."""
+"""A worker stops a chunk after this multiple of its planned time. A slightly longer chunk should not cost another
+call."""
 _MAX_TASKS = 10_000
 _CHUNK_BYTES = 2 << 20
-"""Of arguments or of results. Sending this much takes as long as the call itself."""
+"""The limit for the arguments of a chunk, and for its results. Sending this much takes as long as the call itself."""
 _MAX_CHUNK_BYTES = 32 << 20
-"""The same if the application has chosen the number of tasks."""
+"""Replaces ``_CHUNK_BYTES`` if the application has chosen a ``chunksize``."""
 _MAX_COPIED_BYTES = 16 << 20
-"""Of arrays in the function that cannot be mapped. More cost as much as a call, whose only task needs no copy."""
+"""In a chunk of several tasks, the worker copies the function's arrays for each task, unless it can map them. Beyond
+this size, a copy costs as much as a call. So each task is then sent alone, and needs no copy."""
 
 Outcome: TypeAlias = Pickle | Callable[[], BaseException]
 """A result, or a function that makes the exception."""
 
 
 class FirstRun(NamedTuple):
-    """How a task has failed before its second run."""
+    """How a task has failed on one host, before it gets a second run on another host."""
 
     host: str
     summary: str
@@ -61,23 +68,27 @@ class Task(NamedTuple):
     """One call of a function."""
 
     position: int
+    """The index of the task in its group. Tasks are ordered by it."""
     arguments: Pickle
-    """A tuple; or a list of its own function or None, that tuple, and the keywords."""
+    """The pickle of either the tuple ``args`` for the group's function, or the list ``[function, args, kwargs]``. In
+    such a list, a function of None means the group's function."""
     supplement: tuple[int, ...] | None = None
-    """The position of a further pickle of the function that it needs."""
+    """The indices of further pickles in ``Group.function``, with classes that the arguments need."""
     refused_by: frozenset[str] = frozenset()
-    """The hosts that cannot load it, or have failed it."""
+    """The hosts that cannot load the task, or on which its first run has failed."""
     is_alone: bool = False
-    """Whether its chunk was lost, so that it may be the one that crashes, or whether this is its second run."""
+    """Whether the task needs a chunk of its own: it is suspected of a crash, or this is its second run."""
     needs_function: bool = False
-    """Whether it has met a worker that had not kept its function."""
+    """Whether the call must include the function, because a worker has returned the task for lack of it."""
     first_run: FirstRun | None = None
+    """Set if this is the second run of the task."""
     lost_calls: int = 0
+    """How many calls with this task have been lost."""
     submitted_at: int = 0
-    """With a mirror, the moment whose files it needs."""
+    """With ``mirror=``: the moment of submission on the mirror's clock. The task needs the files of that moment."""
 
     def for_sending(self, *, in_files: bool) -> Task:
-        """Return the task that a call must keep until it ends, because it holds the files."""
+        """Return the task in the form that is sent. Keep it until the call ends, because it holds its files open."""
         if self.arguments.size < SHARED_BYTES:
             return self
         return self._replace(arguments=self.arguments.for_sending(in_files=in_files))
@@ -95,44 +106,47 @@ def value_of(outcome: Outcome) -> Any:
 
 
 class Batch:
-    """One ``submit``, one ``map`` or one call of joblib. Its tasks do not need each other's files."""
+    """Identifies one ``submit``, one ``map`` or one call of joblib, whose tasks do not need each other's files."""
 
     has_begun = False
-    """Whether the mirror knows of its first task."""
+    """Whether the mirror, which copies files to the hosts, has been told of the first task of the batch."""
 
 
 class Group:
-    """Tasks with the same function. The lock of the dispatcher guards all that changes."""
+    """Tasks with the same function. The lock of the dispatcher guards all mutable attributes."""
 
     def __init__(self, function: FunctionPickles, contents: Contents, chunksize: int | None) -> None:
         self.function = function
-        """A ``map`` replaces it before it adds tasks that need further supplements."""
+        """A ``map`` replaces this value before it adds tasks that need further supplements."""
         self.contents = contents
         self.settings: list[Setting] = []
+        """The variables of modules that the script has changed, and that workers should check for a warning."""
         self.failures = Failures()
         self.pickling_seconds = 0.0
-        """What the function has cost the script, until the first reply."""
+        """The time that the script has spent on pickling the function. The first reply resets it to 0."""
         self.waiting: list[Task] = []
-        """A heap."""
+        """The tasks that are still to be sent, as a heap."""
         self.refused_by: frozenset[str] = frozenset()
-        """The nodes that cannot load the function."""
+        """The hosts that cannot load the function."""
         self.batch = Batch()
-        """The same for all groups of one call of joblib."""
+        """All groups of one call of joblib share their batch."""
         self.is_queued = False
+        """Whether the group is in the dispatcher's queue."""
         self.is_cancelled = False
         self._chunksize = chunksize
+        # Measurements for one task, from the latest chunk:
         self._task_seconds = math.inf
         self._result_bytes = 1.0
         self._copied_bytes = 0
 
     def limits(self, workers: int) -> Limits:
-        """Return when a worker must return the rest of a chunk."""
+        """Return the time and the size of results after which a worker must return the rest of a chunk."""
         if self._chunksize is not None:
             return Limits(math.inf, _MAX_CHUNK_BYTES)
         return Limits(_OVERRUN * chunk_seconds(workers), 2 * _CHUNK_BYTES)
 
     def take(self, workers: int, before: float = math.inf) -> list[Task]:
-        """Remove the tasks of the next chunk, of those submitted before a moment, and return them."""
+        """Remove and return the tasks of the next chunk: the first task, and others submitted before ``before``."""
         count = self._count(workers)
         room = _CHUNK_BYTES if self._chunksize is None else _MAX_CHUNK_BYTES
         tasks = [first := heapq.heappop(self.waiting)]
@@ -146,6 +160,7 @@ class Group:
         return tasks
 
     def _count(self, workers: int) -> int:
+        """Return how many tasks the next chunk should have. Before the first measurement, that is 0."""
         if self._chunksize is not None:
             return self._chunksize
         if self._copied_bytes > _MAX_COPIED_BYTES:
@@ -157,7 +172,7 @@ class Group:
         """Learn from a chunk how long the tasks take, and how large their results are."""
         self._task_seconds = max(reply.seconds / len(results), 1e-7)
         self._copied_bytes = reply.copied_bytes
-        self._result_bytes = sum([each.size for each in results]) / len(results)
+        self._result_bytes = sum([result.size for result in results]) / len(results)
 
     def count_waiting(self) -> int:
         """Return how many tasks are still to be sent."""
@@ -182,22 +197,23 @@ def chunk_seconds(workers: int) -> float:
 
 
 CALL = FunctionPickles((TaskPickler().pickled(call),))
+"""The function of every ``submit`` without ``keep_globals``. The user's function travels as its first argument."""
 
 
 class Submission(Group):
-    """The task of a ``submit``."""
+    """The group of a ``submit``, which has a single task, and sets its future."""
 
     def __init__(self, future: Future[Any]) -> None:
         super().__init__(CALL, Contents(), 1)
         self.repeats: Repeats | None = None
-        """Its values, until the next task has been pickled or this one has ended."""
+        """The values in the task, until the next task has been pickled or this task has ended."""
         self._future = future
         self.size = 0
-        """The bytes of its pickle."""
+        """The size of the task's pickle in bytes."""
 
     @property
     def seconds_if_small(self) -> float | None:
-        """How long it has run in the worker; None if it has not, or if sending it may have taken longer."""
+        """How long the task has run in its worker. None if it has not run, or if sending it may have taken longer."""
         is_small = self.size + self._result_bytes < _CHUNK_BYTES
         return self._task_seconds if is_small and self._task_seconds < math.inf else None
 

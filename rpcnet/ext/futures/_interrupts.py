@@ -2,9 +2,11 @@
 
 The rules of this file:
 
-* The signal does not reach the workers, and a library must not install a handler. So each wait catches the exception.
-* ``wait`` and ``as_completed`` call no method of a future. They add a waiter to its private list, and wait for that
-  waiter's event. If Python changes this, they still work, and only Ctrl-C in them is no longer seen.
+* The signal does not reach the workers, and a library must not install a signal handler. So each wait for a future
+  catches ``KeyboardInterrupt``, and tells the executor's dispatcher to stop all tasks.
+* ``concurrent.futures.wait`` and ``as_completed`` call no method of a future. They add a waiter to the future's private
+  list ``_waiters``, and wait for that waiter's event. So that list is replaced by :class:`_Waiters`. If Python changes
+  these internals, both functions still work, but Ctrl-C in them no longer stops the tasks.
 * A signal does not wake the main thread if another thread receives it, or if it comes just before the wait. So the main
   thread waits in short steps.
 """
@@ -44,16 +46,16 @@ class InterruptibleFuture(Future[_R]):
             self.exception(timeout)
             return super().result()
         finally:
-            del self  # the traceback of its exception refers to this frame
+            del self  # Avoid a reference cycle: the traceback of the future's exception refers to this frame.
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         try:
             for step in _steps(timeout):
-                with suppress(TimeoutError):  # that of a task is returned
+                with suppress(TimeoutError):  # Only the wait raises. A task's own `TimeoutError` is returned.
                     error = super().exception(step)
                     self._failures.is_read = True
                     return error
-                if self._dispatcher.is_inherited:  # nothing in a forked child would ever set it
+                if self._dispatcher.is_inherited:  # Raise, because nothing in a forked child would ever set the future.
                     self._dispatcher.check_open()
         except KeyboardInterrupt:
             self._dispatcher.cancel(kills=True)
@@ -62,7 +64,7 @@ class InterruptibleFuture(Future[_R]):
 
 
 def _steps(timeout: float | None) -> Iterator[float | None]:
-    """Yield the timeouts of the waits that make up a longer one."""
+    """Split a wait into short steps, and yield their timeouts. Other threads than the main thread wait in one step."""
     if threading.current_thread() is not threading.main_thread():
         yield timeout
         return
@@ -73,7 +75,10 @@ def _steps(timeout: float | None) -> Iterator[float | None]:
 
 
 class _Waiters(list[Any]):
-    """Replaces the event of each waiter. Nothing has set it yet, because the caller holds the futures' locks."""
+    """The list of a future's waiters, which replaces the event of each waiter with an :class:`_InterruptibleEvent`.
+
+    Nothing can have set the original event yet, because the caller of ``append`` holds the locks of all its futures.
+    """
 
     __slots__ = ("_dispatcher",)
 
@@ -89,6 +94,8 @@ class _Waiters(list[Any]):
 
 
 class _InterruptibleEvent(threading.Event):
+    """An event that stops all tasks of its ``dispatchers`` if Ctrl-C interrupts a wait for it."""
+
     def __init__(self) -> None:
         super().__init__()
         self.dispatchers: set[Dispatcher] = set()

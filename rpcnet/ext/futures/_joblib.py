@@ -1,16 +1,21 @@
-"""A backend of joblib that gives each of joblib's batches to an executor.
+"""A backend for joblib that runs its jobs in a ``ClusterExecutor``.
 
-The rules of this file:
+A ``joblib.Parallel`` object groups its *jobs* (calls of the user's function) into *batches*, and submits each batch to
+its backend. This backend makes each batch one task of the executor. The rules of this file:
 
-* Several ``Parallel`` objects may use one backend concurrently. Each gets a copy, so an error in one stops no other.
-* joblib dispatches twice as many batches as ``n_jobs``. If that is below the number of workers, the others wait here.
-* joblib fixes that number at the start of a call. If a host joins later, it is made to dispatch more.
-* joblib takes further jobs from their iterable in the callback of a batch. That iterable may wait for the same
-  executor, so the callbacks of each ``Parallel`` have a thread of their own.
-* joblib enlarges its batches until they take 0.2 s from dispatch to result. If the script is the bottleneck, even tiny
-  ones wait that long, and it would stay so. So joblib is told how long a batch has run, unless it carries much data.
-* joblib cuts its last jobs into as many as 20 batches for each worker. Those are merged again, to at most one worker's
-  share of the rest, as in a ``map``.
+* Several ``Parallel`` objects may use one backend concurrently. Each gets its own copy of the backend, so that an error
+  in one of them does not stop the others.
+* joblib submits twice as many batches as ``n_jobs``. If ``n_jobs`` is below the number of workers, only ``n_jobs``
+  batches go to the executor, and the others wait here.
+* joblib fixes the number of batches in flight at the start of a call. If a host with more workers joins later, the
+  backend makes joblib dispatch further batches.
+* When a batch ends, joblib's callback takes further jobs from the user's iterable. That iterable may itself wait for
+  the same executor, so the callbacks must not run in the executor's thread. Each ``Parallel`` has a thread for them.
+* joblib enlarges its batches until they take 0.2 s from dispatch to result. If the user's program is the bottleneck,
+  even tiny batches wait that long, and so would never grow. So the backend reports how long a batch has run in its
+  worker instead, unless the batch carries much data.
+* joblib cuts its last jobs into as many as 20 batches for each worker. The backend merges those batches again, each
+  time to at most one worker's share of the remaining jobs, as ``map`` does.
 * As with joblib's own processes, an error or a timeout kills the batches that still run.
 """
 
@@ -36,7 +41,7 @@ from ._script.generators import GeneratorCopies
 from ._warnings.watches import Overwritten
 
 _LEAST_SECONDS = 0.1
-"""As with joblib's own processes, where a batch waits for half of its 0.2 s."""
+"""The shortest time that a batch should run. With joblib's own processes, a batch waits for half of its 0.2 s."""
 Callback: TypeAlias = Callable[[Future[Any]], object]
 Submit: TypeAlias = Callable[..., Submission]
 
@@ -54,22 +59,26 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self._dispatcher = dispatcher
         self._n_jobs = self._asked_n_jobs = 1
         self._call = Batch()
-        """Stands for the current call of its ``Parallel``."""
+        """Identifies the current call of the ``Parallel`` object. It has nothing to do with joblib's batches."""
         self._latest_seconds: float | None = None
+        """How long the latest batch has run in its worker; None if joblib's own measurement should count."""
         self._callbacks = ThreadPoolExecutor(1, "rpcnet joblib")
         self._lock = threading.RLock()
         self._waiting: deque[tuple[Future[Any], object]] = deque()
+        """The batches that the executor has not got yet, each with its future."""
         self._running: dict[Future[Any], Submission | None] = {}
+        """The batches that the executor has. The value is None while the batch is being submitted."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Become sequential in a task, which cannot reach the executor."""
+        """Load as a sequential backend in a task, because a task cannot reach the executor."""
         return SequentialBackend, (self.nesting_level,)
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         n_jobs = self.default_n_jobs if n_jobs is None else n_jobs
-        # With 1, joblib would run the jobs in the script. For -1 that is wrong: the only worker may be another machine.
+        # For a result of 1, joblib would run the jobs in the user's program. That is wrong for -1 ("all workers"),
+        # because the only worker may be on another machine.
         least = 2 if n_jobs == -1 and self.parallel is not None else 1
         return n_jobs if n_jobs > 0 else max(self._dispatcher.workers + 1 + n_jobs, least)
 
@@ -77,16 +86,19 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         if options.get("initializer") is not None:
             raise ValueError("the workers have already started: pass the initializer to ClusterExecutor instead")
         if self.parallel is not parallel:
-            own = type(self)(submit=self._submit, dispatcher=self._dispatcher, nesting_level=self.nesting_level)
-            own.parallel = parallel
-            raise FallbackToBackend(own)
+            # This exception makes joblib use another backend, here the copy for this `Parallel` object.
+            private_backend = type(self)(
+                submit=self._submit, dispatcher=self._dispatcher, nesting_level=self.nesting_level
+            )
+            private_backend.parallel = parallel
+            raise FallbackToBackend(private_backend)
         self._n_jobs = self.effective_n_jobs(n_jobs)
         self._asked_n_jobs = n_jobs
         return self._n_jobs
 
     def start_call(self) -> None:
         self._call = Batch()
-        self._dispatcher.remembered.clear()  # like a `map`, each call sees changes in place
+        self._dispatcher.remembered.clear()  # Like a `map`, each call must see globals that were changed in place.
         # After an error, joblib 1.6 keeps batches that it has not dispatched, and adds their results to the next call.
         # If that queue changes, this does nothing, and a call behaves as it does with joblib's own backends.
         stale = getattr(self.parallel, "_ready_batches", None)
@@ -107,6 +119,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self._n_jobs += more
         self._start_batches()
         parallel = self.parallel
+        # If `pre_dispatch` depends on `n_jobs`, as by default, each new worker needs two more batches in flight.
         if "n_jobs" in str(parallel.pre_dispatch) and hasattr(parallel, "_original_iterator"):
             for _ in range(2 * more):
                 with parallel._lock:  # noqa: SLF001 - as in joblib's own callback
@@ -114,6 +127,10 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
                         parallel.dispatch_next()
 
     def compute_batch_size(self) -> int:
+        """Return joblib's batch size, and merge small prepared batches up to that size.
+
+        joblib calls this just before it takes the first batch from its queue of prepared batches.
+        """
         size: int = super().compute_batch_size()
         if isinstance(ready := getattr(self.parallel, "_ready_batches", None), Queue):  # joblib takes its first next
             with ready.mutex:  # another thread that finds it empty would conclude that there are no further jobs
@@ -135,7 +152,9 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
 
     def batch_completed(self, batch_size: int, duration: float) -> None:
         if self._latest_seconds is not None:
-            least = max(_LEAST_SECONDS, chunk_seconds(self._n_jobs) / 2)  # joblib doubles a batch that is shorter
+            # joblib doubles its batches while they take less than MIN_IDEAL_BATCH_DURATION. The duration is scaled, so
+            # that this happens while they run for less than `least`.
+            least = max(_LEAST_SECONDS, chunk_seconds(self._n_jobs) / 2)
             duration = self._latest_seconds * self.MIN_IDEAL_BATCH_DURATION / least
         super().batch_completed(batch_size, duration)
 
@@ -154,6 +173,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         ended.shutdown(wait=False)
 
     def _hand_over(self, callback: Callback | None, future: Future[Any]) -> None:
+        """Move the processing of a finished batch from the executor's thread to the thread for callbacks."""
         try:
             self._callbacks.submit(self._on_done, callback, future)
         except RuntimeError:  # the program is ending
@@ -170,6 +190,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self._use_all_workers()
 
     def _start_batches(self) -> None:
+        """Give waiting batches to the executor, as far as ``n_jobs`` allows."""
         while (batch := self._next_batch()) is not None:
             future, function = batch
             try:
@@ -185,10 +206,11 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             with self._lock:
                 if future in self._running:
                     self._running[future] = group
-                elif not future.done():
+                elif not future.done():  # `abort_everything` has run in the meantime.
                     self._dispatcher.cancel([group], kills=True)
 
     def _next_batch(self) -> tuple[Future[Any], object] | None:
+        """Move the first waiting batch to ``_running``, and return it with its future; None if no batch may start."""
         with self._lock:
             if not self._waiting or len(self._running) >= self._n_jobs < self._dispatcher.workers:
                 return None
@@ -198,7 +220,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
 
 
 def _copy_generators(batch: Any) -> None:
-    """Treat the arguments of a batch's jobs like those of a task."""
+    """Replace the global random generators among the arguments of the jobs with copies, as ``submit`` does."""
     copies = GeneratorCopies()
     for part in batch.batches if isinstance(batch, _MergedBatch) else [batch]:
         if hasattr(part, "items"):
@@ -225,8 +247,9 @@ def _is_same(one: object, other: object) -> bool:
 
 
 def _run_with(function: object, batches: list[Any]) -> list[object]:
-    for each in batches:
-        each.items = [(function, *job) for job in each.items]
+    """In a worker: put the function back into the jobs, and run them."""
+    for batch in batches:
+        batch.items = [(function, *job) for job in batch.items]
     return _MergedBatch(batches)()
 
 

@@ -1,16 +1,23 @@
-"""The results of a running chunk, in a file that outlives its worker. So a crash or a timeout fails only its own task.
+"""Records the progress of a worker in a file, so that a crash or a timeout fails only the task that has caused it.
 
-The node keeps the file, and returns it when the process has ended; see ``_processes/journals.py``.
+A worker runs a *chunk* of tasks in one call, and returns all their results at the end. If the process died in between,
+those results would be lost. So the worker also appends each result to its *journal*. The node that supervises the
+process keeps this file, and returns its content when the process has ended; see ``_processes/journals.py``. The user's
+program then reads it as :class:`Remains`. After a timeout in the third task, the content is::
+
+    "chunk" | pickle of result 1 | pickle of result 2 | "Timeout (" ... the stacks of the threads
 
 The rules of this file:
 
-* A worker starts the next task of a chunk only after it has appended the result of the previous one. So the first task
-  without a result may have started. The others have not, and never will.
-* A single task leaves the file empty when it crashes, so that the farm sees an error, and may retry it.
-* A task that hangs may hold the GIL and block signals. The watchdog of ``faulthandler`` needs neither: it appends the
+* A worker starts the next task of a chunk only after it has appended the result of the previous task. So the first task
+  without a result may have started. The tasks after it have not, and never will.
+* A chunk with a single task leaves the file empty when it crashes. The call then ends with an ordinary error, so that
+  the client can retry it.
+* A task that hangs may hold the GIL and block signals. The watchdog of ``faulthandler`` works even then: it appends the
   stacks to the file, and ends the process.
-* A process has only one such watchdog, and a task may cancel it, as pytest does. So the node keeps the deadline too.
-* A task that returns after its deadline ends the process. A kill by the node could otherwise hit the next task.
+* A process has only one such watchdog, and a task may cancel it, as pytest does. So the node enforces the deadline too.
+* If a task returns after its deadline, the process exits. The node may be about to kill the process, which would
+  otherwise hit the next task.
 """
 
 from __future__ import annotations
@@ -31,10 +38,11 @@ from ._pickles import Pickle
 
 _BEGUN = b"chunk\n"
 _FRAMES_OF_TASK = re.compile(r"^((?:  File .*\n)*?)  File .*_service\.py.* in _run_task$", re.MULTILINE)
+"""Captures the frames above ``_run_task`` in a dump of ``faulthandler``, which lists the innermost frame first."""
 
 
 class Journal:
-    """The worker's side."""
+    """Writes the journal, in a worker."""
 
     def __init__(self, file: io.FileIO, task_timeout: float | None) -> None:
         self._file = file
@@ -43,31 +51,38 @@ class Journal:
         self._deadline = NO_DEADLINE
         self._pid = os.getpid()
         self._now = time.monotonic
-        """A task may replace the module's function, as freezegun does."""
+        """Saved here, because a task may replace ``time.monotonic``, as freezegun does."""
 
     def begin(self) -> None:
-        """Begin a chunk of several tasks. If nothing can be written, as with ``ulimit -f``, it runs all the same."""
+        """Begin a chunk of several tasks.
+
+        If nothing can be written, as with ``ulimit -f``, it runs without a journal.
+        """
         self._has_begun = self._write(_BEGUN)
 
     def append(self, result: Pickle) -> bool:
         """Write a result, and return whether the next task may start."""
-        buffers = [pickle.PickleBuffer(each) for each in result.buffers]
+        buffers = [pickle.PickleBuffer(buffer) for buffer in result.buffers]
         return not self._has_begun or self._write(pickle.dumps((result.pieces, buffers, result.size), 5))
 
     def _write(self, record: bytes) -> bool:
+        """Append a record, and return whether all of it was written."""
         try:
             return self._file.write(record) == len(record)
         except OSError:
             return False
 
     def start_clock(self) -> None:
+        """Start the timeout of a task, if the executor has a ``task_timeout``."""
         if self._task_timeout is not None:
             self._deadline = self._now() + self._task_timeout
             set_deadline(self._file, self._deadline)
             faulthandler.dump_traceback_later(self._task_timeout, file=self._file, exit=True)
 
     def stop_clock(self) -> None:
-        if self._task_timeout is None or os.getpid() != self._pid:  # a fork of the task shares the file
+        """End the timeout of a task, and exit the process if the task was late."""
+        # If the task has forked, the child also gets here. It shares the file, and must not change it.
+        if self._task_timeout is None or os.getpid() != self._pid:
             return
         faulthandler.cancel_dump_traceback_later()
         set_deadline(self._file, NO_DEADLINE)
@@ -77,18 +92,19 @@ class Journal:
 
 
 class Remains(NamedTuple):
-    """The script's side: what a worker has left."""
+    """The journal of a worker that has ended, as the user's program reads it."""
 
     cause: str
-    """Why it has ended."""
+    """Why the process has ended."""
     results: list[Pickle] | None
-    """Those of the first tasks; None if it has not recorded them."""
+    """The results of the first tasks of the chunk; None if the worker has not recorded results."""
     hung_at: str | None
-    """The stack of the next task, if that has timed out."""
+    """The stack of the task that has timed out; None after a crash."""
 
     @classmethod
     def of(cls, response: Sequence[memoryview]) -> Remains | None:
-        """Return None for the response of a worker that lives."""
+        """Parse a response from the node of a dead worker. Return None if it is the ordinary response of a worker."""
+        # The node's response has three parts: an empty one, the cause, and the content of the journal.
         if len(response[0]):
             return None
         content = bytes(response[2])
@@ -105,7 +121,8 @@ class Remains(NamedTuple):
 
 
 def _stack(dump: bytes) -> str:
-    """Return the frames of the task in the form of a traceback."""
-    found = _FRAMES_OF_TASK.search(dump.decode(errors="replace"))
-    frames = reversed(found[1].splitlines(keepends=True) if found else [])
+    """Return the frames of the task from a dump of ``faulthandler``, in the order and the format of a traceback."""
+    match = _FRAMES_OF_TASK.search(dump.decode(errors="replace"))
+    frames = reversed(match[1].splitlines(keepends=True) if match else [])
+    # A dump has "line 3 in f" where a traceback has "line 3, in f".
     return "".join(", in ".join(frame.rsplit(" in ", 1)) for frame in frames)

@@ -1,10 +1,13 @@
-"""The tasks of a ``map``, and the iterator over their results.
+"""``ClusterExecutor.map``: turns the items of the iterables into tasks, and yields their results in order.
 
-The rules of this file:
+The dispatcher's thread (``_dispatcher.py``) sends the tasks, and stores their *outcomes* (results or exceptions) here.
+Everything else happens in the application's thread. The rules of this file:
 
-* The thread that calls ``map`` or reads its results takes the items, and pickles each before it takes the next.
-* That thread also loads each result when it is read. So results that wait are compact, and delay no other task.
-* An item that cannot be pickled has that error as its outcome.
+* The thread that calls ``map`` or reads its results takes the items. It pickles each item before it takes the next,
+  because an iterable may change and reuse one object.
+* That thread also unpickles each result, when the result is read. So results that wait are compact, and loading them
+  does not delay the dispatcher.
+* If an item cannot be pickled, that error becomes its outcome.
 """
 
 from __future__ import annotations
@@ -36,9 +39,9 @@ class Map(Group):
 
     Args:
         dispatcher: runs the tasks.
-        function: is pickled now.
-        items: the arguments.
-        chunksize: None to choose it for each chunk.
+        function: the function, which is pickled immediately.
+        items: a tuple of arguments for each task.
+        chunksize: how many tasks are sent in one call; None to adapt that number to their duration.
         buffersize: the most items that are taken before their results are read.
     """
 
@@ -64,13 +67,18 @@ class Map(Group):
         self.pickling_seconds = time.perf_counter() - begun
         self._pickler = ItemPickler(pickler)
         self._repeats: Repeats | None = None
+        """The values in the previous item, if its pickle was long. The next item may share memory with it."""
         self._checked_imports = -1
+        """The length of ``contents.imported`` when those modules were last checked for warnings."""
         self._dispatcher = dispatcher
         self._items: Iterator[tuple[Any, ...]] | None = items
+        """None once no further items will be taken."""
         self._buffersize = buffersize
         self._taken = self._read = 0
         self._outcomes: dict[int, Outcome] = {}
+        """The outcomes that have not been read yet, by position."""
         self._news: SimpleQueue[None] = SimpleQueue()
+        """Wakes the reader when outcomes have arrived."""
 
     def finish(self, outcomes: dict[int, Outcome]) -> None:
         self._outcomes.update(outcomes)
@@ -78,7 +86,11 @@ class Map(Group):
             self._news.put(None)
 
     def results(self, timeout: float | None, owner: object) -> Iterator[Any]:
-        """Take the first items, and return the iterator. While it can take more, it keeps their executor alive."""
+        """Take the first items, and return the iterator over the results.
+
+        If items remain, the iterator keeps ``owner`` alive. That is the executor, which shuts down when it is
+        collected.
+        """
         until = math.inf if timeout is None else time.monotonic() + timeout
         try:
             self._take_items()
@@ -103,6 +115,7 @@ class Map(Group):
             raise
 
     def _wait(self, until: float) -> None:
+        """Wait briefly for further outcomes, or raise ``TimeoutError`` if the time ``until`` has passed."""
         if self._dispatcher.is_inherited:
             self._dispatcher.check_open()
         if (left := until - time.monotonic()) <= 0:
@@ -111,7 +124,8 @@ class Map(Group):
             self._news.get(timeout=min(left, POLL_INTERVAL))
 
     def _abandon(self, error: BaseException) -> None:
-        self.failures.is_read = True  # or the script wants no further results
+        """Cancel the unsent tasks, because the iterator ends with ``error``. Ctrl-C also stops all running tasks."""
+        self.failures.is_read = True  # The application has seen an error, or wants no further results.
         self._end_items()
         self._outcomes.clear()
         if is_ctrl_c(error):
@@ -119,7 +133,10 @@ class Map(Group):
         self._dispatcher.cancel([self])
 
     def _take_later_items(self) -> None:
-        """Refill the buffer. An error of the iterable, or a shutdown, is raised after the results before it."""
+        """Refill the buffer.
+
+        If the iterable raises or the executor is shut down, that error becomes the last outcome.
+        """
         try:
             self._take_items()
         except Exception as error:  # noqa: BLE001 - raised in its turn
@@ -139,14 +156,15 @@ class Map(Group):
                     self._taken += 1
             finally:
                 self._add(tasks)
-            if self._taken < end:
+            if self._taken < end:  # The iterable is exhausted.
                 self._end_items()
 
     def _end_items(self) -> None:
         self._items = self._repeats = None
-        vars(self).pop("_pickler", None)  # it keeps the objects of the function alive
+        vars(self).pop("_pickler", None)  # The pickler keeps all objects of the function alive.
 
     def _pickle(self, args: tuple[Any, ...], tasks: list[Task]) -> None:
+        """Append the task for an item to ``tasks``, or record the error of pickling as the item's outcome."""
         try:
             if has_global_generator(args):
                 args = tuple(map(GeneratorCopies().of, args))
@@ -156,7 +174,7 @@ class Map(Group):
             check_size(pickled.size + self.function.size)
         except Exception as error:  # noqa: BLE001 - pickling runs code of the application
             error.add_note("the arguments of the task cannot be pickled")
-            if not self.failures.first:  # the iterator raises no later one
+            if not self.failures.first:  # The iterator ends at the first error, so later errors need no explanation.
                 explain_pickling(error, self.contents)
             self._dispatcher.note_failure(self, summary_of(error))
             self._outcomes[self._taken] = _returning(error)
@@ -168,6 +186,7 @@ class Map(Group):
         tasks.append(Task(self._taken, pickled, supplement))
 
     def _add(self, tasks: list[Task]) -> None:
+        """Give tasks to the dispatcher. If the executor is shut down, that error also becomes their outcome."""
         try:
             if tasks:
                 self._dispatcher.add(self, tasks)
@@ -177,4 +196,5 @@ class Map(Group):
 
 
 def _returning(error: BaseException) -> Callable[[], BaseException]:
+    """Return an exception in the form of an ``Outcome``."""
     return lambda: error

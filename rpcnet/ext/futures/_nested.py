@@ -1,6 +1,7 @@
 """Tells libraries inside a task that their process is one worker of many.
 
-Otherwise joblib would start a process for every core, and ``multiprocessing`` would delete the script's shared memory.
+Otherwise joblib would start a process for every core in every worker. And when a worker ends, ``multiprocessing`` would
+delete the shared memory of the script, which is the program that owns the executor.
 """
 
 from __future__ import annotations
@@ -14,7 +15,10 @@ from types import ModuleType
 
 
 class _AfterImport:
-    """Configures joblib when a task imports it. Importing it beforehand would delay programs that do not use it."""
+    """An import hook that configures joblib when a task imports it.
+
+    Importing joblib beforehand would delay the programs that do not use it.
+    """
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         spec = PathFinder.find_spec(name, path, target) if name == "joblib" else None
@@ -44,7 +48,8 @@ def keep_joblib_in_threads() -> None:
 def leave_shared_memory_to_script() -> None:
     """Keep the end of this process from deleting each ``SharedMemory`` that a task has opened.
 
-    The workers of ``multiprocessing`` share the script's resource tracker, but this one would start its own.
+    The workers of ``multiprocessing`` share the script's resource tracker. A worker of the executor would start a
+    tracker of its own, which deletes all registered shared memory when the worker ends.
     """
 
     def unless_shared_memory(track: Callable[[str, str], None], name: str, rtype: str) -> None:

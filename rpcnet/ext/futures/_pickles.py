@@ -1,11 +1,17 @@
-"""Pickles, and how they become the parts of a message.
+"""The executor's pickles, and how they become the parts of an RPC message.
 
-The rules of this file:
+A :class:`Pickle` uses protocol 5: long buffers, such as the data of arrays, stay *out of band*, beside the stream. In
+the *script* (the program that owns the executor), the pickle of a task goes through these steps:
 
-* A pickle holds its value as it was then. Long buffers stay out of band and become parts of their own, so the farm
-  sends a repeated one once.
-* Pickles with equal buffers or equal blocks share one copy. For workers on this machine, that copy is a file, which a
-  message only names.
+1. A pickler creates it. Its buffers are still the memory of the original value.
+2. :meth:`Pickle.captured` copies the buffers, because the script may change the value while the task waits. Pickles
+   with equal buffers, or with equal pieces of their streams (*blocks*, see ``_blocks.py``), share one copy.
+3. :meth:`Pickle.for_sending` joins the pieces. For workers on this machine, it moves long parts into files in memory
+   (``_files.py``), which a message only has to name.
+4. :func:`pack` builds the message. Each long buffer is a part of its own, so that the client can send a repeated buffer
+   only once.
+
+The worker calls :func:`unpack` and :meth:`Pickle.load`. Results return through the same functions.
 """
 
 from __future__ import annotations
@@ -38,11 +44,12 @@ class Pickle(NamedTuple):
     pieces: Sequence[Any]
     """The stream, cut between frames and around long strings."""
     buffers: Sequence[Any]
-    """What is out of band."""
+    """The long buffers, which are out of band."""
     size: int
+    """The bytes of the stream and the buffers together."""
 
     def load(self, *, copies: bool = False) -> Any:
-        """Return the value. It uses the memory of the buffers, unless it gets copies."""
+        """Unpickle the value. Its arrays use the memory of the buffers, unless ``copies`` is true."""
         buffers: Iterable[Any] = map(bytearray if copies else aligned, self.buffers)
         if len(self.pieces) == 1:
             return pickle.loads(self.pieces[0], buffers=buffers)  # noqa: S301 - from a program or its own workers
@@ -55,17 +62,18 @@ class Pickle(NamedTuple):
         return Pickle([*shared(self.pieces)], [_captured(each, in_file=in_files) for each in self.buffers], self.size)
 
     def for_sending(self, *, in_files: bool) -> Pickle:
-        """Return a captured pickle with as many of its long parts in files as possible, or with none."""
+        """Prepare a captured pickle for :func:`pack`, with its long parts in files where possible, or all in memory."""
         moved = _in_file if in_files else _in_memory
         return Pickle([*map(moved, joined(self.pieces))], [*map(moved, self.buffers)], self.size)
 
     @property
     def has_long_stream(self) -> bool:
-        """Whether it has several frames."""
+        """Whether the stream has several frames, so that it may share blocks with another stream."""
         return len(self.pieces) > 2
 
 
 def _captured(memory: memoryview | FileRange, *, in_file: bool) -> Buffer | _File:
+    """Return a buffer in a form that does not change with the original value."""
     if isinstance(memory, FileRange):
         return memory
     is_copied = in_file and not memory.readonly  # a mapped file may be larger than the memory, so it has to wait
@@ -73,6 +81,7 @@ def _captured(memory: memoryview | FileRange, *, in_file: bool) -> Buffer | _Fil
 
 
 def _in_file(buffer: Buffer | _File) -> Buffer | _File:
+    """Return a long buffer as a file if possible, and any other buffer unchanged."""
     if isinstance(buffer, _File) or len(buffer) < SHARED_BYTES:
         return buffer
     return file_of(memoryview(buffer)) or buffer
@@ -83,14 +92,20 @@ def _in_memory(buffer: Buffer | _File) -> Any:
 
 
 def aligned(buffer: Buffer) -> Buffer | bytearray:
-    """Return memory for an array. In a message, a buffer may begin anywhere, which compiled code does not expect."""
+    """Return a buffer as writable and aligned memory for an array, by copying it if necessary.
+
+    In a message, a buffer may begin at any address, which compiled code does not expect.
+    """
     if memoryview(buffer).readonly or ctypes.addressof(ctypes.c_char.from_buffer(buffer)) % ALIGNMENT:
         return bytearray(buffer)
     return buffer
 
 
 def digest_of(pickled: Pickle, earlier: bytes = b"") -> bytes:
-    """Return the digest of a pickle that has not been captured, perhaps together with an earlier digest."""
+    """Return the SHA-256 of a pickle that has not been captured.
+
+    ``earlier`` chains it to the digest of other pickles.
+    """
     digest = hashlib.sha256(earlier)
     for part in (*pickled.pieces, *pickled.buffers):
         digest.update(b"%d:" % len(part))
@@ -107,7 +122,12 @@ def check_size(size: int) -> None:
 
 
 def pack(pickles: Iterable[Pickle], header: object = None) -> list[memoryview]:
-    """Return the parts of a message: one with the header and all that is short, and one for each long buffer."""
+    """Return the parts of a message with some pickles and a header, which may be any simple value.
+
+    Part 0 is a pickle of ``(entries, header)``. Each further part is one long buffer. The entry for a small pickle is
+    just its bytes. The entry for any other pickle is ``(pieces, buffers, size)``, where each piece and buffer is given
+    by its *place*: the bytes themselves, the index of a part, or the address of a file.
+    """
     parts: list[Buffer] = [b""]
 
     def placed(buffer: Buffer | _File) -> Buffer | FileAddress | int:
@@ -135,10 +155,12 @@ def _memory_of(place: Buffer | FileAddress) -> Buffer:
 def unpack(
     parts: Sequence[memoryview], buffer_from: Callable[[Buffer | FileAddress], object] = _memory_of
 ) -> tuple[list[Pickle], Any]:
-    """Return the pickles and the header of a message, without loading any value.
+    """Undo :func:`pack`: return the pickles and the header of a message, without loading any value.
+
+    ``buffer_from`` converts each out-of-band buffer. By default, a file is mapped into memory.
 
     Raises:
-        OSError: a file that it names cannot be opened.
+        OSError: a file that the message names cannot be opened.
     """
 
     def found(places: list[bytes | FileAddress | int]) -> list[Buffer | FileAddress]:

@@ -1,14 +1,21 @@
-"""The service in the worker processes of an executor. It is the only one that unpickles what it is sent.
+"""The service that runs tasks in the worker processes of an executor. No other service unpickles what it is sent.
+
+A *task* is one call of the user's function, and a *chunk* is the tasks that arrive in one RPC call. They come from the
+*script*, the program that owns the executor; see ``_dispatcher.py``. For each chunk, the worker unpacks the message,
+runs the initializer if it has not yet, finds the function, and then loads and runs one task after the other. A
+:class:`Stage` says how far it has got, so that the script knows what an exception means.
 
 The rules of this file:
 
-* It cannot be created without a :class:`Grant`, which no command line, file or variable can express. So naming it does
-  not make a node serve it. The nodes of ``start_workers`` only accept callers with the secret of their run.
-* Whatever a task raises is a part of the reply. So the farm neither retries it, nor blames a process for it.
-* Each task gets its own context variables, in which NumPy and ``decimal`` keep their settings. Each call has a new
-  context, so the initializer's are set again.
+* Unpickling can run any code. So the service cannot be created without a :class:`Grant`, which no command line, file or
+  environment variable can express: naming the service is not enough to make a node serve it. The nodes of
+  ``start_workers`` only accept callers with the secret of their run.
+* Whatever a task raises is a part of the reply, and not an error of the RPC call. So the client neither retries the
+  call, nor blames the process for it.
+* Each task gets its own context variables, in which NumPy and ``decimal`` keep their settings. Each RPC call starts
+  with a new context, so the variables that the initializer has set are set again.
 * A chunk ends early when its time is over, when its results are large, and after an exception. The script sends the
-  other tasks again.
+  remaining tasks again.
 """
 
 from __future__ import annotations
@@ -64,16 +71,17 @@ class Limits(NamedTuple):
     seconds: float
     result_bytes: int
     digest: bytes | None = None
-    """That of a function which the worker keeps. The call may then come without the function."""
+    """With ``keep_globals``: the key under which the worker keeps the function. The call may then lack the function."""
     settings: Sequence[Setting] = ()
+    """The variables of modules that the script has changed. The worker reports those that it sees unchanged."""
     may_repeat: bool = False
     """Whether a task that fails may get a second run on another host."""
     supplements: Sequence[tuple[int, ...] | None] = ()
-    """For each task, the position of a further pickle of the function that it needs."""
+    """For each task: the positions of further pickles of the function, with classes that its arguments need."""
 
 
 class Stage(enum.Enum):
-    """Where a task has failed."""
+    """The step at which a task has failed. The value becomes a note on the exception."""
 
     OPENING_FILES = "the worker cannot open a file of the script"
     FINDING_FUNCTION = "the worker does not have the function"
@@ -94,12 +102,12 @@ class Reply(NamedTuple):
 
     seconds: float
     failed: tuple[Stage, Failure] | None
-    """If the last pickle is an exception."""
+    """If a task has failed: where and how. The last pickle is then its exception."""
     copy_seconds: float = 0
     """How long it took to load functions and arguments, where that has imported no module."""
     run_seconds: float = 0
     copied_bytes: int = 0
-    """Of the function's buffers, for each task that is not alone in its chunk."""
+    """How many bytes of the function's buffers have to be copied for each task, if a chunk has several tasks."""
     reports: Sequence[Report] = ()
     files: FileReport | None = None
 
@@ -158,6 +166,7 @@ class Tasks:
             chunk.stage = Stage.INITIALIZING
             initializer.run()
             after = copy_context().items()
+            # `self` only serves as a default that equals no value.
             self._initialized_variables = {key: value for key, value in after if before.get(key, self) is not value}
         for variable, value in self._initialized_variables.items():
             variable.set(value)
@@ -202,7 +211,7 @@ class _RunningChunk:
             self._journal.begin()
 
     def run(self, function: Copies | KeptFunction) -> None:
-        """Run the first tasks."""
+        """Run the tasks in order, until all have run or a limit is reached. The exception of a task is raised."""
         self._begun = time.perf_counter()
         self._copied_bytes = function.copied_bytes
         until = self._begun + self.limits.seconds
@@ -231,6 +240,7 @@ class _RunningChunk:
         args = task.load()
         if type(args) is tuple:
             return function, args
+        # It is a list; see `Task.arguments`.
         own_function, args, keywords = args
         return partial(function if own_function is None else own_function, **keywords), args
 
@@ -240,7 +250,7 @@ class _RunningChunk:
         begun, modules = time.perf_counter(), len(sys.modules)
         function, args = with_complete_classes(self._load, source, task, supplement)
         loaded = time.perf_counter()
-        if len(sys.modules) == modules:
+        if len(sys.modules) == modules:  # The time of an import must not count as the cost of copying.
             self._copy_seconds += loaded - begun
         self.stage = Stage.RUNNING
         watch = Watch(self.limits.settings) if len(self._results) < WATCHED_TASKS else None
@@ -259,6 +269,7 @@ class _RunningChunk:
         return self._pickler.pickled(value)
 
     def fail(self, error: BaseException) -> None:
+        """Record an exception as the outcome of the current task, with notes that name its stage and a remedy."""
         with suppress(Exception):  # the class may be frozen
             if self.stage.value:
                 error.add_note(self.stage.value)

@@ -12,12 +12,12 @@ class ExecutorStatistics:
     """The tasks and the hosts of an executor at one moment. Cancelled tasks are not counted."""
 
     waiting: int
-    """The tasks that are still in the script."""
+    """The tasks that have not been sent yet."""
     running: int
-    """Those that were sent, including the rest of their chunks, and those that wait for a worker."""
+    """The tasks that were sent and have no outcome yet, even if they still wait for a worker or in their chunk."""
     finished: int
-    """Those that have returned a result."""
+    """The tasks that have returned a result."""
     failed: int
-    """Those that have ended with an exception."""
+    """The tasks that have ended with an exception."""
     hosts: Mapping[str, str]
     """By name: ``"starting"``, ``"running"``, ``"restarting"``, ``"lost"``, ``"left out"`` or ``"stopped"``."""

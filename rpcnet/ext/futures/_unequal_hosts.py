@@ -1,13 +1,21 @@
-"""What an executor has learned about its hosts: which ones a task must avoid, and which ones deserve a warning.
+"""What an executor has learned about its hosts: which hosts a task must avoid, and which hosts deserve a warning.
 
-The farm chooses among the other hosts, and only its judge (``places.py``) makes one pause. The rules of this file:
+A host is a machine from ``hosts=``. One host may lack a package or a file that the others have. Its tasks then fail
+quickly, so it would take, and fail, most of the work. The dispatcher reports outcomes here, and asks which hosts a task
+must avoid. The client's scheduler chooses among the remaining hosts. Pausing a host for all tasks is not decided here,
+but in ``_core/balancing/places.py``.
 
-* A task avoids the hosts that cannot load it or run the initializer, as long as any other runs or is expected. Then it
-  goes anywhere, and fails with the error that it meets.
-* The second run of a task avoids the host of the first. It has no third, so it also avoids hosts that keep failing,
-  unless no other runs.
-* It waits for a host that does not run only while the first one is in doubt. A missing input must not wait for the
-  queue of a batch system, but a broken host that is alone for a while must not fail the whole batch.
+If the executor is idempotent, a task that raises ``OSError`` or ``ImportError`` gets a *second run* on another host. A
+host is *trusted* if it has returned a result, and none of its failed tasks has succeeded elsewhere since then.
+
+The rules of this file:
+
+* A task avoids the hosts that cannot load it or cannot run the initializer, as long as another host runs or is expected
+  to start. Otherwise the task goes to any host, and fails with the error that it meets there.
+* A second run avoids the host of the first run. There is no third run, so it also avoids hosts that keep failing,
+  unless no other host runs.
+* If no other host runs, a second run waits for one only if the first host is not trusted. A task whose input is missing
+  must not wait for the queue of a batch system. But a broken host that is alone for a while must not fail all tasks.
 """
 
 from __future__ import annotations
@@ -26,25 +34,31 @@ from ._groups import Group, Task
 
 _IDEMPOTENT = "; with idempotent=True, a task runs again elsewhere after OSError or ImportError"
 _AVOIDED_AFTER = 2
+"""After this many failures in a row, second runs avoid a host."""
 _NAMED_AFTER = 5
+"""After this many failures in a row, a host becomes a suspect for a warning."""
 _NAMED_AFTER_IF_TRUSTED = 20
-"""Failures in a row. Even if half of all inputs are bad, a healthy host has twenty once in a million tasks."""
+"""The same for a trusted host. Even if half of all inputs are bad, a healthy host gets there once in a million
+tasks."""
 
 
 @attrs.define
 class _Record:
+    """The recent outcomes of one host. Its times are serial numbers that count the failures of all hosts."""
+
     is_trusted: bool = False
-    """Whether it has had a result, and no task that it has failed has succeeded elsewhere since."""
     failures: int = 0
-    """In a row."""
+    """How many tasks have failed since the last result."""
     failing_since: int = 0
+    """The time of the first of these failures."""
     failed_at: int = 0
-    """These two are numbers among the failures of all hosts."""
+    """The time of the latest failure."""
     error: str = ""
+    """The summary of the latest failure."""
 
 
 class UnequalHosts:
-    """The evidence of one executor. Only its thread uses this."""
+    """The records of one executor's hosts. Only the dispatcher's thread uses this object."""
 
     def __init__(self, roster: Roster, warn: Callable[..., None], *, idempotent: bool) -> None:
         self._roster = roster
@@ -54,12 +68,15 @@ class UnequalHosts:
         )
         self._records = defaultdict[str, _Record](_Record)
         self._suspects: set[str] = set()
+        """The hosts with many failures in a row. A warning names them as soon as another host does better."""
         self._uninitialized: dict[str, int] = {}
-        """With their boot ids, because a batch system may choose another machine the next time."""
+        """The hosts on which the initializer has failed, with the boot id of that start. After a restart, the entry no
+        longer counts, because a batch system may have chosen another machine."""
         self.left_out: frozenset[str] = frozenset()
-        """Those without room for the mirror."""
+        """The hosts that have no room on their disk for the files of ``mirror=``."""
         self._serial = itertools.count(1)
         self._seen: object = None
+        """The states of the hosts at the last :meth:`take_news`. Setting this to None also counts as news."""
 
     def avoided_by(self, group: Group, task: Task) -> frozenset[str] | None:
         """Return the hosts that must not get a task; None if there is no host for its second run."""
@@ -79,26 +96,27 @@ class UnequalHosts:
         return avoided
 
     def _unfit(self) -> frozenset[str]:
+        """Return the hosts that can run no task at all: they are left out, or their initializer has failed."""
         hosts = self._roster.hosts.items()
-        return self.left_out.union(name for name, each in hosts if self._uninitialized.get(name, -1) == each.boot_id)
+        return self.left_out.union(name for name, entry in hosts if self._uninitialized.get(name, -1) == entry.boot_id)
 
     def expects_other_than(self, avoided: frozenset[str]) -> bool:
-        """Return whether another host runs or is expected, on which the initializer has not failed."""
+        """Return whether a host that is neither avoided nor unfit runs, or is expected to start."""
         avoided |= self._unfit()
-        return any(each.state.is_expected for name, each in self._roster.hosts.items() if name not in avoided)
+        return any(entry.state.is_expected for name, entry in self._roster.hosts.items() if name not in avoided)
 
     def running(self) -> set[str]:
-        return {name for name, each in self._roster.hosts.items() if each.state is HostState.RUNNING}
+        return {name for name, entry in self._roster.hosts.items() if entry.state is HostState.RUNNING}
 
     def are_all_away(self) -> bool:
-        """Return whether no host runs, but one is expected."""
+        """Return whether no host runs, but some host is expected to start."""
         hosts = self._roster.hosts.values()
         return all(each.state is not HostState.RUNNING for each in hosts) and any(
             each.state.is_expected for each in hosts
         )
 
     def take_news(self) -> bool:
-        """Return whether held tasks may have lost their reason to wait, since this was last called."""
+        """Return whether anything has changed since the last call that may end the wait of tasks without a host."""
         before = self._seen
         self._seen = self._roster.hosts
         return before is not self._seen
@@ -107,7 +125,11 @@ class UnequalHosts:
         self._uninitialized[host], self._seen = boot_id, None
 
     def note_failure(self, host: str, summary: str, *, needs_proof: bool = False) -> None:
-        """Count a failed task. If a second run can tell a bad input from a broken host, only that warns."""
+        """Count a failed task.
+
+        ``needs_proof`` means that a second run can tell a bad input from a broken host. Such a failure does not make
+        the host a suspect, because a successful second run gives its own warning.
+        """
         record = self._records[host]
         record.failures, record.failed_at, record.error = record.failures + 1, next(self._serial), summary
         if record.failures == 1:
@@ -116,9 +138,10 @@ class UnequalHosts:
             self._suspects.add(host)
 
     def note_result(self, host: str, task: Task) -> None:
+        """Note that a task has succeeded on a host, and warn of the hosts that this result shows to be broken."""
         record = self._records[host]
         if not record.is_trusted:
-            self._seen = None
+            self._seen = None  # Second runs that wait because this host was not trusted can end now.
         record.is_trusted = True
         record.failures = 0
         self._suspects.discard(host)
@@ -134,5 +157,5 @@ class UnequalHosts:
 
 @lru_cache(maxsize=256)
 def all_but(hosts: frozenset[str]) -> Selector:
-    """Return the selector for the other hosts."""
+    """Return a selector that matches all hosts except the given hosts."""
     return Selector([Term(NAME_TAG, Operator.NOT_IN, tuple(sorted(hosts)))] if hosts else [])

@@ -1,4 +1,10 @@
-"""What a worker tells the script about the files of its tasks, and how both describe a file."""
+"""What a worker on another host reports about the files that its tasks have used.
+
+A task may read a file that exists only on the machine of the *script* (the user's program), or write a file that stays
+on the host. To warn of that, the worker (``watch.py``) reports each :class:`Access` with a :func:`fingerprint` of what
+it has found. The script (``strays.py``) takes the fingerprint of its own file, and compares the two. The *mirror* is
+the set of files from ``mirror=``, which are copied in both directions.
+"""
 
 from __future__ import annotations
 
@@ -43,34 +49,37 @@ class Access(NamedTuple):
 
     use: Use
     name: str
-    """What it would mean on the script's machine."""
+    """The path that the task would have used on the script's machine."""
     path: str
-    """What it has meant on the host."""
+    """The path that the task has really used on the host."""
     area: Area
     found: object = None
     """A :func:`fingerprint`, or the :func:`identity` of a file that was written outside the project."""
 
 
 class FileReport(NamedTuple):
-    """A part of a chunk's reply."""
+    """The files that a chunk of tasks has used. It travels in the reply of that chunk."""
 
     host: str
     accesses: list[Access]
     missing: Access | None
-    """The cause of a ``FileNotFoundError``."""
+    """The access that has ended the chunk with a ``FileNotFoundError``, if any."""
     outputs: Mapping[str, str] = {}
-    """On a host that works in place: the stamps of the mirrored files that the chunk has written."""
+    """On a host that uses the script's own files: the mirrored files that the chunk has written, with their stamps."""
     untranslated: str = ""
-    """An absolute path in a string of a task, which the host lacks."""
+    """An absolute path that a task has received as a string, and that is not valid on the host."""
 
 
 def fingerprint(path: str, use: Use) -> object:
-    """Return a short form of what a use finds, in bounded time; None if there is nothing."""
+    """Return a small value that summarizes what a use of a path finds, or None if the path does not exist.
+
+    To bound the time, reading only compares the size and both ends of a file, and all huge directories count as equal.
+    """
     try:
         status = os.stat(path)
         if use is Use.LIST:
             with os.scandir(path) as entries:
-                names = [each.name for each in islice(entries, _COMPARED_NAMES)]
+                names = [entry.name for entry in islice(entries, _COMPARED_NAMES)]
             visible = (name for name in names if name[0] != "." and name != "__pycache__")
             return len(names) == _COMPARED_NAMES or sum(zlib.crc32(os.fsencode(name)) for name in visible)
         if not stat.S_ISREG(status.st_mode):
@@ -96,7 +105,7 @@ class Identity(NamedTuple):
 
 
 def identity(path: str) -> Identity:
-    """Return that of a regular file, or only that of its directory."""
+    """Return the identity of a regular file. If there is no such file, only its directory is identified."""
     found = Identity()
     with suppress(OSError, ValueError):
         found = Identity(os.stat(os.path.dirname(path)).st_ino)

@@ -1,7 +1,13 @@
-"""Tells the mirror which files the Python code of a task is about to change.
+"""In a worker: tells the mirror which files the Python code of a task is about to change.
 
-New names may be scratch files (``mirror/births.py``). In a tree, the other notes only count if the task raises an
-exception and gets a second run on another host. In place, they tell its outputs from the changes of the script.
+The *mirror* keeps the files from ``mirror=`` equal between the user's program (the *script*) and its hosts. A host
+either has its own copy of them, under a directory called the *tree*, or works *in place*, on the script's own files.
+``watch.py`` wraps ``open`` and the functions of ``os``, and runs the hooks of this file before them. The hooks note:
+
+* *Births*: the names that a task creates. These may be scratch files; see ``_hosts/mirror/births.py``.
+* In a tree: the files that a task has begun to write, or has removed. If the task fails and gets a second run on
+  another host, that run must not see half-written outputs, and still needs its inputs.
+* In place: the files that a task has written, so that the mirror can tell them from the changes of the script.
 """
 
 from __future__ import annotations
@@ -19,11 +25,12 @@ _MAX_FILES = 500_000
 """As many as a mirror can have."""
 _MAX_OUTPUTS = 10_000
 begun_files: set[str] = set()
-"""Those that the current task has emptied or created. One to which it appends may have the work of others."""
+"""The files that the current task has created or truncated. Files that it only appends to are excluded, because they
+may contain the output of other tasks."""
 removed_inputs: set[str] = set()
-"""Those that it has deleted or renamed, without its own temporary files."""
+"""The files that the current task has deleted or renamed, except for its own temporary files."""
 _born: set[str] = set()
-"""The files and directories that it has created."""
+"""The files and directories that the current task has created."""
 
 
 def begin_task() -> None:
@@ -34,7 +41,10 @@ def begin_task() -> None:
 
 
 class Announcer:
-    """The hooks of one worker process. Each takes the arguments of a function, and runs before it."""
+    """The hooks of one worker process. ``tree`` is empty if the host works in place.
+
+    Each hook takes the arguments of the function that it precedes. It may raise ``TypeError`` for other signatures.
+    """
 
     def __init__(self, marker: Marker, project: Project, tree: str) -> None:
         self._marker = marker
@@ -54,7 +64,7 @@ class Announcer:
         }
 
     def take_outputs(self) -> dict[str, str]:
-        """Return the stamps of the files that a chunk has emptied or created in place."""
+        """Return the files that were written in place since the last call, with their stamps (file status)."""
         stamps: dict[str, str] = {}
         while self._outputs:
             path = self._outputs.pop()
@@ -86,7 +96,8 @@ class Announcer:
     def _before_remove(self, path: Any, *, dir_fd: int | None = None) -> None:
         if not (self._tree and (path := self._path_of(path, dir_fd))):
             return
-        # A subprocess may have filled the task's temporary directory.
+        # The task's own file is being discarded. A file in the task's own directory counts too, because a subprocess,
+        # which has no hooks, may have created it.
         if not _born.isdisjoint((path, *parents_of(path))):
             self._marker.note_discard(path)
         if self._marker.is_input(path):
@@ -107,7 +118,7 @@ class Announcer:
             paths.add(path)
 
     def _path_of(self, file: Any, dir_fd: int | None = None) -> str:
-        """Return the absolute path of an argument; empty if the mirror need not know of it."""
+        """Return the absolute path of a file argument, or an empty string if the mirror need not know of the file."""
         if not self._marker.is_running or isinstance(file, int):
             return ""
         path = os.fsdecode(file)

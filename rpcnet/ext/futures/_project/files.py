@@ -1,8 +1,15 @@
-"""What the dispatcher does about files: it asks the mirror for transfers, and passes on their errors.
+"""The dispatcher's interface to the mirror: it requests transfers of files, and passes on their errors.
 
-An error takes the place of the results whose files it may concern, and a conflict that of the round's last result. So
-the script does not go on with incomplete files. If the script never gets an error raised, the shutdown raises it. If
-nobody waits for that either, it is logged.
+The *mirror* (``_hosts/mirror/``) copies the files from ``mirror=`` between the user's program (the *script*) and the
+hosts. A *round* lasts from the first task of an idle executor until no task is left. A *parcel* holds the outcomes of
+a chunk of tasks until their files are back. A *moment* is a reading of the mirror's clock.
+
+The script must not go on with incomplete files, so no error of the mirror may get lost:
+
+* If a transfer fails, its error replaces the results whose files it may concern.
+* If hosts have made conflicting changes, that error replaces the last result of the round.
+* An error is *unseen* until it has been raised in the script. ``shutdown`` raises the unseen errors. If the script does
+  not wait for the shutdown, they are logged.
 """
 
 from __future__ import annotations
@@ -32,7 +39,7 @@ _MAX_UNSEEN = 10
 
 
 class ProjectFiles:
-    """The files of one executor. Without hosts, it does nothing."""
+    """The files of one executor. Without ``mirror=``, it only warns of files that do not travel."""
 
     def __init__(self, project: Project, *, idempotent: bool) -> None:
         self.mirror = _mirror_of(project, idempotent=idempotent) if project.mirrored else None
@@ -41,7 +48,7 @@ class ProjectFiles:
         self._outputs = None if self.mirror is None else Outputs(self.mirror)
         self._errors: list[OSError] = []
         self._deliveries: dict[Batch, int] = {}
-        """When the two latest batches have last had outcomes. The newer one is the last."""
+        """For the two latest batches (such as calls of ``map``): the moment of their last outcome, the newest last."""
 
     @property
     def is_in_round(self) -> bool:
@@ -68,7 +75,7 @@ class ProjectFiles:
         return self._error(problems, is_wanted=not self.mirror.stop_sending.is_set())
 
     def end_round(self, last: Parcel | None) -> None:
-        """Fetch the remaining changes of the hosts. If that fails, change the outcomes of the last chunk."""
+        """Fetch the remaining changes of the hosts. If that fails, the error replaces the last result in ``last``."""
         if self.mirror is None or self._outputs is None:
             return
         problems = _problems_of(self.mirror.end_round)
@@ -82,7 +89,10 @@ class ProjectFiles:
             log.error("%s", error())
 
     def submitted(self, group: Group, tasks: list[Task]) -> list[Task]:
-        """Return tasks that wait for the files which the script has now. The caller holds the dispatcher's lock."""
+        """Request the transfer of the script's current files, and return the tasks marked with this moment.
+
+        The caller holds the dispatcher's lock.
+        """
         if self.mirror is None:
             return tasks
         # The tasks of one batch do not need each other's outputs.
@@ -93,7 +103,7 @@ class ProjectFiles:
         return [task._replace(submitted_at=moment) for task in tasks]
 
     def sent(self) -> tuple[float, str]:
-        """Return the moment before which tasks have had their transfer, and its problem."""
+        """Return the moment before which tasks have had their transfer, and the error text of that transfer, if any."""
         if self.mirror is None or not self.mirror.is_in_round:
             return math.inf, ""  # The first chunk begins a round.
         return self.mirror.sent
@@ -108,12 +118,13 @@ class ProjectFiles:
         return frozenset(host for host, remote in self.mirror.remotes.items() if remote.is_left_out)
 
     def request_files(self, parcels: Iterable[Parcel]) -> None:
+        """Ask the mirror to fetch the files for which parcels wait."""
         for parcel in parcels:
             if self.mirror is not None and parcel.remote is not None:
                 self.mirror.request_fetch(parcel.remote, parcel.moment)
 
     def hand_over(self, parcel: Parcel) -> dict[int, Outcome]:
-        """Return the outcomes of a parcel whose transfer has ended. Later tasks may need its files."""
+        """Return the outcomes of a parcel whose transfer has ended, and note the moment, for later submissions."""
         if self.mirror is None:
             return parcel.outcomes
         others = [item for item in self._deliveries.items() if item[0] is not parcel.group.batch]
@@ -121,12 +132,16 @@ class ProjectFiles:
         if parcel.remote is None or not (problem := parcel.remote.receipt.problem):
             return parcel.outcomes
         error = self._error([problem])
-        return {at: error if isinstance(each, Pickle) else each for at, each in parcel.outcomes.items()}
+        return {at: error if isinstance(outcome, Pickle) else outcome for at, outcome in parcel.outcomes.items()}
 
     def _error(self, problems: list[str], *, is_wanted: bool = True) -> Callable[[], BaseException]:
+        """Return an ``OSError`` in the form of an outcome.
+
+        If it ``is_wanted``, remember it until it has been raised.
+        """
         error = OSError("\n".join(problems))
         self._errors = self._unseen()
-        if equal := [each for each in self._errors if each.args == error.args]:
+        if equal := [earlier for earlier in self._errors if earlier.args == error.args]:
             return lambda: equal[0]  # One failure may concern many results, of which the script only reads the first.
         if len(self._errors) >= _MAX_UNSEEN:
             log.error("%s", self._errors.pop())
@@ -134,7 +149,8 @@ class ProjectFiles:
         return lambda: error
 
     def _unseen(self) -> list[OSError]:
-        return [each for each in self._errors if each.__traceback__ is None]
+        """Return the errors that have never been raised, and so have no traceback."""
+        return [error for error in self._errors if error.__traceback__ is None]
 
     def take_report(self, report: FileReport, outcomes: dict[int, Outcome]) -> None:
         """Warn of the files that a chunk has used, and explain its ``FileNotFoundError``."""
@@ -151,13 +167,13 @@ class ProjectFiles:
             (self.mirror.stop_sending.set if is_stopped else self.mirror.stop_sending.clear)()
 
     def abandon(self) -> None:
-        """Leave the remaining outputs to the next run."""
+        """Stop the mirror without fetching the remaining outputs. The next run of the script fetches them."""
         self.is_shutdown_awaited = False
         if self.mirror is not None:
             self.mirror.abandon()
 
     def close(self) -> None:
-        """Fetch for the last time."""
+        """Fetch the changes of the hosts for the last time. Log unseen errors unless ``shutdown`` will raise them."""
         if self.mirror is not None and (problems := _problems_of(self.mirror.close)):
             self._error(problems)
         if not self.is_shutdown_awaited:
@@ -165,6 +181,7 @@ class ProjectFiles:
                 log.error("%s", text)
 
     def raise_unseen(self) -> None:
+        """Raise one ``OSError`` for all unseen errors and for files that were written too late, if there are any."""
         errors = self._unseen()
         self._errors = []
         _raise(list(dict.fromkeys(map(str, errors))) + ([] if self.mirror is None else self.mirror.late_writes()))
@@ -179,6 +196,7 @@ def _mirror_of(project: Project, *, idempotent: bool) -> Mirror:
 
 
 def _problems_of(step: Callable[[], list[str]]) -> list[str]:
+    """Run a step of the mirror, and return the texts of its problems, including an unexpected exception."""
     try:
         return step()
     except Exception as error:  # such as MemoryError; no future may wait forever, or look complete

@@ -1,4 +1,10 @@
-"""Warns where a mirror gives other results than one machine: with merged appends, and with paths in strings."""
+"""Warns of two cases in which tasks on hosts with ``mirror=`` give other results than they would on one machine.
+
+Each host has its own copy of the mirrored files, in another directory than the user's program (the *script*). So:
+
+* If tasks on two hosts append the same text to a file, the copies are equal, and the script's file gets it only once.
+* An absolute path in a string is not valid on the other side, unless the executor has ``translate_text=True``.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +35,7 @@ _TEXT_IN_RESULT = f"a result has a path of the mirror on %s as text, which is no
 
 
 class Outputs:
-    """What the finished tasks of a round have reported. Each warning comes once."""
+    """Checks the reports of finished tasks. Each warning is logged only once."""
 
     def __init__(self, mirror: Mirror) -> None:
         self._mirror = mirror
@@ -37,24 +43,24 @@ class Outputs:
         self._warned: set[str] = set()
 
     def note(self, report: FileReport, outcomes: Iterable[object]) -> None:
-        """Note a chunk that has ended."""
+        """Check the report and the first result of a chunk of tasks that has ended."""
         if len(self._appended) < _MAX_NAMES:
             self._appended.update(access.name for access in report.accesses if access.use is Use.APPEND)
         if report.untranslated:
             self._warn(_TEXT_IN_TASK, report.untranslated, report.host)
-        first = next((each for each in outcomes if isinstance(each, Pickle)), None)
+        first = next((outcome for outcome in outcomes if isinstance(outcome, Pickle)), None)
         prefix = self._mirror.remotes[report.host].prefix
         if first is not None and prefix and not self._mirror.project.translates_text:
-            # Code objects have the names of their files.
+            # Search the pickle for the host's directory. Paths that end in ".py" are the file names of code objects.
             pattern = re.escape(os.fsencode(prefix)) + rb"(?![ -~]*\.py)"
             if re.search(pattern, first.pieces[0][:_SEARCHED_BYTES]):
                 self._warn(_TEXT_IN_RESULT, report.host)
 
     def end_round(self) -> None:
-        """Look for equal appends. Different ones are a conflict."""
+        """When no task is left, warn of equal appends. The mirror itself reports different appends, as a conflict."""
         for name in sorted(self._appended & self._mirror.ledger.merged):
             with suppress(OSError):
-                if os.path.getsize(name):  # an empty one is a lock
+                if os.path.getsize(name):  # An empty file that is opened for appending is just a lock.
                     self._warn(_MERGED, self._mirror.project.shown(name))
         self._appended.clear()
 

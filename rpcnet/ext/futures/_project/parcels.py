@@ -1,4 +1,9 @@
-"""The outcomes that wait for the files of their hosts, while the workers go on with their next tasks."""
+"""A *parcel* holds the outcomes of a chunk of tasks until the files that those tasks have written are back.
+
+With ``mirror=``, a program that gets a result may rely on the task's output files being on its own machine. So the
+dispatcher keeps the outcomes in a parcel while the mirror fetches the files. The workers do not wait for that, and go
+on with their next tasks. But if a host is lost, so are its parcels. So a host must not run too far ahead of its files.
+"""
 
 from __future__ import annotations
 
@@ -36,10 +41,11 @@ class Parcel:
     tasks: list[Task]
     outcomes: dict[int, Outcome]
     remote: Remote | None
-    """None if it needs no files, as from a host that works in place."""
+    """The mirror's state for the host. None if no files have to come back, as from a host that uses the originals."""
     moment: int
+    """When the chunk has ended, on the mirror's clock. Only a later fetch is sure to have all its files."""
     is_of_former_host: bool
-    """Whether its host has been lost since, so that ``remote`` may be the successor."""
+    """Whether the host has been lost since it ran the chunk, so that ``remote`` may belong to its replacement."""
     ended_at: float = attrs.field(factory=time.monotonic)
 
     @property
@@ -54,7 +60,7 @@ class Parcel:
 
 
 def hosts_far_ahead(parcels: Sequence[Parcel], workers_per_host: float) -> set[str]:
-    """Return the hosts that get no task until more of their files are back. The oldest parcel is the first."""
+    """Return the hosts that get no task until more of their files are back. ``parcels`` begins with the oldest."""
     long_ago = time.monotonic() - _MAX_LEAD
     if not parcels or parcels[0].ended_at > long_ago:
         return set()

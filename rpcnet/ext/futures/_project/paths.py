@@ -1,4 +1,9 @@
-"""Translates absolute paths between the script's machine and a host's mirror. A pickle has those of the script."""
+"""Translates absolute paths between the machine of the user's program (the *script*) and a host with ``mirror=``.
+
+Such a host keeps its copy of the project under a directory called the *tree*. The script's ``/home/ann/data.csv`` is
+``<tree>/home/ann/data.csv`` there. A pickle always contains the script's paths. A worker translates each
+``pathlib.Path`` when it loads a task, and translates it back when it pickles a result. For strings, see ``texts.py``.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +16,10 @@ from rpcnet._hosts.project import Project, is_within
 from rpcnet._services import layout
 
 tree = ""
-"""In a worker with a mirror: its prefix."""
+"""The directory of the tree. It is empty in the script, and in a worker without a tree."""
 project = Project("/")
 shares_project = False
-"""Whether the script's own paths are valid here too."""
+"""Whether the script's own paths are valid on this host too."""
 
 
 def use_mirror() -> None:
@@ -28,13 +33,17 @@ def use_mirror() -> None:
 
 @functools.lru_cache(1024)
 def on_host(path: str) -> str:
-    """Return the place in the tree of a mirrored path, of code, or of a directory of the project above either."""
+    """Return where a path of the script is on this host.
+
+    The tree has the mirrored paths, the project's code, and the directories of the project above either. All other
+    paths are returned unchanged.
+    """
     if path.startswith(f"{tree}/"):
         return path
     name = project.without_alias(os.path.normpath(path))
     if not (project.mirrors(name) or (is_within(name, project.roots) and os.path.exists(tree + name))):
         return path
-    # With "..", it may pass through a directory that the tree lacks.
+    # Keep the original spelling, unless its ".." passes through a directory that the tree lacks.
     return tree + (path if os.path.isdir(tree + path.rpartition("/..")[0]) else name)
 
 
@@ -54,7 +63,8 @@ def reduce_path(path: PosixPath) -> tuple[Any, ...]:
     text = on_script(str(path))
     if text[0] != "/":
         return PosixPath, (text,)
-    return _absolute_path, (text[1:],)  # Without its slash, `texts.py` does not take it for a string of the program.
+    # Drop the leading slash. Otherwise `texts.py` would take the text for a path in one of the program's strings.
+    return _absolute_path, (text[1:],)
 
 
 def _absolute_path(below_root: str) -> PosixPath:

@@ -1,4 +1,9 @@
-"""Warns of tasks that have used other files than they would on the script's machine."""
+"""Warns of tasks on hosts that have used other files than they would on the machine of the user's program (*script*).
+
+A task may look for a file that only the script has, read a file that differs from the script's, or write a file that
+stays on the host. Workers report such accesses (``accesses.py``). This file compares each access with the script's own
+file, and logs a warning with the remedy, which is usually an entry in ``mirror=``.
+"""
 
 from __future__ import annotations
 
@@ -20,18 +25,19 @@ class Strays:
     def __init__(self, project: Project) -> None:
         self._project = project
         self._warned: dict[tuple[bool, Area], set[str]] = {}
+        """The paths that warnings have covered. The key is whether they were written, and where they are."""
 
     def check(self, report: FileReport) -> str:
-        """Log warnings, and return the note for the chunk's exception, if there is one."""
+        """Log warnings. Return a note that explains the report's ``FileNotFoundError``, or an empty string."""
         for access in report.accesses:
             self._warn(report.host, access)
         if (missing := report.missing) is None:
             return ""
-        if missing.use is Use.WRITE:
+        if missing.use is Use.WRITE:  # What a write can miss is its directory.
             missing = missing._replace(name=os.path.dirname(missing.name), use=Use.LOOK)
         if not (os.path.exists(missing.name) and (problem := self._problem(report.host, missing))):
             return ""
-        self._warn(report.host, missing)  # the script may never read the exception
+        self._warn(report.host, missing)  # The script may never read the exception.
         return self._text(report.host, missing, problem)
 
     def _warn(self, host: str, access: Access) -> None:
@@ -42,6 +48,7 @@ class Strays:
             log.warning("%s", self._text(host, access, problem))
 
     def _subject(self, access: Access) -> str:
+        """Return the file or directory that a warning about an access covers, so that it is not repeated."""
         if access.area is Area.OUTSIDE:
             return os.path.dirname(access.name)
         top = os.path.normpath(os.path.join(self._project.directory, self._entry(access.name)))
@@ -53,6 +60,7 @@ class Strays:
         return "/".join(parts[: parts.count("..") + 1])
 
     def _problem(self, host: str, access: Access) -> str:
+        """Return what is wrong with an access, as a clause for the warning; or an empty string if it is harmless."""
         if access.area is Area.MIRROR:
             return ""
         if isinstance(access.found, Identity):
@@ -68,6 +76,7 @@ class Strays:
         return "which only the script's machine has" if access.found is None else "which differs from the script's"
 
     def _text(self, host: str, access: Access, problem: str) -> str:
+        """Return the warning, with the remedy that suits the location of the file."""
         shown = self._project.shown(access.name)
         if access.area is Area.OUTSIDE:
             shown = repr(access.name)

@@ -1,7 +1,11 @@
-"""Absolute paths in strings, in a worker with a mirror. ``translate_text=True`` treats them like a ``Path``.
+"""Translates the absolute paths in strings, in a worker on a host with ``mirror=``.
+
+Such a host has the project in another directory than the user's program (the *script*). ``paths.py`` translates each
+``pathlib.Path``. With ``translate_text=True``, this file does the same for strings. Without that option, it only finds
+a string that would have needed it, for a warning.
 
 Pickle has no hook for strings but ``persistent_id``, which would call Python for every object of every task. So the
-worker searches each finished pickle for the project's directory, and only rewrites those that contain it.
+worker searches the bytes of each pickle for the project's directory, and only rewrites the pickles that contain it.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ _STRINGS = ("SHORT_BINUNICODE", "BINUNICODE")
 _LONGEST_PATH = 4096
 _SEARCHED_BYTES = 64 << 10
 untranslated: list[str] = []
-"""Without ``translate_text``: the first string of a task that it would have changed, unless that is valid here."""
+"""Without ``translate_text``: the first string in a task that is a path of the script and is not valid on this host."""
 
 
 def arriving(pieces: Sequence[Any]) -> Sequence[Any]:
@@ -39,7 +43,8 @@ def leaving(pieces: Sequence[Any]) -> Sequence[Any]:
 
 @functools.cache
 def _beginnings(*directories: str) -> re.Pattern[bytes]:
-    return re.compile(b"|".join(re.escape(_encoded(each)) for each in directories))
+    """Return a pattern that finds any of some directories in a pickle."""
+    return re.compile(b"|".join(re.escape(_encoded(directory)) for directory in directories))
 
 
 def _encoded(text: str) -> bytes:
@@ -47,13 +52,14 @@ def _encoded(text: str) -> bytes:
 
 
 def _rewritten(pieces: Sequence[Any], beginnings: re.Pattern[bytes], translate: Callable[[str], str]) -> Sequence[Any]:
+    """Return a pickle stream with ``translate`` applied to each string that looks like an absolute path."""
     if not any(map(beginnings.search, pieces)):
         return pieces
     import pickletools  # noqa: PLC0415 - it is slow to import, and few programs need it
 
     stream = b"".join(pieces)
     parts: list[bytes] = []
-    copied = 0
+    copied = 0  # Up to this offset, the stream is in `parts`.
     for (opcode, value, start), (_, _, end) in itertools.pairwise(pickletools.genops(stream)):
         if opcode.name == "FRAME":
             replacement = b""  # Its length would be wrong, and frames are optional.
@@ -71,11 +77,13 @@ def _short_strings(stream: Any, beginnings: re.Pattern[bytes]) -> Iterable[str]:
     """Guess which strings of a pickle have some beginnings, without parsing it. That is good enough for a warning."""
     for found in beginnings.finditer(stream, 2, _SEARCHED_BYTES):
         start = found.start()
+        # A short string is its opcode, one byte with its length, and its text.
         if stream[start - 2] == pickle.SHORT_BINUNICODE[0]:
             yield str(stream[start : start + stream[start - 1]], errors="replace")
 
 
 @functools.lru_cache(1024)
 def _is_missed(text: str) -> bool:
+    """Return whether a string is a path that the task cannot use without translation."""
     is_code = text.endswith(".py")  # Each function has its `__file__`, which is translated anyway.
     return not is_code and paths.on_host(text) != text and not paths.shares_project

@@ -1,12 +1,16 @@
-"""Notes which files the tasks of a worker use, on a host that does not share the script's directories.
+"""In a worker: notes which files the tasks use, if the host does not share the directories of the user's program.
+
+On another machine, a task may miss a file of that program (the *script*), or write a file that never comes back. The
+worker reports the accesses of each *chunk* (the tasks of one call), and the script decides on warnings (``strays.py``).
+The *mirror* is the set of files from ``mirror=``. A host keeps its copy of them under a directory called the *tree*.
 
 The rules of this file:
 
-* It only leads to warnings. No call changes, and no error of the watch reaches a task. With a mirror, its wrappers also
-  run the hooks of ``announcer.py``, on any host.
+* Watching only leads to warnings. It changes no call of a task, and its own errors never reach a task.
 * It wraps the few functions through which Python reaches files. An audit hook would slow down every ``id()`` and every
-  pickle, and would miss ``stat``, with which ``exists`` and ``glob`` find nothing without an error.
-* Files are examined when their chunk ends, so a temporary one is not reported.
+  pickle. It would also miss ``stat``, through which ``exists`` and ``glob`` find nothing without raising an error.
+* With a mirror, the same wrappers run the hooks of ``announcer.py``, even on a host that needs no watching.
+* Files are examined when their chunk ends, so that a temporary file is not reported.
 """
 
 from __future__ import annotations
@@ -33,13 +37,14 @@ from .announcer import Announcer, begun_files, removed_inputs
 
 _CALLS_PER_CHUNK = 4096
 _USES_PER_CHUNK = 32
+"""Watching pauses for the rest of a chunk after that many calls, or after this many new accesses in the project."""
 _MAX_REPORTED = 1024
 _MAX_OUTSIDE = 64
 """The paths outside the project that a process reports for each kind of use."""
 _SYSTEM = re.compile(r"^/(dev|etc|lib\w*|nix|opt|proc|run|snap|sys|usr|Library|System)(/|$)|/\.|/s?bin/|-packages")
 """Paths of the system, and the programs, settings and caches of libraries. These differ between any two machines."""
 _MACHINERY = frozenset({"importlib", "importlib_metadata", "pkg_resources", "pkgutil"})
-"""These list the directories of ``sys.path``."""
+"""The packages whose calls are ignored, because they list the directories of ``sys.path``."""
 
 
 class FileWatch:
@@ -50,13 +55,17 @@ class FileWatch:
         self._project = Project(*host.project)
         self._directory = os.getcwd()
         self._marker = Marker(host.running, host.tree) if host.running else None
+        """With a mirror: marks running chunks in a file, which tells the mirror when files may be incomplete."""
         self.announcer = None if self._marker is None else Announcer(self._marker, self._project, host.tree)
         self._has_raised = False
         roots = [root for root in (*self._project.roots, *self._project.aliases) if root != "/"]
         self._foreign_roots = [root for root in roots if root not in host.shared]
+        """The directories of the project that this host does not share with the script."""
         self._ignored = (*roots, sys.prefix, sys.base_prefix)
         self._is_at_home = self._project.directory in host.shared and os.path.samefile(".", self._project.directory)
+        """Whether the working directory is the script's own project directory."""
         self._calls: set[tuple[object, Use]] = set()
+        """The paths and uses that the current chunk has passed to the wrapped functions."""
         self._accesses: list[Access] = []
         self._reported: set[Access] = set()
         self._written: set[str] = set()
@@ -64,7 +73,7 @@ class FileWatch:
         self._uses = 0
         self._missing: Access | None = None
         self.room = 0
-        """How many more calls are looked at."""
+        """How many more calls of the current chunk are looked at."""
         self.is_needed = bool(self._foreign_roots) or not self._is_at_home or not host.homes
 
     def begin(self) -> None:
@@ -97,18 +106,20 @@ class FileWatch:
             self._accesses.append(access)
 
     def _access(self, given: str, use: Use) -> Access | None:
+        """Classify the use of a path as the task has spelled it. Return None if it is of no interest."""
         is_relative = given[:1] != "/"
         host = self._host
         project = self._project
         if given.endswith((".py", ".pyc", ">")):
-            return None
+            return None  # It is code, or a name such as "<string>".
         name = path = os.path.abspath(given)
         area = Area.PROJECT
+        # Find `name`, the path that the task would have used on the script's machine.
         if host.tree and path.startswith(f"{host.tree}/"):
             name = project.without_alias(path[len(host.tree) :])
             if project.mirrors(name):
                 return Access(use, name, path, Area.MIRROR) if use is Use.APPEND else None
-        elif path.startswith(f"{host.copy}/"):
+        elif path.startswith(f"{host.copy}/"):  # The host's copy of the program's code.
             name = path[len(host.copy) :]
         elif is_relative and not self._is_at_home and os.getcwd() == self._directory:
             name = os.path.normpath(f"{project.directory}/{given}")
@@ -119,7 +130,11 @@ class FileWatch:
         return Access(Use.WRITE if use is Use.APPEND else use, project.without_alias(name), path, area)
 
     def _is_of_project(self, path: str) -> bool:
-        """Leave out environments, and the caches of libraries for a project that is the home directory."""
+        """Return whether a path is in a directory of the project that this host does not share.
+
+        Virtual environments do not count. Nor do hidden directories: the project may be the home directory, where
+        libraries keep their caches.
+        """
         is_inside = any(is_within(path, [root]) and "/." not in path[len(root) :] for root in self._foreign_roots)
         return is_inside and "-packages/" not in f"{path}/" and not path.startswith(f"{sys.prefix}/lib")
 
@@ -129,7 +144,7 @@ class FileWatch:
         self._has_raised = self._marker is not None and self._marker.may_have_cut_files(error)
         if isinstance(error, FileNotFoundError):
             with suppress(Exception):
-                named = (each for each, _ in self._calls if isinstance(each, str) and each in str(error))
+                named = (path for path, _ in self._calls if isinstance(path, str) and path in str(error))
                 given = os.fsdecode(error.filename or max(named, key=len))
                 is_read = self._calls.isdisjoint([(given, Use.WRITE), (given, Use.APPEND)])
                 self._missing = self._access(given, Use.READ if is_read else Use.WRITE)
@@ -185,10 +200,13 @@ def watch_files() -> FileWatch | None:
 
 
 _Describe = Callable[..., tuple[Any, Use]]
-"""Takes the arguments of a call. It raises for those that are of no interest, such as ``dir_fd``."""
+"""Takes the arguments of a call, and returns its path and its use. It raises ``TypeError`` for calls that are of no
+interest, such as those with ``dir_fd``."""
 
 
 def _wrap_functions(watch: FileWatch) -> None:
+    """Replace ``open`` and the functions of ``os`` in this process with wrappers that inform ``watch``."""
+
     def opened(file: Any, mode: str = "r", *_: object, **__: object) -> tuple[Any, Use]:
         return file, Use.APPEND if "a" in mode else Use.WRITE if mode.strip("rbt") else Use.READ
 
@@ -198,13 +216,15 @@ def _wrap_functions(watch: FileWatch) -> None:
         **dict.fromkeys(("listdir", "scandir"), lambda path=".": (path, Use.LIST)),
         **dict.fromkeys(("rename", "replace"), lambda _, target: (target, Use.WRITE)),
     }
-    open.__module__ = "_io"  # as since Python 3.12; pickle still finds the original there, which modules may hold
+    # Modules may hold the original `open`, which pickle must still find by name. Since Python 3.12, it has this module.
+    open.__module__ = "_io"
     before_open = None if watch.announcer is None else watch.announcer.before_open
     hooks = {} if watch.announcer is None else watch.announcer.hooks_of_os
     vars(builtins)["open"] = vars(io)["open"] = _Watched(io, "open", opened, watch, before_open)
     for name in {*hooks, *of_os} if watch.is_needed else hooks:
         vars(os)[name] = _Watched(os, name, of_os.get(name), watch, hooks.get(name))
-    if sys.version_info >= (3, 13) and watch.is_needed:  # its `glob` has taken the functions of `os` at its import
+    if sys.version_info >= (3, 13) and watch.is_needed:
+        # In these versions, `Path.glob` has saved the original functions of `os` when it was imported.
         glob = _Watched(Path, "glob", _globbed, watch)
         setattr(Path, "glob", functools.wraps(Path.glob)(lambda *args, **kwargs: glob(*args, **kwargs)))  # noqa: B010, PLW0108 - a method
 
@@ -214,7 +234,11 @@ def _globbed(path: Path, pattern: object, **_: object) -> tuple[Any, Use]:
 
 
 class _Watched:
-    """Stands in for a built-in function: it is no method in a class, is in ``os.supports_fd``, and pickles by name."""
+    """Wraps a built-in function, and informs the watch before each call.
+
+    A plain function would differ from the original in three ways. It would become a method when it is stored in a
+    class, would not be found in sets such as ``os.supports_fd``, and could not be pickled under the original's name.
+    """
 
     def __init__(
         self,

@@ -1,14 +1,16 @@
-"""Decides whether the entries of a cache may outlast the task that has added them.
+"""In a worker: decides whether the entries of a ``functools.cache`` may outlast the task that has added them.
 
-Later tasks have other copies of the globals. So each gets a new cache, which is always correct, in four cases:
+Each task gets its own copy of the globals of the user's script, but ``caches.py`` lets cached functions keep their
+entries from task to task. That is only correct if an entry does not depend on one task's copy. So after a task has
+added entries, this file checks the cache. In four cases, each later task gets a new cache, which is always correct:
 
-* The task has changed what the cached function uses. A cached ``setup()`` would otherwise be skipped by all tasks but
-  the first, and they would lack its effect.
-* An entry refers to a mutable object of the task. As a key it would never be found again, and as a value it would not
-  be the object that a later task has.
+* The task has changed something that the cached function uses. A cached ``setup()`` would otherwise be skipped by all
+  tasks but the first, and their globals would lack its effect.
+* An entry refers to a mutable object of the task. As a key, that object would never be found again. As a value, it
+  would not be the same object as the copy that a later task has.
 * An entry refers to a function of the script, which keeps the globals and the closure of the task that has made it.
-  Its bytecode cannot prove that harmless, because any task may change them.
-* Checking that takes longer than the tasks that add entries, so the cache saves little.
+  The function's bytecode cannot prove that harmless, because any task may change those variables.
+* These checks take longer than the tasks that add entries, so the cache saves little.
 """
 
 from __future__ import annotations
@@ -31,11 +33,12 @@ _MAX_ENTRY_OBJECTS = 100_000
 
 
 class CacheUse:
-    """The caches of the current scope during one task, which has a function and arguments."""
+    """Observes the caches during one task. Create it just before the task, with its function and its arguments."""
 
     def __init__(self, *task: object) -> None:
         self._task, self._globals = task, scopes.current.namespaces.get(scopes.MAIN, {})
         self._before: list[tuple[Cache, object, int]] = []
+        """Each cache, with this task's copy of its function, and its number of misses before the task."""
         for cache, function in scopes.current.caches.values():
             cache.redirect(function)
             if cache.is_lasting and cache.state is None:
@@ -44,7 +47,7 @@ class CacheUse:
         self._values, self._begun = self._globals.copy(), time.perf_counter()
 
     def end(self) -> list[str]:
-        """Check the caches with new entries, and return the names of those whose loss may cost much time."""
+        """Check the caches with new entries. Return the names of functions whose dropped entry may have been costly."""
         seconds = time.perf_counter() - self._begun
         lost = []
         for cache, function, misses in self._before:
@@ -53,9 +56,11 @@ class CacheUse:
                 cache.is_lasting = cache.is_lasting and self._may_last(cache, function)
                 if seconds > SLOW_TASK and not cache.is_lasting and cache.cached.cache_info().currsize == 1:
                     lost.append(getattr(function, "__qualname__", ""))
-        return [name for name in lost if name.isidentifier()]  # that of a method belongs to its object anyway
+        # The name of a method has a dot. It is left out, because its entries belong to the task's object anyway.
+        return [name for name in lost if name.isidentifier()]
 
     def _may_last(self, cache: Cache, function: object) -> bool:
+        """Return whether none of the four cases at the top of this file applies to a cache."""
         if any(self._globals.get(name) is not self._values.get(name) for name in cache.version.names):
             return False
         if cache.state is None or cache.check_seconds < 0:
@@ -66,7 +71,8 @@ class CacheUse:
         return may_last
 
     def _refers_to_task(self, cache: Cache) -> bool:
-        unique = set()
+        """Return whether an entry leads to a function of the task, or to one of its mutable arguments or globals."""
+        unique = set()  # The addresses of the mutable objects in the entries.
         for value in islice(reachable(cache.entries(), kept_parts), _MAX_ENTRY_OBJECTS):
             if type(value) is FunctionType and value.__globals__ is self._globals:
                 return True
@@ -87,6 +93,7 @@ class _StatePickler(Pickler):
 
 
 def _state_of(function: object) -> bytes | None:
+    """Return the digest of a function with all values that it uses, or None if it cannot be pickled."""
     with suppress(Exception):
         return digest_of(_StatePickler().pickled(function))
     return None

@@ -1,10 +1,15 @@
-"""Functions of the script with ``functools.cache`` or ``lru_cache``, whose entries last in a worker.
+"""Lets functions of the user's script with ``functools.cache`` or ``lru_cache`` keep their entries in a worker.
+
+Each task brings a new copy of the script's functions and globals. A cached ``load_model()`` would so run again for
+every task. Instead, the worker keeps the cache object, and unpickling the function returns that same object.
 
 The rules of this file:
 
-* A cache has a version: the digest of its function with the globals that it uses. Another version replaces it.
-* Only the entries last. After a miss, it calls the function of the current task, which has that task's globals.
-* ``cache_checks.py`` finds the caches that must not last.
+* A cache has a *version*: the digest of its function and of the globals that the function uses. If a task brings
+  another version, the old entries may be wrong, so the worker starts a new cache.
+* Only the entries last. After a miss, the cache calls the current task's copy of the function, with that task's
+  globals.
+* ``cache_checks.py`` finds the caches whose entries must not last even so.
 """
 
 from __future__ import annotations
@@ -25,27 +30,30 @@ class Version(NamedTuple):
     """Which cache of the script this is, and what its entries depend on."""
 
     address: int
+    """The ``id`` of the cached function in the script."""
     digest: bytes
     names: tuple[str, ...]
-    """Of the globals."""
+    """The names of the globals that the function uses."""
 
 
 @attrs.define(eq=False)
 class Cache:
-    """One in a worker."""
+    """A cached function of the script, as a worker keeps it."""
 
     version: Version
     cached: Any
+    """The wrapper from ``lru_cache``, which holds the entries."""
     target: Any
-    """A ``partial``, which can be redirected, and adds no frame to a recursion."""
+    """What the wrapper calls. It is a ``partial``, which can be redirected, and adds no frame to a recursion."""
     is_lasting: bool
+    """Whether the next task gets these entries."""
     state: bytes | None = None
-    """The digest of its function, which a task that adds entries must not change."""
+    """The digest of the function in this worker. A task that adds entries must not change it."""
     check_seconds: float = 1
-    """What is left for checking such tasks. Each adds its own duration."""
+    """The time that is left for checks. Each task that adds entries increases it by its own duration."""
 
     def redirect(self, function: object) -> None:
-        """Set the function that it calls after a miss."""
+        """Set the function that the cache calls after a miss."""
         _redirect(self.target, function)
 
     def entries(self) -> list[object]:
@@ -55,7 +63,7 @@ class Cache:
 
 
 _caches: dict[int, Cache] = {}
-"""The least recently used comes first."""
+"""The caches of this worker, by ``Version.address``. The least recently used comes first."""
 
 
 def reduce_cache(cached: Any, version: Version | None) -> Any:
@@ -65,8 +73,9 @@ def reduce_cache(cached: Any, version: Version | None) -> Any:
 
 
 def _find(version: Version | None, parameters: dict[str, Any]) -> Any:
+    """Unpickle a cached function: return the existing wrapper if its entries are valid, and otherwise a new one."""
     if version is None:
-        return functools.lru_cache(**parameters)(functools.partial(id))
+        return functools.lru_cache(**parameters)(functools.partial(id))  # `_set_state` replaces the placeholder `id`.
     cache = _caches.pop(version.address, None)
     is_new = cache is None or cache.version != version
     if cache is None or is_new or not cache.is_lasting:
@@ -79,6 +88,7 @@ def _find(version: Version | None, parameters: dict[str, Any]) -> Any:
 
 
 def _set_state(cached: Any, state: tuple[Version | None, dict[str, Any]]) -> None:
+    """Finish unpickling: make the wrapper call the function that has just been loaded."""
     version, attributes = state
     target = cached.__wrapped__
     function = attributes["__wrapped__"]
@@ -90,4 +100,5 @@ def _set_state(cached: Any, state: tuple[Version | None, dict[str, Any]]) -> Non
 
 
 def _redirect(target: Any, function: object) -> None:
+    """Replace the function of a ``partial`` in place, which only ``__setstate__`` can do."""
     target.__setstate__((function, (), None, None))

@@ -1,24 +1,47 @@
-"""A function that is pickled once for many tasks, and the pickler of their arguments.
+"""Pickles the function of a ``map`` once for all its tasks, and the arguments of each task separately.
+
+``submit`` pickles a function together with its arguments. A ``map`` may have millions of short tasks, so it pickles the
+function once (:class:`FunctionPickler`), and then only each *item*, the arguments of one task (:class:`ItemPickler`).
+The task must still behave as if both were one pickle: an object that both refer to must arrive as one object.
+
+A *definition* is a function or class that workers cannot import, so that it is pickled with its code and globals. An
+item may need classes that the function does not mention. Pickling those for each item would take longer than a short
+task. So they get pickles of their own, which travel with the function. Items refer to them by number. For example, in
+``map(area, [Square(1), Circle(2)])``::
+
+    pickle 0   area                                              loaded by every task
+    pickle 1   class Square, which uses no mutable global        *independent*: loaded when an item refers to it
+    pickle 2   class Circle, which uses a global dict            *supplement*: loaded right after pickle 0
+    items      (definition 1)(1), and (definition 2)(2) with the supplement at position 2
+
+A supplement *continues* the function's pickle: both come from one pickler, and are loaded by one unpickler. So if
+``area`` uses that dict too, the task gets only one dict.
 
 The rules of this file:
 
-* An item may need classes that the function lacks. Pickling them for each item would take longer than a short task. So
-  a class without mutable globals gets an *independent* pickle, which a task loads when its item refers to it.
-* The other classes of an item form its *supplement*: a pickle that continues that of the function, and so shares its
-  objects. Items with the same classes have the same supplement, and a task loads no unrelated one.
-* Several classes may read one large global. A supplement then continues the one that has it, instead of repeating it.
-* A task must get each function once, or ``is`` and dictionaries would tell the copies apart. So a definition that an
-  item would bring a second time moves into the supplements. Only independent classes may repeat each other's:
-  all subclasses of one base do, and their combinations would use up the room.
-* A few classes have many combinations. So after the first ones, an item takes a supplement with further classes. When
-  there is no room for that either, its task is pickled as a whole, as by ``submit``.
+* An item has one supplement for all its classes that are not independent. Items with the same classes share their
+  supplement, and a task loads no unrelated supplement.
+* Several classes may read one large global. A supplement then continues the earlier supplement that has this global,
+  instead of repeating it.
+* A task must get each definition only once, or ``is`` and dictionaries would tell the copies apart. So a definition
+  that an item would bring a second time moves into the supplements. Only independent classes may repeat each other's
+  definitions, because all subclasses of one base class do, and their combinations would need too many supplements.
+* Even a few classes have many combinations. So after the first supplements, an item gets a supplement with more classes
+  than it needs. When no further pickle is allowed, the task is pickled as a whole, as by ``submit``.
 * A function in an item is pickled with that item. If its globals share a mutable object with the mapped function,
-  the task is pickled as a whole, as by ``submit``.
-* With ``keep_globals``, all classes and top-level functions are in supplements, so that their globals are kept too. A
-  worker loads all of these once, so each continues the previous one.
-* Equal objects must not share what their tasks change. So the digest of a kept function includes whose method it is.
-* With ``keep_globals``, ``submit`` remembers large functions. It misses only what a forked pool misses too: changes in
-  place to globals. Whatever that pool would pickle, such as the arguments of a ``partial``, is compared each time.
+  the task is pickled as a whole too.
+
+With ``keep_globals``, a worker loads a function once, and keeps it under its digest:
+
+* All classes and top-level functions of items go into supplements, so that their globals are kept too. A worker loads
+  all these supplements once, so each continues the previous one.
+* Two equal objects must not share what their tasks change. So the digest includes an *identity*, which says which
+  objects the function is bound to.
+* ``submit`` reuses the pickle of a large function (:class:`RememberedFunctions`). It then misses only what a forked
+  pool misses too: changes in place to globals. Whatever a forked pool would pickle for each task, such as the
+  arguments of a ``partial``, is compared each time.
+
+An *address* is the ``id()`` of an object in the user's program.
 """
 
 from __future__ import annotations
@@ -48,12 +71,14 @@ from .reducers import Reduced
 from .scopes import Namespace
 
 _MAX_PICKLES = 64
-"""Beside that of the function."""
+"""How many supplements and independent classes a function may have."""
 _EXACT_SUPPLEMENTS = 16
 _EXACT_SUPPLEMENT_BYTES = 64 << 20
+"""Up to that number and this total size, a supplement has exactly the classes of its item."""
 _MAX_SUPPLEMENT_BYTES = 512 << 20
-"""Each chunk carries all supplements."""
+"""The limit for all pickles of a function, because each call to a worker carries them all."""
 _LARGE_SUPPLEMENT_BYTES = 256 << 10
+"""Only a larger supplement is worth being continued by another supplement."""
 _MISSING = object()
 _WITHOUT_STATE = (
     int,
@@ -78,7 +103,7 @@ class FunctionPickles(NamedTuple):
     pickles: tuple[Pickle, ...] = ()
     size: int = 0
     digest: bytes | None = None
-    """Under which the workers keep it, if they do."""
+    """The key under which workers keep the function; None without ``keep_globals``."""
     independent: tuple[tuple[int, int], ...] = ()
     """The number of each independent class, with the position of its pickle."""
 
@@ -93,12 +118,12 @@ class Item(NamedTuple):
 
 class _Supplement(NamedTuple):
     positions: tuple[int, ...]
-    """That of the supplement that it continues, if any, and its own."""
+    """The position of the supplement that this one continues, if any, followed by its own position."""
     size: int
     definitions: set[int]
-    """The addresses of those that a task has after loading it."""
+    """The addresses of all definitions that a task has after loading this supplement."""
     resume: Callable[[], None] | None
-    """Of a large one: makes the next pickle continue it."""
+    """For a large supplement: restores the pickler's state at its end, so that the next pickle continues it."""
 
 
 class FunctionPickler(TaskPickler):
@@ -106,35 +131,37 @@ class FunctionPickler(TaskPickler):
 
     Args:
         function: any callable.
-        contents: where to note what it finds.
+        contents: where the pickler records what it has taken from the program.
         in_files: whether the workers can open files of the script.
-        identity: if they keep the function, what tells it from equal ones.
+        identity: with ``keep_globals``, what tells the function from equal functions. Otherwise None.
     """
 
     def __init__(self, function: object, contents: Contents, *, in_files: bool, identity: bytes | None = None) -> None:
         super().__init__(contents, in_files=in_files)
         self.result = FunctionPickles(digest=identity)
-        """It is replaced instead of changed, because another thread reads it."""
+        """The pickles so far. The value is replaced instead of changed, because the dispatcher's thread reads it."""
         self.included: set[int] = set()
         """The addresses of the definitions that each task gets with the function."""
         self._numbers: dict[int, tuple[int, object]] = {}
-        """By the address of each definition, which it keeps alive."""
+        """By the address of each definition: its number, and the definition itself, to keep it alive."""
         self.independent: dict[int, set[int]] = {}
         """By the address of each class with a pickle of its own: the addresses of the definitions in that pickle."""
         self.supplemented: set[int] = set()
         """The addresses of the definitions that an item gets from its supplement."""
         self._supplements: dict[frozenset[object], _Supplement] = {}
-        """By the definitions for which they were made."""
+        """The key is the set of definitions for which a supplement was made."""
         self._definition_picklers: dict[object, FunctionPickler] = {}
         self.original = function
         self.globals: dict[int, Namespace] = {}
         """The values that were pickled, by the address of their namespace."""
         self.lock = threading.RLock()
         self._variables: list[tuple[Callable[[], object], object]] = []
-        """How to read each global, class attribute and variable of a closure, and what it was."""
+        """With ``keep_globals``: a reader for each global, class attribute and closure variable, and its old value."""
         self._addresses: set[int] = set()
         self._room = _MAX_PICKLES
+        """How many further pickles are allowed."""
         self._attributes: list[tuple[object, set[str]]] = []
+        """Each pickled definition, with the names of the attributes that it had."""
         self._append(self.pickled(function))
 
     def number_of(self, definition: object) -> int:
@@ -142,7 +169,7 @@ class FunctionPickler(TaskPickler):
         return self._numbers.setdefault(id(definition), (len(self._numbers), definition))[0]
 
     def include(self, definition: object) -> None:
-        """Make a definition a part of a kept function, if there is room."""
+        """With ``keep_globals``: add a pickle with a definition, which all tasks then get, if there is room."""
         if not self._room:
             return
         self._room -= 1
@@ -181,7 +208,7 @@ class FunctionPickler(TaskPickler):
         return any(id(definition) in each.definitions and made_for.issubset(others) for made_for, each in supplements)
 
     def supplement_with(self, definitions: Iterable[object]) -> _Supplement | None:
-        """Return a supplement with some definitions; None if there is no room for it."""
+        """Return an existing or new supplement that contains some definitions; None if there is no room for it."""
         wanted = frozenset(definitions)
         if wanted in self._supplements:
             return self._supplements[wanted]
@@ -195,7 +222,7 @@ class FunctionPickler(TaskPickler):
             return None
         self._room -= 1
         if not is_exact:
-            wanted = wanted.union(*self._supplements)
+            wanted = wanted.union(*self._supplements)  # With all classes so far, it serves many later items too.
         pickled, supplement = self._shortest_supplement(wanted)
         if self._supplements and self.result.size + pickled.size > _MAX_SUPPLEMENT_BYTES:
             self._room = 0
@@ -219,7 +246,10 @@ class FunctionPickler(TaskPickler):
     def _pickle_supplement(
         self, wanted: frozenset[object], after: _Supplement | None = None
     ) -> tuple[Pickle, _Supplement]:
-        """Return a pickle, and the supplement that it is if it is appended next."""
+        """Pickle definitions as a continuation of the function or of ``after``, and leave this pickler unchanged.
+
+        The positions in the returned supplement are only right if its pickle is the next to be appended.
+        """
         positions: tuple[int, ...] = (len(self.result.pickles),)
         restore = self._checkpoint()
         try:
@@ -234,7 +264,7 @@ class FunctionPickler(TaskPickler):
             restore()
 
     def _checkpoint(self) -> Callable[[], None]:
-        """Return a function that forgets what has been pickled since, so that no later pickle refers to it."""
+        """Return a function that restores the pickler's present state, so that later pickles continue from here."""
         included = set(self.included)
         backup: Any = pickle.Pickler(io.BytesIO())
         backup.memo = self.memo  # this copies the table, without an object for each entry
@@ -247,12 +277,12 @@ class FunctionPickler(TaskPickler):
         return restore
 
     def addresses(self) -> set[int]:
-        """Return those of all objects that the function has."""
+        """Return the addresses of all objects in the function's pickle."""
         self._addresses = self._addresses or set(self.memo.copy())
         return self._addresses
 
     def addresses_in(self, definition: object) -> set[int]:
-        """Return those of all objects that a definition of a supplement has."""
+        """Return the addresses of all objects that a definition leads to, by pickling it separately."""
         if definition not in self._definition_picklers:
             self._definition_picklers[definition] = FunctionPickler(definition, self.contents, in_files=self.in_files)
         return self._definition_picklers[definition].addresses()
@@ -271,6 +301,8 @@ class FunctionPickler(TaskPickler):
         self.result = FunctionPickles((*earlier, pickled), size + pickled.size, digest, independent)
         return len(earlier)
 
+    # --- The hooks of `TaskPickler`
+
     def _forget_values(self) -> None:
         pass
 
@@ -278,11 +310,13 @@ class FunctionPickler(TaskPickler):
         return True
 
     def _choose_globals(self, namespace: Namespace, variables: Namespace) -> Namespace:
+        """Return for each global the value that it had when it was first pickled, so that all pickles agree."""
         known = self.globals.setdefault(id(namespace), {})
         self._note(partial(namespace.get, name, _MISSING) for name in variables if name not in known)
         return {name: known.setdefault(name, value) for name, value in variables.items()}
 
     def _number(self, definition: Any, closure: Iterable[CellType]) -> int:
+        """Record that a definition is being pickled, with its variables for :meth:`is_outdated`; return its number."""
         self._note(partial(_content, cell) for cell in closure)
         self._note(partial(vars(definition).get, name, _MISSING) for name in vars(definition))
         self._attributes.append((definition, {*vars(definition), "__slotnames__"}))
@@ -294,6 +328,7 @@ class FunctionPickler(TaskPickler):
         return self.number_of(definition)
 
     def _note(self, readers: Iterable[Callable[[], object]]) -> None:
+        """With ``keep_globals``, remember the present value of some variables."""
         if self.result.digest is not None:
             self._variables += [(read, read()) for read in readers]
 
@@ -312,15 +347,17 @@ class ItemPickler(TaskPickler):
         super().__init__(function.contents, in_files=function.in_files)
         self.function = function
         self._is_kept = function.result.digest is not None
+        # The remaining attributes describe the current item.
         self._supplemented: list[object] = []
-        """The definitions of an item that need a supplement."""
+        """The definitions that need a supplement."""
         self._independent: list[type] = []
-        """Those that have pickles of their own."""
+        """The classes that have independent pickles."""
         self._own: dict[int, object] = {}
-        """Those in the item's pickle, by their addresses."""
+        """The definitions in the item's own pickle, by their addresses."""
         self._globals: list[int] = []
-        """The addresses of the mutable globals that the item has itself."""
+        """The addresses of the mutable globals in the item's own pickle."""
         self._shares_objects = False
+        """Whether the item may contain a second copy of an object of the function."""
 
     def item(self, args: object) -> Item:
         """Pickle arguments so that they stay the same if the values change."""
@@ -337,7 +374,7 @@ class ItemPickler(TaskPickler):
         if (self._own or supplement) and (repeated := self._repeated_definitions(supplement)):
             for definition in repeated:
                 self.function.move_to_supplements(definition)
-            return self.item(args)
+            return self.item(args)  # This time, those definitions come from the supplement.
         if self._shares_objects:
             return self._whole(args)
         return Item(pickled.captured(in_files=self.in_files), supplement.positions if supplement else None)
@@ -356,10 +393,12 @@ class ItemPickler(TaskPickler):
         self._own[id(definition)] = definition
 
     def _whole(self, args: object) -> Item:
+        """Pickle the function together with an item, as ``submit`` does."""
         pickler = TaskPickler(self.contents, in_files=self.in_files)
         return Item(pickler.captured([self.function.original, args, {}]))
 
     def _reduce_definition(self, value: Any) -> Reduced:
+        """Refer to a definition by its number if the function's pickles can provide it. Otherwise pickle it here."""
         if id(value) in self.contents.imported:
             return NotImplemented
         with self.function.lock:
@@ -387,6 +426,7 @@ class ItemPickler(TaskPickler):
         return False
 
     def _is_for_all_items(self, value: Any) -> bool:
+        """Return whether to pickle a definition only once: classes, and with ``keep_globals`` top-level functions."""
         is_top_level = type(value) is FunctionType and value.__globals__.get(value.__qualname__, _MISSING) is value
         return (isinstance(value, type) or (self._is_kept and is_top_level)) and is_definition(value)
 
@@ -402,12 +442,13 @@ class ItemPickler(TaskPickler):
 
     def dump(self, value: object) -> None:
         super().dump(value)
-        self._shares_objects = bool(self._globals) and self._may_share_objects()  # while the memo has the item
+        # This must be checked now, while the memo still has the objects of the item.
+        self._shares_objects = bool(self._globals) and self._may_share_objects()
 
     def _may_share_objects(self) -> bool:
         """Return whether the task could get two copies of one object, because its item has mutable globals."""
-        objects = self.memo.copy()
-        groups: list[set[int]] = []
+        objects = self.memo.copy()  # By address: the index in the memo, and the object.
+        groups: list[set[int]] = []  # The addresses in each class of the item's supplement.
         for definition in self._supplemented:
             # Finding the addresses takes another pickle, which is needless for a part of an earlier definition.
             if not any(id(definition) in addresses for addresses in groups):
@@ -425,13 +466,13 @@ class _NotIndependent(Exception):
 
 
 class _IndependentPickler(TaskPickler):
-    """Gives up on a class that may share something with the function."""
+    """Pickles a class by itself. It raises ``_NotIndependent`` for a mutable global, which the function may share."""
 
     def __init__(self, function: FunctionPickler) -> None:
         super().__init__(function.contents, in_files=function.in_files)
         self._function = function
         self.definitions: set[int] = set()
-        """The addresses of those that it has pickled."""
+        """The addresses of the definitions in the pickle."""
 
     def _number(self, definition: Any, closure: Iterable[CellType]) -> None:
         self.definitions.add(id(definition))
@@ -458,10 +499,10 @@ def _is_mutable(value: object) -> bool:
 
 
 def _owners(function: Any) -> Iterator[object]:
-    """Yield the objects in which a callable has state of its own."""
+    """Yield the objects in which a callable has state of its own: closure cells, bound objects, or itself."""
     if type(function) is partial:
-        for each in function.func, *function.args, *function.keywords.values():
-            yield from _owners(each)
+        for part in function.func, *function.args, *function.keywords.values():
+            yield from _owners(part)
     elif type(function) is FunctionType:
         yield from function.__closure__ or ()
     elif _is_mutable(owner := function.__self__ if type(function) in (MethodType, BuiltinMethodType) else function):
@@ -474,9 +515,9 @@ class RememberedFunctions:
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._picklers = Kept[FunctionPickler]()
-        """Those of ``submit``, if they are large."""
+        """The picklers of large functions from ``submit``, for reuse."""
         self._identities = Kept[tuple[bytes, list[object]]]()
-        """By the addresses of a function's owners, which it keeps alive."""
+        """By the addresses of a function's :func:`_owners`: its identity, and those owners, to keep them alive."""
         self._serials = itertools.count()
 
     def pickler(self, function: object, contents: Contents, *, in_files: bool) -> FunctionPickler:
@@ -493,7 +534,10 @@ class RememberedFunctions:
     def pickled(
         self, function: object, args: object, contents: Contents, *, in_files: bool
     ) -> tuple[FunctionPickler, Pickle]:
-        """Return the pickler of a function, which has ``contents`` if it is new, and the pickle of its arguments."""
+        """For ``submit``: return a remembered or new pickler of a function, and the pickle of the arguments.
+
+        Only a new pickler uses ``contents``.
+        """
         key = digest_of(DataPickler(in_files=in_files).pickled(function), _addresses(_owners(function)))
         with self._lock:
             pickler = self._picklers.get(key)

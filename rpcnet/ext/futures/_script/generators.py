@@ -1,4 +1,4 @@
-"""The global generators of ``random`` and numpy.
+"""How the global random generators of ``random`` and numpy travel from the user's program to a worker.
 
 Functions and objects refer to them unnoticed, as after ``from random import gauss``. A copy would give every task the
 same numbers, so such a reference means the worker's own generator. But a program that passes the generator itself as an
@@ -25,7 +25,7 @@ def _global_generator(module: str) -> Any:
 
 
 def _module_of(value: object) -> str | None:
-    """Return the module whose global generator a value is."""
+    """Return the name of a module if ``value`` is its global generator, to which its function ``uniform`` is bound."""
     if type(value).__name__ in CLASS_NAMES:
         for module in _MODULES:
             if value is getattr(getattr(sys.modules.get(module), "uniform", None), "__self__", None):
@@ -34,7 +34,7 @@ def _module_of(value: object) -> str | None:
 
 
 def reduce_by_name(value: object) -> Any:
-    """Reduce a generator if it is a global one."""
+    """Reduce a global generator to a reference to the worker's own. Return ``NotImplemented`` for any other value."""
     module = _module_of(value)
     return NotImplemented if module is None else (_global_generator, (module,))
 
@@ -45,7 +45,7 @@ def has_global_generator(values: Iterable[object]) -> bool:
 
 
 class GeneratorCopies:
-    """Replaces the global generators among the arguments of one task, each by one copy."""
+    """Replaces the global generators among the arguments of one task. A generator that occurs twice gets one copy."""
 
     def __init__(self) -> None:
         self._memo: dict[int, Any] = {}
@@ -55,7 +55,7 @@ class GeneratorCopies:
         return copy.deepcopy(value, self._memo) if _module_of(value) else value
 
     def in_call(self, function: object, args: Any, keywords: Any) -> Call:
-        """Return an equal call."""
+        """Return a call with copies in place of the global generators among its arguments."""
         if has_global_generator(args):
             args = tuple(map(self.of, args))
         if has_global_generator(keywords.values()):
@@ -63,7 +63,7 @@ class GeneratorCopies:
         return self.in_function(function), args, keywords
 
     def in_function(self, function: Any) -> Any:
-        """Return an equal function. Only a ``partial`` has arguments."""
+        """Do the same for the arguments inside a ``partial``. Other functions are returned unchanged."""
         if type(function) is partial and has_global_generator((*function.args, *function.keywords.values())):
             inner, args, keywords = self.in_call(function.func, function.args, function.keywords)
             return partial(inner, *args, **keywords)

@@ -1,21 +1,41 @@
-"""Loads the instances to which their own class leads, as through a global set that one of its methods reads.
+"""In a worker: unpickles a class whose own attributes lead to instances of that class.
 
-A class is *open* while its attributes are being loaded. Its instances then already need its *hooks*: ``__new__``,
-``__setstate__``, ``__hash__`` and ``__eq__``. The rules of this file:
+Workers cannot import the classes of the user's script. So a pickle first creates an empty class, then loads all its
+attributes, and only then sets them. In between, the class is *open*. That is a problem in a script like this::
 
-* A new class is empty while it is open. If instances have lacked its hooks, the load starts again.
-* A class from an earlier load gets its new hooks first, because the old ones read the globals of another task.
-* Hooks can run too early: they may call a function that still waits for the class, or hash an object that still waits
-  for its attributes. Then a *draft* is loaded without hooks, and the next attempt borrows the draft's.
-* An object without its attributes is *blank*. If one was hashed, a last attempt gives it the hash of its previous copy.
-* Each hash from an open class is checked after the load, because a set would silently miss an object with a wrong one.
+    class Point:
+        def __hash__(self):
+            return hash(self.x)
 
-What remains:
+        def is_known(self):
+            return self in KNOWN
+
+
+    KNOWN = {Point(1)}
+
+Loading ``is_known`` loads its global ``KNOWN``, and so hashes a ``Point`` while the class has no ``__hash__`` yet.
+The methods that unpickling an instance may call are the *hooks* of a class: ``__new__``, ``__setstate__``, ``__hash__``
+and ``__eq__``. A worker creates each class only once, and later pickles set its attributes again. So the solution is to
+load the same pickles several times (:func:`with_complete_classes`), and to stop at the first *attempt* that is right:
+
+1. ``_Attempt``, for a new class. If instances were loaded without its hooks, the load starts again.
+2. ``_Attempt``, for a class from an earlier load. The class gets its new hooks before its other attributes, because the
+   old hooks read the globals of another task. This is almost always the last attempt.
+3. ``_Draft``. Hooks can also run too early: they may call a function that is not complete yet, or hash an object that
+   still waits for its attributes. Then the pickles are loaded without running any hook, just to get complete hooks.
+4. ``_AfterDraft`` loads with the hooks of the draft. An object that still lacks its attributes is *blank*, and cannot
+   be hashed. It gets a provisional hash.
+5. ``_AfterDraft`` runs once more if a hash was wrong. Each blank object now gets the final hash of its previous copy.
+
+Each hash that is computed while its class is open is checked after the load, because a set would silently fail to find
+an object that was inserted with a wrong hash.
+
+Known limits:
 
 * A ``__reduce__`` that calls the constructor fails. Other methods that a hook calls have the previous task's globals.
-* Borrowed hooks use the draft's globals, whose instances may be incomplete. Loading fails if they read those instances,
-  and can fail if they call ``super().__hash__()``.
-* It can also fail if a hash depends on the address of an attribute, or on the object whose set holds the instance.
+* The hooks of a draft use the draft's globals, whose instances may be incomplete. Loading fails if the hooks read those
+  instances, and can fail if they call ``super().__hash__()``.
+* Loading can also fail if a hash depends on the address of an attribute, or on the object whose set holds the instance.
 """
 
 from __future__ import annotations
@@ -29,11 +49,15 @@ from typing import Any, TypeVar
 
 _T = TypeVar("_T")
 _complete_classes: weakref.WeakSet[type] = weakref.WeakSet()
+"""The classes that have got all their attributes at least once in this process."""
 
 
 def with_complete_classes(load: Callable[..., _T], *args: object) -> _T:
-    """Call a function that loads pickles of a task. Each new class can cause one repetition, and a draft three."""
-    classes: list[type] = []  # the garbage collector must not take them between the attempts
+    """Return ``load(*args)``, which unpickles something, and repeat that call as the top of this file describes.
+
+    Each new class can cause one repetition, and a draft causes up to three.
+    """
+    classes: list[type] = []  # Keeps the garbage collector from taking new classes between the attempts.
     while True:
         attempt = _Attempt(classes)
         try:
@@ -43,7 +67,7 @@ def with_complete_classes(load: Callable[..., _T], *args: object) -> _T:
         except _WrongHash:
             break
         except Exception:
-            if attempt.open_classes:
+            if attempt.open_classes:  # A hook may have run too early.
                 break
             raise
     _Draft(classes).run(load, args)
@@ -58,7 +82,7 @@ class _LoadAgain(Exception):
 
 
 class _WrongHash(pickle.UnpicklingError):
-    """An object had another hash while its class was open."""
+    """An object had a different hash while its class was open than it has after the load."""
 
 
 class _Attempt:
@@ -67,16 +91,19 @@ class _Attempt:
     def __init__(self, classes: list[type]) -> None:
         self.classes = classes
         self.open_classes: dict[type, dict[str, Any]] = {}
-        """With the hooks that they had before."""
+        """The open classes, each with the hooks that it had before it was opened."""
         self._hashed: list[tuple[Any, object, int]] = []
+        """The class, the instance and the hash, for each instance that was hashed while its class was open."""
 
     def run(self, load: Callable[..., _T], args: tuple[object, ...]) -> _T:
+        """Return ``load(*args)``, or raise ``_WrongHash``."""
         _running.append(self)
         try:
             loaded = load(*args)
         finally:
             _running.pop()
-            for cls, hooks in self.open_classes.items():  # objects of the initializer outlive a failed load
+            # After a failed load, restore the old hooks, because objects of the executor's initializer still need them.
+            for cls, hooks in self.open_classes.items():
                 _set_hooks(cls, hooks)
         for cls, instance, used in self._hashed:
             if cls.__hash__(instance) != used:
@@ -84,20 +111,24 @@ class _Attempt:
         return loaded
 
     def open(self, cls: Any, hook_names: list[str], *, needs_stand_ins: bool) -> None:
+        """Prepare a class whose attributes are about to be loaded."""
         if cls in _complete_classes:
             self._note_hashes(cls)
         elif needs_stand_ins:
             _set_stand_ins(cls, hook_names)
 
     def renew(self, cls: type, hooks: dict[str, Any]) -> None:
+        """Handle the new hooks of an open class, which are loaded before its other attributes."""
         if cls in _complete_classes:
             _set_hooks(cls, hooks)
             self._note_hashes(cls)
 
     def replace_early_instances(self) -> None:
+        """Handle the instances that were loaded while their new class was still empty."""
         raise _LoadAgain
 
     def _note_hashes(self, cls: Any) -> None:
+        """Wrap ``__hash__`` of an open class, so that :meth:`run` can check its results afterwards."""
         own_hash = vars(cls).get("__hash__")
         by_address: dict[int, int] = {}  # an instance may be in many sets, and then needs only one check
 
@@ -108,7 +139,9 @@ class _Attempt:
                 self._hashed.append((cls, instance, value))
             return value
 
-        is_replaced_later = "__hash__" in self.open_classes.get(cls, ())  # a metaclass may have added it only here
+        # The wrapper is only installed if the pickle will replace it. A metaclass may have added `__hash__` in this
+        # process alone, and then the wrapper would stay forever.
+        is_replaced_later = "__hash__" in self.open_classes.get(cls, ())
         if is_replaced_later and isinstance(own_hash, FunctionType):
             cls.__hash__ = noted_hash
 
@@ -117,14 +150,14 @@ class _Attempt:
 
 
 class _Draft(_Attempt):
-    """Runs no hook of an open class. So its functions are complete, but no task may get its objects."""
+    """Runs no hook of an open class. The functions that it loads are complete, but its instances may be wrong."""
 
     def open(self, cls: Any, hook_names: list[str], *, needs_stand_ins: bool) -> None:
         for name in self.open_classes[cls]:
             delattr(cls, name)
         if needs_stand_ins:
             _set_stand_ins(cls, hook_names)
-        elif "__hash__" in hook_names:  # that of a base class may be None
+        elif "__hash__" in hook_names:  # The inherited `__hash__` may be None.
             cls.__hash__ = object.__hash__
 
     def renew(self, cls: type, hooks: dict[str, Any]) -> None:
@@ -138,18 +171,18 @@ class _AfterDraft(_Attempt):
     """Loads with the hooks of the previous attempt.
 
     Args:
-        classes: keeps those alive that it loads.
-        hashes: for the blank objects, which each load of the same pickles meets in the same order.
+        classes: a list to which the loaded classes are added, to keep them alive.
+        hashes: the hashes for the blank objects. Each load of the same pickles meets those in the same order.
     """
 
     def __init__(self, classes: list[type], hashes: list[int]) -> None:
         super().__init__(classes)
         self._unused_hashes = iter(hashes)
         self._blanks: dict[int, int] = {}
-        """The hashes that they were given, by their addresses."""
+        """The hashes that the blank objects were given, by their addresses."""
 
     def real_hashes(self) -> list[int]:
-        """Return those of the objects that were blank, now that they have their attributes."""
+        """Return the hashes of the objects that were blank, now that they have their attributes."""
         real = {id(instance): cls.__hash__(instance) for cls, instance, _ in self._hashed}
         return [real[address] for address in self._blanks]
 
@@ -167,7 +200,7 @@ class _AfterDraft(_Attempt):
             cls.__eq__ = is_equal
 
     def renew(self, cls: type, hooks: dict[str, Any]) -> None:
-        """Keep the previous ones, whose globals are complete."""
+        """Keep the hooks of the previous attempt, whose globals are complete."""
 
     def _hash(self, own_hash: Callable[[object], int], instance: object) -> int:
         if not _is_blank(instance):
@@ -178,6 +211,7 @@ class _AfterDraft(_Attempt):
 
 
 _running: list[_Attempt] = []
+"""The stack of the attempts in progress."""
 
 
 def _current() -> _Attempt:
@@ -196,13 +230,16 @@ def _set_hooks(cls: type, hooks: dict[str, Any]) -> None:
 
 
 def _set_stand_ins(cls: Any, hook_names: list[str]) -> None:
-    """Let a class without its hooks survive instances that pickle cannot build by itself."""
+    """Give a class without its hooks placeholders, so that pickle can create its instances without an error."""
     if "__new__" in hook_names and issubclass(cls, tuple):
         cls.__new__ = staticmethod(lambda kind, *fields: tuple.__new__(kind, fields))
     if "__setstate__" in hook_names and "__slots__" in vars(cls):
         cls.__setstate__ = lambda *_: None
-    if "__hash__" in hook_names:  # that of a base class may be None, or read the state that was just dropped
+    if "__hash__" in hook_names:  # The inherited `__hash__` may be None, or read the state that the stand-in drops.
         cls.__hash__ = object.__hash__
+
+
+# --- The functions that pickles call while they are loaded; see `TaskPickler._reduce_class`.
 
 
 def open_class(cls: type, hook_names: list[str], needs_stand_ins: bool) -> None:  # noqa: FBT001 - from a pickle

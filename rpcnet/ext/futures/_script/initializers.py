@@ -1,7 +1,10 @@
-"""What a worker does before its first task: it adopts settings of the script's interpreter, and runs the initializer.
+"""What a worker does before its first task: it runs the executor's ``initializer``.
 
-Each task brings the script's globals again. So the worker notes what the initializer has assigned or changed in place,
-and ``scopes.py`` puts that in their place.
+It also adopts two settings of the user's program (the *script*): the recursion limit, and the context of ``decimal``.
+
+An initializer typically sets a global, such as ``model = load()``. But each task brings a new copy of the script's
+globals, in which ``model`` is still None. So the worker compares all variables before and after the initializer. Those
+that were assigned or changed in place go to ``scopes.initialized``, and replace the copies that tasks bring.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ def pickled_initializer(initializer: object, args: Iterable[object], contents: C
 
 
 class Initializer:
-    """Creating it loads the initializer."""
+    """The initializer in a worker. The constructor unpickles it, and applies the script's settings."""
 
     def __init__(self, parts: Iterable[bytes]) -> None:
         [pickled], (decimals, recursion_limit) = unpack([memoryview(part) for part in parts])
@@ -48,7 +51,7 @@ class Initializer:
         self._function, self._args = pickled.load(copies=True)
 
     def run(self) -> None:
-        """Call it, and note its changes."""
+        """Call the initializer, and record the variables that it has changed."""
         if self._function is None:
             return
         before = {(owner, name): _Snapshot(owner, value) for owner, name, value in _variables()}
@@ -75,7 +78,8 @@ class _Snapshot:
             return True
         if self._content is None:
             return False
-        # A table that the initializer has filled would take as much memory again, so a longer pickle is given up.
+        # A table that the initializer has filled would take as much memory again as a pickle. So pickling stops as soon
+        # as it exceeds the old size, which already proves a change.
         return _content(self._owner, value, self._content.size) != self._content
 
 
@@ -85,7 +89,10 @@ class _Content(NamedTuple):
 
 
 def _variables() -> Iterator[tuple[str, str, object]]:
-    """Yield the globals that the initializer has, and the attributes of its classes and named functions."""
+    """Yield the initializer's globals, and the attributes of its classes and functions, as ``(owner, name, value)``.
+
+    The owner is a key of ``scopes.initialized``. Lambdas, local functions and special attributes are left out.
+    """
     scope = scopes.initial
     owners: dict[str, Mapping[str, object]] = {scopes.MAIN: scope.namespaces.get(scopes.MAIN, {})}
     owners |= {key: vars(cls) for key, cls in scope.classes.items()}
@@ -97,7 +104,7 @@ def _variables() -> Iterator[tuple[str, str, object]]:
 
 
 def _content(owner: str, value: object, max_bytes: float = math.inf) -> _Content | None:
-    """Return something that differs once a value has been changed in place."""
+    """Return something that differs once a value has been changed in place; None for code, which is not compared."""
     is_method = owner != scopes.MAIN and hasattr(type(value), "__get__")
     if isinstance(value, (ModuleType, type, FunctionType, CachedFunction)) or is_method or value is vars(builtins):
         return None
@@ -111,5 +118,5 @@ def _content(owner: str, value: object, max_bytes: float = math.inf) -> _Content
     try:
         pickled = ResultPickler(check_length).pickled(value)
     except Exception:  # noqa: BLE001 - it has grown, or holds a connection now
-        return _Content(0, object())
+        return _Content(0, object())  # This equals no other content.
     return _Content(pickled.size, digest_of(pickled))

@@ -1,9 +1,12 @@
-"""Gives each task in a worker its function: a new copy, or with ``keep_globals`` the one that the worker has kept.
+"""In a worker: gives each task its function, as a new copy, or with ``keep_globals`` as the worker has kept it.
 
-The rules of this file:
+A function arrives as several pickles (``functions.py``). The first has the function itself. *Supplements* and
+*independent* pickles have classes that only some tasks need. Loading fills a *scope* (``scopes.py``), which holds the
+task's copy of the globals and classes of the user's script. The rules of this file:
 
-* A copy gets buffers of its own. Those in files are mapped again, so a task pays only for the pages that it uses.
-* The function and its supplements share one unpickler, as they have shared one pickler.
+* Each copy of a function gets buffers of its own, because a task may change its arrays. Buffers in files are mapped
+  again, so a task pays only for the pages that it uses.
+* The function and its supplements are loaded by one unpickler, because a supplement refers to the function's objects.
 """
 
 from __future__ import annotations
@@ -25,9 +28,10 @@ from .kept import Kept
 from .scopes import Scope
 
 _COPIED_BYTES = 2 << 20
-"""A task that writes to all of a mapped array pays six times as much as for a copy. So small ones are copied."""
+"""Buffers up to this total are copied, not mapped. A task that writes to all of a mapping pays six times as much."""
 _COLLECTED_BYTES = 8 << 20
-"""Functions and their globals form cycles, and the garbage collector does not count bytes."""
+"""The garbage collector runs after kept functions of this size were dropped. Functions and their globals form cycles,
+and the collector by itself does not count bytes."""
 
 
 class _Source:
@@ -40,7 +44,7 @@ class _Source:
             self.originals = [Original(original.private(is_last=True), maps=False) for original in self.originals]
 
     def buffers(self, *, is_last: bool) -> list[Any]:
-        """Return those for one copy."""
+        """Return the buffers for one copy. The last copy may take the originals."""
         return [aligned(original.private(is_last=is_last)) for original in self.originals]
 
     def load(self, supplements: Sequence[_Source] = (), *, is_last: bool = False) -> Any:
@@ -60,12 +64,13 @@ class _Source:
 
 
 class Copies:
-    """The function of a chunk, from the parts of a message. Creating it may raise ``OSError``."""
+    """Makes copies of the function in a message, one for each task. The constructor may raise ``OSError``."""
 
     def __init__(self, parts: Sequence[memoryview]) -> None:
         pickles, independent = unpack(parts, buffer_from=Original)
         self._sources = [_Source(pickled) for pickled in pickles]
         self._classes = {number: self._sources[position].load for number, position in independent}
+        """By the number of each independent class: the function that loads it."""
         self.further_positions = range(1, len(pickles))
         self.size = sum(pickled.size for pickled in pickles)
         self.copied_bytes = sum(original.copied_bytes for source in self._sources for original in source.originals)
@@ -92,14 +97,14 @@ class KeptFunction:
         self._caches = dict(self.scope.caches)
 
     def load(self, supplements: Sequence[int], *, is_last: bool) -> Callable[..., Any]:
-        """Return the function, and make its scope the current one, without what earlier items have brought."""
+        """Return the function, and make its scope current, without what the arguments of earlier tasks have added."""
         scope = scopes.current = self.scope
         scope.watched, scope.classes, scope.caches = self._watched.copy(), self._classes.copy(), self._caches.copy()
         return self._function
 
 
 class KeptFunctions:
-    """Those of one worker."""
+    """The functions that one worker keeps. Only one is active, because they may bind the same class differently."""
 
     def __init__(self) -> None:
         self._functions = Kept[KeptFunction]()

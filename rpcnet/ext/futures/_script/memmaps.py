@@ -1,11 +1,13 @@
-"""Arrays on mapped files, which numpy would copy into each pickle.
+"""Pickles numpy arrays on memory-mapped files, whose data numpy itself would copy into each pickle stream.
 
-The rules of this file:
+The *script* is the user's program, which submits the tasks. The rules of this file:
 
-* A read-only ``memmap`` travels like any array if it is within the limit of a pickle. So equal copies are shared,
-  and the script may rewrite the file while its tasks wait.
-* A larger one may not fit into memory. A task then holds the open file, and a worker on this machine maps it.
-* The same holds for a plain ``ndarray`` on a part of such a file, because read-only arrays are never copied early.
+* A read-only ``memmap`` travels like an ordinary array if it is within the size limit of a pickle. So tasks share
+  equal copies, and the script may rewrite the file while its tasks wait.
+* A larger ``memmap`` may not fit into memory. Its task holds the open file instead, and a worker on this machine maps
+  it.
+* A plain ``ndarray`` on a part of such a large file also travels as a range of the file. Read-only arrays are never
+  copied at submission, so a copy would give it no protection.
 """
 
 from __future__ import annotations
@@ -41,12 +43,12 @@ _origins: weakref.WeakKeyDictionary[mmap.mmap, _Origin] = weakref.WeakKeyDiction
 
 
 def is_shared_for_writing(array: Any, owner: Any) -> bool:
-    """Return whether a forked process would write to the script's array."""
+    """Return whether a forked process would write to the script's array. ``owner`` is the object behind its memory."""
     if type(owner) is not mmap.mmap:
         return isinstance(owner, ctypes.Array) and hasattr(owner, "_wrapper")  # from multiprocessing.sharedctypes
     if not array.flags.writeable:
         return False
-    if hasattr(array, "mode"):
+    if hasattr(array, "mode"):  # It is a `numpy.memmap`.
         return array.mode in ("r+", "w+")
     return _origin(array, owner).path.startswith("/dev/shm/")  # noqa: S108 - where SharedMemory is
 
@@ -55,10 +57,13 @@ def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRan
     """Reduce an array on a read-only mapping. ``stand_in`` returns what to pickle for a range of a file."""
     if array.nbytes < SHARED_BYTES or array.dtype.hasobject or not memoryview(mapping).readonly:
         return NotImplemented
+
+    # Find the memory that the array spans. With a negative stride, some of it lies before the first element.
     steps = [(length - 1) * stride for length, stride in zip(array.shape, array.strides, strict=True)]
     before = -sum(step for step in steps if step < 0)
     size = sum(map(abs, steps)) + array.itemsize
     start = array.ctypes.data - before
+
     buffer = None
     is_dense = array.flags.forc
     is_memmap = hasattr(array, "mode")
@@ -67,8 +72,9 @@ def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRan
         with suppress(OSError):
             buffer = stand_in(FileRange(OpenFile.at(origin.path, origin.inode), start - origin.zero, size))
     if buffer is None and is_dense and is_memmap:
-        memory: Any = (ctypes.c_ubyte * size).from_address(start)  # it seems writable, so it will be copied
-        memory.array = array
+        # This view of the memory seems writable, so it is copied at submission like any array.
+        memory: Any = (ctypes.c_ubyte * size).from_address(start)
+        memory.array = array  # Keeps the mapping alive.
         buffer = pickle.PickleBuffer(memory)
     if buffer is None:
         return NotImplemented
@@ -76,19 +82,20 @@ def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRan
 
 
 def _array(cls: type, *layout: object) -> Any:
+    """Rebuild an array from its shape, dtype, buffer, offset and strides."""
     array = sys.modules["numpy"].ndarray(*layout).view(cls)
     array.flags.writeable = array.flags.forc  # otherwise its elements may overlap
     return array
 
 
 def _origin(array: Any, mapping: mmap.mmap) -> _Origin:
-    """Ask Linux for the file. The name that numpy has noted may belong to another one by now."""
+    """Ask Linux for the file behind a mapping. The file name that numpy has noted may belong to another file by now."""
     if mapping not in _origins:
         found = _Origin(0, 0, "")
         with suppress(OSError):
             for line in Path("/proc/self/maps").read_bytes().splitlines():
                 addresses, _, offset, _, inode, *path = line.split(maxsplit=5)
-                start, end = (int(each, 16) for each in addresses.split(b"-"))
+                start, end = (int(address, 16) for address in addresses.split(b"-"))
                 if path and start <= array.ctypes.data < end:
                     found = _Origin(start - int(offset, 16), int(inode), os.fsdecode(path[0]))
         _origins[mapping] = found

@@ -1,4 +1,8 @@
-"""Finds the names that a function uses, also in the functions, classes and comprehensions inside it."""
+"""Finds the names that a function uses, also in the functions, classes and comprehensions inside it.
+
+A function that is pickled by value takes along only the globals that its bytecode names. cloudpickle finds most of
+them. This file adds those in nested class bodies, and resolves lazy imports. The executor's warnings use it too.
+"""
 
 from __future__ import annotations
 
@@ -20,21 +24,23 @@ _IMPLICIT = ("__name__", "__annotations__")
 
 def names_in(code: CodeType) -> Iterator[str]:
     """Yield the names of all globals and attributes."""
-    for each in _with_nested(code):
-        yield from each.co_names
+    for inner_code in _with_nested(code):
+        yield from inner_code.co_names
 
 
 @lru_cache(maxsize=1024)
 def globals_of_class_bodies(code: CodeType) -> tuple[str, ...]:
     """Return the names that class bodies may read before they assign them. cloudpickle overlooks these globals."""
     names = []
-    for each in _with_nested(code):
-        is_annotation = "__classdict__" in each.co_freevars  # newer Pythons evaluate those in a function of their own
-        if each.co_flags & inspect.CO_OPTIMIZED and not is_annotation:
-            continue
+    for inner_code in _with_nested(code):
+        is_annotation = (
+            "__classdict__" in inner_code.co_freevars
+        )  # newer Pythons evaluate those in a function of their own
+        if inner_code.co_flags & inspect.CO_OPTIMIZED and not is_annotation:
+            continue  # It is a function, not a class body.
         assigned = set(_IMPLICIT)
-        end_of_branches = 0
-        for instruction in dis.get_instructions(each):
+        end_of_branches = 0  # A jump may skip any assignment before this offset, so such an assignment does not count.
+        for instruction in dis.get_instructions(inner_code):
             if instruction.opcode in dis.hasjrel:
                 end_of_branches = max(end_of_branches, instruction.argval)
             elif instruction.opname == "STORE_NAME" and instruction.offset >= end_of_branches:
@@ -62,6 +68,6 @@ def resolve_lazy_imports(function: FunctionType) -> None:
 
 def _with_nested(code: CodeType) -> Iterator[CodeType]:
     yield code
-    for each in code.co_consts:
-        if isinstance(each, CodeType):
-            yield from _with_nested(each)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _with_nested(constant)

@@ -1,6 +1,8 @@
 """How to pickle the parts of ordinary scripts that cloudpickle rejects or changes.
 
-Each function returns what ``__reduce__`` would. State comes after an empty object, so that it can refer to that object.
+These are slots, enums, pydantic models, code objects, ``singledispatch`` and ``cached_property``. ``picklers.py`` calls
+the reducers of this file, which return what ``__reduce__`` would. They create an empty object first, and set its state
+afterwards, so that the state can refer to the object itself.
 """
 
 from __future__ import annotations
@@ -35,8 +37,9 @@ class ReducedClass(NamedTuple):
     """A class that is pickled by value."""
 
     key: str
-    """The same in all processes."""
+    """cloudpickle's unique id for the class, which is the same in all processes."""
     empty: tuple[Callable[..., type], tuple[Any, ...]]
+    """The function that creates the class without its attributes, and its arguments."""
     set_state: Callable[[Any, Any], object]
     state: Any
     hooks: dict[str, Any]
@@ -46,7 +49,7 @@ class ReducedClass(NamedTuple):
 def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], bool]) -> ReducedClass:
     """Add slots, and the attributes and aliases of an enum's members, to what cloudpickle has made of a class."""
     make, args, state, _, _, set_state = reduced
-    body = args[3]
+    body = args[3]  # The namespace with which the empty class is created.
     key = args[-2]
     attributes = state[0]
     attributes.pop("__slotnames__", None)  # pickle caches this, so the second pickle would differ from the first
@@ -81,7 +84,10 @@ def _make_model(key: str, make: Callable[..., type], args: tuple[Any, ...]) -> t
 
 
 def _enum_body(cls: type[enum.Enum]) -> dict[str, Any]:
-    """Return a class body with the same members. Their own ``__new__`` and ``__init__`` need the lost arguments."""
+    """Return a class body that creates the same members.
+
+    The enum's own ``__new__`` and ``__init__`` must not run, because the arguments from its definition are lost.
+    """
     base = vars(cls)["_member_type_"]
     values = {name: member._value_ for name, member in cls.__members__.items()}
     makers = [each for each in cls.__mro__ if "__new_member__" in vars(each) and each.__module__ != "enum"]
@@ -103,6 +109,7 @@ def _skip_init(*_: object) -> None:
 
 
 def _own_attributes(member: enum.Enum, can_travel: Callable[[object], bool]) -> dict[str, Any]:
+    """Return the attributes that the program has given a member, which excludes those like ``_value_``."""
     own = {name: value for name, value in vars(member).items() if name == "__doc__" or name[0] + name[-1] != "__"}
     return {name: value for name, value in own.items() if can_travel(value)}  # a task may not need the others
 
@@ -117,8 +124,9 @@ def _set_enum_state(cls: type[enum.Enum], state: tuple[Any, ...]) -> None:
 def _code(code: CodeType) -> Reduced:
     """Reduce code with the name of its file, which cloudpickle drops and a traceback needs."""
     try:
-        return _loaded_code, (marshal.dumps(code, 2),)  # later versions depend on reference counts
-    except ValueError:  # that version has no slices, which are constants since Python 3.14
+        # Format 2 gives equal bytes for equal code. Later formats depend on reference counts.
+        return _loaded_code, (marshal.dumps(code, 2),)
+    except ValueError:  # Format 2 has no slices, which are constants since Python 3.14.
         return _code_with, (code.replace(co_consts=()), code.co_consts)
 
 

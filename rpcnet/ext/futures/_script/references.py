@@ -1,4 +1,8 @@
-"""Follows the references of objects that outlast their scope in a worker, to find what they keep of it."""
+"""Walks the references between objects in a worker.
+
+``cache_checks.py`` uses this to find out whether the entries of a cache, which outlive their task, refer to objects of
+that task.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +20,10 @@ _DEFINITIONS = (type, ModuleType, FunctionType, CachedFunction, enum.Enum, loggi
 
 
 def reachable(start: Iterable[object], parts_of: Callable[[Any], Iterable[object]] = lambda _: ()) -> Iterator[object]:
-    """Yield objects, and all to which they lead. The nearest come first.
+    """Yield the objects in ``start`` and all objects that they refer to, breadth first, except for numbers and strings.
 
-    A definition only leads to its ``parts_of``.
+    Functions, classes, modules and the like would lead to the whole program. So for those, only ``parts_of`` is
+    followed.
     """
     seen: set[int] = set()
     unread = list(start)
@@ -30,7 +35,10 @@ def reachable(start: Iterable[object], parts_of: Callable[[Any], Iterable[object
 
 
 def kept_parts(definition: Any) -> Iterator[object]:
-    """Yield what a function or a class keeps when a task is loaded. The classes of that task get new attributes."""
+    """Yield the parts of a function or class that stay the same when the next task is loaded.
+
+    A class of the current task has no such parts, because loading a task sets all its attributes again.
+    """
     if type(definition) is FunctionType:
         yield from (definition.__closure__, definition.__defaults__, definition.__kwdefaults__)
         yield from vars(definition).values()

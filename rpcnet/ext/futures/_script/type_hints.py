@@ -1,10 +1,11 @@
-"""Keeps the annotations of a script from failing its tasks, most of which never read them.
+"""Keeps annotations that cannot be pickled from failing a task. Most tasks never read them.
 
+Functions and classes of the user's script *travel* to workers by value, that is, pickled with all their attributes.
 The rules of this file:
 
-* Libraries such as pydantic do read them. So an annotation travels as an object if it can.
-* One that cannot travels as text, as with ``from __future__ import annotations``. Trying each would slow down all
-  programs, so that happens only in a second attempt, after a pickle has failed.
+* Libraries such as pydantic do read annotations. So an annotation travels as an object if it can.
+* An annotation that cannot be pickled travels as text, as with ``from __future__ import annotations``. Testing each
+  annotation would slow down all programs, so that happens only in a second attempt, after a pickle has failed.
 * From Python 3.14 on, annotations are evaluated when they are read, and may name what only a type checker imports.
 """
 
@@ -145,7 +146,7 @@ def _contains(hint: object, alias: object) -> bool:
 
 
 def _make_alias(name: str, holder: list[object]) -> object:
-    """Return an alias that reads its value later. Only the statement can create one."""
+    """Return an alias for ``holder[0]``, which is set later. Only the ``type`` statement evaluates a value lazily."""
     code = compile("type Alias = holder[0]", "<alias>", "exec")
     constants = tuple(name if constant == "Alias" else constant for constant in code.co_consts)
     namespace = {"__name__": MAIN, "holder": holder}

@@ -1,4 +1,9 @@
-"""Decides on the warnings of an executor. Each comes once, names its remedy, and needs evidence of harm."""
+"""Decides on the warnings of an executor.
+
+Each task gets copies of the globals of the user's program (the *script*), which is not how a forked pool works. That
+can make a correct script slow, or silently lose a change. The advisor collects evidence from the script and from the
+replies of workers (``watches.py``). It logs each warning once, with a remedy, and only if there is evidence of harm.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,9 @@ from .watches import WATCHED_TASKS, Advanced, Overwritten, Refilled, Report, Set
 
 log = logging.getLogger("rpcnet.client")
 COPY_SECONDS = 3.0
+"""After this much time spent on copying, the advisor compares it with the time for which the tasks have run."""
 WAITING_BYTES = 2 << 30
+"""Waiting tasks that hold more memory than this get a warning."""
 _LARGE_BYTES = 32 << 10
 """Copying less is not what makes a task slow."""
 _MEASURED_BYTES = 100_000
@@ -36,8 +43,11 @@ class Advisor:
         self._warned: set[object] = set()
         self._copy_seconds = self._run_seconds = 0.0
         self._patience = COPY_SECONDS
+        """The copying time at which the next comparison is due."""
         self._refills = Counter[str]()
+        """How often tasks have computed each global or cache again."""
         self._advanced: dict[tuple[int, bytes], list[Advanced]] = {}
+        """The reports of tasks that got equal copies of a random generator, by its serial number and initial state."""
         self._bytes_until_check = WAITING_BYTES
 
     def warn(self, subject: object, text: str, *args: object) -> None:
@@ -56,7 +66,7 @@ class Advisor:
 
     def check_files(self, pickles: Iterable[Pickle]) -> None:
         """Warn if the file of a large memmap has changed before its tasks ended."""
-        for part in (part for each in pickles for part in each.buffers):
+        for part in (part for pickled in pickles for part in pickled.buffers):
             if isinstance(part, FileRange) and part.file.has_changed():
                 text = "%s has changed while tasks were using its memmap, so they may have read the new data; %s"
                 self.warn(FileRange, text, part.file.path, "wait for them first, or write to a new file")
@@ -77,7 +87,10 @@ class Advisor:
             )
 
     def note_costs(self, contents: Contents, sizes: tuple[int, int], copy_seconds: float, run_seconds: float) -> None:
-        """Take the times of a chunk, with the sizes of its function and of the arguments of one task."""
+        """Add the times of some tasks, and warn if copying dominates.
+
+        ``sizes`` are the function's and the arguments'.
+        """
         if sum(sizes) < _LARGE_BYTES or "copies" in self._warned:
             return
         self._copy_seconds += copy_seconds
@@ -101,7 +114,7 @@ class Advisor:
         self.warn("copies", text, self._copy_seconds, self._run_seconds, cause, size / 1e6, remedy)
 
     def note_reports(self, reports: Iterable[Report], contents: Contents, workers: int) -> None:
-        """Take what a worker has seen."""
+        """Record what a worker has observed, and warn if that completes the evidence."""
         for report in reports:
             match report:
                 case Advanced():
@@ -137,7 +150,7 @@ class Advisor:
 
 
 def _draw_equal_numbers(reports: list[Advanced], contents: Contents) -> bool:
-    """Judge tasks that have got equal copies of one generator."""
+    """Return whether tasks that got equal copies of one generator have drawn the same numbers by mistake."""
     if len(reports) < 2:
         return False
     names = {name for code in contents.code.copy() for name in names_in(code)}

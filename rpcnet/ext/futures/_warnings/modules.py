@@ -1,10 +1,11 @@
-"""Notices that a module of the program differs between the script and the workers, which import it from its file.
+"""Notices that a module of the user's program differs between that program (the *script*) and the executor's workers.
 
-The rules of this file:
+Workers import such a module from its file. So they miss it if the script sets ``config.DEBUG = True``, and may keep old
+code if the script reloads an edited module. The advisor warns of both. The rules of this file:
 
-* Only modules and variables count that the code of a task names, directly or through other functions of the program.
+* A module or variable only counts if the code of a task names it, directly or through other functions of the program.
 * A variable counts as changed if its module assigns it a literal, and it now has another value. An import or the
-  initializer may do the same in the workers, so it takes a worker to confirm the difference.
+  initializer may make the same change in the workers. So this file only finds candidates, which a worker must confirm.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from .watches import Setting, has_default
 
 _LIBRARIES = tuple(f"{Path(each.__file__ or '').parent}{os.sep}" for each in (os, rpcnet))
 _CACHE = re.compile("cache|memo", re.IGNORECASE)
-"""A task that finds such a dictionary empty computes the same."""
+"""Empty dictionaries with such names are ignored, because a task that finds a cache empty computes the same result."""
 _MAX_SEARCHED = 1000
 _MAX_LITERAL_LINES = 100
 _MAX_SOURCE_BYTES = 256 << 10
@@ -44,8 +45,9 @@ class Modules:
     def __init__(self) -> None:
         self._started = time.time()
         self._loaded = {name: (_variables(name).get("__spec__"), self._started) for name in list(sys.modules)}
-        """``importlib.reload`` replaces the spec."""
+        """For each module: its spec, which ``importlib.reload`` replaces, and the time since which it is known."""
         self._uses: dict[object, _Uses] = {}
+        """Caches the search for each combination of imported objects and code."""
 
     def differences(self, contents: Contents) -> tuple[list[str], list[Setting]]:
         """Return the modules of some tasks that were edited and reloaded, and the variables that were changed."""
@@ -70,14 +72,19 @@ class Modules:
 
 
 class _Uses:
-    """What some imported objects lead to, if code with some names uses them."""
+    """Searches the program's modules, and their variables with literal defaults, that a task may use.
+
+    Args:
+        start: the modules, functions and classes that the task imports.
+        names: the globals and attributes that the task's code names. Only these are followed inside a module.
+    """
 
     def __init__(self, start: Iterable[object], names: set[str]) -> None:
         self.modules: set[str] = set()
         self._variables: set[tuple[str, str]] = set()
-        self._start = list(start)  # their addresses are in a key
+        self._start = list(start)  # Keeps them alive, because `Modules._uses` has their addresses in a key.
         seen: dict[object, object] = {}
-        unread = [(each, frozenset(names)) for each in self._start]
+        unread = [(imported, frozenset(names)) for imported in self._start]
         while unread and len(seen) < _MAX_SEARCHED:
             value, used = unread.pop()
             key = id(value), used if type(value) is ModuleType else None
@@ -89,6 +96,7 @@ class _Uses:
         self.settings = [Setting(at, name, literals[at][name]) for at, name in self._variables if name in literals[at]]
 
     def _inside(self, value: Any, module: str, names: frozenset[str]) -> list[tuple[object, frozenset[str]]]:
+        """Return what to search next from an object, each with the names that are used there."""
         found: list[object]
         if type(value) is ModuleType:
             variables = vars(value)

@@ -1,4 +1,7 @@
-"""Adds the remedy to errors that a forked pool would not have, and finds the global that is the cause."""
+"""Adds notes with remedies to the errors that a task has with this executor, but would not have in a forked pool.
+
+The cause is always that workers get the functions, classes and globals of the user's program (the *script*) as pickles.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +31,9 @@ def _unpicklable_global(contents: Contents) -> str | None:
 def explain_pickling(error: Exception, contents: Contents) -> None:
     """Add a note to the error of a pickler."""
     if isinstance(error, ValueError) and "the limit is" in str(error):
-        return
+        return  # The error of `check_size` has its own remedy.
     name = _unpicklable_global(contents)
-    if "through inheritance" in str(error):
+    if "through inheritance" in str(error):  # This is how locks and queues of `multiprocessing` refuse to be pickled.
         remedy = (
             "workers are not forked: return the values, or use a lock or a queue from multiprocessing.Manager(), "
             "which works only on the script's machine"

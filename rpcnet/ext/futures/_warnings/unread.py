@@ -1,7 +1,7 @@
 """Reports the failures of tasks that nobody has read, as of a ``map`` that is only called for its files.
 
-A script may read its futures after the ``with`` block. So the shutdown reports only those to which nothing refers any
-more, and the end of the program reports the rest.
+The user's program (the *script*) may still read its futures after the executor's ``with`` block. So the shutdown only
+reports failures whose future or iterator no longer exists. The end of the program reports the rest.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _MAX_TEXT = 500
 
 
 class Failures:
-    """Those of one future or one ``map``."""
+    """The failed tasks of one future or one ``map``."""
 
     __slots__ = ("first", "is_read", "machines", "reader")
 
@@ -28,22 +28,26 @@ class Failures:
         """A weak reference to the future or the iterator, once that exists."""
         self.is_read = is_read
         self.machines: dict[str, int] = {}
+        """How many tasks have failed on each machine."""
         self.first = ""
+        """The summary of the first error."""
 
     def read_through(self, reader: object) -> None:
-        """Note the object that could still raise them."""
+        """Note the future or iterator through which the script could still get these errors."""
         self.reader = weakref.ref(reader)
 
 
 class UnreadFailures:
-    """Those of one executor. Any thread may use it."""
+    """Collects the failures of one executor. Any thread may use it."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._pid = os.getpid()
         self._open: list[Failures] = []
+        """The failures that the script may still read."""
         self._sweep_at = 64
         self._machines = Counter[str]()
+        """How many failures on each machine will never be read."""
         self._first = ""
 
     def add(self, failures: Failures, machine: str, summary: str, count: int = 1) -> None:

@@ -1,10 +1,13 @@
-"""Watches tasks for changes that get lost, because a task has only copies of the script's values.
+"""Watches tasks for changes that get lost, because a task has only copies of the values of the user's script.
 
-The rules of this file:
+For example, all tasks that draw from a global ``rng`` get equal copies of it, and so draw the same numbers. To notice
+that, the script gives each random generator and each array in shared memory a *serial* number when it pickles it. The
+worker compares these values before and after a task, and returns a ``Report``. The rules of this file:
 
-* A worker watches only the first tasks of a chunk, and reports what it has seen. The script decides on a warning.
-* Two generators are equal copies if they come from one object of the script, in one state. Equal generators that the
-  script has made separately give the same numbers in a loop too.
+* A worker watches only the first tasks of each call, to limit the cost. The script (``advisor.py``) decides on
+  warnings.
+* Two generators count as equal copies only if they come from one object of the script, in one state. Equal generators
+  that the script has made separately would give the same numbers in a plain loop too.
 """
 
 from __future__ import annotations
@@ -28,15 +31,15 @@ from rpcnet.ext.futures._script import scopes
 
 WATCHED_TASKS = 4
 SLOW_TASK = 0.05
-"""Seconds. What each shorter task computes again is not worth a warning."""
+"""Seconds. If a task is shorter than this, what it computes again is not worth a warning."""
 SHARED_ARRAY = -1
-"""The serials of arrays are at most this."""
+"""Arrays have serials up to this number. Generators have serials from 0."""
 _SEEDING = {"seed", "manual_seed", "setstate", "set_state", "bit_generator"}
 _MAX_VALUES = 8
 _MAX_SERIALS = 1024
 _SEARCHED_BYTES = 1 << 20
 _CHECKED_ARRAY_TASKS = 16
-"""In the life of a worker, because each check reads the whole array."""
+"""For how many tasks in its life a worker checks arrays. Each check reads the whole array."""
 
 
 class Advanced(NamedTuple):
@@ -45,6 +48,7 @@ class Advanced(NamedTuple):
     serial: int
     before: bytes
     after: bytes
+    """The pickles of the generator before and after the task."""
 
     def can_be_seeded_by(self, names: set[str]) -> bool:
         """Return whether one of some names is a method that sets the state of this generator."""
@@ -55,7 +59,8 @@ class Advanced(NamedTuple):
         """Return whether the task has certainly drawn numbers. Otherwise it has set a seed, or has drawn very many."""
         before, after = pickle.loads(self.before), pickle.loads(self.after)  # noqa: S301 - from the script's worker
         if not hasattr(before, "seed"):
-            return True
+            return True  # Only drawing can have changed it.
+        # If the task has only drawn, the output of `after` occurs somewhere in the output of `before`.
         draw = "randbytes" if isinstance(before, random.Random) else "bytes"
         return hasattr(before, draw) and getattr(after, draw)(16) in getattr(before, draw)(_SEARCHED_BYTES)
 
@@ -85,7 +90,8 @@ Report: TypeAlias = Advanced | Refilled | Overwritten | Setting
 # --- in the script
 
 _serials: dict[int, tuple[int, object]] = {}
-"""By address. Generators of numpy have no weak references, so the latest ones are kept alive."""
+"""By address: the serial and the generator. numpy's have no weak references, so the latest generators are kept
+alive."""
 _next_serial = itertools.count()
 _lock = threading.Lock()
 
@@ -97,7 +103,7 @@ def is_generator(kind: type) -> bool:
 
 
 def serial_of(generator: object) -> int:
-    """Return a number that no other generator has."""
+    """Return the serial of a generator, which no other generator has."""
     with _lock:
         entry = _serials[id(generator)] = _serials.pop(id(generator), (next(_next_serial), generator))
         if len(_serials) > _MAX_SERIALS:
@@ -106,7 +112,7 @@ def serial_of(generator: object) -> int:
 
 
 def name_of(serial: int) -> str | None:
-    """Return the global of the script that is a generator."""
+    """Return the name of the script's global that holds the generator with a serial, or None."""
     variables = vars(sys.modules[scopes.MAIN]).copy()
     return next((name for name, value in variables.items() if _serials.get(id(value), [None])[0] == serial), None)
 
@@ -117,7 +123,7 @@ _array_checks = itertools.count()
 
 
 class Watch:
-    """One task in the current scope, from just before its start."""
+    """Watches one task. Create it just before the task starts, and call :meth:`reports` afterwards."""
 
     def __init__(self, settings: Iterable[Setting]) -> None:
         self._scope = scopes.current
@@ -132,7 +138,7 @@ class Watch:
 
     def reports(self) -> list[Report]:
         """Return what the task has done."""
-        found: list[Report] = [each for each in self._settings if has_default(each)]
+        found: list[Report] = [setting for setting in self._settings if has_default(setting)]
         for serial, value, before in self._values:
             if (after := _state(serial, value)) != before:
                 found.append(Overwritten(value.shape) if serial <= SHARED_ARRAY else Advanced(serial, before, after))
@@ -141,6 +147,7 @@ class Watch:
         return found
 
     def _was_loaded_lazily(self, name: str) -> bool:
+        """Return whether the task has filled a global with the idiom ``if model is None: model = load()``."""
         if self._globals.get(name) is None:
             return False
         functions = [value for value in self._scope.named.values() if type(value) is FunctionType]
@@ -159,6 +166,7 @@ def has_default(setting: Setting) -> bool:
 
 
 def _state(serial: int, value: Any) -> bytes:
+    """Return the digest of an array or the pickle of a generator; empty if that fails."""
     with suppress(Exception):  # a generator may have parts that only cloudpickle accepts
         return xxhash.xxh3_64_digest(value.ravel("K").view("B")) if serial <= SHARED_ARRAY else pickle.dumps(value)
     return b""
