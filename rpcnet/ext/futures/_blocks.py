@@ -66,32 +66,38 @@ def shared(pieces: Iterable[bytes]) -> Iterator[bytes | Block]:
         if len(piece) < _LEAST_BYTES:
             yield piece
             continue
-        sample = len(piece), piece[:: len(piece) // _SAMPLES | 1]
+        odd_step = len(piece) // _SAMPLES | 1
+        sample = len(piece), piece[::odd_step]
         ranks[sample] += 1
-        block = _blocks.get(key := (*sample, ranks[sample]))
+        key = (*sample, ranks[sample])
+        block = _blocks.get(key)
         if block is None or block.data != piece:
             block = _blocks[key] = Block(piece)
         yield block
 
 
 def joined(pieces: Iterable[Any]) -> Iterator[Any]:
-    """Yield a stream in few pieces. Long ones stay as they are."""
-    others = [each.data if isinstance(each, Block) else each for each in pieces]
-    last = [others.pop()] if len(others) > _FEW_FRAMES else []  # it differs between tasks, and the rest may not
-    run: list[bytes] = []
+    """Yield a stream in fewer pieces, by joining short neighbours.
+
+    A piece of ``SHARED_BYTES`` or more is not copied.
+    """
+    plain_pieces = [piece.data if isinstance(piece, Block) else piece for piece in pieces]
+    # The last piece usually differs between tasks. Keeping it apart lets the joined parts before it be equal.
+    last = [plain_pieces.pop()] if len(plain_pieces) > _FEW_FRAMES else []
+    short_pieces: list[bytes] = []
     size = 0
-    for piece in others:
-        if run and (len(piece) >= SHARED_BYTES or size >= _JOINED_BYTES):
-            yield b"".join(run)
-            run = []
+    for piece in plain_pieces:
+        if short_pieces and (len(piece) >= SHARED_BYTES or size >= _JOINED_BYTES):
+            yield b"".join(short_pieces)
+            short_pieces = []
             size = 0
         if len(piece) >= SHARED_BYTES:
             yield piece
         else:
-            run.append(piece)
+            short_pieces.append(piece)
             size += len(piece)
-    if run:
-        yield b"".join(run)
+    if short_pieces:
+        yield b"".join(short_pieces)
     yield from last
 
 

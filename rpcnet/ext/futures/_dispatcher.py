@@ -139,7 +139,9 @@ class Dispatcher:
     """Runs groups of tasks on the workers of a client from ``start_workers``, and closes the client at the end."""
 
     def __init__(self, cluster: ClusterClient, options: Options, files: ProjectFiles, roster: Roster) -> None:
-        self.uses_files, self.keeps_globals = options.uses_files, options.keeps_globals
+        self.uses_files = options.uses_files
+        """Whether long buffers reach the workers as files in memory; see ``_files.py``."""
+        self.keeps_globals = options.keeps_globals
         self.advisor = Advisor(keeps_globals=options.keeps_globals)
         self.remembered = RememberedFunctions()
         self.workers = options.workers
@@ -228,15 +230,19 @@ class Dispatcher:
             self.check_open()
         is_over = self._over.is_set()
         states = {name: entry.state for name, entry in self._roster.hosts.items()}
-        hosts = (states | dict.fromkeys(self._files.left_out(), HostState.LEFT_OUT)).items()
+        states |= dict.fromkeys(self._files.left_out(), HostState.LEFT_OUT)
+        hosts = {name: "stopped" if is_over and state.is_expected else state.value for name, state in states.items()}
         with self._lock:
+            queued = sum(group.count_waiting() for group in self._queue)
+            held = sum(map(len, self._held.values()))
+            in_calls = sum(len(chunk.tasks) for chunk in self._calls.values())
+            in_parcels = sum(len(parcel.tasks) for parcel in self._parcels)
             return ExecutorStatistics(
-                waiting=sum(group.count_waiting() for group in self._queue) + sum(map(len, self._held.values())),
-                running=sum(len(chunk.tasks) for chunk in self._calls.values())
-                + sum(len(parcel.tasks) for parcel in self._parcels),
+                waiting=queued + held,
+                running=in_calls + in_parcels,
                 finished=self._finished,
                 failed=self._failed,
-                hosts={name: "stopped" if is_over and state.is_expected else state.value for name, state in hosts},
+                hosts=hosts,
             )
 
     def add(self, group: Group, tasks: list[Task]) -> None:
@@ -407,7 +413,8 @@ class Dispatcher:
             self.broken = error
             self._is_closing = True
             self._release_held()
-            lost = [(group, group.waiting) for group in self._queue] + [chunk[:2] for chunk in self._calls.values()]
+            lost = [(group, group.waiting) for group in self._queue]
+            lost += [(chunk.group, chunk.tasks) for chunk in self._calls.values()]
             lost += [(parcel.group, parcel.tasks) for parcel in self._parcels]
             for group in self._queue:
                 group.waiting = []
@@ -442,33 +449,44 @@ class Dispatcher:
     def _has_room(self, group: Group) -> bool:
         """Return whether the next chunk of a group may be taken now."""
         if self._hosts.are_all_away():
-            return not group.count_waiting()  # a cancelled future only has to leave the queue
-        if (far_ahead := self._far_ahead()) and self._hosts.running() <= far_ahead | self._hosts.left_out:
-            return False
+            return not group.count_waiting()  # A cancelled future needs no host. It only has to leave the queue.
+        far_ahead = self._far_ahead()
+        if far_ahead and self._hosts.running() <= far_ahead | self._hosts.left_out:
+            return False  # Every usable host has to wait for the mirror.
         is_large = group.waiting[0].arguments.size >= _LARGE_CALL
-        extra = 0 if is_large else min(len(self._second_runs), max(_EXTRA_SECOND_RUNS, self.workers))
-        return len(self._calls) - extra < self.workers * (2 if is_large or self._are_calls_short else 1)
+        uncounted_calls = 0 if is_large else min(len(self._second_runs), max(_EXTRA_SECOND_RUNS, self.workers))
+        calls_per_worker = 2 if is_large or self._are_calls_short else 1
+        return len(self._calls) - uncounted_calls < self.workers * calls_per_worker
 
     def _send(self, chunk: _Chunk) -> None:
         """Start the call of a chunk. If that is not possible, hold its tasks or end them."""
         group, tasks, *_ = chunk
-        if not ((self._files.mirror is None or self._has_files(chunk)) and group.start()):
+        if self._files.mirror is not None and not self._has_files(chunk):
             return
+        if not group.start():
+            return  # The future was cancelled.
+
+        # Choose the hosts that the call must avoid.
         chunk = chunk._replace(hosts=self._roster.hosts)
         avoided = self._hosts.avoided_by(group, tasks[0])
-        first = tasks[0].first_run
-        if avoided is None and first is not None:
-            self.note_failure(group, first.summary, first.host)
-            self._finish(chunk, {tasks[0].position: first.error})
+        first_run = tasks[0].first_run
+        if avoided is None and first_run is not None:
+            # There is no host for the second run, so the error of the first run stands.
+            self.note_failure(group, first_run.summary, first_run.host)
+            self._finish(chunk, {tasks[0].position: first_run.error})
             return
         avoided = (avoided or frozenset()) | self._hosts.left_out
         if avoided and self._hosts.running() <= avoided:
             self._hold(group, tasks)
             return
-        if (far_ahead := self._far_ahead()) and self._hosts.running() - avoided - far_ahead:
+        far_ahead = self._far_ahead()
+        if far_ahead and self._hosts.running() - avoided - far_ahead:  # Only if some other host remains.
             avoided |= far_ahead
         if len(self._roster.hosts) > 1:
-            chunk = chunk._replace(avoided=avoided, verdict=Verdict(first and first.verdict))
+            earlier_verdict = None if first_run is None else first_run.verdict
+            chunk = chunk._replace(avoided=avoided, verdict=Verdict(earlier_verdict))
+
+        # Build the call, and give it to the client's thread.
         try:
             chunk = chunk._replace(tasks=[task.for_sending(in_files=self.uses_files) for task in tasks])
             job = self._call(chunk)
@@ -486,7 +504,7 @@ class Dispatcher:
         job.on_end = partial(self._ended.append, job)
         with self._lock:
             self._calls[job] = chunk
-        if first is not None:
+        if first_run is not None:
             self._second_runs.add(job)
         job.bridge.submit(job)
 
@@ -585,10 +603,10 @@ class Dispatcher:
             return self._taken(chunk, node.name, results, reply.files), rest
 
         stage, failure = reply.failed
-        is_suspect = self._idempotent and stage is Stage.RUNNING and failure.may_be_of_host
-        self._judge(chunk, has_failed=is_suspect if stage is Stage.RUNNING else None)
-        if (again := self._after_refusal(group, task, node, stage, failure)) is not None:
-            return self._taken(chunk, node.name, results[:-1], reply.files), [again, *rest]
+        may_be_fault_of_host = self._idempotent and stage is Stage.RUNNING and failure.may_be_of_host
+        self._judge(chunk, has_failed=may_be_fault_of_host if stage is Stage.RUNNING else None)
+        if (retry := self._after_refusal(group, task, node, stage, failure)) is not None:
+            return self._taken(chunk, node.name, results[:-1], reply.files), [retry, *rest]
         if stage in _INITIALIZER:
             self._break_for_initializer(failure, results[-1], node.name)
             return {}, []
@@ -596,20 +614,20 @@ class Dispatcher:
         # The exception becomes the outcome of the task, unless the task gets a second run.
         error = partial(failure.error, results[-1], _machine(node.name))
         outcomes = self._taken(chunk, node.name, [*results[:-1], error], reply.files)
-        self._hosts.note_failure(node.name, failure.summary, needs_proof=is_suspect)
-        if is_suspect and self._may_repeat(chunk) and not group.is_cancelled:
-            first = FirstRun(node.name, failure.summary, outcomes.pop(task.position), chunk.verdict)
-            rest.append(task._replace(refused_by=task.refused_by | {node.name}, is_alone=True, first_run=first))
+        self._hosts.note_failure(node.name, failure.summary, needs_proof=may_be_fault_of_host)
+        if may_be_fault_of_host and self._may_repeat(chunk) and not group.is_cancelled:
+            first_run = FirstRun(node.name, failure.summary, outcomes.pop(task.position), chunk.verdict)
+            rest.append(task._replace(refused_by=task.refused_by | {node.name}, is_alone=True, first_run=first_run))
         else:
             self.note_failure(group, failure.summary, node.name)
         return outcomes, rest
 
     def _taken(
-        self, chunk: _Chunk, host: str, first: Sequence[Outcome], files: FileReport | None
+        self, chunk: _Chunk, host: str, in_order: Sequence[Outcome], files: FileReport | None
     ) -> dict[int, Outcome]:
-        """Return the outcomes of the first tasks of a chunk by position, and credit their host."""
-        outcomes = {task.position: outcome for task, outcome in zip(chunk.tasks, first, strict=False)}
-        if first and isinstance(first[0], Pickle):
+        """Return the outcomes of the first tasks of a chunk by position, and record their host's success and files."""
+        outcomes = {task.position: outcome for task, outcome in zip(chunk.tasks, in_order, strict=False)}
+        if in_order and isinstance(in_order[0], Pickle):
             self._hosts.note_result(host, chunk.tasks[0])
         if files is not None:
             self._files.take_report(files, outcomes)
@@ -621,8 +639,9 @@ class Dispatcher:
             self._bridge.run_soon(partial(chunk.verdict.give, has_failed=has_failed))
 
     def _learn(self, chunk: _Chunk, reply: Reply, results: list[Pickle]) -> None:
-        """Take all that a reply tells beside its outcomes."""
-        group, function = chunk.group, chunk.function
+        """Use the measurements and reports in a reply, for the size of later chunks and for warnings."""
+        group = chunk.group
+        function = chunk.function
         if reply.failed is not None and reply.failed[0] is Stage.FINDING_FUNCTION:
             return
         if reply.failed is not None and reply.failed[0] is Stage.LOADING_FUNCTION:
@@ -640,7 +659,10 @@ class Dispatcher:
         self.advisor.check_files([*function.pickles, chunk.tasks[-1].arguments])
 
     def _after_loss(self, chunk: _Chunk, error: RpcNetError) -> _Sorted:
-        (group, tasks, *_), (host, cause), hosts = chunk, _cause_of(error), self._roster.hosts
+        """Sort out a chunk whose call has ended with an error of rpcnet, so that nothing is known about its tasks."""
+        group, tasks, *_ = chunk
+        host, cause = _cause_of(error)
+        hosts = self._roster.hosts
         never_ran = isinstance(error, NoWorkers) or (isinstance(error, StatusError) and error.never_ran)
         if never_ran and (self._hosts.are_all_away() or self._roster.hosts is not chunk.hosts):
             return {}, tasks  # A host is expected, or the hosts have changed. So a later call may succeed.
@@ -662,15 +684,16 @@ class Dispatcher:
         # The suspect is the first task without a result. If the results were not recorded, all tasks are suspects.
         end = len(tasks) if remains.results is None else len(outcomes) + 1
         suspects = tasks[len(outcomes) : end]
-        rest = tasks[end:]
+        not_started = tasks[end:]
         if remains.hung_at is not None and len(suspects) == 1:
             error = partial(timeout_error, self._options.task_timeout, _machine(host), remains.hung_at)
-            self._hosts.note_failure(host, summary := summary_of(error()))
+            summary = summary_of(error())
+            self._hosts.note_failure(host, summary)
             self.note_failure(group, summary, host)
-            return outcomes | {suspects[0].position: error}, rest
+            return outcomes | {suspects[0].position: error}, not_started
         if self._idempotent and len(tasks) > 1:
-            return outcomes, [task._replace(is_alone=True) for task in suspects] + rest
-        return outcomes | self._lose(group, suspects, host, remains.cause, is_crash=True), rest
+            return outcomes, [task._replace(is_alone=True) for task in suspects] + not_started
+        return outcomes | self._lose(group, suspects, host, remains.cause, is_crash=True), not_started
 
     def _lose(
         self, group: Group, tasks: list[Task], host: str | None, cause: str, *, is_crash: bool = False
@@ -704,9 +727,13 @@ class Dispatcher:
             has_chance = stage in LOADING and (task.first_run is not None or self._hosts.expects_other_than(avoided))
         if not has_chance:
             return None
-        text = "%s cannot load a task, which goes to another host: %s"
-        text = "the initializer has failed on %s, which gets no tasks: %s" if stage is Stage.INITIALIZING else text
-        text += f"; {INSTALL}" * failure.summary.startswith(ModuleNotFoundError.__name__)
+
+        if stage is Stage.INITIALIZING:
+            text = "the initializer has failed on %s, which gets no tasks: %s"
+        else:
+            text = "%s cannot load a task, which goes to another host: %s"
+        if failure.summary.startswith(ModuleNotFoundError.__name__):
+            text += f"; {INSTALL}"
         self.advisor.warn((node.name, failure.summary), text, node.name, failure.summary)
         if stage is Stage.LOADING_FUNCTION:
             group.refused_by |= {node.name}

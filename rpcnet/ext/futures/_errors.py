@@ -101,16 +101,19 @@ def failure_of(error: BaseException, pickler: ResultPickler) -> tuple[Failure, P
 
     # First choice: the ordinary pickle. It calls the constructor with `args`, which may give a different exception.
     with suppress(Exception):
-        copy = (pickled := pickler.pickled(error)).load(copies=True)
-        if summary_of(copy) == failure.summary:  # pickle calls the constructor with `args`, which it may not expect
+        pickled = pickler.pickled(error)
+        copy = pickled.load(copies=True)
+        if summary_of(copy) == failure.summary:
             return failure, pickled
 
     # Second choice: the same class without its constructor, with those attributes that can be pickled.
     state = {name: value for name, value in vars(error).items() if _survives(value, pickler)}
     with suppress(Exception):
         base, args = _builtin_form(error)
-        kept = _Rebuilt(type(error), base, args if _survives(args, pickler) else (str(error),), state)
-        str((pickled := pickler.pickled(kept)).load(copies=True))
+        if not _survives(args, pickler):
+            args = (str(error),)
+        pickled = pickler.pickled(_Rebuilt(type(error), base, args, state))
+        str(pickled.load(copies=True))  # `__str__` may need an attribute that was left out.
         return failure, pickled
 
     # Last resort: only the text.

@@ -125,7 +125,8 @@ class ClusterExecutor(Executor):
         self._max_tasks_per_child = _checked_count("max_tasks_per_child", max_tasks_per_child)
         _check_not_exiting()
         task_timeout = _checked_timeout(task_timeout)
-        grant = Grant(_pickled_initializer(initializer, initargs, contents := Contents()), task_timeout)
+        contents = Contents()
+        grant = Grant(_pickled_initializer(initializer, initargs, contents), task_timeout)
         self._latest_long_task: Callable[[], Submission | None] = lambda: None
         """A weak reference to the latest task with a long pickle, whose values the next task may repeat."""
 
@@ -133,9 +134,11 @@ class ClusterExecutor(Executor):
         project = Project("/") if hosts is None else find_project(mirror, exclude, translate_text=translate_text)
         files = ProjectFiles(project, idempotent=idempotent)
         roster = Roster()
-        sent = {"install": install, "include": include, "exclude": project.exclude, "mirror": files.mirror}
+        for_hosts = {"install": install, "include": include, "exclude": project.exclude, "mirror": files.mirror}
         with files.abandoned_on_error():
-            cluster = self._start_workers(max_workers, grant, Variables(env), hosts, {**sent, "roster": roster})
+            cluster = self._start_workers(max_workers, grant, Variables(env), hosts, {**for_hosts, "roster": roster})
+
+        # Start the dispatcher, which closes the client from then on.
         try:
             with files.abandoned_on_error():
                 from ._dispatcher import Dispatcher, Options  # noqa: PLC0415 - see the top of this file
@@ -252,7 +255,8 @@ class ClusterExecutor(Executor):
             self._dispatcher.note_failure(group, summary_of(error))
             future.set_exception(error)
         else:
-            group.size, group.pickling_seconds = pickled.size, time.perf_counter() - begun
+            group.size = pickled.size
+            group.pickling_seconds = time.perf_counter() - begun
             group.settings = self._dispatcher.advisor.check_modules(group.contents)
             self._dispatcher.add(group, [Task(0, pickled)])
         return group
@@ -274,12 +278,14 @@ class ClusterExecutor(Executor):
             pickler, pickled = dispatcher.remembered.pickled(
                 fn, ordered, group.contents, in_files=dispatcher.uses_files
             )
-            group.function, group.contents = pickler.result, pickler.contents
+            group.function = pickler.result
+            group.contents = pickler.contents
             check_size(pickled.size + group.function.size)
         else:
             pickled = TaskPickler(group.contents, in_files=dispatcher.uses_files).captured(ordered)
         if pickled.has_long_stream:
-            group.repeats, self._latest_long_task = Repeats(task), weakref.ref(group)
+            group.repeats = Repeats(task)
+            self._latest_long_task = weakref.ref(group)
         return pickled
 
     def map(

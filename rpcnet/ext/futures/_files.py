@@ -75,13 +75,14 @@ class FileAddress(NamedTuple):
         """
         if sys.platform != "linux":
             raise NotImplementedError
-        found = os.open(f"/proc/{self.pid}/fd/{self.descriptor}", O_PATH)  # opening a pipe could block
+        # The descriptor may belong to a pipe by now, and opening a pipe could block. `O_PATH` only locates the file.
+        located = os.open(f"/proc/{self.pid}/fd/{self.descriptor}", O_PATH)
         try:
-            if _identity(found) != self.identity:
+            if _identity(located) != self.identity:
                 raise FileNotFoundError("the script has closed the file")
-            return os.open(f"/proc/self/fd/{found}", flags)
+            return os.open(f"/proc/self/fd/{located}", flags)
         finally:
-            os.close(found)
+            os.close(located)
 
 
 class BufferFile:
@@ -125,17 +126,20 @@ class OpenFile:
             raise OSError("no descriptor is left")
         descriptor = os.open(path, os.O_RDONLY)
         weakref.finalize(self, os.close, descriptor).atexit = False
-        self.path, self.address = path, FileAddress.of(descriptor)
+        self.path = path
+        self.address = FileAddress.of(descriptor)
         self.modified = os.fstat(descriptor).st_mtime_ns
         _holders.add(self)
 
     @classmethod
     def at(cls, path: str, inode: int) -> OpenFile:
-        """Return the file with a path, or raise ``OSError`` if that has another inode by now."""
-        file = _by_path.get(key := (os.getpid(), path, inode))
+        """Return the open file for a path, or raise ``OSError`` if the path no longer leads to ``inode``."""
+        key = os.getpid(), path, inode
+        file = _by_path.get(key)
         if file is None or file.has_changed():
             file = _by_path[key] = cls(path)
-        if file.address.identity[1] != inode:
+        _, actual_inode = file.address.identity
+        if actual_inode != inode:
             raise FileNotFoundError(path)
         return file
 
@@ -148,7 +152,8 @@ class FileRange:
     """A buffer that is a part of an :class:`OpenFile`, and is not copied while its task waits."""
 
     def __init__(self, file: OpenFile, offset: int, size: int) -> None:
-        self.file, self.address = file, file.address._replace(span=(offset, size))
+        self.file = file
+        self.address = file.address._replace(span=(offset, size))
         self._offset = offset
         self._size = size
 
@@ -182,13 +187,17 @@ class Original:
         self._file: tuple[int, int, int] | None = None
         """The descriptor, the offset and the size."""
         if not isinstance(place, FileAddress):
-            self._memory, self._part = place, part_behind(memoryview(place)) if maps else None
-            self._file = None if self._part is None else (self._part.descriptor, 0, len(place))
+            self._memory = place
+            self._part = part_behind(memoryview(place)) if maps else None
+            if self._part is not None:
+                self._file = self._part.descriptor, 0, len(place)
         elif place.span is None and not has_spare_descriptors():
             self._memory = place.mapped()
         else:
-            weakref.finalize(self, os.close, descriptor := place.open(os.O_RDONLY))
-            self._file = descriptor, *(place.span or (0, os.fstat(descriptor).st_size))
+            descriptor = place.open(os.O_RDONLY)
+            weakref.finalize(self, os.close, descriptor)
+            offset, size = place.span or (0, os.fstat(descriptor).st_size)
+            self._file = descriptor, offset, size
         self.size = len(self._memory or b"") if self._file is None else self._file[2]
         self.copied_bytes = self.size if self._file is None else 0
         """How many bytes each private copy costs."""
@@ -214,14 +223,14 @@ def _map_privately(descriptor: int, offset: int, size: int) -> memoryview:
         raise OSError("the file of a memmap has been truncated")
     if len(_mapped) % _COLLECT_AFTER == _COLLECT_AFTER - 1:
         gc.collect()
-    before = offset % mmap.PAGESIZE
+    padding = offset % mmap.PAGESIZE  # A mapping must begin at the start of a page.
     access = mmap.PROT_READ | mmap.PROT_WRITE
     flags = mmap.MAP_PRIVATE | _NO_RESERVE
-    start = _libc().mmap(None, before + size, access, flags, descriptor, offset - before)
+    start = _libc().mmap(None, padding + size, access, flags, descriptor, offset - padding)
     if start == ctypes.c_void_p(-1).value:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    memory = _array_type(size).from_address(start + before)
-    _mapped[start] = weakref.ref(memory, partial(_unmap, start, before + size))
+    memory = _array_type(size).from_address(start + padding)
+    _mapped[start] = weakref.ref(memory, partial(_unmap, start, padding + size))
     return memoryview(memory).cast("B")
 
 
@@ -251,17 +260,19 @@ def file_of(memory: memoryview) -> BufferFile | None:
     """Return a new or existing file with the present content of a long buffer, or None if no file can be created."""
     if sys.platform != "linux":
         return None
-    key = os.getpid(), len(memory), memory[:: len(memory) // _SAMPLES | 1].tobytes()
+    odd_step = len(memory) // _SAMPLES | 1
+    key = os.getpid(), len(memory), memory[::odd_step].tobytes()
     try:
-        if (found := _by_sample.get(key)) is not None and found.equals(memory):
-            return found
+        existing = _by_sample.get(key)
+        if existing is not None and existing.equals(memory):
+            return existing
         if not _has_room():
             return None
-        made = _by_sample[key] = BufferFile(memory)
+        new_file = _by_sample[key] = BufferFile(memory)
     except OSError:
         return None
-    _holders.add(made)
-    return made
+    _holders.add(new_file)
+    return new_file
 
 
 @cache

@@ -149,7 +149,8 @@ class Group:
         """Remove and return the tasks of the next chunk: the first task, and others submitted before ``before``."""
         count = self._count(workers)
         room = _CHUNK_BYTES if self._chunksize is None else _MAX_CHUNK_BYTES
-        tasks = [first := heapq.heappop(self.waiting)]
+        first = heapq.heappop(self.waiting)
+        tasks = [first]
         room -= first.arguments.size
         while len(tasks) < count and self.waiting and not first.is_alone and self.waiting[0].submitted_at < before:
             following = self.waiting[0]
@@ -165,8 +166,10 @@ class Group:
             return self._chunksize
         if self._copied_bytes > _MAX_COPIED_BYTES:
             return 1
-        in_time = round(chunk_seconds(workers) / self._task_seconds)
-        return min(in_time, int(_CHUNK_BYTES / self._result_bytes), -(-len(self.waiting) // workers), _MAX_TASKS)
+        by_time = round(chunk_seconds(workers) / self._task_seconds)
+        by_result_size = int(_CHUNK_BYTES / self._result_bytes)
+        share_of_one_worker = math.ceil(len(self.waiting) / workers)
+        return min(by_time, by_result_size, share_of_one_worker, _MAX_TASKS)
 
     def measure(self, reply: Reply, results: list[Pickle]) -> None:
         """Learn from a chunk how long the tasks take, and how large their results are."""

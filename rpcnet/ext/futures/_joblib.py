@@ -57,7 +57,10 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self.parallel: Any = None
         self._submit = submit
         self._dispatcher = dispatcher
-        self._n_jobs = self._asked_n_jobs = 1
+        self._n_jobs = 1
+        """How many batches may run concurrently."""
+        self._asked_n_jobs = 1
+        """The ``n_jobs`` of the ``Parallel`` object, which may be negative."""
         self._call = Batch()
         """Identifies the current call of the ``Parallel`` object. It has nothing to do with joblib's batches."""
         self._latest_seconds: float | None = None
@@ -114,7 +117,11 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             self._callbacks.submit(self._use_all_workers)
 
     def _use_all_workers(self) -> None:
-        if not (self._running and (more := self.effective_n_jobs(self._asked_n_jobs) - self._n_jobs)):
+        """Run more batches concurrently if the executor has gained workers during the current call."""
+        if not self._running:
+            return
+        more = self.effective_n_jobs(self._asked_n_jobs) - self._n_jobs
+        if not more:
             return
         self._n_jobs += more
         self._start_batches()
@@ -132,11 +139,15 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         joblib calls this just before it takes the first batch from its queue of prepared batches.
         """
         size: int = super().compute_batch_size()
-        if isinstance(ready := getattr(self.parallel, "_ready_batches", None), Queue):  # joblib takes its first next
-            with ready.mutex:  # another thread that finds it empty would conclude that there are no further jobs
+        ready = getattr(self.parallel, "_ready_batches", None)
+        if isinstance(ready, Queue):
+            with ready.mutex:  # Another thread that found the queue empty would conclude that no jobs are left.
                 batches = ready.queue
-                if batches and (count := min(len(batches) // self._n_jobs, size // len(batches[0]))) > 1:
-                    batches.appendleft(_MergedBatch([batches.popleft() for _ in range(count)]))
+                if batches:
+                    share_of_one_worker = len(batches) // self._n_jobs
+                    count = min(share_of_one_worker, size // len(batches[0]))
+                    if count > 1:
+                        batches.appendleft(_MergedBatch([batches.popleft() for _ in range(count)]))
         return size
 
     def submit(self, func: object, callback: Callback | None = None) -> Future[Any]:
@@ -212,11 +223,13 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     def _next_batch(self) -> tuple[Future[Any], object] | None:
         """Move the first waiting batch to ``_running``, and return it with its future; None if no batch may start."""
         with self._lock:
-            if not self._waiting or len(self._running) >= self._n_jobs < self._dispatcher.workers:
+            # If `n_jobs` covers all workers, the executor's own limit is enough.
+            is_at_limit = len(self._running) >= self._n_jobs and self._n_jobs < self._dispatcher.workers
+            if not self._waiting or is_at_limit:
                 return None
-            batch = self._waiting.popleft()
-            self._running[batch[0]] = None
-            return batch
+            future, function = self._waiting.popleft()
+            self._running[future] = None
+            return future, function
 
 
 def _copy_generators(batch: Any) -> None:
@@ -228,22 +241,32 @@ def _copy_generators(batch: Any) -> None:
 
 
 def _for_kept_function(batch: Any) -> tuple[object, tuple[object, ...]]:
-    """Return a function and arguments that run a batch. If its jobs have one function, the workers can keep that."""
-    batches = [copy.copy(each) for each in (batch.batches if isinstance(batch, _MergedBatch) else [batch])]
-    functions = [job[0] for each in batches for job in getattr(each, "items", ())]
-    if not functions or not all(_is_same(each, functions[0]) for each in functions):
+    """Return a function and arguments that run a batch with ``keep_globals``.
+
+    A job is a tuple ``(function, args, kwargs)``. If all jobs have the same function, it is taken out of the jobs, and
+    becomes a part of the task's function. Only then can the workers keep it.
+    """
+    parts = batch.batches if isinstance(batch, _MergedBatch) else [batch]
+    batches = [copy.copy(part) for part in parts]
+    functions = [job[0] for part in batches for job in getattr(part, "items", ())]
+    if not functions or not all(_is_same(function, functions[0]) for function in functions):
         return operator.call, (batch,)
-    for each in batches:
-        each.items = [job[1:] for job in each.items]
+    for part in batches:
+        part.items = [job[1:] for job in part.items]
     return partial(_run_with, functions[0]), (batches,)
 
 
-def _is_same(one: object, other: object) -> bool:
-    """Compare functions, of which ``delayed(model.predict)`` and ``delayed(partial(...))`` make one for each job."""
-    if type(one) is partial and type(other) is partial:
-        ones, others = ([each.func, *each.args, *each.keywords.values()] for each in (one, other))
-        return (len(ones), [*one.keywords]) == (len(others), [*other.keywords]) and all(map(_is_same, ones, others))
-    return one is other or (type(one) is type(other) is MethodType and one == other)
+def _is_same(left: object, right: object) -> bool:
+    """Return whether two callables consist of the same objects.
+
+    ``delayed(model.predict)`` and ``delayed(partial(...))`` create a new bound method or ``partial`` for each job.
+    """
+    if type(left) is partial and type(right) is partial:
+        left_parts = [left.func, *left.args, *left.keywords.values()]
+        right_parts = [right.func, *right.args, *right.keywords.values()]
+        have_same_shape = len(left_parts) == len(right_parts) and list(left.keywords) == list(right.keywords)
+        return have_same_shape and all(map(_is_same, left_parts, right_parts))
+    return left is right or (type(left) is type(right) is MethodType and left == right)
 
 
 def _run_with(function: object, batches: list[Any]) -> list[object]:

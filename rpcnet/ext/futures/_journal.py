@@ -108,16 +108,19 @@ class Remains(NamedTuple):
         if len(response[0]):
             return None
         content = bytes(response[2])
+        file = io.BytesIO(content)
         results = None
-        end = 0
-        if (file := io.BytesIO(content)).read(len(_BEGUN)) == _BEGUN:
+        end = 0  # Where the results end.
+        if file.read(len(_BEGUN)) == _BEGUN:
             results = list[Pickle]()
-            with suppress(EOFError, pickle.UnpicklingError):  # a crash may have cut off the last one
-                while content.startswith(pickle.PROTO, end := file.tell()):
+            end = file.tell()
+            with suppress(EOFError, pickle.UnpicklingError):  # A crash may have cut off the last result.
+                while content.startswith(pickle.PROTO, end):
                     results.append(Pickle(*pickle.load(file)))  # noqa: S301 - from the program's own worker
-        return cls(
-            str(response[1], "utf-8"), results, _stack(content[end:]) if content.startswith(TIMED_OUT, end) else None
-        )
+                    end = file.tell()
+        cause = str(response[1], "utf-8")
+        hung_at = _stack(content[end:]) if content.startswith(TIMED_OUT, end) else None
+        return cls(cause, results, hung_at)
 
 
 def _stack(dump: bytes) -> str:

@@ -56,9 +56,9 @@ class Map(Group):
         contents = Contents()
         begun = time.perf_counter()
         try:
-            make = dispatcher.remembered.pickler if dispatcher.keeps_globals else FunctionPickler
+            make_pickler = dispatcher.remembered.pickler if dispatcher.keeps_globals else FunctionPickler
             pickler = despite_annotations(
-                make, GeneratorCopies().in_function(function), contents, in_files=dispatcher.uses_files
+                make_pickler, GeneratorCopies().in_function(function), contents, in_files=dispatcher.uses_files
             )
         except Exception as error:
             explain_pickling(error, contents)
@@ -74,7 +74,10 @@ class Map(Group):
         self._items: Iterator[tuple[Any, ...]] | None = items
         """None once no further items will be taken."""
         self._buffersize = buffersize
-        self._taken = self._read = 0
+        self._taken = 0
+        """How many items have been taken, and so the position of the next task."""
+        self._read = 0
+        """How many results have been read."""
         self._outcomes: dict[int, Outcome] = {}
         """The outcomes that have not been read yet, by position."""
         self._news: SimpleQueue[None] = SimpleQueue()

@@ -59,7 +59,9 @@ class Pickle(NamedTuple):
         """Return a pickle that stays the same if the value changes."""
         if self.size < SHARED_BYTES:
             return self
-        return Pickle([*shared(self.pieces)], [_captured(each, in_file=in_files) for each in self.buffers], self.size)
+        pieces = [*shared(self.pieces)]
+        buffers = [_captured(buffer, in_file=in_files) for buffer in self.buffers]
+        return Pickle(pieces, buffers, self.size)
 
     def for_sending(self, *, in_files: bool) -> Pickle:
         """Prepare a captured pickle for :func:`pack`, with its long parts in files where possible, or all in memory."""
@@ -76,8 +78,10 @@ def _captured(memory: memoryview | FileRange, *, in_file: bool) -> Buffer | _Fil
     """Return a buffer in a form that does not change with the original value."""
     if isinstance(memory, FileRange):
         return memory
-    is_copied = in_file and not memory.readonly  # a mapped file may be larger than the memory, so it has to wait
-    return (file_of(memory) if is_copied else None) or unchanging(memory, SHARED_BYTES - 1)
+    # Read-only memory may be a mapped file that is larger than the RAM. So it is only copied when its task is sent.
+    if in_file and not memory.readonly and (file := file_of(memory)):
+        return file
+    return unchanging(memory, SHARED_BYTES - 1)
 
 
 def _in_file(buffer: Buffer | _File) -> Buffer | _File:
@@ -163,16 +167,19 @@ def unpack(
         OSError: a file that the message names cannot be opened.
     """
 
-    def found(places: list[bytes | FileAddress | int]) -> list[Buffer | FileAddress]:
+    def resolved(places: list[bytes | FileAddress | int]) -> list[Buffer | FileAddress]:
         return [parts[place] if isinstance(place, int) else place for place in places]
 
     entries, header = pickle.loads(parts[0])  # noqa: S301 - as above
-    pickles = [
-        Pickle((entry,), (), len(entry))
-        if type(entry) is bytes
-        else Pickle([*map(_memory_of, found(entry[0]))], [*map(buffer_from, found(entry[1]))], entry[2])
-        for entry in entries
-    ]
-    if paths.tree:
-        pickles = [each._replace(pieces=texts.arriving(each.pieces)) for each in pickles]
+    pickles = []
+    for entry in entries:
+        if type(entry) is bytes:
+            pickles.append(Pickle((entry,), (), len(entry)))
+        else:
+            places_of_pieces, places_of_buffers, size = entry
+            pieces = [*map(_memory_of, resolved(places_of_pieces))]
+            buffers = [*map(buffer_from, resolved(places_of_buffers))]
+            pickles.append(Pickle(pieces, buffers, size))
+    if paths.tree:  # This is a worker with a mirror of the script's files, so paths in strings may need translating.
+        pickles = [pickled._replace(pieces=texts.arriving(pickled.pieces)) for pickled in pickles]
     return pickles, header

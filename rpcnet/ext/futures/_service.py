@@ -174,7 +174,12 @@ class Tasks:
                 chunk.decimals = value
 
     def _function(self, chunk: _RunningChunk, parts: list[memoryview]) -> Copies | KeptFunction:
-        chunk.stage, digest = Stage.LOADING_FUNCTION, chunk.limits.digest
+        """Return the source from which each task gets its function.
+
+        ``parts`` is empty if the script has left it out.
+        """
+        chunk.stage = Stage.LOADING_FUNCTION
+        digest = chunk.limits.digest
         if digest is not None and (kept := self._kept.activate(digest)) is not None:
             return kept
         if not parts:
@@ -247,7 +252,8 @@ class _RunningChunk:
     def _run_task(self, source: Copies | KeptFunction, task: Pickle, supplement: tuple[int, ...] | None) -> Pickle:
         if self.decimals is not None:
             decimal.setcontext(self.decimals.copy())
-        begun, modules = time.perf_counter(), len(sys.modules)
+        begun = time.perf_counter()
+        modules = len(sys.modules)
         function, args = with_complete_classes(self._load, source, task, supplement)
         loaded = time.perf_counter()
         if len(sys.modules) == modules:  # The time of an import must not count as the cost of copying.

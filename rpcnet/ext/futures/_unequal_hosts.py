@@ -63,9 +63,9 @@ class UnequalHosts:
     def __init__(self, roster: Roster, warn: Callable[..., None], *, idempotent: bool) -> None:
         self._roster = roster
         self._warn = warn
-        self._remedy = "unless those inputs are bad, repair it or remove it from hosts=" + _IDEMPOTENT * (
-            not idempotent
-        )
+        self._remedy = "unless those inputs are bad, repair it or remove it from hosts="
+        if not idempotent:
+            self._remedy += _IDEMPOTENT
         self._records = defaultdict[str, _Record](_Record)
         self._suspects: set[str] = set()
         """The hosts with many failures in a row. A warning names them as soon as another host does better."""
@@ -83,13 +83,20 @@ class UnequalHosts:
         if not (self._uninitialized or self.left_out or group.refused_by or task.refused_by):
             return frozenset()
         unfit = self._unfit()
-        is_expected = self.expects_other_than(avoided := group.refused_by | task.refused_by | unfit)
+        avoided = group.refused_by | task.refused_by | unfit
+        is_other_expected = self.expects_other_than(avoided)
         if task.first_run is None:
-            return avoided if is_expected else unfit if self.expects_other_than(unfit) else frozenset()
-        if running := self.running() - avoided:
-            failing = {name for name in running if self._records[name].failures >= _AVOIDED_AFTER}
-            return avoided if failing == running else avoided | failing
-        if not is_expected or self._records[task.first_run.host].is_trusted:
+            # Avoid as many hosts as possible, but leave at least one.
+            if is_other_expected:
+                return avoided
+            return unfit if self.expects_other_than(unfit) else frozenset()
+
+        # This is a second run.
+        candidates = self.running() - avoided
+        if candidates:
+            failing = {name for name in candidates if self._records[name].failures >= _AVOIDED_AFTER}
+            return avoided if failing == candidates else avoided | failing
+        if not is_other_expected or self._records[task.first_run.host].is_trusted:
             return None
         text = "a task has failed on %s, and waits for another host to start: %s"
         self._warn(("waits", task.first_run.host), text, task.first_run.host, task.first_run.summary)
@@ -111,9 +118,9 @@ class UnequalHosts:
     def are_all_away(self) -> bool:
         """Return whether no host runs, but some host is expected to start."""
         hosts = self._roster.hosts.values()
-        return all(each.state is not HostState.RUNNING for each in hosts) and any(
-            each.state.is_expected for each in hosts
-        )
+        if any(entry.state is HostState.RUNNING for entry in hosts):
+            return False
+        return any(entry.state.is_expected for entry in hosts)
 
     def take_news(self) -> bool:
         """Return whether anything has changed since the last call that may end the wait of tasks without a host."""
@@ -122,7 +129,8 @@ class UnequalHosts:
         return before is not self._seen
 
     def note_failed_initializer(self, host: str, boot_id: int) -> None:
-        self._uninitialized[host], self._seen = boot_id, None
+        self._uninitialized[host] = boot_id
+        self._seen = None
 
     def note_failure(self, host: str, summary: str, *, needs_proof: bool = False) -> None:
         """Count a failed task.
@@ -131,7 +139,9 @@ class UnequalHosts:
         the host a suspect, because a successful second run gives its own warning.
         """
         record = self._records[host]
-        record.failures, record.failed_at, record.error = record.failures + 1, next(self._serial), summary
+        record.failures += 1
+        record.failed_at = next(self._serial)
+        record.error = summary
         if record.failures == 1:
             record.failing_since = record.failed_at
         if not needs_proof and record.failures >= (_NAMED_AFTER_IF_TRUSTED if record.is_trusted else _NAMED_AFTER):
@@ -150,9 +160,11 @@ class UnequalHosts:
             text = "%s has failed a task that has then succeeded on %s: %s"
             self._warn(("broken", first.host), text, first.host, host, first.summary)
         for name in self._suspects:
-            if record.failed_at < (other := self._records[name]).failing_since:
+            suspect = self._records[name]
+            # This host has not failed once during the suspect's whole series of failures.
+            if record.failed_at < suspect.failing_since:
                 text = "%s has failed %d tasks in a row while those on %s succeed, the latest with %s; %s"
-                self._warn(("broken", name), text, name, other.failures, host, other.error, self._remedy)
+                self._warn(("broken", name), text, name, suspect.failures, host, suspect.error, self._remedy)
 
 
 @lru_cache(maxsize=256)

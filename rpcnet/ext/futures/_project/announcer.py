@@ -74,7 +74,8 @@ class Announcer:
         return stamps
 
     def before_open(self, file: Any, mode: str = "r", *_: object, **__: object) -> None:
-        if mode.strip("rbt") and (path := self._path_of(file)):
+        is_for_writing = bool(mode.strip("rbt"))
+        if is_for_writing and (path := self._path_of(file)):
             self._note_birth(path)
             if "w" in mode or "x" in mode:
                 self._note(self._begun, path)

@@ -69,9 +69,16 @@ class ProjectFiles:
             raise
 
     def begin_round(self) -> Callable[[], BaseException] | None:
-        """Send the script's changes unless tasks are running. If that fails, return the outcome of waiting tasks."""
-        if self.mirror is None or self.mirror.is_in_round or not (problems := _problems_of(self.mirror.begin_round)):
+        """Begin a round unless one is running, and send the script's changes to the hosts.
+
+        Return None after success, and otherwise the outcome for the waiting tasks.
+        """
+        if self.mirror is None or self.mirror.is_in_round:
             return None
+        problems = _problems_of(self.mirror.begin_round)
+        if not problems:
+            return None
+        # If the script has cancelled its tasks and so has stopped the transfer, the shutdown must not raise this error.
         return self._error(problems, is_wanted=not self.mirror.stop_sending.is_set())
 
     def end_round(self, last: Parcel | None) -> None:
@@ -127,8 +134,9 @@ class ProjectFiles:
         """Return the outcomes of a parcel whose transfer has ended, and note the moment, for later submissions."""
         if self.mirror is None:
             return parcel.outcomes
-        others = [item for item in self._deliveries.items() if item[0] is not parcel.group.batch]
-        self._deliveries = dict([*others[-1:], (parcel.group.batch, self.mirror.ledger.now())])
+        batch = parcel.group.batch
+        of_other_batches = [(other, moment) for other, moment in self._deliveries.items() if other is not batch]
+        self._deliveries = dict([*of_other_batches[-1:], (batch, self.mirror.ledger.now())])
         if parcel.remote is None or not (problem := parcel.remote.receipt.problem):
             return parcel.outcomes
         error = self._error([problem])
@@ -145,7 +153,8 @@ class ProjectFiles:
             return lambda: equal[0]  # One failure may concern many results, of which the script only reads the first.
         if len(self._errors) >= _MAX_UNSEEN:
             log.error("%s", self._errors.pop())
-        self._errors += [error] * is_wanted
+        if is_wanted:
+            self._errors.append(error)
         return lambda: error
 
     def _unseen(self) -> list[OSError]:
@@ -159,12 +168,18 @@ class ProjectFiles:
         if self._outputs is not None and outcomes:
             self._outputs.note(report, outcomes.values())
         if note := self._strays.check(report):
-            outcomes.update({at: partial(_with_note, each, note) for at, each in outcomes.items() if callable(each)})
+            for position, outcome in outcomes.items():
+                if callable(outcome):  # It is an exception.
+                    outcomes[position] = partial(_with_note, outcome, note)
 
     def stop_sending(self, *, is_stopped: bool) -> None:
         """Interrupt the transfer for tasks that were cancelled, or allow transfers again."""
-        if self.mirror is not None:
-            (self.mirror.stop_sending.set if is_stopped else self.mirror.stop_sending.clear)()
+        if self.mirror is None:
+            return
+        if is_stopped:
+            self.mirror.stop_sending.set()
+        else:
+            self.mirror.stop_sending.clear()
 
     def abandon(self) -> None:
         """Stop the mirror without fetching the remaining outputs. The next run of the script fetches them."""

@@ -35,15 +35,21 @@ class Strays:
             return ""
         if missing.use is Use.WRITE:  # What a write can miss is its directory.
             missing = missing._replace(name=os.path.dirname(missing.name), use=Use.LOOK)
-        if not (os.path.exists(missing.name) and (problem := self._problem(report.host, missing))):
+        if not os.path.exists(missing.name):
+            return ""  # The task would have failed on the script's machine too.
+        problem = self._problem(report.host, missing)
+        if not problem:
             return ""
         self._warn(report.host, missing)  # The script may never read the exception.
         return self._text(report.host, missing, problem)
 
     def _warn(self, host: str, access: Access) -> None:
         warned = self._warned.setdefault((access.use is Use.WRITE, access.area), set())
-        is_open = len(warned) < _MAX_WARNINGS and not is_within(access.name, warned - {self._project.directory})
-        if is_open and (problem := self._problem(host, access)) and self._subject(access) not in warned:
+        is_covered = is_within(access.name, warned - {self._project.directory})
+        if is_covered or len(warned) >= _MAX_WARNINGS:
+            return
+        problem = self._problem(host, access)
+        if problem and self._subject(access) not in warned:
             warned.add(self._subject(access))
             log.warning("%s", self._text(host, access, problem))
 
@@ -64,15 +70,17 @@ class Strays:
         if access.area is Area.MIRROR:
             return ""
         if isinstance(access.found, Identity):
-            return "which stays there" * _stays_behind(access.found, identity(access.name))
+            return "which stays there" if _stays_behind(access.found, identity(access.name)) else ""
         if access.area is Area.OUTSIDE and access.use is not Use.READ and access.found is not None:
             return ""  # such as a listing of /tmp
         if access.use is Use.WRITE:
             is_harmless = access.found in (None, "no file") or self._project.excludes(access.name)
             return "" if is_harmless else f"which stays there as {access.path!r}"
         ours = fingerprint(access.name, access.use)
-        if ours in (None, access.found) or (access.found is not None and LOCKED in (ours, access.found)):
-            return ""
+        if ours in (None, access.found):
+            return ""  # The script lacks the file too, or has an equal file.
+        if access.found is not None and LOCKED in (ours, access.found):
+            return ""  # Both have the file, but it cannot be compared.
         return "which only the script's machine has" if access.found is None else "which differs from the script's"
 
     def _text(self, host: str, access: Access, problem: str) -> str:
@@ -91,7 +99,8 @@ class Strays:
             remedy = "exclude= keeps it out of mirror="
         else:
             remedy = f"with mirror=[{self._entry(access.name)!r}], hosts get the script's files, and outputs come back"
-            remedy += "; mirror=['.'] also covers those beside it" * (self._subject(access) == self._project.directory)
+            if self._subject(access) == self._project.directory:
+                remedy += "; mirror=['.'] also covers those beside it"
         return f"a task on {host} has {access.use.value} {shown}, {problem}; {remedy}"
 
 

@@ -170,16 +170,20 @@ class FileWatch:
         return FileReport(self._host.host, self._examined(accesses), missing, outputs, *texts.untranslated)
 
     def _examined(self, accesses: list[Access]) -> list[Access]:
-        mirrored = [each for each in accesses if each.area is Area.MIRROR]
-        others = [each for each in accesses if each.area is not Area.MIRROR and len(self._reported) < _MAX_REPORTED]
+        """Return the accesses to report. Those outside the mirror get a fingerprint of their file's present state."""
+        mirrored = [access for access in accesses if access.area is Area.MIRROR]
+        others = []
+        if len(self._reported) < _MAX_REPORTED:
+            others = [access for access in accesses if access.area is not Area.MIRROR]
         self._reported.update(others)
-        self._written.update(each.path for each in others if each.use is Use.WRITE)
+        self._written.update(access.path for access in others if access.use is Use.WRITE)
         chosen = [self._directory] if self._host.has_chosen_directory and not self._host.tree else []
-        return mirrored + [
-            each._replace(found=_found(each))
-            for each in others
-            if not (is_within(each.path, chosen) if each.use is Use.WRITE else each.path in self._written)
-        ]
+
+        def is_intended(access: Access) -> bool:
+            # A task may write to a working directory that the user has chosen, and read what this worker has written.
+            return is_within(access.path, chosen) if access.use is Use.WRITE else access.path in self._written
+
+        return mirrored + [access._replace(found=_found(access)) for access in others if not is_intended(access)]
 
 
 def _found(access: Access) -> object:
@@ -208,7 +212,9 @@ def _wrap_functions(watch: FileWatch) -> None:
     """Replace ``open`` and the functions of ``os`` in this process with wrappers that inform ``watch``."""
 
     def opened(file: Any, mode: str = "r", *_: object, **__: object) -> tuple[Any, Use]:
-        return file, Use.APPEND if "a" in mode else Use.WRITE if mode.strip("rbt") else Use.READ
+        if "a" in mode:
+            return file, Use.APPEND
+        return file, Use.WRITE if mode.strip("rbt") else Use.READ
 
     of_os: dict[str, _Describe] = {
         "open": lambda path, flags, *_: (path, Use.WRITE if flags & (os.O_WRONLY | os.O_RDWR) else Use.READ),

@@ -36,7 +36,8 @@ class CacheUse:
     """Observes the caches during one task. Create it just before the task, with its function and its arguments."""
 
     def __init__(self, *task: object) -> None:
-        self._task, self._globals = task, scopes.current.namespaces.get(scopes.MAIN, {})
+        self._task = task
+        self._globals = scopes.current.namespaces.get(scopes.MAIN, {})
         self._before: list[tuple[Cache, object, int]] = []
         """Each cache, with this task's copy of its function, and its number of misses before the task."""
         for cache, function in scopes.current.caches.values():
@@ -44,7 +45,9 @@ class CacheUse:
             if cache.is_lasting and cache.state is None:
                 cache.state = _state_of(function)
             self._before.append((cache, function, cache.cached.cache_info().misses))
-        self._values, self._begun = self._globals.copy(), time.perf_counter()
+        self._values = self._globals.copy()
+        """The globals before the task."""
+        self._begun = time.perf_counter()
 
     def end(self) -> list[str]:
         """Check the caches with new entries. Return the names of functions whose dropped entry may have been costly."""
@@ -88,7 +91,8 @@ class _StatePickler(Pickler):
 
     def _reduce_function(self, function: FunctionType, reduced: Any) -> Any:
         for name in scopes.initialized.get(scopes.MAIN, ()):
-            reduced[2][1]["__globals__"].pop(name, None)
+            _, slots = reduced[2]  # The state of a function, as cloudpickle reduces it.
+            slots["__globals__"].pop(name, None)
         return reduced
 
 

@@ -57,9 +57,9 @@ class Cache:
         _redirect(self.target, function)
 
     def entries(self) -> list[object]:
-        """Return objects that lead to its keys and values."""
-        own = id(self.target), id(vars(self.cached))
-        return [each for each in gc.get_referents(self.cached) if id(each) not in own]
+        """Return objects that lead to the keys and values. ``lru_cache`` only reveals them to the garbage collector."""
+        no_entries = id(self.target), id(vars(self.cached))
+        return [referent for referent in gc.get_referents(self.cached) if id(referent) not in no_entries]
 
 
 _caches: dict[int, Cache] = {}
@@ -79,7 +79,8 @@ def _find(version: Version | None, parameters: dict[str, Any]) -> Any:
     cache = _caches.pop(version.address, None)
     is_new = cache is None or cache.version != version
     if cache is None or is_new or not cache.is_lasting:
-        cache = Cache(version, cached := _find(None, parameters), cached.__wrapped__, is_lasting=is_new)
+        cached = _find(None, parameters)
+        cache = Cache(version, cached, cached.__wrapped__, is_lasting=is_new)
     _caches[version.address] = cache
     if len(_caches) > MAX_CACHES:
         del _caches[next(iter(_caches))]
@@ -94,7 +95,8 @@ def _set_state(cached: Any, state: tuple[Version | None, dict[str, Any]]) -> Non
     function = attributes["__wrapped__"]
     if version is not None:
         cache, _ = scopes.current.caches[version.address]
-        scopes.current.caches[version.address], target = (cache, function), cache.target
+        scopes.current.caches[version.address] = cache, function
+        target = cache.target
     _redirect(target, function)
     vars(cached).update(attributes)
 

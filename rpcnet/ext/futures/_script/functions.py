@@ -203,9 +203,11 @@ class FunctionPickler(TaskPickler):
         self.supplemented.add(id(definition))
 
     def comes_with(self, definition: object, others: list[object]) -> bool:
-        """Return whether an existing supplement for some of the others has a definition."""
-        supplements = self._supplements.items()
-        return any(id(definition) in each.definitions and made_for.issubset(others) for made_for, each in supplements)
+        """Return whether a supplement that was made for some of the ``others`` already contains a definition."""
+        return any(
+            id(definition) in supplement.definitions and made_for.issubset(others)
+            for made_for, supplement in self._supplements.items()
+        )
 
     def supplement_with(self, definitions: Iterable[object]) -> _Supplement | None:
         """Return an existing or new supplement that contains some definitions; None if there is no room for it."""
@@ -214,9 +216,10 @@ class FunctionPickler(TaskPickler):
             return self._supplements[wanted]
         size = sum(supplement.size for supplement in self._supplements.values())
         is_exact = len(self._supplements) < _EXACT_SUPPLEMENTS and size <= _EXACT_SUPPLEMENT_BYTES
-        for present, supplement in self._supplements.items():
+        # Reuse a supplement that has everything. While supplements are exact, it must not have unrelated classes.
+        for made_for, supplement in self._supplements.items():
             has_all = supplement.definitions.issuperset(map(id, wanted))
-            if has_all and (present <= wanted or not is_exact):
+            if has_all and (made_for <= wanted or not is_exact):
                 return supplement
         if not self._room:
             return None
@@ -234,10 +237,15 @@ class FunctionPickler(TaskPickler):
     def _shortest_supplement(self, wanted: frozenset[object]) -> tuple[Pickle, _Supplement]:
         """Pickle definitions after the function, or after an earlier supplement that has most of their data."""
         pickled, alone = self._pickle_supplement(wanted)
-        # A much larger one would make the task load data that it does not need.
-        similar = [each for each in self._supplements.values() if each.resume and 0.5 < each.size / alone.size < 1.5]
+        # A supplement of similar size probably has the same large global. A much larger supplement would make the task
+        # load data that it does not need.
+        similar = [
+            earlier
+            for earlier in self._supplements.values()
+            if earlier.resume and 0.5 < earlier.size / alone.size < 1.5
+        ]
         if similar:
-            closest = min(similar, key=lambda each: abs(each.size - alone.size))
+            closest = min(similar, key=lambda earlier: abs(earlier.size - alone.size))
             rest, continued = self._pickle_supplement(wanted, after=closest)
             if continued.size < alone.size / 2:
                 return rest, continued
@@ -290,7 +298,7 @@ class FunctionPickler(TaskPickler):
     def is_outdated(self) -> bool:
         """Return whether the script has assigned to a variable that was pickled, or has added one."""
         is_assigned = any(read() is not value for read, value in self._variables)
-        return is_assigned or any(not names.issuperset(vars(each)) for each, names in self._attributes)
+        return is_assigned or any(not names.issuperset(vars(definition)) for definition, names in self._attributes)
 
     def _append(self, pickled: Pickle) -> int:
         """Add a pickle to the result, and return its position."""
@@ -304,7 +312,7 @@ class FunctionPickler(TaskPickler):
     # --- The hooks of `TaskPickler`
 
     def _forget_values(self) -> None:
-        pass
+        """Keep the memo, so that the next pickle continues this one."""
 
     def _shares(self, namespace: Namespace) -> bool:
         return True
@@ -493,9 +501,9 @@ class _IndependentPickler(TaskPickler):
 
 
 def _is_mutable(value: object) -> bool:
-    return (
-        any(map(_is_mutable, value)) if isinstance(value, (tuple, frozenset)) else not isinstance(value, _WITHOUT_STATE)
-    )
+    if isinstance(value, (tuple, frozenset)):
+        return any(map(_is_mutable, value))
+    return not isinstance(value, _WITHOUT_STATE)
 
 
 def _owners(function: Any) -> Iterator[object]:
@@ -505,8 +513,10 @@ def _owners(function: Any) -> Iterator[object]:
             yield from _owners(part)
     elif type(function) is FunctionType:
         yield from function.__closure__ or ()
-    elif _is_mutable(owner := function.__self__ if type(function) in (MethodType, BuiltinMethodType) else function):
-        yield owner
+    else:
+        owner = function.__self__ if type(function) in (MethodType, BuiltinMethodType) else function
+        if _is_mutable(owner):
+            yield owner
 
 
 class RememberedFunctions:
@@ -522,11 +532,14 @@ class RememberedFunctions:
 
     def pickler(self, function: object, contents: Contents, *, in_files: bool) -> FunctionPickler:
         """Pickle a function as it is now."""
-        if not (owners := list(_owners(function))):
+        owners = list(_owners(function))
+        if not owners:
             return FunctionPickler(function, contents, in_files=in_files, identity=b"")
+        key = _addresses(owners)
         with self._lock:
-            known = self._identities.get(key := _addresses(owners)) or (b"%d;" % next(self._serials), owners)
-        pickler = FunctionPickler(function, contents, in_files=in_files, identity=known[0])
+            known = self._identities.get(key) or (b"%d;" % next(self._serials), owners)
+        identity, _ = known
+        pickler = FunctionPickler(function, contents, in_files=in_files, identity=identity)
         with self._lock:
             self._identities.put(key, known, pickler.result.size)
         return pickler

@@ -96,7 +96,9 @@ def _variables() -> Iterator[tuple[str, str, object]]:
     scope = scopes.initial
     owners: dict[str, Mapping[str, object]] = {scopes.MAIN: scope.namespaces.get(scopes.MAIN, {})}
     owners |= {key: vars(cls) for key, cls in scope.classes.items()}
-    owners |= {name: vars(each) for name, each in scope.named.items() if type(each) is FunctionType and "<" not in name}
+    owners |= {
+        name: vars(value) for name, value in scope.named.items() if type(value) is FunctionType and "<" not in name
+    }
     for owner, variables in owners.items():
         for name, value in list(variables.items()):
             if owner == scopes.MAIN or not (name == "_abc_impl" or name[:1] == name[-1:] == "_"):

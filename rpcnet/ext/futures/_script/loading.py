@@ -93,13 +93,16 @@ class KeptFunction:
     def __init__(self, copies: Copies) -> None:
         self._function = copies.load(copies.further_positions, is_last=True)
         self.scope = scopes.current
-        self._watched, self._classes = dict(self.scope.watched), dict(self.scope.classes)
+        self._watched = dict(self.scope.watched)
+        self._classes = dict(self.scope.classes)
         self._caches = dict(self.scope.caches)
 
     def load(self, supplements: Sequence[int], *, is_last: bool) -> Callable[..., Any]:
         """Return the function, and make its scope current, without what the arguments of earlier tasks have added."""
         scope = scopes.current = self.scope
-        scope.watched, scope.classes, scope.caches = self._watched.copy(), self._classes.copy(), self._caches.copy()
+        scope.watched = self._watched.copy()
+        scope.classes = self._classes.copy()
+        scope.caches = self._caches.copy()
         return self._function
 
 
@@ -112,8 +115,9 @@ class KeptFunctions:
         self._dropped_bytes = 0
 
     def activate(self, digest: bytes) -> KeptFunction | None:
-        """Return a function whose tasks can run now, if the worker has it."""
-        if (found := self._functions.get(digest)) is not self._active:
+        """Make a kept function the active one, and return it; or return None if the worker does not have it."""
+        found = self._functions.get(digest)
+        if found is not self._active:
             if self._active is not None:
                 self._active.scope.suspend()
             if found is not None:

@@ -67,7 +67,8 @@ def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRan
     buffer = None
     is_dense = array.flags.forc
     is_memmap = hasattr(array, "mode")
-    if len(mapping) > _pickles.MAX_BYTES and ((is_dense and not is_memmap) or array.nbytes > _pickles.MAX_BYTES):
+    is_file_too_large = len(mapping) > _pickles.MAX_BYTES
+    if is_file_too_large and ((is_dense and not is_memmap) or array.nbytes > _pickles.MAX_BYTES):
         origin = _origin(array, mapping)
         with suppress(OSError):
             buffer = stand_in(FileRange(OpenFile.at(origin.path, origin.inode), start - origin.zero, size))

@@ -60,15 +60,19 @@ def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], 
         for name in (*cls.__members__, "_new_member_"):
             attributes.pop(name, None)
         members = {name: _own_attributes(member, can_travel) for name, member in cls.__members__.items()}
-        set_state, state = _set_enum_state, (set_state, state, members)
+        state = set_state, state, members
+        set_state = _set_enum_state
     elif "__slots__" in vars(cls) and not issubclass(cls, tuple):  # NamedTuple makes its own
-        made = [name for name, value in vars(cls).items() if type(value) is MemberDescriptorType]
-        made = [name for name in made if vars(cls)[name].__name__ == name]  # the others are aliases
-        made += [name for name in ("__dict__", "__weakref__") if name in vars(cls) and name not in body]
-        body["__slots__"], attributes["__slots__"] = tuple(made), vars(cls)["__slots__"]
-        for name in made:
+        # Slots only work if they are in the body when the class is created. Python then makes their descriptors.
+        slots = [name for name, value in vars(cls).items() if type(value) is MemberDescriptorType]
+        slots = [name for name in slots if vars(cls)[name].__name__ == name]  # the others are aliases
+        slots += [name for name in ("__dict__", "__weakref__") if name in vars(cls) and name not in body]
+        body["__slots__"] = tuple(slots)
+        attributes["__slots__"] = vars(cls)["__slots__"]
+        for name in slots:
             attributes.pop(name, None)
-    if is_model := _PYDANTIC_COMPLETE in vars(cls):  # cloudpickle drops the flag if a base class has the same
+    is_model = _PYDANTIC_COMPLETE in vars(cls)
+    if is_model:  # cloudpickle drops the flag if a base class has the same value.
         attributes[_PYDANTIC_COMPLETE] = vars(cls)[_PYDANTIC_COMPLETE]
     hooks = {name: attributes[name] for name in _HOOKS if name in attributes and not issubclass(cls, enum.Enum)}
     return ReducedClass(key, (_make_model if is_model else make_class, (key, make, args)), set_state, state, hooks)
@@ -90,11 +94,11 @@ def _enum_body(cls: type[enum.Enum]) -> dict[str, Any]:
     """
     base = vars(cls)["_member_type_"]
     values = {name: member._value_ for name, member in cls.__members__.items()}
-    makers = [each for each in cls.__mro__ if "__new_member__" in vars(each) and each.__module__ != "enum"]
+    makers = [parent for parent in cls.__mro__ if "__new_member__" in vars(parent) and parent.__module__ != "enum"]
     if not makers or base not in _SIMPLE_BASES:
         return values
     members = cls.__members__.items()
-    data = {name: (values[name], base, () if base is object else base.__getnewargs__(each)) for name, each in members}
+    data = {name: (values[name], base, () if base is object else base.__getnewargs__(item)) for name, item in members}
     return {"__new__": _new_member, "__init__": _skip_init, **data}
 
 
@@ -148,14 +152,15 @@ def single_dispatch(function: Any) -> Reduced:
 
 
 def _set_dispatch_state(function: Any, state: tuple[dict[type, Any], dict[str, Any]]) -> None:
-    functools.update_wrapper(function, state[0][object], updated=())
-    vars(function).update(state[1])
-    for cls, implementation in state[0].items():
+    registry, attributes = state
+    functools.update_wrapper(function, registry[object], updated=())
+    vars(function).update(attributes)
+    for cls, implementation in registry.items():
         function.register(cls, implementation)
 
 
 def _cached_property(value: Any) -> Reduced:
-    return type(value), (value.func,), {name: each for name, each in vars(value).items() if name != "lock"}
+    return type(value), (value.func,), {name: item for name, item in vars(value).items() if name != "lock"}
 
 
 BY_TYPE: dict[type, Callable[[Any], Reduced]] = {

@@ -43,7 +43,7 @@ def kept_parts(definition: Any) -> Iterator[object]:
         yield from (definition.__closure__, definition.__defaults__, definition.__kwdefaults__)
         yield from vars(definition).values()
     elif issubclass(type(definition), type) and vars(definition).get("__module__") == scopes.MAIN:
-        if all(definition is not each for each in scopes.current.classes.values()):
+        if all(definition is not cls for cls in scopes.current.classes.values()):
             yield from (*definition.__bases__, *vars(definition).values())
     elif type(definition) is CachedFunction:
         yield definition.__wrapped__

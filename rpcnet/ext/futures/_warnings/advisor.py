@@ -62,7 +62,8 @@ class Advisor:
         for name in reloaded:
             text = "the module %s has changed since the executor started, so tasks may run its old code; %s"
             self.warn(("module", name), text, name, "create a new executor")
-        return [each for each in settings if each[:2] not in self._warned and each.module not in reloaded]
+        unwarned = [setting for setting in settings if (setting.module, setting.name) not in self._warned]
+        return [setting for setting in unwarned if setting.module not in reloaded]
 
     def check_files(self, pickles: Iterable[Pickle]) -> None:
         """Warn if the file of a large memmap has changed before its tasks ended."""
@@ -78,13 +79,19 @@ class Advisor:
 
     def check_memory(self, pickles: list[Pickle]) -> None:
         """Warn if the pickles of the waiting tasks are large, although they share what is equal."""
-        self._bytes_until_check = max(WAITING_BYTES, sum(each.size for each in pickles)) // 4
-        parts = (part for each in pickles for part in (*each.pieces, *each.buffers) if not isinstance(part, FileRange))
-        if (size := sum({id(getattr(part, "obj", part)): len(part) for part in parts}.values())) > WAITING_BYTES:
+        self._bytes_until_check = max(WAITING_BYTES, sum(pickled.size for pickled in pickles)) // 4
+        parts = (
+            part
+            for pickled in pickles
+            for part in (*pickled.pieces, *pickled.buffers)
+            if not isinstance(part, FileRange)
+        )
+        size_by_owner = {id(getattr(part, "obj", part)): len(part) for part in parts}  # Shared memory counts once.
+        size = sum(size_by_owner.values())
+        if size > WAITING_BYTES:
             text = "the copies of waiting tasks take %d MB; use map() with buffersize=, or pass the names of files%s"
-            self.warn(
-                "memory", text, size // 10**6, ", or keep_globals=True for large globals" * (not self._keeps_globals)
-            )
+            further_remedy = "" if self._keeps_globals else ", or keep_globals=True for large globals"
+            self.warn("memory", text, size // 10**6, further_remedy)
 
     def note_costs(self, contents: Contents, sizes: tuple[int, int], copy_seconds: float, run_seconds: float) -> None:
         """Add the times of some tasks, and warn if copying dominates.
@@ -134,7 +141,7 @@ class Advisor:
     def _note_generator(self, report: Advanced, contents: Contents) -> None:
         if len(self._advanced) >= _MAX_STATES:
             del self._advanced[next(iter(self._advanced))]
-        same = self._advanced.setdefault(report[:2], [])
+        same = self._advanced.setdefault((report.serial, report.before), [])
         if Advanced in self._warned or len(same) >= WATCHED_TASKS:
             return
         same.append(report)

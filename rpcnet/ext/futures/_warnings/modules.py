@@ -51,15 +51,18 @@ class Modules:
 
     def differences(self, contents: Contents) -> tuple[list[str], list[Setting]]:
         """Return the modules of some tasks that were edited and reloaded, and the variables that were changed."""
-        own = [each for each in list(contents.imported.values()) if _own_module(each)]
-        if not own:
+        imported = [value for value in list(contents.imported.values()) if _own_module(value)]
+        if not imported:
             return [], []
-        key = frozenset(map(id, own)), (code := frozenset(contents.code))
+        codes = frozenset(contents.code)
+        key = frozenset(map(id, imported)), codes
         if (uses := self._uses.get(key)) is None:
             if len(self._uses) >= _MAX_USES:
                 self._uses.clear()
-            uses = self._uses[key] = _Uses(own, {name for each in code for name in names_in(each)})
-        return [*filter(self._is_reloaded, uses.modules)], [each for each in uses.settings if not has_default(each)]
+            uses = self._uses[key] = _Uses(imported, {name for code in codes for name in names_in(code)})
+        reloaded = [name for name in uses.modules if self._is_reloaded(name)]
+        changed = [setting for setting in uses.settings if not has_default(setting)]
+        return reloaded, changed
 
     def _is_reloaded(self, name: str) -> bool:
         variables = _variables(name)
@@ -121,9 +124,10 @@ def _own_module(value: Any) -> str | None:
     """Return the module of an object, if that is neither the script nor a library."""
     kind = type(value)
     has_module = kind in (FunctionType, CachedFunction) or issubclass(kind, type)
-    name = (
-        vars(value).get("__name__") if kind is ModuleType else getattr(value if has_module else kind, "__module__", "")
-    )
+    if kind is ModuleType:
+        name = vars(value).get("__name__")
+    else:
+        name = getattr(value if has_module else kind, "__module__", "")
     file = _variables(name).get("__file__") if isinstance(name, str) and name != MAIN else None
     return name if isinstance(file, str) and not file.startswith(_LIBRARIES) and "-packages" not in file else None
 
@@ -134,11 +138,11 @@ def _literals(file: str) -> dict[str, object]:
     found: dict[str, object] = {}
     with suppress(OSError, SyntaxError, ValueError, RecursionError):
         source = Path(file).read_bytes() if Path(file).stat().st_size <= _MAX_SOURCE_BYTES else b""
-        for line in ast.parse(source, file).body:
-            if isinstance(line, (ast.Assign, ast.AnnAssign)) and line.value is not None:
-                targets = line.targets if isinstance(line, ast.Assign) else [line.target]
+        for statement in ast.parse(source, file).body:
+            if isinstance(statement, (ast.Assign, ast.AnnAssign)) and statement.value is not None:
+                targets = statement.targets if isinstance(statement, ast.Assign) else [statement.target]
                 with suppress(ValueError, TypeError):
-                    if (line.end_lineno or 0) - line.lineno < _MAX_LITERAL_LINES:
-                        value = ast.literal_eval(line.value)
-                        found |= {each.id: value for each in targets if isinstance(each, ast.Name)}
+                    if (statement.end_lineno or 0) - statement.lineno < _MAX_LITERAL_LINES:
+                        value = ast.literal_eval(statement.value)
+                        found |= {target.id: value for target in targets if isinstance(target, ast.Name)}
     return {name: value for name, value in found.items() if not (value == {} and _CACHE.search(name))}

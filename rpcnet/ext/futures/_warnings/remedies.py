@@ -62,7 +62,7 @@ def explain_missing_name(error: BaseException, summary: str, traceback: str) -> 
         or (isinstance(error, AttributeError) and (MAIN in summary or "Can't get attribute" in summary))
         or (isinstance(error, KeyError) and "globals()" in traceback)
     )
-    if is_lookup and (names := [each for each in _QUOTED.findall(summary) if each in vars(sys.modules[MAIN])]):
+    if is_lookup and (names := [name for name in _QUOTED.findall(summary) if name in vars(sys.modules[MAIN])]):
         with suppress(Exception):  # the class may be frozen
             error.add_note(
                 f"a task gets only the globals that its code names: use {names[0]} in its function, "

@@ -63,15 +63,15 @@ class UnreadFailures:
 
     def _sweep(self, *, is_final: bool) -> None:
         """Forget the failures that were read, and count those that never will be."""
-        unread = [each for each in self._open if not each.is_read]
+        unread = [failures for failures in self._open if not failures.is_read]
         self._open = []
-        for each in unread:
-            if is_final or (each.reader is not None and each.reader() is None):
-                self._machines.update(each.machines)
-                self._first = self._first or each.first
-                each.machines = {}
+        for failures in unread:
+            if is_final or (failures.reader is not None and failures.reader() is None):
+                self._machines.update(failures.machines)
+                self._first = self._first or failures.first
+                failures.machines = {}
             else:
-                self._open.append(each)
+                self._open.append(failures)
 
     def report(self, *, is_final: bool = False) -> None:
         """Log one warning, after the last task has ended."""
@@ -79,7 +79,10 @@ class UnreadFailures:
             return
         with self._lock:
             self._sweep(is_final=is_final)
-            machines, first, self._machines, self._first = self._machines, self._first, Counter(), ""
+            machines = self._machines
+            first = self._first
+            self._machines = Counter()
+            self._first = ""
             if self._open:
                 _undecided.append(self)
         if machines:

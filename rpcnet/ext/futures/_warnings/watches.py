@@ -132,7 +132,7 @@ class Watch:
         self._settings = settings
         values = list(itertools.islice((scopes.initial.watched | self._scope.watched).items(), _MAX_VALUES))
         if any(serial <= SHARED_ARRAY for serial, _ in values) and next(_array_checks) >= _CHECKED_ARRAY_TASKS:
-            values = [each for each in values if each[0] > SHARED_ARRAY]
+            values = [(serial, value) for serial, value in values if serial > SHARED_ARRAY]  # Only the generators.
         self._values = [(serial, value, _state(serial, value)) for serial, value in values]
         self._begun = time.perf_counter()
 
@@ -180,11 +180,13 @@ class _GlobalUses(NamedTuple):
 
 @lru_cache(maxsize=256)
 def _global_uses(code: CodeType) -> _GlobalUses:
-    instructions = [each for each in dis.get_instructions(code) if "ARG" not in each.opname]
+    instructions = [instruction for instruction in dis.get_instructions(code) if "ARG" not in instruction.opname]
     tested = {
         first.argval
         for first, then in itertools.pairwise(instructions)
         if first.opname == "LOAD_GLOBAL"
         and ("JUMP" in then.opname or then.opname in ("TO_BOOL", "COPY") or then.argrepr == "None")
     }
-    return _GlobalUses(tested, [each.argval for each in instructions if each.opname == "STORE_GLOBAL"])
+    return _GlobalUses(
+        tested, [instruction.argval for instruction in instructions if instruction.opname == "STORE_GLOBAL"]
+    )
