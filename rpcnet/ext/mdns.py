@@ -49,7 +49,7 @@ class _Found(ServiceListener):
     Args:
         cluster: the name of the cluster.
         own: the service name that this process announces, which is skipped.
-        on_first: called when a node has been found.
+        on_first: called whenever a node has been found, to end the wait for the first node.
     """
 
     def __init__(self, cluster: str, own: str | None, on_first: Callable[[], None]) -> None:
@@ -78,7 +78,9 @@ class _Found(ServiceListener):
 
 
 class _Listening:
-    """Runs zeroconf on a thread of its own: if trio-asyncio is imported, zeroconf's own thread would use a Trio loop.
+    """Runs zeroconf in an asyncio loop and a thread that belong to this object.
+
+    zeroconf can start a thread itself. But if trio-asyncio is imported, that thread would get a Trio loop.
 
     Args:
         interfaces: the IP addresses of the interfaces to use; empty for all.
@@ -132,6 +134,7 @@ class LocalNetwork:
         self._cluster = cluster
         self._own = () if announce is None else (announce,)
         self._about = None if announce is None else _service_of(cluster, announce)
+        """The record that this process announces, if any."""
         self._interfaces = list(interfaces)
         self._listening: _Listening | None = None
         self._has_one = trio.Event()

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 __all__ = ["RpcNetIntegration"]
 
 _REPORTED = "_rpcnet_reported"
-"""Marks a log record or an exception. A record keeps it on its way between a worker process and its node."""
+"""The attribute that marks a log record or an exception as reported. A record keeps it when a worker process forwards
+the record to its node, so that the node does not report it again."""
 
 
 class RpcNetIntegration(Integration):
@@ -55,7 +56,9 @@ def _report(record: logging.LogRecord) -> bool:
     if record.levelno >= logging.ERROR and not hasattr(record, _REPORTED) and _is_enabled():
         if record.exc_info and record.exc_info[1] is not None:
             marks = vars(record.exc_info[1])
-            if _REPORTED in marks:  # the calls of a batch share one exception, and SDK 3 would keep only the first user
+            if _REPORTED in marks:
+                # The calls of a batch share one exception. SDK 3 would drop the repeats, and report only the first
+                # user.
                 marks.pop("_handled_by_sentry", None)
             marks[_REPORTED] = True
         sentry_logging.EventHandler().emit(record)
@@ -64,7 +67,7 @@ def _report(record: logging.LogRecord) -> bool:
 
 
 def _process(event: Event, hint: Hint) -> Event | None:
-    """Name the call of an event, or drop the copy that Sentry's ``LoggingIntegration`` makes."""
+    """Add the method and the call id to an event. Return None for a duplicate from Sentry's ``LoggingIntegration``."""
     record = hint.get("log_record")
     if hasattr(record, _REPORTED):
         return None
@@ -72,9 +75,9 @@ def _process(event: Event, hint: Hint) -> Event | None:
         return event
     _hide_other_threads(event, hint)
     call = served_call.get()
-    make = call_maker.get()
-    if call is not None and make is not None:
-        event.setdefault("transaction", make(call).method)
+    make_call = call_maker.get()
+    if call is not None and make_call is not None:
+        event.setdefault("transaction", make_call(call).method)
     if record is not None and record.name == "rpcnet.rpc" and getattr(record, "call_id", ""):
         event.setdefault("transaction", record.method)
         event.setdefault("tags", {})["rpcnet.call_id"] = record.call_id

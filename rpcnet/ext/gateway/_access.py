@@ -1,15 +1,16 @@
-"""Decides who may use a gateway, before a request is read.
+"""Decides who may use a gateway, before the body of a request is read.
 
-The rules of this file:
+:class:`Guard` is ASGI middleware with three steps: it checks the source of a request (its address, ``Host`` and
+``Origin``), handles CORS, and checks the token. The rules of this file:
 
-* With a token, every request needs it, except the preflight of a browser. It is compared in constant time, and only
-  read from the ``Authorization`` header or the ``token_header``, which browsers never add by themselves.
+* If the gateway has a token, every request needs it, except the CORS preflight of a browser. The token is compared in
+  constant time. It is only read from ``Authorization`` or the ``token_header``, which browsers never add by themselves.
 * Without a token, only this machine may connect, unless the gateway is explicitly open to everyone. A request
   that a proxy has forwarded is not from this machine, whichever address its headers claim.
-* Without a token, the request must name an IP address, ``localhost`` or a listed host. Otherwise a web page could
-  reach the gateway through its own name, by pointing that name here (DNS rebinding).
-* A request from a web page of another origin is rejected unless that origin is listed. The content types are a second
-  defence: a form cannot send them, and a script needs a preflight for them.
+* Without a token, ``Host`` must be an IP address, ``localhost`` or a listed host. Otherwise a web page could reach the
+  gateway through the page's own domain, by pointing that domain at this machine (DNS rebinding).
+* A request from a web page of another origin is rejected unless that origin is listed. The content types that the
+  gateway accepts are a second defence: a form cannot send them, and a script needs a preflight for them.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ from ._docs import PAGE, page
 from ._errors import HttpError, send_in_time
 
 PERMITTED = "rpcnet.permitted"
-"""The key of an event that a server may put into the state of a request. It is set if the request passes."""
+"""A server may put an ``asyncio.Event`` under this key into ``scope["state"]``. The guard sets it if the request
+passes."""
 
 _TOKEN = re.compile(r"[!-~]{16,}")
 _NAME = r"[a-z0-9_.-]+"
@@ -53,7 +55,7 @@ def listed(setting: str, values: Iterable[str], pattern: re.Pattern[str], rule: 
     """Return the strings of a setting in lower case.
 
     Raises:
-        ConfigError: one of them does not match the pattern.
+        ConfigError: a string does not match the pattern. ``rule`` says in the message what is expected.
     """
     if isinstance(values, str):
         raise ConfigError(f"{setting} = {values!r}: must be a list of strings")
@@ -66,18 +68,21 @@ def listed(setting: str, values: Iterable[str], pattern: re.Pattern[str], rule: 
 
 def header_values(scope: Scope, name: bytes) -> list[str]:
     """Return the values of all headers of a request that have this name."""
-    return [value.decode("latin-1") for found, value in scope["headers"] if found == name]
+    return [value.decode("latin-1") for key, value in scope["headers"] if key == name]
 
 
 def own_path(scope: Scope) -> str:
-    """Return the path of a request, without the place at which the gateway is mounted."""
+    """Return the path of a request, without the prefix at which the gateway is mounted."""
     root = scope.get("root_path", "")
     path = str(scope["path"])
     return path.removeprefix(root) if path.startswith(f"{root}/") else path
 
 
 class Guard:
-    """Passes the permitted requests on to an application. Most arguments are those of ``Gateway``."""
+    """Passes the permitted requests on to ``app``, and calls ``on_refusal`` for all other requests.
+
+    The remaining arguments are the same as for ``Gateway``.
+    """
 
     def __init__(
         self,
@@ -107,14 +112,17 @@ class Guard:
         self._token_header = None if token_header is None else token_header.encode()
         headers = [*headers, *([token_header] if token_header else [])]
         self._hidden = frozenset(name.encode() for name in headers)
+        """The headers that may hold credentials, and whose values must not show in a ``repr`` of the request."""
         self._on_refusal = on_refusal
         self._digest = None if token is None else _digest(token)
+        """The digest of the token; None if the gateway has no token."""
         self._is_open = no_token
         self._origins = listed("origin", origins, _ORIGIN, "write it as browsers do, such as https://app.example.com")
         self._hosts = listed("host", hosts, re.compile(_NAME), "must be a name without a port, such as api.example.com")
         self._app = self._behind_token(app, ("GET", "POST"), (*_PROTOCOL_HEADERS, *_TRACE_HEADERS, *headers), docs=PAGE)
 
     def _behind_token(self, app: ASGIApp, methods: Sequence[str], headers: Sequence[str], docs: str | None) -> ASGIApp:
+        """Wrap an application in CORS and the check of the token. ``docs`` is the path of the page that asks for it."""
         checked = functools.partial(self._authenticate, app, docs)
         return CORSMiddleware(checked, self._origins, methods, headers) if self._origins else checked
 
@@ -133,7 +141,7 @@ class Guard:
         return guarded
 
     def __call__(self, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
-        """Answer an HTTP request."""
+        """Answer an HTTP request. Add the security headers to the response, and limit the time for sending it."""
         has_deadline = False
 
         def send_with_headers(message: Message) -> Awaitable[None]:
@@ -160,6 +168,7 @@ class Guard:
         return error.response()
 
     def _check_source(self, scope: Scope) -> HttpError | None:
+        """Return the error for a request whose address, ``Host`` or ``Origin`` is not allowed; otherwise None."""
         hosts = []
         origins = []
         is_forwarded = False
@@ -168,7 +177,7 @@ class Guard:
                 hosts.append(value)
             elif name == b"origin":
                 origins.append(value.decode("latin-1"))
-            elif name[:1] in b"fvxFVX" and _PROXY_HEADER.fullmatch(name):
+            elif name[:1] in b"fvxFVX" and _PROXY_HEADER.fullmatch(name):  # The first letter spares most the regex.
                 is_forwarded = True
         host = b",".join(hosts).decode("latin-1").lower()
         if self._digest is None:
@@ -204,6 +213,8 @@ class Guard:
             error = HttpError(Status.UNAUTHENTICATED, "the token is missing or wrong", headers=challenge)
             refusal = self._refusal(error)
             is_page = scope["method"] == "GET" and own_path(scope) == docs
+            # A browser cannot send a token when it opens the docs. So that page is the body of the 401, and asks for
+            # it.
             return (page(401, challenge) if is_page else refusal)(scope, receive, send)
         if permitted := scope.get("state", {}).get(PERMITTED):
             permitted.set()
@@ -217,8 +228,9 @@ def _digest(token: str) -> bytes:
 
 @functools.lru_cache(maxsize=16)
 def _is_own_name(host: str, listed_names: tuple[str, ...]) -> bool:
-    found = _HOST.fullmatch(host)
-    name = "" if found is None else found[1] or found[2]
+    """Return whether the value of a ``Host`` header is ``localhost``, a listed name or an IP address."""
+    match = _HOST.fullmatch(host)
+    name = "" if match is None else match[1] or match[2]  # A name or an IPv4 address, or else an IPv6 address.
     return name == "localhost" or name in listed_names or is_literal(name)
 
 

@@ -1,8 +1,11 @@
-"""The ASGI application: turns each request into one call.
+"""``Gateway``, the ASGI application that turns each HTTP request into one RPC call.
+
+A request passes the request log (``_request_log.py``) and the guard (``_access.py``), and is then routed here. A
+``POST`` for an exposed method becomes an ``Exchange`` (``_exchange.py``), which makes the call and writes the response.
 
 The rules of this file:
 
-* A method that is not exposed gets the same answer as one that does not exist.
+* A method that is not exposed gets the same response as a method that does not exist, so clients cannot discover it.
 * Every request that passes the guard counts against ``max_requests`` until it has been answered.
 """
 
@@ -60,16 +63,16 @@ class Gateway:
 
     Args:
         expose: what can be called: ``"Service"`` for all of its methods, or ``"Service.method"``.
-        token: the bearer token that every request needs, at least 16 characters. Without one, the gateway only serves
-            clients on this machine, and no requests with the headers of a proxy.
-        token_header: a header that may have the bare token instead, so that ``headers`` can list ``Authorization``.
+        token: the bearer token that every request needs, at least 16 characters. Without a token, the gateway only
+            serves clients on this machine, and no requests with the headers of a proxy.
+        token_header: a header that may carry the bare token instead, so that ``headers`` can list ``Authorization``.
         no_token: serve clients on other machines without a token, for example behind a proxy that authenticates them.
-        origins: the web pages that may call it, such as ``"https://app.example.com"``.
-        hosts: its host names besides ``localhost``; only checked if there is no token.
+        origins: the web pages that may call the gateway (CORS), such as ``"https://app.example.com"``.
+        hosts: the gateway's host names besides ``localhost``; only checked if there is no token.
         headers: the request headers that handlers get as metadata, with their names in lower case.
         trace_context: whether a valid ``traceparent``, and its ``tracestate``, become metadata too.
         log_metadata: the request headers that become fields of the gateway's log records. If ``x-request-id`` is among
-            them, a request without one gets one, and the response has it.
+            them, the gateway generates an id for a request that has none, and returns the id in the response.
         access_log: whether to log each request to the logger ``rpcnet.access``.
         limits: what clients may use; default ``GatewayLimits()``.
         json_style: ``"fastapi"`` for the JSON that FastAPI has for the same models: aliases, and members of unions
@@ -158,8 +161,8 @@ class Gateway:
 
     def workers(self) -> dict[str, int]:
         """Return how many nodes offer each exposed service, for a check of readiness; 0 outside of :meth:`serving`."""
-        found = () if self._backend.catalog is None else self._backend.catalog.workers()
-        counts = Counter(worker.service for worker in found)
+        workers = () if self._backend.catalog is None else self._backend.catalog.workers()
+        counts = Counter(worker.service for worker in workers)
         return {service: counts[service] for service in sorted(self._exposure.services)}
 
     def statistics(self) -> GatewayStatistics:
@@ -200,6 +203,7 @@ class Gateway:
         note_field("status", status.name)
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer a request that has passed the guard, turn any error into a response, and count the request."""
         request = IncomingRequest(scope, receive, self._backend.limits)
         response = OutgoingResponse(scope, send, self._spools)
         exchange = Exchange(self._backend, request, response)
@@ -212,9 +216,11 @@ class Gateway:
         except ResponseAborted:
             raise
         except Exception as error:  # noqa: BLE001 - the client gets an answer in any case
-            error = public_error(error, scope["path"])  # another variable would outlive this block, in a cycle
+            # `error` is reused, because Python deletes it after this block. Another variable would form a reference
+            # cycle.
+            error = public_error(error, scope["path"])
             status = error.status
-            if response.content_type is None:
+            if response.content_type is None:  # The response has not started yet.
                 await error.response()(scope, receive, send)
             else:
                 await response.send_late_error(error)

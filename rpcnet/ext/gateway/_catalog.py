@@ -1,16 +1,24 @@
-"""The exposed methods, as the workers of the cluster describe them.
+"""The catalog of the exposed methods, as the workers of the cluster describe them.
+
+The gateway has no code of the services. It asks each *worker* (a node that offers an exposed service) for the service's
+description, through reflection. During a rolling upgrade, workers give different descriptions, so a method can have
+several *versions*. The exchange of a request tries them in order.
+
+A current node serializes its results as JSON itself, and so leaves out the fields and secrets that its models hide. An
+*older node* runs an rpcnet that cannot do so. The gateway converts its results instead, and can hide nothing.
 
 The rules of this file:
 
 * A name that is not exposed is never looked up, and only exposed methods get a stub.
-* Each worker process is asked once for each exposed service, in the background, after the first request that sees it.
-* A reload of worker processes can change a description without any news in the cluster. So the oldest descriptions are
-  renewed for the OpenAPI document, and for a request that no version accepts. Until that succeeds, they stay in use.
-* During an upgrade a method has several versions. The highest version number comes first, then one whose nodes
-  know what models hide, then the latest to appear.
-* If nodes that know what models hide have a method, older nodes with the same version number get no requests for it.
-  Otherwise a client could reach them with arguments that the others refuse. A worker that has not described
-  itself may be such a node, so older nodes are only used when all workers of the service have.
+* Each worker is asked once for each exposed service, in the background, after the first request that sees the worker.
+* A node that reloads its worker processes can change a description without any event in the cluster. So the oldest
+  descriptions are *renewed* (fetched again) for the OpenAPI document, and for a request that no version accepts. Until
+  that succeeds, the old descriptions stay in use.
+* Versions are ordered by their version number, the highest first. Among equal numbers, current nodes come before older
+  nodes, and then the latest description to appear comes first.
+* If current nodes have a method, older nodes with the same version number get no requests for it. Otherwise a client
+  could get hidden fields, by sending arguments that only the older nodes accept. A worker that has not answered yet may
+  be a current node, so older nodes are only used once all workers of the service have described it.
 * A service without workers keeps its last descriptions, so that its methods are unavailable rather than unknown.
 """
 
@@ -48,7 +56,7 @@ class Exposure:
     """The services and methods that a gateway offers.
 
     Raises:
-        ConfigError: there is no name, or one is malformed or belongs to a built-in service.
+        ConfigError: there is no name, or a name is malformed or belongs to a built-in service.
     """
 
     def __init__(self, names: Iterable[str]) -> None:
@@ -78,9 +86,9 @@ class _Version:
 
     description: Mapping[str, Any]
     json: Mapping[str, Any] | None
-    """The description of its JSON; None if the node is too old to have one."""
+    """The description of the service's JSON; None for an older node."""
     rank: tuple[int, bool, int]
-    """Its version number, whether its nodes write JSON, and the order of appearance."""
+    """The key for sorting: the version number, whether it is from a current node, and the order of appearance."""
     methods: Mapping[str, Method]
     """The exposed methods."""
 
@@ -102,18 +110,22 @@ class Catalog:
         self._registry: rpcnet.NodeRegistry = passed(cluster.registry)  # each request reads it, and a view is slow
         self._exposure = exposure
         self._nodes: tuple[rpcnet.NodeInfo, ...] = ()
+        """The nodes at the last refresh. The registry returns the same tuple until something changes."""
         self._described: dict[_Worker, _Version] = {}
-        """The oldest first."""
+        """What each worker has answered. The next worker to be renewed comes first."""
         self._renewing: list[asyncio.Task[None]] = []
         self._renewed_at = asyncio.get_running_loop().time()
         self._asking: dict[_Worker, asyncio.Task[None]] = {}
+        """The workers that are being asked for the first time."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._retry_at: dict[_Worker, float] = {}
+        """The workers that have failed to answer, and when to ask them again."""
         self._versions: dict[str, list[_Version]] = {}
+        """The versions of each service, in the order in which to try them."""
         self._current: set[str] = set()
         """The services whose versions are those of running workers."""
         self._incomplete: set[str] = set()
-        """The services with a worker that has not described them."""
+        """The services with a worker that has not described the service yet."""
         self._slots = asyncio.Semaphore(_AT_ONCE)
         self._appearances = itertools.count()
         self._is_closed = False
@@ -124,7 +136,7 @@ class Catalog:
         return self._methods(service, method) if service in self._current else []
 
     async def versions(self, service: str, method: str, *, complete: bool = False) -> list[Method]:
-        """Return the versions of a method, the newest first; none if it does not exist.
+        """Return the versions of a method, the newest first, or an empty list if the method does not exist.
 
         Args:
             service: the name of an exposed service.
@@ -149,13 +161,18 @@ class Catalog:
         return found
 
     def _methods(self, service: str, method: str) -> list[Method]:
-        found = [version for version in self._versions[service] if method in version.methods]
-        if len(found) > 1:
-            hiding = {version.rank[0] for version in found if version.json is not None}
-            found = [version for version in found if version.json is not None or version.rank[0] not in hiding]
+        """Return the versions of a method that requests may use."""
+        versions = [version for version in self._versions[service] if method in version.methods]
+        if len(versions) > 1:
+            # Drop the versions of older nodes if current nodes have the same version number, which is `rank[0]`.
+            current_numbers = {version.rank[0] for version in versions if version.json is not None}
+            versions = [
+                version for version in versions if version.json is not None or version.rank[0] not in current_numbers
+            ]
         if service in self._incomplete:
-            found = list(itertools.takewhile(lambda version: version.json is not None, found))
-        return [version.methods[method] for version in found]
+            # Stop at the first older node, because a worker that has not answered yet may replace it.
+            versions = list(itertools.takewhile(lambda version: version.json is not None, versions))
+        return [version.methods[method] for version in versions]
 
     async def newest(self) -> list[Method]:
         """Return the newest version of every exposed method, sorted by name."""
@@ -163,16 +180,16 @@ class Catalog:
         self._refresh()
         if self._asking:
             await asyncio.wait(self._asking.values())
-        found = {
+        by_name = {  # Newer versions come later, and overwrite older versions.
             method.description.full_name: method
             for versions in self._versions.values()
             for version in reversed(versions)
             for method in version.methods.values()
         }
-        return [found[name] for name in sorted(found)]
+        return [by_name[name] for name in sorted(by_name)]
 
     def avoided(self) -> tuple[tuple[str, str, str], ...]:
-        """Return the workers that the client avoids, as in its statistics."""
+        """Return the node, the method and the reason for each worker that the gateway's client avoids."""
         client: rpcnet.ClusterClient = passed(self._cluster)
         return client.statistics().avoided
 
@@ -196,7 +213,7 @@ class Catalog:
         return [task for worker, task in self._asking.items() if worker.service == service and not task.done()]
 
     def _refresh(self) -> None:
-        """Forget the workers that are gone, and start asking the new ones."""
+        """Forget the workers that are gone. Start asking new workers, and workers whose retry is due."""
         nodes = self._registry.nodes()
         if self._is_closed or (nodes is self._nodes and not self._retry_at):
             return
@@ -205,7 +222,7 @@ class Catalog:
             return
         self._nodes = nodes
         workers = self.workers()
-        self._described = {worker: found for worker, found in self._described.items() if worker in workers}
+        self._described = {worker: version for worker, version in self._described.items() if worker in workers}
         self._retry_at = {worker: at for worker, at in self._retry_at.items() if worker in workers and at > now}
         for worker in self._asking.keys() - workers:
             self._asking.pop(worker).cancel()
@@ -220,12 +237,13 @@ class Catalog:
         return task
 
     async def _renew_oldest(self) -> None:
+        """Renew some descriptions, at most once in ``_RENEW_INTERVAL``, and wait briefly for the answers."""
         now = asyncio.get_running_loop().time()
         self._renewing = [task for task in self._renewing if not task.done()]
         if now >= self._renewed_at + _RENEW_INTERVAL and not (self._renewing or self._is_closed):
             self._renewed_at = now
             for worker in list(self._described)[:_AT_ONCE]:
-                self._described[worker] = self._described.pop(worker)
+                self._described[worker] = self._described.pop(worker)  # Move it to the end.
                 self._renewing.append(self._start(self._renew(worker)))
         if self._renewing and (seconds := self._renewed_at + _RENEW_WAIT - now) > 0:
             await asyncio.wait(self._renewing, timeout=seconds)
@@ -273,6 +291,7 @@ class Catalog:
             )
 
     def _version(self, name: str, description: Mapping[str, Any], json: Mapping[str, Any] | None) -> _Version:
+        """Return the version for a worker's description of a service. Equal descriptions share one version."""
         for known in self._versions.get(name, ()):
             if known.description == description and known.json == json:
                 return known
@@ -281,13 +300,14 @@ class Catalog:
             raise Unreadable(f"the node was asked for {name}, but describes another service")
         described = None if json is None else read_json_service(json)
         methods = {
-            method: Method(self._cluster, found, description["methods"][method], described, self._style)
-            for method, found in service.methods.items()
+            method: Method(self._cluster, schema, description["methods"][method], described, self._style)
+            for method, schema in service.methods.items()
             if self._exposure.includes(name, method)
         }
         return _Version(description, json, (service.version, json is not None, next(self._appearances)), methods)
 
     def _sort_versions(self) -> None:
+        """Recompute the versions of each service from the answers of the running workers."""
         running: dict[str, set[_Version]] = {}
         for worker, version in self._described.items():
             running.setdefault(worker.service, set()).add(version)

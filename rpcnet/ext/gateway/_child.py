@@ -1,6 +1,7 @@
 """One process of ``rpcnet gateway --processes``, and what connects it to its parent; see ``_parent.py``.
 
-They share two socket pairs, which have no address: one for messages, and one for the descriptors of connections.
+The parent accepts all connections, and passes each to a child, which runs an ordinary gateway server. Parent and child
+share two socket pairs, which have no address: one for messages, and one for the descriptors of connections.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ from rpcnet._processes.process_socket import ProcessSocket
 from ._server import Connect, GatewayServer
 
 _WAITING_AFTER = 3.0
-"""Seconds. A silent seed takes longer to fail, and a liveness probe must not wait for that."""
+"""Seconds after which a child asks for connections even without a cluster. An attempt to reach a silent seed takes
+longer than this to fail, and a liveness probe must not wait for that."""
 
 
 class Message(enum.IntEnum):
@@ -32,7 +34,7 @@ class Message(enum.IntEnum):
     START = 0
     """To the child: ``sys.path``, the gateway's address, and the settings of the command."""
     WAITING = 1
-    """To the parent: something is still missing. With a line that says what, which may be empty."""
+    """To the parent: the child serves, but lacks the cluster or a worker. The argument says why, and may be empty."""
     JOINED = 2
     """To the parent: the child knows the cluster."""
     DRAINING = 3
@@ -52,7 +54,7 @@ def argument_of(frame: Frame) -> Any:
 
 
 class PassedConnections(socket.socket):
-    """The socket at which connections arrive from the parent. To a server, it looks like a listening one."""
+    """The socket at which connections arrive from the parent. To a server, it looks like a listening socket."""
 
     def __init__(self, descriptor: int, address: tuple[str, int]) -> None:
         super().__init__(fileno=descriptor)
@@ -70,7 +72,7 @@ class PassedConnections(socket.socket):
         # The kernel drops a connection for which this process has no free descriptor. So fail first, as accept(2) does.
         os.close(os.dup(self.fileno()))
         descriptors = socket.recv_fds(self, 1, 1)[1]
-        if not descriptors:  # another thread has taken the last one
+        if not descriptors:  # Another thread has taken the last free descriptor since the check above.
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
         os.set_inheritable(descriptors[0], False)  # noqa: FBT003 - it takes no keywords
         return socket.socket(fileno=descriptors[0]), None
@@ -81,7 +83,7 @@ class GatewayChild:
 
     Args:
         messages: the descriptor of the socket for messages.
-        connections: that of the socket for connections.
+        connections: the descriptor of the socket for connections.
     """
 
     def __init__(self, messages: int, connections: int) -> None:
@@ -115,10 +117,13 @@ class GatewayChild:
     async def _reporting(
         self, server: GatewayServer, collect: Callable[[], list[Family]]
     ) -> AsyncGenerator[None, None]:
+        """Keep the parent informed while the block runs: send metrics on request, and report the start of the drain."""
+
         def answer_scrape() -> None:
             if self._parent.receive():
                 tell(self._parent, Message.METRICS, collect())
-            if self._parent.has_ended:  # the reaper kills this process, unless it was killed together with the parent
+            # The parent's reaper process normally kills an orphan, but the reaper may have been killed too.
+            if self._parent.has_ended:
                 os._exit(1)
 
         async def report_drain() -> None:

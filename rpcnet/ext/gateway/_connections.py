@@ -1,18 +1,19 @@
 """Accepts the connections of ``rpcnet gateway``, and limits their number and their idle time.
 
-The rules of this file:
+Anybody can open a connection, because the *guard* (``_access.py``) only checks the token of a request. So clients
+without a token must not be able to use up the connections. The rules of this file:
 
-* A connection counts from the moment it is accepted, before its TLS handshake.
-* At the limit, a new connection replaces the oldest idle one, as in nginx. So connections that send nothing, which need
-  no token, cannot lock clients out. If none is idle, the new one is closed.
+* A connection counts against the limit from the moment it is accepted, before its TLS handshake.
+* At the limit, a new connection replaces the oldest idle connection, as in nginx. So connections that send nothing
+  cannot lock clients out. If no connection is idle, the new connection is closed.
 * Waiting connections are accepted in groups, because an iteration of a busy loop takes long. A group is a small part of
-  the limit, so that a new connection can send its request before it is the oldest.
+  the limit, so that a new connection can send its request before it becomes the oldest.
 * A connection counts as idle until one of its requests has passed the guard, even if it leaves its refusals unread.
-  But a new connection whose first bytes have arrived is not idle until the guard has had its turn. Otherwise the
-  clients of a burst would replace each other before any of them is served. With TLS, only decrypted bytes count.
+  But a new connection whose first bytes have arrived is not idle until the guard has seen them. Otherwise the clients
+  of a burst would replace each other before any of them is served. With TLS, only decrypted bytes count.
 * A connection that is closed to make room starts no call, because its client gets no response and may try again.
-* A connection is closed if it has no request in progress and nothing moves, whether or not it has sent a token. Only
-  after a response that it has read may it be silent for longer: for the keep-alive timeout.
+* A connection without a request in progress is closed if it makes no progress for ``IDLE_TIMEOUT``, whether or not it
+  has sent a token. Once its client has read a whole response, the keep-alive timeout applies instead.
 """
 
 from __future__ import annotations
@@ -36,10 +37,13 @@ if sys.platform == "linux":
 
 IDLE_TIMEOUT = 30.0
 _TLS_SHUTDOWN_TIMEOUT = 24 * 3600.0
-"""It also cuts a client that is still reading, so the check of progress takes its place."""
+"""Practically disables asyncio's timeout, which would cut off a client that is still reading. The check of progress
+takes its place."""
 _SIOCOUTQNSD = 0x894B
+"""Linux's ioctl for the number of bytes that a socket has not sent yet."""
 _MAX_GROUP = 128
 _MIN_GROUPS = 16
+"""A group of accepted connections is at most the limit divided by this number."""
 ACCEPT_PAUSE = 1.0
 """Seconds to wait if the system can open no further connection, as in asyncio."""
 
@@ -56,12 +60,14 @@ class _Stage(enum.Enum):
     ARRIVING = enum.auto()
     """The first bytes have been read. If they are a request, its task reaches the guard in the next iteration."""
     SEEN = enum.auto()
+    """The guard has had its turn."""
 
 
 class _Connection(HttpConnection):
     """Closes itself if the client sends its headers too slowly, stops reading, or sends no further request."""
 
     is_made = False
+    """Whether the transport exists and the timers run."""
     _stage = _Stage.ACCEPTED
 
     def __init__(self, app: ASGIApp, tasks: set[asyncio.Task[None]], keep_alive: float) -> None:
@@ -104,7 +110,7 @@ class _Connection(HttpConnection):
         return not self.is_closing and _has_input(self._socket)
 
     def _unsent(self) -> tuple[int, int, int]:
-        """Return how much of the responses each buffer has."""
+        """Return how much of the responses is still in each of three buffers: ours, asyncio's and the kernel's."""
         return len(self._unwritten), self.transport.get_write_buffer_size(), _unsent_by_system(self._socket)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -134,6 +140,7 @@ class _Connection(HttpConnection):
         self._keep_alive_timer.cancel()
 
     def _check_progress(self, before: object) -> None:
+        """Abort the connection if its state is still ``before``. A state of None means that no progress is required."""
         unsent = self._unsent()
         is_kept_alive = self.idle_since is not None and not any(unsent) and not self.is_closing
         state = None if self.is_running or is_kept_alive else (self.answered, unsent)
@@ -160,7 +167,8 @@ def _has_input(client: socket.socket) -> bool:
 def _unsent_by_system(client: socket.socket) -> int:
     """Return the bytes that wait in a socket; 0 if that is unknown.
 
-    Linux buffers megabytes, and only takes more when a third has left. Until then, only this shows that a client reads.
+    Linux buffers megabytes, and only takes more when a third has left. Until then, only this number shows that a client
+    is reading.
     """
     if sys.platform == "linux":
         with contextlib.suppress(OSError, ValueError):  # it is closed
@@ -189,7 +197,7 @@ class LimitedServer:
         self._keep_alive = keep_alive
         self._requests: set[asyncio.Task[None]] = set()
         self._open: dict[_Connection, asyncio.Task[None]] = {}
-        """The oldest first."""
+        """Each open connection with its task, the oldest first."""
 
     async def __aenter__(self) -> None:
         self._listener.setblocking(False)  # noqa: FBT003 - it takes no keywords
@@ -221,7 +229,7 @@ class LimitedServer:
         with listener:
             while True:
                 try:
-                    self._admit((await asyncio.get_running_loop().sock_accept(listener))[0])
+                    self._admit((await asyncio.get_running_loop().sock_accept(listener))[0])  # [1] is the address.
                     self._admit_waiting(listener)
                 except ConnectionError:
                     pass  # the client has given up
@@ -232,6 +240,7 @@ class LimitedServer:
                 await asyncio.sleep(0)  # sock_accept does not yield while clients wait, and the new tasks must start
 
     def _admit_waiting(self, listener: socket.socket) -> None:
+        """Accept the rest of a group of connections, without waiting."""
         with contextlib.suppress(OSError):  # none waits; sock_accept reports any other error
             for _ in range(min(_MAX_GROUP, self._max_connections // _MIN_GROUPS) - 1):
                 client = listener.accept()[0]

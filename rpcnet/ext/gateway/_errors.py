@@ -4,7 +4,7 @@ The rules of this file:
 
 * A client gets the message of an error only if it is about the request: a declared error, or a status in ``_PUBLIC``
   that the called service raised itself. Other messages may name nodes, addresses, selectors or other services, so they
-  go to the log, and the client gets a fixed text.
+  go to the log, and the client gets a fixed text from ``_TEXTS``.
 * Tracebacks and the path of an error never reach a client. The call id does: it is only a reference to a node's log.
 """
 
@@ -60,6 +60,7 @@ _TEXTS = {
 }
 WRITE_TIMEOUT = 10.0
 _RESULT = re.compile(r"\bresult (has|of)\b|\bin the result\b")
+"""Recognizes the messages which say that a result was too large, and not a request."""
 
 
 class ResponseAborted(Exception):
@@ -98,7 +99,7 @@ class HttpError(Exception):
     Args:
         status: determines the code in the body.
         message: what happened.
-        http_status: the status of the response, if HTTP has a more exact one than that of the code.
+        http_status: the status of the response, if HTTP has a more exact status than ``HTTP_STATUS`` gives.
         headers: more headers of the response.
         details: the details of the Connect protocol.
     """
@@ -167,7 +168,7 @@ def public_error(error: Exception, path: str) -> HttpError:
 
 
 def is_own_error(error: StatusError) -> bool:
-    """Return whether an error is that of the called service, and not of a call that its handler has made."""
+    """Return whether the called service has raised an error itself, and not passed it on from a call of its own."""
     return len(error.hops) <= 1 and not error.is_passed_on
 
 
@@ -177,7 +178,7 @@ def _is_about_size(error: ResourceExhausted) -> bool:
 
 
 def _too_large(error: ResourceExhausted, path: str) -> HttpError:
-    """Return an error without 429, which would ask the client to try again."""
+    """Return the error for an oversized message. It must not have status 429, which would ask the client to retry."""
     log.warning("%r failed with %s: %r", path, type(error).__name__, str(error))
     if "max_metadata_bytes" in error.message:
         return HttpError(error.status, "the forwarded headers are larger than the limit max_metadata_bytes", 431)

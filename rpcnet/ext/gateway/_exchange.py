@@ -1,13 +1,16 @@
-"""One request for an exposed method, from its arguments to the end of its response.
+"""An *exchange* is one HTTP request for an exposed method, from its arguments to the end of its response.
 
-The rules of this file:
+Its layers, from the outside in: ``call`` handles interruptions and the deadline, ``_wait_for_worker`` repeats the
+attempt while the service has no worker, ``_try_versions`` goes through the versions of the method that the workers have
+described (``_catalog.py``), and ``_try`` makes the RPC call. The rules of this file:
 
 * A request goes to the newest version of its method that accepts the arguments.
 * The time limit covers the whole request, and is the deadline of the call. A client can shorten it, but not extend it.
-* A request is only tried again if its call never ran, and nothing of its stream was taken.
-* When the client disconnects, the call is cancelled.
-* A request is freed when it ends, without the garbage collector. The traceback of an error refers to the frames that
-  have the body, so no variable or attribute keeps an error after it was raised.
+* A request is only tried again if its call never ran, and nothing has been read from its stream of requests.
+* When the client disconnects, the call is cancelled. Noticing a disconnect takes an extra task, which is expensive. So
+  an exchange starts *unwatched*, and only gets that task if it lasts for ``WATCH_AFTER``.
+* A request must be freed when it ends, without the garbage collector, because its body may be large. The traceback of
+  an error refers to the frames that hold the body. So no variable or attribute keeps an error after it was raised.
 """
 
 from __future__ import annotations
@@ -51,10 +54,12 @@ class Backend:
         self.catalog: Catalog | None = None
         """None while the gateway has no cluster."""
         self.shedders = defaultdict[str, Shedder](Shedder)
-        """By the name of a method that exists."""
+        """The load shedder of each method, by its full name. Only methods that exist get an entry."""
         self.shed = 0
+        """How many requests were refused because of overload."""
         self.unwatched: set[Exchange] = set()
         self._timer_loop: asyncio.AbstractEventLoop | None = None
+        """The loop in which the timer of :meth:`watch_soon` is pending; None if it is not."""
 
     def require_catalog(self) -> Catalog:
         """Return the catalog, or raise ``Unavailable``."""
@@ -86,6 +91,7 @@ class Exchange:
     """The task that makes the call, for as long as it can be interrupted."""
     _is_interrupted = False
     _reason: HttpError | None = None
+    """The error with which an interrupted request is answered."""
     _allowed = math.inf
     """The seconds that the client allows."""
     _has_streams = False
@@ -104,6 +110,7 @@ class Exchange:
 
     @property
     def _is_untouched(self) -> bool:
+        """Whether the request could start again: nothing was read from its stream, and its response has not begun."""
         return not self.request.is_stream_taken and self.response.content_type is None
 
     async def call(self, service: str, name: str, metadata: Mapping[str, str]) -> None:
@@ -117,11 +124,13 @@ class Exchange:
         try:
             await (self._wait_for_worker if backend.waiting.seconds else self._try_versions)(service, name, metadata)
         except asyncio.CancelledError:
+            # `interrupt` cancels the task exactly once. Any other cancellation comes from outside, and must propagate.
             if not self._is_interrupted or task.cancelling() > cancelling + 1:
-                raise  # it is not, or not only, an interruption
+                raise
             if self._reason is not None:
                 raise self._reason from None
         except (TimeoutError, rpcnet.DeadlineExceeded) as error:
+            # If time is left, some other deadline has passed, such as that of a call which the handler has made.
             if isinstance(error, TimeoutError) or self._remaining() < _CLOCK_TOLERANCE:
                 raise self._deadline_error() from None
             raise
@@ -133,7 +142,7 @@ class Exchange:
             self.request.stop_watching()
 
     def interrupt(self, reason: HttpError | None) -> None:
-        """Cancel the call, if there is one, and answer with an error; None if nobody would read it."""
+        """Cancel the call, if it is running, and answer with ``reason``. That is None if the client has gone."""
         task = self._task
         self._task = None
         if task is not None:
@@ -173,14 +182,16 @@ class Exchange:
             self._awaited = service
             async with asyncio.timeout(self._remaining()):
                 await waiting.wait(arrival, seconds)
-            if arrival.is_set():  # otherwise it still waits, while it dials a node that is probably gone
+            # Without an arrival, the request still counts as waiting: its next attempt dials a node that is probably
+            # gone.
+            if arrival.is_set():
                 self._awaited = None
 
     def _may_repeat(self, error: rpcnet.StatusError) -> bool:
         return error.never_ran and self._is_untouched
 
     async def _try_versions(self, service: str, name: str, metadata: Mapping[str, str]) -> None:
-        """Try the known versions, and then those of workers that have just joined."""
+        """Try the known versions. If none takes the request, wait for new descriptions, and try their versions."""
         catalog = self._backend.require_catalog()
         errors: dict[Method, Exception] = {}
         try:
@@ -195,9 +206,9 @@ class Exchange:
                         self._has_streams = method.shape is not _UNARY
                         async with rpcnet.ext.asyncio.timeout(self._remaining()):
                             await self._try(method, metadata, errors)
-                        if method not in errors:
+                        if method not in errors:  # The request has been answered.
                             return
-            # A version without workers might have accepted the arguments.
+            # Prefer to raise `NoWorkers`, because a version without workers might have accepted the arguments.
             raise max(errors.values(), key=lambda error: isinstance(error, rpcnet.NoWorkers), default=not_found())
         finally:
             errors.clear()
@@ -227,6 +238,7 @@ class Exchange:
             errors[method] = error
 
     async def _call_unless_overloaded(self, function: Callable[..., Awaitable[object]], args: list[Any]) -> object:
+        """Make a call without streams, unless its client would give up before the answer; see ``_shedding.py``."""
         shedder = self._backend.shedders[self.method_name]
         begun = time.monotonic()
         if self._allowed == math.inf and shedder.refuses(begun):  # with a deadline, the node decides
@@ -246,7 +258,10 @@ class Exchange:
         return result
 
     async def _passes_as_probe(self, shedder: Shedder, begun: float) -> bool:
-        """Wait if the request is a probe; return whether it is one, and has enough time left for its call."""
+        """Let a refused request wait here if the shedder picks it as a probe, to learn how patient its client is.
+
+        Return whether it was a probe, and still has enough time left for its call.
+        """
         seconds = min(shedder.start_probe(begun), self._remaining() - _CLOCK_TOLERANCE)
         if seconds <= 0:
             return False

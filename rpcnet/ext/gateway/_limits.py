@@ -25,7 +25,7 @@ class GatewayLimits:
     """
 
     max_body_bytes: int = attrs.field(default=1 << 20, validator=_is_positive)
-    """The size of a JSON body after decompression, and of one line in a stream of requests. nginx has the same."""
+    """The size of a JSON body after decompression, and of one line in a stream of requests. The default is nginx's."""
     max_upload_bytes: int = attrs.field(default=1 << 30, validator=_is_positive)
     """The size of a whole stream of requests. The gateway passes it on in pieces."""
     max_depth: int = attrs.field(default=32, validator=_is_positive)

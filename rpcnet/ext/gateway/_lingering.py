@@ -25,9 +25,9 @@ def closes_after_a_body(scope: Scope) -> bool:
 
 
 async def answer_and_linger(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
-    """Run an application. Its whole response is sent at once, but only ends when the request has ended."""
-    has_more = True
-    is_held = False
+    """Run an application. Its whole response is sent immediately, but is held open until the request has been read."""
+    has_more = True  # Whether more of the request's body is to come.
+    is_held = False  # Whether the end of the response has been held back.
 
     async def receive_and_note() -> Message:
         nonlocal has_more

@@ -32,7 +32,7 @@ def listed_headers(scope: Scope, names: Sequence[str], has_own_token: Callable[[
 
 
 def trace_headers(scope: Scope) -> dict[str, str]:
-    """Return the trace context of a request; nothing if it has none, or an invalid one."""
+    """Return the trace headers of a request, or an empty dictionary if it has no valid ``traceparent``."""
     parents = header_values(scope, b"traceparent")
     if len(parents) != 1 or not trace_id_of(parent := parents[0].strip()):
         return {}

@@ -2,8 +2,10 @@
 
 The rules of this file:
 
-* Only a process with the classes knows what they hide, so the node writes results and errors, and they are passed on.
-* An older node cannot. Its values are converted here, by its description, and nothing is hidden.
+* Models can hide fields and secrets, which only a process with their classes knows. So the node serializes results and
+  errors as JSON, and the gateway passes that text on.
+* An *older node* runs an rpcnet that cannot do so. Its values are converted here, according to its description of the
+  method, and nothing is hidden.
 """
 
 from __future__ import annotations
@@ -34,11 +36,11 @@ class Method:
     """One version of an exposed method.
 
     Args:
-        cluster: makes its calls.
-        description: its ordinary description.
-        data: the same as plain data.
-        service: the description of the JSON of its service; None if the node is too old to have one.
-        style: the style of its JSON.
+        cluster: the client that makes the calls.
+        description: the method's schema, from reflection.
+        data: the same schema as plain data.
+        service: the description of the service's JSON; None for an older node.
+        style: the style of the JSON.
     """
 
     def __init__(
@@ -71,12 +73,17 @@ class Method:
         self._without_metadata: Any = getattr(cluster.stub(self._contract), description.name)
 
     def function(self, metadata: Mapping[str, str]) -> Callable[..., Any]:
-        """Return the method of a stub that sends this metadata. A new stub would slow down every traced request."""
+        """Return a function that calls the method with this metadata.
+
+        It is derived from the one stub, because creating a stub would slow down every request with a trace context.
+        """
         if not metadata:
             return cast("Callable[..., Any]", self._without_metadata)
         method: RemoteMethod = passed(self._without_metadata)
         target = method.target.changed(metadata=encode_metadata(metadata, method.config.max_metadata_bytes))
-        if method is self._without_metadata:  # an asyncio service can use a client without a view
+        # `passed` has removed the wrapper that lets asyncio await a Trio client. An asyncio service has no such
+        # wrapper.
+        if method is self._without_metadata:
             return RemoteMethod.of(method.caller, target, method.config)
         return method.for_asyncio(self._without_metadata.args[0], target)
 
@@ -93,7 +100,7 @@ class Method:
             return json_text(data, self.style)
 
     def explained(self, error: rpcnet.ApplicationError) -> Exception:
-        """Return a declared error for the client."""
+        """Convert an error that the method declares into the error for the client, with its fields as JSON."""
         fields = vars(error).get(JSON_FIELDS)
         if fields is None:
             declared = self.description.errors[type(error).__name__].fields

@@ -2,13 +2,15 @@
 
 The rules of this file:
 
-* The nodes describe the values; see ``_json/describing.py``. Only what an exposed method refers to is included.
+* The nodes supply the schemas of values; see ``_json/describing.py``. Only the schemas that an exposed method refers to
+  are included.
 * A class is called ``Service.Class`` in results and ``Service.Class-Input`` in arguments. During an upgrade it may have
   several versions, which get numbers.
-* Generators name types by their titles, so no two schemas have the same one.
-* OpenAPI 3.1 has no word for the items of a stream, so the schema of its content type is that of one item. Other
-  tools check it against whole server-sent events, such as the last one, so it allows those too. A generator
-  that knows no streams would read the whole body as one item, so the body is also described as text or bytes.
+* Client generators name their types after the titles of schemas, so every title is unique.
+* OpenAPI 3.1 cannot describe the items of a stream. So a stream is described in three ways, for three kinds of tools.
+  The schema of its content type is the schema of one item. It also allows a whole server-sent event, because some tools
+  check those against it, such as the final ``end`` event. And the body is also listed as plain text or bytes, because a
+  generator that knows no streams would parse the whole body as one item.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ def openapi_document(
         root_path: where the gateway is mounted.
         headers: the request headers that become metadata.
         has_token: whether requests need a token.
-        token_header: its header, if that is not ``Authorization``.
+        token_header: the header for the token, if that is not ``Authorization``.
     """
     schemas = {"Error": _error({"type": "object"}), "ErrorCode": choice_schema(map(code_of, HTTP_STATUS))}
     shared = [_TIMEOUT, *({"name": name, "in": "header", "schema": {"type": "string"}} for name in headers)]
@@ -77,10 +79,12 @@ def openapi_document(
         "paths": paths,
         "components": {"schemas": schemas},
     }
+
+    # `choices` lists the alternative sets of credentials that a request may have.
     bearer = {"type": "http", "scheme": "bearer"}
-    own = bearer if token_header is None else {"type": "apiKey", "in": "header", "name": token_header}
-    choices = [{"token": own} if has_token else {}]
-    if "authorization" in headers:  # OpenAPI ignores it as a parameter
+    token_scheme = bearer if token_header is None else {"type": "apiKey", "in": "header", "name": token_header}
+    choices = [{"token": token_scheme} if has_token else {}]
+    if "authorization" in headers:  # OpenAPI ignores a parameter with this name, so it becomes a security scheme.
         choices.insert(0, {**choices[0], "user": bearer})
     if choices[0]:
         document["components"]["securitySchemes"] = choices[0]
@@ -95,9 +99,10 @@ def _error(detail: Schema) -> Schema:
 
 
 def _with_titles(schemas: dict[str, Schema]) -> dict[str, Schema]:
-    """Give each schema the name of its class as its title; with that of its service, or a number, if that is needed."""
+    """Give each schema a unique title: the name of its class, with its service and then a number where necessary."""
 
     def word(name: str) -> str:
+        """Return a name in the form in which titles are compared: without case and punctuation."""
         return re.sub(r"[^a-z0-9]", "", name.lower())
 
     short = {key: key.partition(".")[2] or key for key in schemas}
@@ -145,6 +150,7 @@ class _Operation:
         }
 
     def _adopted(self, schema: Schema) -> Schema:
+        """Copy the named schemas that a schema refers to into the document, and return it with updated references."""
         service = self._description.service
         return adopt(self._schemas, self._method.service.schemas, schema, lambda name: key_of(f"{service}.{name}"))
 
@@ -179,6 +185,7 @@ class _Operation:
         return _error(details[0] if len(details) == 1 else {"anyOf": details})
 
     def _detail(self, name: str, fields: Schema) -> Schema:
+        """Describe one declared error, as it appears in the ``details`` of an error response."""
         full_name = f"{self._description.service}.{name}"
         properties = {"type": choice_schema([full_name]), "value": {"type": "string"}, "debug": self._adopted(fields)}
         detail = {"detail": object_schema(properties, list(properties), is_input=False)}
@@ -194,13 +201,17 @@ class _Operation:
         """Return the schema of the body."""
         parameters = self._description.parameters
         keys = self._keys
-        properties = {keys[one.name]: self._adopted(self._json.parameters[one.name]) for one in parameters}
-        schema = object_schema(properties, [keys[one.name] for one in parameters if one.required], is_input=True)
+        properties = {keys[field.name]: self._adopted(self._json.parameters[field.name]) for field in parameters}
+        schema = object_schema(properties, [keys[field.name] for field in parameters if field.required], is_input=True)
         return _with_gaps(schema, parameters) if self._method.is_of_older_node else schema
 
 
 def _with_gaps(schema: Schema, parameters: Iterable[FieldSchema]) -> Schema:
-    """Add that an older node needs an argument whose default only it knows, if a later one is given."""
+    """Add to the schema of a body that arguments for an older node must have no gaps.
+
+    Such a node runs an rpcnet that cannot fill in a skipped argument. So if a request gives a later argument, it must
+    also give each earlier argument whose default only the node knows.
+    """
     needed: list[str] = []
     for field in parameters:
         if needed and field.required:

@@ -1,17 +1,17 @@
 """The parent of ``rpcnet gateway --processes``: it owns the port, and keeps the processes running that serve it.
 
-The rules of this file:
+Each *child* process runs a gateway server with its own client of the cluster (``_child.py``). The rules of this file:
 
 * Only the parent listens. It passes the descriptor of each connection to the next child in turn, and never sees a
   request. With ``SO_REUSEPORT``, a second gateway could silently share the port, and a child that ends would reset the
   connections in its backlog. With one inherited socket, the child that wakes first would take a client's whole pool.
-* A child gets connections once it knows the cluster. While none does, those that wait for it get them: probes need an
-  answer, and ``--wait-for-worker`` needs the requests.
-* The connections that a child has not taken when it ends go to the others.
-* A child that ends is replaced, with the backoff of worker processes. But if one exits with an error at its start while
-  no other serves, the reason applies to all, and the command ends with that code.
-* The children have sessions of their own, so they get Ctrl-C only from the parent. The reaper of worker processes
-  kills them if the parent dies.
+* A child receives connections only after it has discovered the cluster. If no child has done so yet, the waiting
+  children receive them anyway, because health probes need an answer, and ``--wait-for-worker`` needs the requests.
+* If a child ends, the connections that it has not taken yet go to the other children.
+* A child that ends is replaced, with the same backoff as for worker processes. But if a child exits with an error at
+  its start while no other child serves, the reason applies to all children. The command then exits with that code.
+* The children have sessions of their own, so they get Ctrl-C only from the parent. If the parent dies, they are killed
+  by the *reaper*, the same helper process that cleans up worker processes.
 """
 
 from __future__ import annotations
@@ -45,17 +45,21 @@ from ._errors import log
 _EXIT_TIMEOUT = 10.0
 """Seconds after the drain timeout at which a child is killed."""
 _QUEUE_BYTES = 16 << 10
-"""The send buffer for connections. Linux fits about 40 into it; then a child that is blocked gets no more."""
+"""The send buffer for passing connections. Linux fits about 40 into it, so a child that is blocked gets no more."""
 _RETRY_INTERVAL = 0.01
 """Seconds between attempts to pass on a connection. The limit on descriptors in transit has no event to wait for."""
 _ACCEPTS_IN_A_ROW = 64
 
 
 class _State(enum.Enum):
+    """The life of a child."""
+
     STARTING = enum.auto()
     WAITING = enum.auto()
+    """It serves HTTP, but has not reached the cluster yet."""
     JOINED = enum.auto()
     ENDING = enum.auto()
+    """It drains or has exited, and takes no further connections."""
 
 
 class _Child:
@@ -67,6 +71,7 @@ class _Child:
         self.process: trio.Process | None = None
         self.serving_since: float | None = None
         self.last_line = ""
+        """What the child has last reported as missing."""
         self.metrics: list[Family] = []
         self.metrics_arrived = trio.Event()
         """Not set while a request for the metrics is unanswered."""
@@ -77,6 +82,7 @@ class _Child:
         self._connections.setblocking(False)  # noqa: FBT003 - it takes no keywords
         self._connections.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _QUEUE_BYTES)
         self._untaken = stack.enter_context(PassedConnections(theirs.detach(), address))
+        """The child's end of the socket for connections. The parent keeps it open for :meth:`take_back`."""
 
     @property
     def is_serving(self) -> bool:
@@ -90,7 +96,8 @@ class _Child:
             command, stdin=subprocess.DEVNULL, env=launch.environment, cwd=launch.directory, pass_fds=descriptors
         )
         self._their_messages.close()
-        reap(self.process.pid)  # before the settings, without which the child exits by itself
+        # Register the child with the reaper before it gets its settings. Until then, an orphan exits by itself.
+        reap(self.process.pid)
         tell(self.messages, Message.START, (launch.path, self._untaken.getsockname(), settings))
         return self.process
 
@@ -127,11 +134,11 @@ class GatewayParent:
     Args:
         listener: the gateway's listening socket.
         count: the number of children.
-        main: the module that they run, which creates a ``GatewayChild``.
-        settings: what that gets.
+        main: the module that the children run, which creates a ``GatewayChild``.
+        settings: the settings that each ``GatewayChild`` receives.
         drain_timeout: seconds that the children give their requests after a signal.
         started: called once, when all children know the cluster.
-        waiting: gets a line about what is still missing.
+        waiting: called with a line that says what the children are still waiting for.
     """
 
     def __init__(
@@ -154,14 +161,18 @@ class GatewayParent:
         self._started = started
         self._waiting = waiting
         self._children: deque[_Child] = deque()
-        """The first one is next in turn for a connection."""
+        """The first child is next in turn for a connection."""
         self._ended_metrics: list[Family] = []
+        """The sum of the final metrics of the children that have ended."""
         self._has_started = False
         self._stopping = trio.Event()
         self._exit_code = 0
 
     async def run(self, beside: AbstractAsyncContextManager[object]) -> int:
-        """Serve until a signal arrives and the children have ended, inside a block, and return the exit code."""
+        """Serve until a signal arrives and the children have ended, and return the exit code.
+
+        The context manager ``beside`` is open meanwhile, for example to serve the metrics.
+        """
         numbers = (signal.SIGTERM, signal.SIGINT)
         with trio.open_signal_receiver(*numbers) as signals, exit_limit.started_by(numbers, self._drain_timeout):
             async with beside, running_reaper() as reap, trio.open_nursery() as self._tasks:
@@ -174,7 +185,7 @@ class GatewayParent:
         return self._exit_code
 
     async def metrics(self) -> list[Family]:
-        """Return the metrics of all children together. One that does not answer in time counts with its last ones."""
+        """Return the merged metrics of all children. For a child that answers too late, its previous metrics count."""
         asked = [child for child in self._children if child.state is not _State.STARTING]
         for child in asked:
             if child.metrics_arrived.is_set():
@@ -198,6 +209,7 @@ class GatewayParent:
             self._stopping.set()
 
     def _end_drain(self) -> None:
+        """End the children immediately, after a second signal."""
         for child in self._children:
             if child.state is _State.ENDING:
                 child.send_signal(signal.SIGINT)
@@ -239,6 +251,7 @@ class GatewayParent:
                 await trio.sleep(_RETRY_INTERVAL)
 
     def _offer(self, connection: socket.socket) -> bool:
+        """Give a connection to the next child that can take it, and return whether there was such a child."""
         wanted = _State.WAITING
         if any(child.state is _State.JOINED for child in self._children):
             wanted = _State.JOINED
@@ -257,6 +270,7 @@ class GatewayParent:
     # --- the life of a child
 
     async def _keep_running(self, index: int, reap: Callable[[int], None]) -> None:
+        """Run the child with an index, and replace it whenever it ends, until the gateway stops."""
         pause = 0.0
         while not self._stopping.is_set():
             serving_since = None
@@ -292,6 +306,8 @@ class GatewayParent:
             self._exit_code = 1
 
     async def _run_child(self, child: _Child, reap: Callable[[int], None]) -> int:
+        """Start a child, process its messages until it has exited, and return its exit code."""
+
         def take(frames: list[Frame]) -> None:
             for frame in frames:
                 self._on_message(child, frame)
@@ -312,7 +328,7 @@ class GatewayParent:
                 nursery.cancel_scope.cancel()
         finally:
             child.kill_group()
-            reap(-process.pid)
+            reap(-process.pid)  # A negative id makes the reaper forget the process.
             self._children.remove(child)
         child.messages.receive_rest(take)
         self._retire(child)

@@ -1,23 +1,26 @@
 """One HTTP connection of ``rpcnet gateway``: httptools parses its requests, and an ASGI application answers them.
 
-uvicorn's own protocol for httptools keeps none of the first four rules, nor the last.
+This is an asyncio protocol. The parser calls the methods ``on_url``, ``on_header`` and so on, which build a
+``_Request``. Each request runs in a task of its own, and pipelined requests wait for their turn. The *head* of a
+request or response is everything before its body. uvicorn has a protocol for httptools too, but that keeps none of the
+first four rules, nor the last.
 
 The rules of this file:
 
 * The head of a request, its trailers and the line before a chunk each have at most ``MAX_HEAD_BYTES``. Trailers never
   become headers.
 * A request needs HTTP/1.0 or 1.1, one ``Host``, and no transfer coding but ``chunked`` (RFC 9112, 3.2 and 6.1).
-* An offer to upgrade the protocol is ignored, and the request keeps its body. curl and Java make one for HTTP/2.
+* An offer to upgrade the protocol is ignored, and the request keeps its body. curl and Java offer HTTP/2 in this way.
 * Nothing further is read while a pipelined request waits, or while the application does not take a body.
 * If the target is a whole URL, its host replaces the header ``Host`` (RFC 9112, 3.2.2).
 * Invalid HTTP is answered and not logged, so that a client without a token cannot fill the log.
-* If a request is answered instead of its ``100 Continue``, the client may send its body or not. So its connection is
-  not used again (RFC 9110, 10.1.1).
-* The head of a response is sent together with the start of its body, which must follow at once.
-* TLS gets a long response in slices. Otherwise it would move all of it into a buffer whose size nobody can see, and
-  keep as much memory until the connection ends.
-* HTTP/1.0 gets no chunks, so the end of the connection ends a body without a length. Unless that body was sent
-  completely, the connection ends with a reset, even if the process is killed.
+* If a client that expects ``100 Continue`` gets the final response instead, it may or may not send its body. So its
+  connection is not used again (RFC 9110, 10.1.1).
+* The head of a response is sent together with the start of its body. So the application must send both without a pause.
+* A long response is given to TLS in slices. Otherwise TLS would move all of it into a buffer whose size nobody can see,
+  and keep that much memory until the connection ends.
+* HTTP/1.0 has no chunks, so a body without a length ends when the connection does. If such a body is incomplete, the
+  connection ends with a TCP reset, even if the process is killed. Otherwise the client would take it for complete.
 """
 
 from __future__ import annotations
@@ -52,6 +55,7 @@ _SLICE_BYTES = 4 << 10
 """The parser cannot be paused, so it gets little at a time."""
 _TLS_SLICE_BYTES = 64 << 10
 _LINGER = struct.Struct("HH" if sys.platform == "win32" else "ii")
+"""The value of ``SO_LINGER``: whether it is on, and its seconds. On with 0 seconds makes closing send a reset."""
 _RESET_ON_CLOSE = _LINGER.pack(1, 0)
 _FLUSH_ON_CLOSE = _LINGER.pack(0, 0)
 _PHRASES = {status.value: status.phrase.encode() for status in http.HTTPStatus}
@@ -74,6 +78,7 @@ class _Request:
     has_started = False
     _waiter: asyncio.Future[None] | None = None
     _head = b""
+    """The head of the response, while it waits for the first part of the body."""
     _is_chunked = False
 
     def __init__(self, connection: HttpConnection, scope: Scope, *, is_last: bool, expects_continue: bool) -> None:
@@ -90,6 +95,7 @@ class _Request:
             self._waiter.set_result(None)
 
     async def receive(self) -> Message:
+        """ASGI's ``receive``: return the part of the body that has arrived, or wait for more."""
         if self._expects_continue and not (self.has_started or self.is_over):
             self._expects_continue = False
             self._connection.write(b"HTTP/1.1 100 Continue\r\n\r\n")
@@ -106,6 +112,7 @@ class _Request:
         return message
 
     async def send(self, message: Message) -> None:
+        """ASGI's ``send``: write a part of the response, after waiting for a client that reads slowly."""
         connection = self._connection
         while connection.drained is not None:
             await connection.drained.wait()
@@ -127,6 +134,7 @@ class _Request:
                 connection.on_answered()
 
     def _start(self, status: int, headers: Headers) -> None:
+        """Prepare the head of the response, and decide how the end of its body is marked."""
         self.has_started = True
         if self._expects_continue and self.has_more:
             self.is_last = True
@@ -144,7 +152,7 @@ class HttpConnection(asyncio.Protocol):
     Args:
         app: the application.
         tasks: holds the task of each running request.
-        state: each request gets a copy.
+        state: the ASGI ``state``, of which each request gets a copy.
     """
 
     transport: asyncio.Transport
@@ -155,24 +163,28 @@ class HttpConnection(asyncio.Protocol):
         self._tasks = tasks
         self._state = state
         self._new_context = copier_of(copy_context())
-        """A request may start in the task of the previous one, whose user it must not inherit."""
+        """A pipelined request is started from the previous request's task, whose context variables it must not
+        inherit."""
         self._unanswered: deque[_Request] = deque()
-        """The first one runs, and the others wait."""
+        """The first request runs, and the others wait."""
         self._incoming: _Request | None = None
         """The request whose body is arriving."""
         self._headers: Headers = []
         self._unparsed = self._target = self._head_without_upgrade = b""
         self._head_bytes = 0
+        """About how many bytes the parser has got since it last completed a head or delivered a part of a body."""
         self._parser: httptools.HttpRequestParser | None = httptools.HttpRequestParser(self)
         """None once no further request is accepted."""
         self._resetting: socket.socket | None = None
-        """A second handle of the socket while a body without a length is sent, so that it is closed here."""
+        """While a body without a length is sent: a duplicate of the socket, so that ``connection_lost`` decides on a
+        reset."""
         self._unwritten: deque[memoryview] = deque()
         """The slices that TLS has not taken yet."""
         self._has_tls = self._is_closed = self._is_aborted = False
         self.is_paused = False
         self.drained: asyncio.Event | None = None
-        """While the client does not read, the event for when it does again."""
+        """None while writing is possible. While the client does not read, it is an event that is set when it does
+        again."""
         self.answered = 0
         self.idle_since: float | None = None
         """When the last request and its response had ended, if nothing has arrived since."""
@@ -225,7 +237,7 @@ class HttpConnection(asyncio.Protocol):
         """Close the connection when all that has been written is sent."""
         self.end_requests()
         self._is_closed = True
-        # After a second time, asyncio could not abort a connection with TLS.
+        # If a transport with TLS is closed twice, asyncio can no longer abort it.
         if not self._unwritten and not self.transport.is_closing():
             self.transport.close()
 
@@ -295,7 +307,9 @@ class HttpConnection(asyncio.Protocol):
             try:
                 parser.feed_data(data)
                 break
-            except httptools.HttpParserUpgrade as upgrade:  # the parser has taken the body for the other protocol
+            except httptools.HttpParserUpgrade as upgrade:
+                # The parser has stopped after the head, because it takes the rest for the other protocol. A new parser
+                # gets the head without the offer, followed by that rest.
                 data = self._head_without_upgrade + data[upgrade.args[0] :]
                 self._head_without_upgrade = b""
                 parser = self._parser = httptools.HttpRequestParser(self)
@@ -307,19 +321,24 @@ class HttpConnection(asyncio.Protocol):
 
     def _refuse(self, reason: bytes) -> None:
         """End the connection because of invalid HTTP, after the answers to the complete requests before it."""
-        if len(self._unanswered) > 1 and self._incoming is not None:  # it has not started
+        if len(self._unanswered) > 1 and self._incoming is not None:
+            # The invalid request is pipelined and has not started, so it is simply dropped.
             self._unanswered.pop()
             self._incoming = None
         if self._unanswered and self._incoming is None:
+            # Complete requests are left. Answer them, and then close.
             self._parser = None
             self._unanswered[-1].is_last = True
         elif self._unanswered and self._unanswered[0].has_started:
-            self.abort()
+            self.abort()  # The body is invalid, but its response has already begun.
         else:
+            # Respond with 400, unless the invalid request has had its response already.
             if (self._incoming is None or not self._incoming.is_over) and not self.is_closing:
                 headers = [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", b"%d" % len(reason))]
                 self.write(self.head(400, headers, is_last=True) + reason)
             self.close()
+
+    # --- the callbacks of the parser
 
     def on_url(self, part: bytes) -> None:
         self._target += part
@@ -432,7 +451,7 @@ def _date_header(second: int) -> tuple[bytes, bytes]:
 
 
 def _checked(version: str, headers: Headers) -> dict[bytes, bytes]:
-    """Return the headers by name, unless a proxy may have read the request differently."""
+    """Return the headers by name. Raise if a proxy may have read the request differently (request smuggling)."""
     by_name = dict(headers)
     if len(by_name) < len(headers):
         names = [name for name, _ in headers]
@@ -452,6 +471,10 @@ def _with_host(host: bytes, headers: Headers) -> Headers:
 
 
 def _without_upgrade(method: bytes, target: bytes, version: str, headers: Headers) -> bytes:
+    """Return the head of a request without its ``Upgrade`` header.
+
+    The parser also reports ``CONNECT`` as an upgrade.
+    """
     kept = [b"%b: %b\r\n" % header for header in headers if header[0] != b"upgrade"]
     if len(kept) == len(headers):
         raise httptools.HttpParserError("CONNECT is not supported")

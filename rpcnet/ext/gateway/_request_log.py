@@ -1,9 +1,10 @@
-"""The fields of a request on the gateway's log records, and its access log.
+"""Adds the fields of the current request, such as its peer and trace id, to log records; and writes the access log.
 
 The rules of this file:
 
-* Every request is logged, also one that the guard refuses. Its query is not, because that has arguments.
-* If ``x-request-id`` is logged, a request without one gets one, and the response has it.
+* Every request is logged, even if it is refused for its token or origin. Its query is not, because that has arguments.
+* If ``x-request-id`` is a logged header, the gateway generates an id for a request without one. The response has the
+  id.
 """
 
 from __future__ import annotations
@@ -82,13 +83,15 @@ def _add_request_id(scope: Scope) -> None:
     if not isinstance(scope["headers"], list):
         scope["headers"] = list(scope["headers"])
     others = [header for header in scope["headers"] if header[0] != _REQUEST_ID]
-    scope["headers"][:] = [*others, (_REQUEST_ID, uuid.uuid4().hex.encode())]  # a copy would keep unhidden tokens
+    # Change the list in place. The guard later hides the tokens in it, and would miss those in a copy.
+    scope["headers"][:] = [*others, (_REQUEST_ID, uuid.uuid4().hex.encode())]
 
 
 def _log(scope: Scope, fields: Mapping[str, str], http_status: int, seconds: float) -> None:
     verb = field_text(scope["method"])
     path = field_text(scope["path"])
-    status = fields.get("status") or (Status.OK if http_status < 400 else Status.PERMISSION_DENIED).name  # of CORS
+    # The only error without a status field is the refusal of a CORS preflight.
+    status = fields.get("status") or (Status.OK if http_status < 400 else Status.PERMISSION_DENIED).name
     more = {"http_method": verb, "path": path, "http_status": http_status, "status": status, "seconds": seconds}
     log_access(
         {**fields, **more}, "%s %s %s %d %s %.1f ms", fields["peer"], verb, path, http_status, status, seconds * 1000

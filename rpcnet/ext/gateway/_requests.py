@@ -2,10 +2,12 @@
 
 The rules of this file:
 
-* Arguments are a JSON object in the body. If the method takes a stream, that is the body, and they are in the query.
-* No content type is accepted that a form, or a script without a preflight, can send to another origin.
+* The arguments of a method are a JSON object in the body. If the method takes a stream, the body is that stream, as raw
+  bytes or as one JSON *item* on each line. The other arguments are then in the query.
+* A web page can send some content types to another origin without a CORS preflight, as a form does. None of those types
+  is accepted.
 * Limits are checked while the body arrives. A stream is only read as fast as the handler takes it.
-* A body that is cut off never looks like the end of a stream.
+* A body that is cut off never looks like the end of a stream: the call is cancelled instead.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ _THREAD_BYTES = 32 << 10
 """Longer JSON is converted in a thread, so that other requests go on."""
 _LINES_AT_ONCE = 256
 _MAX_GAPS = 4096
-"""How many runs of blank lines are remembered. The error of an item before them has its number instead of its line."""
+"""How many runs of blank lines are remembered. For an item before those, an error names its number, not its line."""
 _ITEM = re.compile(r"item ([0-9]{1,18}) of the stream: (.*)", re.DOTALL)
 _RARE_HEADERS = (b"content-encoding", b"connect-protocol-version")
 _TIMEOUT = re.compile(rb"[0-9]{1,10}")
@@ -55,10 +57,15 @@ def request_type(method: MethodSchema) -> str:
 
 
 class IncomingRequest:
-    """One request."""
+    """The headers and the body of one request.
+
+    ASGI reports a disconnect through the same ``receive`` as the body. At first, whoever needs the body calls
+    ``receive`` directly. After :meth:`start_watching`, a *watcher* task calls it instead, and passes the body on
+    through a queue.
+    """
 
     on_disconnect: Callable[[], None]
-    """Must be set before the body is read, and cancel whatever reads it."""
+    """Must be set before the body is read. It must cancel the task that reads the body."""
     is_stream_taken = False
     """Whether a call has begun to read the stream of requests, so that no other call can."""
     _watcher: asyncio.Task[None] | None = None
@@ -66,7 +73,8 @@ class IncomingRequest:
     _is_receiving = False
     _body: bytes | None = None
     _gaps: deque[tuple[int, int]] | None = None
-    """The number and the line of the first item of a stream, and of each item after a blank line."""
+    """``(item number, line number)`` for the first item of a stream, and for each item after a blank line. Errors from
+    the node name an item, and these pairs translate that into its line."""
 
     def __init__(self, scope: Scope, receive: Receive, limits: GatewayLimits) -> None:
         self._headers: dict[bytes, bytes] = dict(reversed([*scope["headers"]]))  # the first of each name counts
@@ -89,7 +97,10 @@ class IncomingRequest:
     # --- messages of the server
 
     def start_watching(self) -> bool:
-        """Start a task that notices a disconnect; return False if the body is just being read, which does so too."""
+        """Start the watcher, and return whether it runs.
+
+        It cannot start while another task waits for the body, but that task would notice a disconnect too.
+        """
         if self._watcher is None and not self._is_receiving:
             self._messages = asyncio.Queue(1)
             self._watcher = asyncio.create_task(self._watch(self.on_disconnect))
@@ -119,7 +130,7 @@ class IncomingRequest:
             message = await self._receive()
             if message["type"] == "http.disconnect":
                 self.on_disconnect()
-                await asyncio.Event().wait()
+                await asyncio.Event().wait()  # Wait for the cancellation that `on_disconnect` has requested.
             self._is_receiving = False
         return message.get("body", b""), message.get("more_body", False)
 
@@ -138,7 +149,7 @@ class IncomingRequest:
             self._check_content_type(content_type)
         if not self._headers.keys().isdisjoint(_RARE_HEADERS):
             self._check_rare_headers(content_type)
-        if content_type != JSON:
+        if content_type != JSON:  # The method takes a stream.
             self._check_length(self._limits.max_upload_bytes)
             args = method.arguments_from_query(self._query, max_depth)
             self.start_watching()
@@ -254,12 +265,18 @@ class IncomingRequest:
 
 
 def _flattened(groups: AsyncIterable[list[Any]]) -> View:
-    """Return a stream of the items in all groups, for a stub, which passes the target of a view on to Trio."""
+    """Return a stream of the items in all groups, as the argument of a call.
+
+    The call runs in Trio. A ``View`` marks an object as belonging to Trio already, so the stub passes it on unwrapped.
+    """
     return View(_Items(CallerIterator(asyncio.get_running_loop(), groups)), bridge_here())
 
 
 class _Items:
-    """Iterates in Trio over groups from asyncio. To cross between the two costs more than to convert a line."""
+    """Yields single items in Trio, from groups that asyncio produces.
+
+    Crossing over costs more than converting a line.
+    """
 
     def __init__(self, groups: CallerIterator[list[Any]]) -> None:
         self._groups = groups
@@ -283,7 +300,7 @@ def _check_size(what: str, size: int, limit: int) -> None:
 
 
 def _decompress(body: bytearray, limit: int) -> bytes:
-    gzip = zlib.decompressobj(16 + zlib.MAX_WBITS)
+    gzip = zlib.decompressobj(16 + zlib.MAX_WBITS)  # Adding 16 selects the gzip format.
     with contextlib.suppress(zlib.error):
         data = gzip.decompress(body, limit + 1)
         _check_size("the decompressed body", len(data), limit)

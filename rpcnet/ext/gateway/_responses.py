@@ -3,13 +3,13 @@
 The rules of this file:
 
 * A result is JSON. A stream of bytes is a plain body, and any other stream consists of server-sent events.
-* The response to a stream starts with its first value, so that an early error gets its own HTTP status. Events start
-  after ``HEAD_AFTER`` seconds at the latest, because a subscription may have nothing to say for hours.
-* A client can tell a complete stream from a broken one. The last event is ``end`` or ``error``. A stream of bytes that
-  fails is cut off, without the final chunk of HTTP. HTTP/1.0 has no chunks: if the server cannot reset the
-  connection instead, the bytes come from a spool, with their length.
-* A stream is only complete when the block of its call has been left. If a stream of requests fails, the results may
-  simply stop, and the error is raised there.
+* The response to a stream starts with its first value, so that an early error gets its own HTTP status. But a response
+  with events starts after ``HEAD_AFTER`` seconds at the latest, because a subscription may be silent for hours.
+* A client can tell a complete stream from a broken stream. The last event is ``end`` or ``error``. A stream of bytes
+  that fails is cut off, without the final chunk of HTTP. HTTP/1.0 has no chunks, so rpcnet's own server resets the
+  connection instead. With other servers, the bytes are first *spooled* to a file, and then sent with their length.
+* A stream is only complete once the ``async with`` block of its call has been left. If the stream of requests fails,
+  the results may simply stop, and the error is only raised at the end of that block.
 * The next value is only taken when the server has accepted the previous write. Events that have already arrived are
   written together, and none waits for a later one.
 """
@@ -42,7 +42,7 @@ HEAD_AFTER = 2.0
 KEEP_ALIVE_INTERVAL = 15.0
 """Seconds of silence after which a comment keeps proxies from closing a stream, as the HTML standard advises."""
 RESETS = "rpcnet.resets"
-"""A key in the state of a request, if its server resets the connection of a body without a length that fails."""
+"""A server puts this key into ``scope["state"]`` if it resets the connection when a body without a length fails."""
 _EVENT = b"data: %b\n\n"
 _WRITE_BYTES = 16 << 10
 """A write takes no further event once it is so long."""
@@ -64,7 +64,8 @@ class _Unsendable:
     """A block of a body on which the HTTP server fails, so that it cuts the connection.
 
     If an application raises, Starlette's ``BaseHTTPMiddleware`` completes the response before it passes the exception
-    on. But it passes blocks on unchanged, however many such middlewares there are.
+    on, so the download would look complete. But it passes blocks on unchanged, however many such middlewares there are.
+    The server then asks for the length of this block, which raises.
     """
 
     def __init__(self, reason: str) -> None:
@@ -98,7 +99,7 @@ class OutgoingResponse:
 
     async def send_whole(self, response: Response) -> None:
         """Send a whole response with headers of its own."""
-        headers = (one for one in response.raw_headers if one[0] != b"content-type")
+        headers = (header for header in response.raw_headers if header[0] != b"content-type")
         await self._start(response.headers["content-type"], *headers)
         await self._write(bytes(response.body), is_last=True)
 
@@ -133,6 +134,7 @@ class OutgoingResponse:
 
     @property
     def _is_in_starlette(self) -> bool:
+        """Whether the gateway is mounted in a Starlette or FastAPI application, whose middleware sees the response."""
         return "app" in self._scope
 
     async def _send_bytes(self, method: Method, call: StreamCall) -> None:
@@ -183,9 +185,10 @@ class OutgoingResponse:
 
 
 class _Events:
-    """Writes the values of a stream as events, and comments while there are none.
+    """Writes the values of a stream as server-sent events, and keep-alive comments while there are no values.
 
-    A timer starts the comments, because a timeout around ``anext`` could lose a value. Two writes never overlap.
+    A timer starts a task for each comment, because a timeout around ``anext`` could lose a value. Two writes never
+    overlap.
     """
 
     _timer: asyncio.TimerHandle
@@ -196,8 +199,9 @@ class _Events:
         self._loop = asyncio.get_running_loop()
         self._unwritten = bytearray()
         self._comment: asyncio.Task[None] | None = None
+        """The task that is writing a comment, if any."""
         self._comment_at = self._loop.time() + HEAD_AFTER
-        """Infinity while events are written."""
+        """When the next comment is due; infinity while events are being written."""
 
     async def write_all(self, results: AsyncIterator[Any]) -> None:
         method = self._method
@@ -216,7 +220,7 @@ class _Events:
                         await asyncio.sleep(0)  # so that other requests go on
                 await self._flush()
         except Exception:
-            await self._flush()  # these come before the error
+            await self._flush()  # The client gets the earlier events before the error.
             raise
         finally:
             self._timer.cancel()

@@ -1,14 +1,14 @@
-"""Runs a gateway for ``rpcnet gateway``.
+"""The server of the command ``rpcnet gateway``: it listens, connects to the cluster, answers probes, and drains.
 
 The rules of this file:
 
-* The address is bound before the cluster is contacted, so that a mistake in it is reported at once.
-* It serves before the cluster answers, and tries the seeds for as long as it runs: nodes may start later, or load a
-  model for minutes.
-* The probes ``/livez`` and ``/readyz`` pass no checks, so their answers name no service and no node.
+* The address is bound before the cluster is contacted, so that a mistake in it is reported immediately.
+* The server answers requests even before the cluster does, and keeps trying the seeds for as long as it runs. Nodes may
+  start later, or load a model for minutes.
+* The probes ``/livez`` and ``/readyz`` need no token, so their answers name no service and no node.
 * Headers of proxies are ignored, so that a client cannot claim another address.
-* SIGTERM and SIGINT stop new connections, and give the running requests ``drain_timeout`` seconds. Then they get
-  an error, and a moment to read it. A further SIGINT ends them immediately.
+* SIGTERM and SIGINT start the *drain*: new connections are refused, and running requests get ``drain_timeout`` seconds.
+  After that, they get an error, and a moment to read it. A further SIGINT ends them immediately.
 """
 
 from __future__ import annotations
@@ -53,13 +53,13 @@ class GatewayServer:
 
     Args:
         gateway: the application.
-        bind: ``"host:port"``; port 0 picks a free one.
+        bind: ``"host:port"``; port 0 picks a free port.
         tls: the files of the certificate and of its key; None for plain HTTP.
         drain_timeout: seconds that running requests get after a signal.
         max_connections: how many connections may be open.
         keep_alive: seconds that a connection stays open between two requests.
-        needs_worker: whether it is only ready with a worker. Requests that wait for one must reach it before.
-        security: that of its client; it is not ready with an expired certificate.
+        needs_worker: whether ``/readyz`` requires a worker. It must not if requests are meant to wait for a worker.
+        security: the credentials of the gateway's client. ``/readyz`` fails if their certificate has expired.
 
     Raises:
         ConfigError: the files cannot be used.
@@ -103,10 +103,10 @@ class GatewayServer:
 
         Args:
             connect: makes one attempt to open a client of the cluster.
-            beside: a block that is open for as long as the gateway serves.
-            started: gets the URL when the cluster has answered.
-            waiting: gets a line about what is still missing.
-            listener: where connections arrive; by default, it binds its address.
+            beside: a context manager that is open for as long as the gateway serves, for example for its metrics.
+            started: called with the URL when the cluster has answered.
+            waiting: called with a line that says what the gateway is still waiting for.
+            listener: the socket at which connections arrive. By default, the server binds its address.
 
         Raises:
             ConfigError: the address cannot be bound.
@@ -114,6 +114,7 @@ class GatewayServer:
         """
 
         async def follow(url: str) -> None:
+            """Connect to the cluster, and stay connected until cancelled. A failure stops the server."""
             try:
                 async with contextlib.AsyncExitStack() as stack:
                     cluster = await _wait_for_cluster(stack, connect, lambda reason: waiting(f"{url} waits: {reason}"))
@@ -145,6 +146,7 @@ class GatewayServer:
         return self._exit_code
 
     async def _serve(self, listener: socket.socket) -> None:
+        """Serve until ``stopping`` is set, and then drain."""
         server = LimitedServer(self._answer, listener, self._tls, self._max_connections, self._keep_alive)
         async with server:
             await self.stopping.wait()
@@ -196,7 +198,7 @@ class GatewayServer:
             else:
                 await self._gateway(scope, receive, send)
         except asyncio.CancelledError:
-            self._exit_code = 1  # the drain is over; the task ends here
+            self._exit_code = 1  # The drain is over, and this request is lost. Its task ends here anyway.
 
     def _probe(self, path: str) -> PlainTextResponse:
         if path == "/livez":

@@ -3,18 +3,24 @@
 A node sheds load by the deadlines of its calls. But most HTTP clients only disconnect when their time is up. Without
 this file, an overloaded node would start each call just before that, and answer none in time.
 
+So the shedder learns the *patience* of a method's clients: the median time after which they have recently disconnected.
+For example, if clients leave after 2 s, and the queue ahead of a new request takes 5 s, that request gets 429
+immediately. A client that waits clearly longer than the others, until its answer, is a *stay*. It counts as infinite
+patience. Disconnects within ``_MOMENT`` seconds of each other form one *moment*.
+
 The rules of this file:
 
-* The patience of a method's clients is the time after which they have recently disconnected. It only decides which
-  requests are refused at once. It is no deadline, so a call that has started is never cut short.
-* There is no patience unless most of the latest requests that waited so long were given up. A client that leaves
+* The patience only decides which requests are refused. It is not a deadline, so a call that has started is never cut
+  short.
+* The patience is infinite unless most of the latest long waits have ended with a disconnect. A client that leaves
   sooner than the method can answer at all does not count.
-* A client that crashes or is stopped drops all its requests at one moment. So there is no patience before clients have
-  left at several moments, and of the disconnects at one moment only those after the same wait count.
+* A client that crashes or is stopped drops all its requests at one moment, after different waits. That says nothing
+  about patience. So clients must have left at several moments, and within one moment, only the disconnects after about
+  the same wait as the first count.
 * A request is refused only with evidence of a queue, by the same rules as at a node: see ``ConcurrencyLimit``.
 * The patience is forgotten soon after the last disconnect. A refusal is no evidence, and does not prolong it.
-* Refusals prevent the long waits that would confirm or correct the patience. So a few requests are probes: instead of
-  being refused, they wait in the gateway, where a client that leaves has wasted no work of a node.
+* Refusals prevent the long waits that would confirm or correct the patience. So a few requests become *probes*: instead
+  of being refused, they wait in the gateway, where a client that leaves has wasted no work of a node.
 """
 
 from __future__ import annotations
@@ -26,9 +32,12 @@ from collections import deque
 from rpcnet._core.calls.concurrency_limit import ConcurrencyLimit
 
 _MIN_DISCONNECTS = 3
+"""The patience is unknown before this many disconnects, at as many moments."""
 _RECENT = 16
+"""How many waits and answers are remembered."""
 _FORGET_AFTER = 5.0
 _CLEARLY_LONGER = 1.2
+"""Two waits count as different if they differ by more than this factor."""
 _MOMENT = 0.1
 """Seconds within which disconnects may have one cause."""
 _RECOVERY_SHARE = 0.8
@@ -38,33 +47,36 @@ A queue moves faster while clients leave it. Without a margin, it would grow too
 """
 _REFUSALS_PER_PROBE = 128
 _PROBE_AFTER = 2.0
-"""If refusals are rare, the next probe is due so many seconds after the client of the last one should have left."""
+"""If refusals are rare, the next probe is due this many seconds after the last probe's client should have left."""
 _PROBE_LENGTH = 2.0
 """How long a probe waits, as a multiple of the patience."""
 _SHORT = 0.05
 _ONE_IN = 8
-"""Of the calls that take less than so many seconds, only some are recorded, because that takes time too."""
+"""Of the calls that take less than ``_SHORT`` seconds, only one in this many is recorded, to save time."""
 
 
 class Shedder:
-    """The requests for one method without streams."""
+    """Learns the patience of the clients of one method without streams, and decides which requests to refuse."""
 
     def __init__(self) -> None:
         self._limit = ConcurrencyLimit()
         self._answers: deque[float] = deque(maxlen=_RECENT)
         """The seconds that the latest answers took."""
         self._waits: deque[float] = deque(maxlen=_RECENT)
-        """The seconds after which clients left; infinity for each that stayed clearly longer, until its answer."""
+        """The seconds after which the latest clients left, with infinity for each stay."""
         self._shortest_stay = math.inf
+        """A client that waits for longer than this counts as a stay."""
         self._patience = math.inf
         self._forget_at = -math.inf
+        """When the patience expires, unless another client leaves."""
         self._short_calls = 0
         self._moments = 0
         self._moment_at = -math.inf
         self._moment_wait = 0.0
-        """The time and the wait of the first disconnect at the latest moment."""
+        """These two are the time and the wait of the first disconnect of the latest moment."""
         self._probed_at = -math.inf
         self._refusals = 0
+        """The refusals since the last probe."""
 
     def refuses(self, now: float) -> bool:
         """Return whether a new request without a deadline would be answered too late."""
@@ -74,7 +86,7 @@ class Shedder:
         return self._limit.refusal(self._patience * (_RECOVERY_SHARE if is_recovering else 1), now) is not None
 
     def start_probe(self, now: float) -> float:
-        """Return the seconds that a refused request has to wait as a probe; 0 for most."""
+        """Return the seconds that a refused request has to wait as a probe, or 0 if no probe is due."""
         self._refusals += 1
         interval = _MOMENT if self._refusals >= _REFUSALS_PER_PROBE else self._patience + _PROBE_AFTER
         if now < self._probed_at + interval:
@@ -89,7 +101,8 @@ class Shedder:
             self._note_stay(seconds, now)
         elif not self._is_too_soon(seconds):
             self._remember(seconds, now)
-            self._add_wait(min(seconds, self._patience))  # a longer one would lose the less patient clients
+            # A probe must not raise the patience, because that would fail the less patient clients.
+            self._add_wait(min(seconds, self._patience))
 
     def begin(self) -> int:
         """Count a call until :meth:`end`, and return how many are ahead of it."""
@@ -101,7 +114,7 @@ class Shedder:
         self._limit.running -= 1
 
     def on_answer(self, ahead: int, seconds: float, now: float) -> None:
-        """Record a call that has ended with a result."""
+        """Record a call that has ended with a result after ``seconds``. ``ahead`` is the result of :meth:`begin`."""
         if seconds < _SHORT:
             self._short_calls += 1
             if self._short_calls % _ONE_IN != 1:
@@ -124,6 +137,7 @@ class Shedder:
             self._add_wait(seconds)
 
     def _is_too_soon(self, seconds: float) -> bool:
+        """Return whether a client has left sooner than the fastest of the recent answers took."""
         return seconds < min(self._answers, default=0.0)
 
     def _note_stay(self, seconds: float, now: float) -> None:
@@ -138,6 +152,7 @@ class Shedder:
         self._forget_at = max(self._forget_at, now + _FORGET_AFTER + 3 * seconds)
 
     def _add_wait(self, seconds: float) -> None:
+        """Record a wait, and compute the patience again."""
         self._waits.append(seconds)
         disconnects = [wait for wait in self._waits if wait != math.inf]
         self._shortest_stay = _CLEARLY_LONGER * statistics.median(disconnects or [math.inf])

@@ -1,4 +1,4 @@
-"""Holds a download in a temporary file until it is complete, so that its length can be sent before it.
+"""A *spool* holds a download in a temporary file until it is complete, so that its length can be sent before it.
 
 HTTP/1.0, which nginx speaks to its upstreams by default, has no chunks. A body without a length ends when the
 connection is closed, so a download that fails would look complete.
@@ -71,7 +71,7 @@ class Spool:
         await asyncio.to_thread(self._file.seek, 0)
 
     async def read(self) -> bytes:
-        """Return the next block; an empty one at the end."""
+        """Return the next block, or empty bytes at the end."""
         return await asyncio.to_thread(self._file.read, _BLOCK_BYTES)
 
     async def _flush(self) -> None:

@@ -24,4 +24,4 @@ class GatewayStatistics:
     workers: Mapping[str, int] = attrs.field(hash=False)
     """How many nodes offer each exposed service."""
     avoided: tuple[tuple[str, str, str], ...] = ()
-    """The name of each node that its client avoids, the method and the reason."""
+    """For each node that the gateway avoids: the node's name, the method and the reason."""

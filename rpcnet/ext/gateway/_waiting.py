@@ -1,4 +1,9 @@
-"""Lets requests wait for a worker, so that they can wake a service that has been scaled to zero."""
+"""Lets requests wait for a worker, so that they can wake a service that has been scaled to zero.
+
+An autoscaler only starts a worker if it sees demand. So the number of waiting requests must appear in some metrics:
+in the gateway's own, if those are being scraped, and otherwise in the metrics of a node, to which the client reports
+it.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,8 @@ from rpcnet._clients.demand import UnseenDemand
 from ._catalog import Catalog
 
 _RETRY_INTERVAL = 2.0
-"""A worker that could not be reached or has not described itself may recover without an event."""
+"""Seconds between attempts. A worker that was unreachable, or has not described itself, may recover without an
+event."""
 _SCRAPED_FOR = 120.0
 """Seconds after a scrape for which the gateway's own metrics are taken to show its demand."""
 
@@ -28,7 +34,7 @@ class WaitingRoom:
         seconds: how long a request may wait.
 
     Raises:
-        ConfigError: that is not a duration.
+        ConfigError: ``seconds`` is not a duration.
     """
 
     def __init__(self, seconds: float) -> None:
@@ -38,12 +44,13 @@ class WaitingRoom:
         self.arrival = asyncio.Event()
         """Set and replaced when a worker or the cluster appears. Take it before an attempt, so that none is missed."""
         self.scraped_at = -math.inf
+        """When the gateway's metrics were last read."""
         self._count: Callable[[], Mapping[str, int]] = dict
         self._demand = UnseenDemand()
 
     def unseen_calls(self) -> Mapping[str, int]:
-        """Return the requests that a node should count; see ``UnseenDemand``."""
-        waiting = +Counter(self._count())
+        """Return for each service how many waiting requests a node should count; see ``UnseenDemand``."""
+        waiting = +Counter(self._count())  # The unary plus drops the services with a count of 0.
         return dict.fromkeys(waiting, 0) if time.monotonic() < self.scraped_at + _SCRAPED_FOR else waiting
 
     async def wait(self, arrival: asyncio.Event, seconds: float) -> None:

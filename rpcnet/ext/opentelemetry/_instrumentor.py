@@ -2,7 +2,7 @@
 
 The rules of this file:
 
-* A call gets one span at each end. A list of middleware that has a ``Tracing`` gets no other.
+* A call gets one span at each end. So nothing is added to a list of middleware that already has a ``Tracing``.
 * The span of a server is created where the handler runs, so that the handler's spans are its children.
 * Calls of built-in services get no spans: they are polls and endless streams that the application did not make.
 """
@@ -41,12 +41,14 @@ class RpcNetInstrumentor:
 
     def uninstrument(self, **options: object) -> None:
         """Do not trace the nodes, servers and clients that are created from now on."""
-        instruments.middleware = instruments.forwarding_middleware = tuple
+        instruments.middleware = instruments.forwarding_middleware = tuple  # This leaves a list of middleware as it is.
 
 
 class _AutomaticTracing(Tracing):
+    """The ``Tracing`` that the instrumentor adds. It skips built-in services."""
+
     def added_to(self, middleware: Sequence[Middleware[Any]]) -> Layers:
-        is_traced = any(isinstance(each, Tracing) for each in middleware)
+        is_traced = any(isinstance(layer, Tracing) for layer in middleware)
         return tuple(middleware) if is_traced else (self, *middleware)
 
     def _around(self, call: rpcnet.Call) -> Iterator[None] | None:
@@ -54,5 +56,6 @@ class _AutomaticTracing(Tracing):
 
 
 def _without_global_tracing(middleware: Sequence[Middleware[Any]]) -> Layers:
+    """Return the middleware for calls that a node forwards to a worker process, which creates their spans itself."""
     shared = (None, trace.get_tracer_provider())
     return tuple(each for each in middleware if not (type(each) is Tracing and each._provider in shared))  # noqa: SLF001 - a part of the same package

@@ -47,6 +47,8 @@ class GatewayExporter(Collector):
 
 
 class _OfClient(Collector):
+    """The metrics of the client with which a gateway calls the cluster."""
+
     def __init__(self, middleware: Sequence[object], security: Security | None) -> None:
         self._middleware = middleware
         self._security = security
@@ -61,9 +63,9 @@ class _OfClient(Collector):
 def serving_metrics(
     gateway: Gateway, setting: str, bind: str, middleware: Sequence[object], security: Security | None
 ) -> AbstractAsyncContextManager[str]:
-    """Return a block for asyncio that serves the metrics of a gateway, and yields their URL.
+    """Return a context manager for asyncio that serves the metrics of a gateway, and yields their URL.
 
-    They include those of a ``ClientCalls`` among the middleware of its client.
+    If the middleware of the gateway's client has a ``ClientCalls``, its metrics are included.
     Entering it raises ``ConfigError`` if the address is invalid, or cannot be bound.
     """
     from rpcnet._asyncio.managers import BridgedBlock  # noqa: PLC0415 - Trio programs do not import asyncio
@@ -82,7 +84,7 @@ def plain_metrics(
 def serving_gathered_metrics(
     setting: str, bind: str, gather: Callable[[], Awaitable[list[app_metrics.Family]]]
 ) -> AbstractAsyncContextManager[str]:
-    """Return a block for Trio that serves the metrics of several processes, and yields their URL."""
+    """Return a context manager for Trio that serves the metrics of several processes, and yields their URL."""
 
     async def families() -> list[Family]:
         return [exported_family(family) for family in await gather()]

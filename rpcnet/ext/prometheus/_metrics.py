@@ -36,12 +36,12 @@ if TYPE_CHECKING:
 S = TypeVar("S")
 S_contra = TypeVar("S_contra", contravariant=True)
 Reading = Iterable[tuple[tuple[str, ...], Any]]
-"""Values by labels; the value of a histogram is its count in each bucket, and its sum."""
+"""The samples of a metric, as pairs of label values and a value. A histogram's value is ``(bucket counts, sum)``."""
 
 
 @attrs.frozen(eq=False)
 class Metric(Generic[S_contra]):
-    """One metric."""
+    """The definition of one metric, which is read from a source such as the statistics of a node."""
 
     name: str
     """The name in Prometheus; the name of a counter ends in ``_total``."""
@@ -102,17 +102,20 @@ Calls = Mapping[str, MethodCalls]
 
 
 def _method(name: str) -> tuple[str, str]:
+    """Split ``Service.method`` into the values of the labels ``service`` and ``method``."""
     service, _, method = name.rpartition(".")
     return service, method
 
 
 def _ended(calls: Calls) -> Reading:
+    """Read the number of finished calls, by method and status."""
     for name, method in calls.items():
         for status, count in method.statuses.items():
             yield (*_method(name), status.name), count
 
 
 def _taken(calls: Calls) -> Reading:
+    """Read the histogram of durations, by method."""
     return [(_method(name), (method.durations, method.seconds)) for name, method in calls.items()]
 
 
@@ -166,14 +169,16 @@ def _process_states(statistics: Statistics) -> Reading:
 
 def _process_calls(statistics: Statistics) -> Reading:
     calls = Counter[tuple[str, str]]()
-    for process in statistics.processes:  # during a replacement, two have the same index
+    for process in statistics.processes:  # While a process is being replaced, two processes have the same index.
         calls[process.pool, str(process.index)] += process.calls
     return calls.items()
 
 
 def _of_loaded(name: str, field: str, description: str) -> Metric[Statistics]:
+    """Define a metric for one field in the statistics of the methods with ``@loaded``."""
+
     def read(statistics: Statistics) -> Reading:
-        return [(_method(method), getattr(each, field)) for method, each in statistics.loaded.items()]
+        return [(_method(method), getattr(loaded, field)) for method, loaded in statistics.loaded.items()]
 
     return Metric(f"rpcnet_loaded_{name}", description, read, ("service", "method"))
 

@@ -17,7 +17,7 @@ def probe_routes(health: HealthState, has_started: Callable[[], bool]) -> list[R
 
     Args:
         health: the health of a node or a server.
-        has_started: returns whether its ``async with`` block has been entered; it is not ready before.
+        has_started: returns whether the node's ``async with`` block has been entered. Before that, it is not ready.
     """
 
     async def live(_: Request) -> PlainTextResponse:
