@@ -171,7 +171,8 @@ class LocalNetwork:
             return opened
 
         self._listening = await trio.to_thread.run_sync(start_listening)
-        self._found, self._wait_until = found, trio.current_time() + _FIRST_ANSWERS
+        self._found = found
+        self._wait_until = trio.current_time() + _FIRST_ANSWERS
         return self
 
     async def __aexit__(
@@ -209,13 +210,15 @@ def _addresses_of(ips: Iterable[str], port: int) -> list[str]:
     A link-local address needs an interface, which is unknown if the address was announced over IPv4. Then one address
     per interface is returned, because seeds are only candidates.
     """
-    found: list[str] = []
+    addresses: list[str] = []
     for ip in ips:
         if is_link_local(ip) and "%" not in ip:
-            found += [format_address((f"{ip}%{name}", port)) for _, name in socket.if_nameindex() if name != _LOOPBACK]
+            addresses += [
+                format_address((f"{ip}%{name}", port)) for _, name in socket.if_nameindex() if name != _LOOPBACK
+            ]
         else:
-            found.append(format_address(from_socket(to_socket((ip, port)))))  # adds the interface
-    return found
+            addresses.append(format_address(from_socket(to_socket((ip, port)))))  # adds the interface
+    return addresses
 
 
 def _service_of(cluster: str, address: str) -> ServiceInfo:

@@ -59,11 +59,11 @@ def listed(setting: str, values: Iterable[str], pattern: re.Pattern[str], rule: 
     """
     if isinstance(values, str):
         raise ConfigError(f"{setting} = {values!r}: must be a list of strings")
-    found = tuple(values)
-    for value in found:
+    strings = tuple(values)
+    for value in strings:
         if not (isinstance(value, str) and pattern.fullmatch(value.lower())):  # type: ignore[redundant-expr]
             raise ConfigError(f"{setting} {value!r}: {rule}")
-    return tuple(value.lower() for value in found)
+    return tuple(value.lower() for value in strings)
 
 
 def header_values(scope: Scope, name: bytes) -> list[str]:
@@ -147,12 +147,14 @@ class Guard:
         def send_with_headers(message: Message) -> Awaitable[None]:
             nonlocal has_deadline
             if message["type"] == "http.response.start":
-                has_deadline = scope["method"] == "POST" and message["status"] == 200  # the result of a call
-                own = message["headers"]
-                added = (
-                    _RESPONSE_HEADERS if has_deadline else [one for one in _RESPONSE_HEADERS if one[0] not in dict(own)]
-                )
-                message["headers"] = [*own, *added]
+                # The result of a call is sent within that call's deadline, and has no security headers of its own.
+                has_deadline = scope["method"] == "POST" and message["status"] == 200
+                present = message["headers"]
+                if has_deadline:
+                    message["headers"] = [*present, *_RESPONSE_HEADERS]
+                else:
+                    missing = [(name, value) for name, value in _RESPONSE_HEADERS if name not in dict(present)]
+                    message["headers"] = [*present, *missing]
             return send(message) if has_deadline else send_in_time(send, message)
 
         return self._pass_on(self._app, scope, receive, send_with_headers)
@@ -161,7 +163,9 @@ class Guard:
         if self._digest is not None or self._hidden:
             hide_authorization(scope, self._hidden)
         error = self._check_source(scope)
-        return (app if error is None else self._refusal(error))(scope, receive, send)
+        if error is not None:
+            return self._refusal(error)(scope, receive, send)
+        return app(scope, receive, send)
 
     def _refusal(self, error: HttpError) -> ASGIApp:
         self._on_refusal(error.status)

@@ -112,7 +112,8 @@ class Gateway:
             [token_header] = listed("token_header", [token_header], _TOKEN_HEADER, _TOKEN_HEADER_RULE)
             if token_header in logged:
                 raise rpcnet.ConfigError(f"log_metadata: {token_header!r} has the token, which is never logged")
-        self._token_header, self._has_traces = token_header, checked("trace_context", trace_context, bool)
+        self._token_header = token_header
+        self._has_traces = checked("trace_context", trace_context, bool)
         self._log = RequestLog(self._guarded, logged, has_access_log=checked("access_log", access_log, bool))
         self._backend = Backend(limits or GatewayLimits(), WaitingRoom(wait_for_worker))
         self._meter = CallMeter([OTHER], room=_MAX_COUNTED_METHODS)

@@ -71,7 +71,9 @@ class _Connection(HttpConnection):
     _stage = _Stage.ACCEPTED
 
     def __init__(self, app: ASGIApp, tasks: set[asyncio.Task[None]], keep_alive: float) -> None:
-        self._permitted, self._lost = asyncio.Event(), asyncio.Event()
+        self._permitted = asyncio.Event()
+        """Set by the guard when a request has passed."""
+        self._lost = asyncio.Event()
         super().__init__(app, tasks, {PERMITTED: self._permitted, RESETS: True})
         self._keep_alive = keep_alive
 

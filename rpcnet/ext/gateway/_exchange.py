@@ -75,8 +75,14 @@ class Backend:
             loop.call_later(WATCH_AFTER, self._watch, loop)
 
     def _watch(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._timer_loop, before = None, time.monotonic() - WATCH_AFTER
-        self.unwatched -= {one for one in self.unwatched if one.started_at <= before and one.request.start_watching()}
+        """Start watching the exchanges that have lasted long enough."""
+        self._timer_loop = None
+        before = time.monotonic() - WATCH_AFTER
+        self.unwatched -= {
+            exchange
+            for exchange in self.unwatched
+            if exchange.started_at <= before and exchange.request.start_watching()
+        }
         if self.unwatched:
             self.watch_soon(loop)
 
@@ -117,12 +123,17 @@ class Exchange:
         """Answer the request with a call, unless the client disconnects first."""
         self._allowed = self.request.timeout()
         task: asyncio.Task[Any] = asyncio.current_task()  # type: ignore[assignment]
-        self._task, cancelling, backend = task, task.cancelling(), self._backend
+        self._task = task
+        cancelling = task.cancelling()
+        backend = self._backend
         self.request.on_disconnect = self._on_disconnect
         backend.unwatched.add(self)
         backend.watch_soon(task.get_loop())
         try:
-            await (self._wait_for_worker if backend.waiting.seconds else self._try_versions)(service, name, metadata)
+            if backend.waiting.seconds:
+                await self._wait_for_worker(service, name, metadata)
+            else:
+                await self._try_versions(service, name, metadata)
         except asyncio.CancelledError:
             # `interrupt` cancels the task exactly once. Any other cancellation comes from outside, and must propagate.
             if not self._is_interrupted or task.cancelling() > cancelling + 1:

@@ -23,12 +23,13 @@ _TRACESTATE = re.compile(r"[ -~\t]{1,512}")
 
 def listed_headers(scope: Scope, names: Sequence[str], has_own_token: Callable[[str], bool]) -> dict[str, str]:
     """Return the values of some headers. Any of them may be a credential, so no repr shows them."""
-    found: dict[str, str] = {
-        name: HiddenText(", ".join(values)) for name in names if (values := header_values(scope, name.encode()))
-    }
-    if "authorization" in found and has_own_token(found["authorization"]):
-        del found["authorization"]
-    return found
+    headers: dict[str, str] = {}
+    for name in names:
+        if values := header_values(scope, name.encode()):
+            headers[name] = HiddenText(", ".join(values))
+    if "authorization" in headers and has_own_token(headers["authorization"]):
+        del headers["authorization"]
+    return headers
 
 
 def trace_headers(scope: Scope) -> dict[str, str]:

@@ -105,5 +105,5 @@ class Method:
         if fields is None:
             declared = self.description.errors[type(error).__name__].fields
             with JsonBudget(self.description.full_name):
-                fields = {one.name: self.values.to_json(getattr(error, one.name), one.type) for one in declared}
+                fields = {field.name: self.values.to_json(getattr(error, field.name), field.type) for field in declared}
         return declared_error(error, self.description.service, fields)

@@ -61,11 +61,13 @@ def openapi_document(
     schemas = {"Error": _error({"type": "object"}), "ErrorCode": choice_schema(map(code_of, HTTP_STATUS))}
     shared = [_TIMEOUT, *({"name": name, "in": "header", "schema": {"type": "string"}} for name in headers)]
     paths = {
-        f"/{one.description.service}/{one.description.name}": {"post": _Operation(one, schemas).describe(shared)}
-        for one in methods
+        f"/{method.description.service}/{method.description.name}": {
+            "post": _Operation(method, schemas).describe(shared)
+        }
+        for method in methods
     }
     schemas = _with_titles(schemas)
-    docs = {one.description.service: one.service.doc for one in methods}
+    docs = {method.description.service: method.service.doc for method in methods}
     tags = [{"name": name, **({"description": doc} if doc else {})} for name, doc in docs.items()]
     document: Schema = {
         "openapi": "3.1.0",
@@ -108,7 +110,7 @@ def _with_titles(schemas: dict[str, Schema]) -> dict[str, Schema]:
     short = {key: key.partition(".")[2] or key for key in schemas}
     counts = Counter(map(word, short.values()))
     taken = set[str]()
-    found = {}
+    titled = {}
     for key in sorted(schemas):
         title = wanted = re.sub(r"[.-]", "", short[key] if counts[word(short[key])] == 1 else key)
         number = 1
@@ -116,8 +118,8 @@ def _with_titles(schemas: dict[str, Schema]) -> dict[str, Schema]:
             number += 1
             title = f"{wanted}{number}"
         taken.add(word(title))
-        found[key] = {**schemas[key], "title": title}
-    return found
+        titled[key] = {**schemas[key], "title": title}
+    return titled
 
 
 class _Operation:
@@ -129,9 +131,9 @@ class _Operation:
         self._json = method.json
         self._schemas = schemas
         aliases = reversed(method.json.aliases.items()) if method.style is Style.FASTAPI else ()
-        self._keys = {one.name: one.name for one in method.description.parameters} | {
-            name: key for key, name in aliases
-        }
+        self._keys = {parameter.name: parameter.name for parameter in method.description.parameters}
+        """The key of each parameter in a request: its first alias in FastAPI's style, and otherwise its name."""
+        self._keys |= {name: key for key, name in aliases}
 
     def describe(self, shared: list[Schema]) -> Schema:
         method = self._description

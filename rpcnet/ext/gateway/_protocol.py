@@ -126,7 +126,10 @@ class _Request:
         if self.scope["method"] == "HEAD":
             data = b""
         elif self._is_chunked:
-            data = (b"%x\r\n%b\r\n" % (len(data), data) if data else b"") + (b"" if has_more else b"0\r\n\r\n")
+            # An empty chunk ends the body, so empty data must not become a chunk.
+            data = b"%x\r\n%b\r\n" % (len(data), data) if data else b""
+            if not has_more:
+                data += b"0\r\n\r\n"
         if not connection.transport.is_closing():
             connection.write(self._head + data)
             self._head = b""
@@ -142,7 +145,8 @@ class _Request:
             if self.scope["http_version"] == "1.0":
                 self._connection.reset_unless_answered()
             else:
-                self._is_chunked, headers = True, [*headers, (b"transfer-encoding", b"chunked")]
+                self._is_chunked = True
+                headers = [*headers, (b"transfer-encoding", b"chunked")]
         self._head = self._connection.head(status, headers, is_last=self.is_last)
 
 
@@ -170,7 +174,10 @@ class HttpConnection(asyncio.Protocol):
         self._incoming: _Request | None = None
         """The request whose body is arriving."""
         self._headers: Headers = []
-        self._unparsed = self._target = self._head_without_upgrade = b""
+        self._unparsed = b""
+        self._target = b""
+        self._head_without_upgrade = b""
+        """The head of a request that has offered an upgrade, rebuilt without that offer, to be parsed again."""
         self._head_bytes = 0
         """About how many bytes the parser has got since it last completed a head or delivered a part of a body."""
         self._parser: httptools.HttpRequestParser | None = httptools.HttpRequestParser(self)
@@ -299,7 +306,10 @@ class HttpConnection(asyncio.Protocol):
         is_full = len(self._unanswered) > 1 or (incoming is not None and len(incoming.unread) > _UNREAD_BYTES)
         if is_full is not self.is_paused and not self.transport.is_closing():
             self.is_paused = is_full
-            (self.transport.pause_reading if is_full else self.transport.resume_reading)()
+            if is_full:
+                self.transport.pause_reading()
+            else:
+                self.transport.resume_reading()
 
     def _feed(self, parser: httptools.HttpRequestParser, data: bytes) -> None:
         self._head_bytes += len(data)
@@ -357,7 +367,8 @@ class HttpConnection(asyncio.Protocol):
             return
         path, _, query = self._target.partition(b"?")
         if path[:1] != b"/" and (url := _URL.fullmatch(path)):
-            path, headers = url[2] or b"/", _with_host(url[1], headers)
+            path = url[2] or b"/"
+            headers = _with_host(url[1], headers)
         scope = {
             **self._scope,
             "http_version": version,
@@ -370,7 +381,9 @@ class HttpConnection(asyncio.Protocol):
         is_last = version == "1.0" or not parser.should_keep_alive()
         expects_continue = version == "1.1" and by_name.get(b"expect", b"").lower() == b"100-continue"
         request = self._incoming = _Request(self, scope, is_last=is_last, expects_continue=expects_continue)
-        self._head_bytes, self._headers, self.idle_since = 0, [], None  # the new list gets the trailers
+        self._head_bytes = 0
+        self._headers = []  # Trailers go to this new list, which nobody reads.
+        self.idle_since = None
         self._unanswered.append(request)
         if len(self._unanswered) == 1:
             self._start(request)
@@ -410,8 +423,11 @@ class HttpConnection(asyncio.Protocol):
             log.exception("%r has failed", request.scope["path"])
         finally:
             self._tasks.discard(request.task)
-            if not request.is_over:
-                (self.close if self._resetting is None else self.abort)()
+            if not request.is_over:  # The response is incomplete, so the connection cannot be used again.
+                if self._resetting is None:
+                    self.close()
+                else:
+                    self.abort()
 
     def head(self, status: int, headers: Headers, *, is_last: bool) -> bytes:
         """Return the head of a response."""

@@ -54,7 +54,9 @@ class RequestLog:
         """Answer an HTTP request, given its trace context."""
         if self._has_ids and not any(header_values(scope, _REQUEST_ID)):
             _add_request_id(scope)
-        fields, begun, http_status = self._fields(scope, trace), time.monotonic(), _NO_RESPONSE
+        fields = self._fields(scope, trace)
+        begun = time.monotonic()
+        http_status = _NO_RESPONSE
 
         def send_and_note(message: Message) -> Awaitable[None]:
             nonlocal http_status

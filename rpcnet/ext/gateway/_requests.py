@@ -229,9 +229,11 @@ class IncomingRequest:
 
     async def _items(self, method: Method) -> AsyncGenerator[list[Any], None]:
         """Yield the items that have arrived, a few at a time. An error is raised after the items before it."""
-        number, convert, max_depth = 0, method.item_from_line, self._limits.max_depth
-        count = 0
-        previous = -1
+        convert = method.item_from_line
+        max_depth = self._limits.max_depth
+        number = 0  # The number of the current line.
+        count = 0  # The number of the current item. Blank lines are not items.
+        previous = -1  # The line of the previous item.
         gaps = self._gaps = deque(maxlen=_MAX_GAPS)
         async with contextlib.aclosing(self._lines()) as groups:
             async for lines in groups:
@@ -246,21 +248,25 @@ class IncomingRequest:
                         if number != previous + 1:
                             gaps.append((count, number))
                         previous = number
-                        is_short = len(line) < _THREAD_BYTES
-                        items.append(
-                            convert(line, max_depth) if is_short else await asyncio.to_thread(convert, line, max_depth)
-                        )
+                        if len(line) < _THREAD_BYTES:
+                            items.append(convert(line, max_depth))
+                        else:
+                            items.append(await asyncio.to_thread(convert, line, max_depth))
                 except (InvalidInput, HttpError) as error:
                     yield items
                     raise (error if isinstance(error, HttpError) else InvalidInput(f"line {number}: {error}")) from None
                 yield items
 
     def with_line(self, error: InvalidArgument) -> Exception:
-        """Return the error of a call; if the node has refused an item of this request, with the line of that item."""
-        if self._gaps and is_own_error(error) and (found := _ITEM.fullmatch(error.message)):
+        """Return the error of a call.
+
+        If the node has refused an item of the stream, the error names that item's line.
+        """
+        if self._gaps and is_own_error(error) and (match := _ITEM.fullmatch(error.message)):
+            refused_item = int(match[1])
             for item, line in reversed(self._gaps):
-                if item <= int(found[1]):
-                    return InvalidInput(f"line {line + int(found[1]) - item}: {found[2]}")
+                if item <= refused_item:
+                    return InvalidInput(f"line {line + refused_item - item}: {match[2]}")
         return error
 
 

@@ -183,8 +183,12 @@ class GatewayServer:
 
     @contextlib.contextmanager
     def _signals(self) -> Iterator[None]:
-        soon = asyncio.get_running_loop().call_soon_threadsafe  # Windows has no add_signal_handler
-        before = {each: signal.signal(each, lambda number, _: soon(self._on_signal, number)) for each in _SIGNALS}
+        call_soon = asyncio.get_running_loop().call_soon_threadsafe  # Windows has no add_signal_handler
+
+        def handle(number: int, _: object) -> None:
+            call_soon(self._on_signal, number)
+
+        before = {number: signal.signal(number, handle) for number in _SIGNALS}
         try:
             yield
         finally:

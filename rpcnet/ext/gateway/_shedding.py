@@ -133,7 +133,8 @@ class Shedder:
             self._moment_at = now
             self._moment_wait = seconds
             self._moments += 1
-        if max(seconds, self._moment_wait) <= _CLEARLY_LONGER * min(seconds, self._moment_wait):
+        is_same_wait = max(seconds, self._moment_wait) <= _CLEARLY_LONGER * min(seconds, self._moment_wait)
+        if is_same_wait:
             self._add_wait(seconds)
 
     def _is_too_soon(self, seconds: float) -> bool:

@@ -68,7 +68,8 @@ class WaitingRoom:
         if not self.seconds:
             yield
             return
-        self._count, self._demand = count, passed(cluster)._host.demand  # noqa: SLF001 - a part of the same package
+        self._count = count
+        self._demand = passed(cluster)._host.demand  # noqa: SLF001 - a part of the same package
         self._demand.sources.add(self)
         task = asyncio.create_task(self._follow(cluster, catalog))
         try:
@@ -81,12 +82,15 @@ class WaitingRoom:
 
     async def _follow(self, cluster: rpcnet.ClusterClient, catalog: Catalog) -> None:
         registry = cluster.registry
-        nodes, workers = registry.nodes(), catalog.workers()
+        nodes = registry.nodes()
+        workers = catalog.workers()
         self._wake()
         async with registry.subscribe() as events:
             async for _ in events:
                 if registry.nodes() is not nodes:
-                    nodes, before, workers = registry.nodes(), workers, catalog.workers()
+                    before = workers
+                    nodes = registry.nodes()
+                    workers = catalog.workers()
                     if workers - before:
                         self._wake()
 

@@ -58,4 +58,8 @@ class _AutomaticTracing(Tracing):
 def _without_global_tracing(middleware: Sequence[Middleware[Any]]) -> Layers:
     """Return the middleware for calls that a node forwards to a worker process, which creates their spans itself."""
     shared = (None, trace.get_tracer_provider())
-    return tuple(each for each in middleware if not (type(each) is Tracing and each._provider in shared))  # noqa: SLF001 - a part of the same package
+
+    def is_global_tracing(layer: Middleware[Any]) -> bool:
+        return type(layer) is Tracing and layer._provider in shared  # noqa: SLF001 - a part of the same package
+
+    return tuple(layer for layer in middleware if not is_global_tracing(layer))

@@ -200,28 +200,30 @@ COMMON: tuple[Metric[Statistics], ...] = (
     Metric(
         "rpcnet_server_call_wait_seconds",
         "Time from the arrival of a call to the start of its handler, or to its refusal.",
-        lambda s: [(_method(name), (each.waits, each.seconds - each.run_seconds)) for name, each in s.served.items()],
+        lambda s: [
+            (_method(name), (calls.waits, calls.seconds - calls.run_seconds)) for name, calls in s.served.items()
+        ],
         ("service", "method"),
         DURATIONS,
     ),
     Metric(
         "rpcnet_server_call_run_seconds",
         "Time from the start of a handler to its end.",
-        lambda s: [(_method(name), (each.runs, each.run_seconds)) for name, each in s.served.items()],
+        lambda s: [(_method(name), (calls.runs, calls.run_seconds)) for name, calls in s.served.items()],
         ("service", "method"),
         DURATIONS,
     ),
     Metric(
         "rpcnet_server_batch_size",
         "Calls in each batch of a batched method.",
-        lambda s: [(_method(name), (each.sizes, each.calls)) for name, each in s.batches.items()],
+        lambda s: [(_method(name), (batches.sizes, batches.calls)) for name, batches in s.batches.items()],
         ("service", "method"),
         BATCH_SIZES,
     ),
     Metric(
         "rpcnet_server_batch_wait_seconds",
         "Time that calls wait for their batch to start.",
-        lambda s: [(_method(name), (each.waits, each.wait_seconds)) for name, each in s.batches.items()],
+        lambda s: [(_method(name), (batches.waits, batches.wait_seconds)) for name, batches in s.batches.items()],
         ("service", "method"),
         SHORT_DURATIONS,
     ),
@@ -298,7 +300,7 @@ COMMON: tuple[Metric[Statistics], ...] = (
     Metric(
         "rpcnet_worker_restarts_total",
         "Restarts of a worker process that ended or was stuck.",
-        lambda s: {(each.pool, str(each.index)): each.restarts for each in s.processes}.items(),
+        lambda s: {(process.pool, str(process.index)): process.restarts for process in s.processes}.items(),
         ("pool", "worker"),
     ),
 )
@@ -409,19 +411,19 @@ NODE: tuple[Metric[NodeSeen], ...] = (
     Metric(
         "rpcnet_server_avoided",
         "1 for each method for which callers have avoided this node in the last minute.",
-        lambda n: [(each, 1) for each in n.statistics.avoided],
+        lambda n: [(labels, 1) for labels in n.statistics.avoided],
         ("method", "reason"),
     ),
     Metric(
         "rpcnet_client_avoided",
         "1 for each node and method that the node's own client or one of its worker processes avoids.",
-        lambda n: [(each, 1) for each in dict.fromkeys(n.statistics.client.avoided)],
+        lambda n: [(labels, 1) for labels in dict.fromkeys(n.statistics.client.avoided)],
         ("peer", "method", "reason"),
     ),
     Metric(
         "rpcnet_client_attempts_in_flight",
         "Attempts in flight from the node's own client and its worker processes.",
-        _one(lambda n: sum(each.active for each in n.statistics.client.per_node.values())),
+        _one(lambda n: sum(peer.active for peer in n.statistics.client.per_node.values())),
     ),
     Metric(
         "rpcnet_client_calls_waiting",
@@ -476,7 +478,7 @@ GATEWAY: tuple[Metric[GatewayStatistics], ...] = (
     Metric(
         "rpcnet_gateway_avoided",
         "1 for each node and method that the gateway avoids.",
-        lambda s: [(each, 1) for each in dict.fromkeys(s.avoided)],
+        lambda s: [(labels, 1) for labels in dict.fromkeys(s.avoided)],
         ("peer", "method", "reason"),
     ),
 )
