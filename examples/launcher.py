@@ -26,6 +26,7 @@ RESTART_SECONDS = 1.0
 _READY = re.compile(r"(?: serves at |^ready: ).*|^http\S+(?= offers )")
 """Text that ends with the address, as the examples, ``rpcnet run`` and ``rpcnet gateway`` print it."""
 _DIES_WITH_US = ("setpriv", "--pdeathsig", "KILL") if shutil.which("setpriv") else ()
+"""A prefix for commands that makes Linux kill the program if the launcher dies."""
 
 
 class EndedEarly(Exception):
@@ -41,7 +42,7 @@ class Program:
     is_restarted: bool
     """Whether to restart the program when it ends."""
     under: tuple[str, ...] = ()
-    """A command that runs Python."""
+    """A command that is put before ``python``, such as ``opentelemetry-instrument``."""
     process: subprocess.Popen[bytes] = attrs.field(init=False)
     """The current or last process."""
     address: str = ""
@@ -55,8 +56,8 @@ class Program:
 
     def start(self) -> None:
         """Start a process. Takes a few milliseconds; not a checkpoint."""
-        # trio.lowlevel.open_process starts processes from a thread, and they would die with that thread instead of with
-        # us.
+        # trio.lowlevel.open_process starts a process from a worker thread. With `--pdeathsig`, the process would then
+        # die with that thread, instead of with the launcher.
         self.process = subprocess.Popen(  # noqa: S603 - a module of the examples
             [*_DIES_WITH_US, *self.under, sys.executable, "-m", *self.command],
             stdin=subprocess.DEVNULL,
@@ -68,17 +69,18 @@ class Program:
     async def follow(self) -> int:
         """Show the output of the process until it ends; return its exit code."""
         process = self.process
-        begun = b""
+        unfinished_line = b""
         assert process.stdout is not None
         async with trio.lowlevel.FdStream(os.dup(process.stdout.fileno())) as output:
             process.stdout.close()
             async for chunk in output:
-                *lines, begun = (begun + chunk).split(b"\n")
+                *lines, unfinished_line = (unfinished_line + chunk).split(b"\n")
                 for line in lines:
                     self._hear(line.decode(errors="replace"))
         return await trio.to_thread.run_sync(process.wait)
 
     def _hear(self, line: str) -> None:
+        """Show a line of output, and note the address if the line says that the program serves."""
         self.say(line)
         if found := _READY.search(line):
             self.address = found[0].rpartition(" ")[2]
@@ -145,6 +147,7 @@ class Launcher:
         self._nursery.start_soon(self._keep, program)
 
     async def _keep(self, program: Program) -> None:
+        """Follow a program until it ends for good. It is only restarted if it has served at least once."""
         while True:
             code = await program.follow()
             program.say(f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with code {code}")

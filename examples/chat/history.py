@@ -20,7 +20,8 @@ class Message:
     """A message of a participant. Messages are ordered by their fields, beginning with the first."""
 
     clock: int
-    """Higher than that of every message that the author knew (Lamport, 1978): answers follow their questions."""
+    """Higher than the clock of every message that the author knew (Lamport, 1978), so answers follow their
+    questions."""
     author: str
     boot: int
     """Identifies the start of the author's program, so that no two messages are equal."""

@@ -7,7 +7,7 @@ from typing import Any
 
 MAX_CONVERSATIONS = 16
 MAX_TOKENS = 2048
-"""Of a conversation with its answer. The cache of SmolLM2-135M takes 46 KB for each."""
+"""The limit for a conversation together with its answer. The cache of SmolLM2-135M takes 46 KB for each token."""
 MAX_CHARACTERS = 10 * MAX_TOKENS
 """Longer conversations are refused before they are tokenized, which bounds the time that this takes."""
 
@@ -27,12 +27,14 @@ class Model:
         self._model = transformers.AutoModelForCausalLM.from_pretrained(name, dtype="float32").requires_grad_(False)  # noqa: FBT003
         self._lock = threading.Lock()
         self._caches: dict[str, tuple[list[int], Any]] = {}
-        """The tokens that the model has read of each conversation, and their keys and values; the oldest first."""
+        """For each conversation, the oldest first: the tokens that the model has read, and their attention cache."""
 
     def generate(
         self, conversation: str, messages: list[dict[str, str]], max_tokens: int
     ) -> Iterator[tuple[str, int, int]]:
-        """Yield the text of each most likely next token, the length of the prompt, and how much of it was cached.
+        """Generate an answer.
+
+        For each token, yield its text, the length of the prompt, and how much of that was cached.
 
         Raises:
             TooLong: the conversation must be shortened.
@@ -42,8 +44,8 @@ class Model:
         tokens = self._tokenize(messages, max_tokens)
         prompt = len(tokens)
         cached, cache = self._take_cache(conversation, tokens)
-        read = cached
-        said = ""
+        read = cached  # How many tokens the model has read.
+        said = ""  # The text that has been yielded.
         try:
             for left in reversed(range(max_tokens)):
                 step = self._model(torch.tensor([tokens[read:]]), cache=cache, logits_to_keep=1)
@@ -69,7 +71,10 @@ class Model:
         raise TooLong(f"the conversation and max_tokens together exceed {MAX_TOKENS} tokens")
 
     def _take_cache(self, conversation: str, tokens: list[int]) -> tuple[int, Any]:
-        """Remove a conversation's cache, so that no other thread changes it, and cut it to what is still true."""
+        """Return how many of the tokens a conversation's cache covers, and that cache, cut to this length.
+
+        The cache is removed from the dictionary, so that no other thread changes it meanwhile.
+        """
         with self._lock:
             earlier, cache = self._caches.pop(conversation, ([], None))
         pairs = zip(earlier, tokens[:-1], strict=False)  # the last token must be read, to predict the next

@@ -29,8 +29,8 @@ class Model:
     def __call__(self, texts: list[str]) -> NDArray[np.float32]:
         """Return a row for each text: the mean of its tokens' vectors, scaled to length 1."""
         encoded = self._tokenizer.encode_batch([text[:MAX_CHARACTERS] for text in texts])
-        ids = np.array([one.ids for one in encoded], np.int64)
-        mask = np.array([one.attention_mask for one in encoded], np.int64)
+        ids = np.array([encoding.ids for encoding in encoded], np.int64)
+        mask = np.array([encoding.attention_mask for encoding in encoded], np.int64)
         inputs = {"input_ids": ids, "attention_mask": mask, "token_type_ids": np.zeros_like(ids)}
         sums = (self._session.run(None, inputs)[0] * mask[:, :, None]).sum(axis=1)
         return np.asarray(sums / np.linalg.norm(sums, axis=1, keepdims=True), np.float32)

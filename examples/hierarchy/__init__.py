@@ -15,5 +15,5 @@ def address_at_home(port: int, region: str, number: int) -> str:
 
 def address_abroad(port: int, region: str, number: int) -> str:
     """Return the address of a node in the cluster of the leaders, which it uses while it leads."""
-    host, _, own = address_at_home(port, region, number).rpartition(":")
-    return f"{host}:{int(own) + 1}"
+    host, _, home_port = address_at_home(port, region, number).rpartition(":")
+    return f"{host}:{int(home_port) + 1}"

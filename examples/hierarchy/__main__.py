@@ -24,7 +24,7 @@ async def example(launcher: Launcher, options: argparse.Namespace) -> None:
             f"{HERE}.member",
             *("--region", region, "--name", f"{region}{number}"),
             *("--bind", address_at_home(port, region, number)),
-            *("--seeds", *(address_at_home(port, region, each) for each in NODES)),
+            *("--seeds", *(address_at_home(port, region, other_number) for other_number in NODES)),
             *("--bind-abroad", address_abroad(port, region, number), "--seeds-abroad", *everywhere),
             is_restarted=True,
         )

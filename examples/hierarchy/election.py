@@ -1,19 +1,20 @@
 """Elect the leader of a cluster: the node that has been running longest, as long as a majority agrees.
 
-The rules of this file:
+The *electorate* is the live nodes, and the nodes that are missing because of a partition. A vote is a *lease*: it
+expires unless it is renewed. The rules of this file:
 
 * The candidate is determined by the membership: the live node that started first. So a new node never replaces a
   leader, and every node knows the successor.
 * Views can differ briefly, so no node leads on the basis of its own view alone. A leader needs the votes of more than
   half of the electorate, renewed every second. A voter gives its vote to one candidate at a time, for ``LEASE``
   seconds.
-* The lease of a leader counts from before it asks, and that of a voter from when it is asked. So a leader stops before
+* A leader counts its lease from before it asks, and a voter counts it from when it is asked. So a leader stops before
   the vote is free again, even if messages are lost or late, nodes are paused, or the network is partitioned. Clocks are
   never compared, but have to run at about the same speed.
-* Only a side of a partition that may continue has a leader: candidates and voters are ``writable``.
-* The electorate changes when nodes join, fail or return. Other voters may notice such a change later, so a voter
-  accepts no new candidate until they must have noticed it and the lease of their leader has expired. The same applies
-  to a node that has just started, since it may have voted before.
+* Only a side of a partition that may continue has a leader: candidates and voters must be ``writable``.
+* The electorate changes when nodes join, fail or return, and other voters may notice that later. So after a change, a
+  voter accepts no new candidate for ``SETTLE`` seconds. By then, the others have noticed the change, and the lease of
+  their leader has expired. The same applies to a node that has just started, since it may have voted before.
 """
 
 from __future__ import annotations
@@ -42,8 +43,10 @@ class Election:
         self._node: rpcnet.Node | None = None
         self._electorate: frozenset[str] = frozenset()
         self._favourite = ""
+        """The candidate that has this node's vote, until the time ``_given_until``."""
         self._given_until = float("-inf")
         self._settled_at = float("inf")
+        """Before this time, the node votes for no new candidate."""
         self._leads_until = float("-inf")
         self.changed = trio.Event()
         """Set and replaced when the node becomes the leader, and within a second or two after it stops leading."""
@@ -74,6 +77,7 @@ class Election:
             await trio.sleep(RENEW_INTERVAL)
 
     async def _ask_for_votes(self, node: rpcnet.Node) -> None:
+        """Ask all voters concurrently, and start or extend this node's leadership if enough of them agree."""
         asked_at = trio.current_time()
         electorate = self._electorate
         votes = {node.id} if self._vote_for(node.id) else set()
@@ -95,6 +99,7 @@ class Election:
             self._leads_until = asked_at + LEASE * (1 - DRIFT)
 
     def _vote_for(self, candidate: str) -> bool:
+        """Give or renew this node's vote if the rules allow it, and return whether they did."""
         if self._node is None or not self._node.membership.writable:
             return False
         self._count(self._node)
@@ -109,6 +114,7 @@ class Election:
         return True
 
     def _count(self, node: rpcnet.Node) -> None:
+        """Update the electorate. A change starts the time in which no new candidate is accepted."""
         electorate = electorate_of(node)
         if electorate != self._electorate:
             self._electorate, self._settled_at = electorate, trio.current_time() + SETTLE
@@ -121,8 +127,8 @@ def first_of(nodes: Collection[rpcnet.NodeInfo]) -> str:
 
 def electorate_of(node: rpcnet.Node) -> frozenset[str]:
     """Return the ids of the electorate: the live nodes, and those that are missing because of a partition."""
-    living = [each.id for each in node.registry.nodes() if each.is_usable]
-    return frozenset(living) | {each.id for each in node.membership.partition.unreachable}
+    living = [peer.id for peer in node.registry.nodes() if peer.is_usable]
+    return frozenset(living) | {peer.id for peer in node.membership.partition.unreachable}
 
 
 def are_enough(votes: Collection[str], electorate: Collection[str]) -> bool:

@@ -20,7 +20,11 @@ LEADERS = "leaders"
 
 @attrs.frozen(kw_only=True)
 class Settings:
-    """The settings of a node."""
+    """The settings of a node.
+
+    The process is always a member of its region's cluster (*home*). While it leads, it runs a second node, in the
+    cluster of all leaders (*abroad*).
+    """
 
     region: str
     """Its region, which is also the name of the region's cluster."""

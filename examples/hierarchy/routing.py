@@ -75,6 +75,7 @@ class Router:
         return await leaders.stub(Router, where=f"region={region}", wait_for_worker=PATIENCE).ask(region)
 
     def _patient(self, where: str) -> rpcnet.ClusterClient:
+        """Return a client that keeps retrying, for the node in the attribute ``where``: "home" or "abroad"."""
         node: rpcnet.Node | None = getattr(self, where)
         if node is None:
             raise rpcnet.Unavailable(f"this node of {self._region} is not {where}")

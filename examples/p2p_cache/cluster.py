@@ -13,7 +13,7 @@ import trio
 async def live(
     name: str, memcached: int, arguments: list[str], *, task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Run one node: start it, print its line, report the address for others to join, and print its exit code."""
+    """Run the process of one node, and print its start and its end. ``nursery.start`` returns the node's address."""
     command = [sys.executable, "-m", "examples.p2p_cache.node", "--name", name, "--memcached", str(memcached)]
     process = await trio.lowlevel.open_process([*command, *arguments], stdout=subprocess.PIPE)
     assert process.stdout is not None
@@ -26,7 +26,8 @@ async def live(
                 task_status.started(said.decode().split()[-1])
         print(f"{name} has ended with {await process.wait()}", flush=True)
     finally:
-        with trio.CancelScope(shield=True):  # it first moves its entries to the others, within a time limit of its own
+        # The node first moves its entries to the other nodes, within a time limit of its own.
+        with trio.CancelScope(shield=True):
             process.terminate()
             await process.wait()
 

@@ -1,8 +1,8 @@
 """Run one node of the cache, or one operation on it.
 
-Without an operation, the node serves until Ctrl-C. With one (get KEY, set KEY VALUE [TTL] or delete KEY), it connects
-through the first seed that answers, calls any node of the cache, and prints the result. "get" exits with 1 if the key
-does not exist.
+Without an operation, the node serves until Ctrl-C. With an operation (get KEY, set KEY VALUE [TTL] or delete KEY), the
+program connects through the first seed that answers, calls any node of the cache, and prints the result. "get" exits
+with 1 if the key does not exist.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ async def serve(options: argparse.Namespace) -> int:
 
 
 async def operate(options: argparse.Namespace) -> int:
-    """Run one operation as a guest; return the exit code."""
-    # A guest does not join, because the nodes compare all their entries whenever a member comes or goes.
+    """Run one operation as a client of the cluster, and return the exit code."""
+    # The client does not join, because the nodes compare all their entries whenever a member comes or goes.
     async with rpcnet.connect_cluster(options.seed, name=options.name) as client:
         with trio.fail_after(options.timeout):
             await client.registry.wait_for(1, where="role=cache")

@@ -14,6 +14,7 @@ from typing import TextIO
 
 import pandas as pd
 
+# Each kind of column is a pair: the pattern that its cells must match, and its description for an error message.
 TEXT = r"[^\r\n]+", "a text on one line"
 WHOLE = r"-?[0-9]{1,9}", "a whole number of up to nine digits, without separators"
 DATE = r"[0-9]{4}-[0-9]{2}-[0-9]{2}([ T][0-9:.]+)?", "a date like 2025-12-31"
@@ -39,7 +40,7 @@ def read_chunks(path: Path, columns: dict[str, tuple[str, str]], size: int) -> I
 
 
 def _rows(file: TextIO) -> Iterator[tuple[int, tuple[str, ...]]]:
-    """Yield the line on which each row starts, and as many cells as the first row has."""
+    """Yield each row as its line number and its cells, padded to the width of the first row."""
     reader = csv.reader(file, strict=True, skipinitialspace=True)
     line = 1
     width = 0
@@ -59,6 +60,7 @@ def _rows(file: TextIO) -> Iterator[tuple[int, tuple[str, ...]]]:
 
 
 def _has_rows(cell: str, width: int) -> bool:
+    """Return whether a cell seems to have swallowed whole rows: it has a line break, and the commas of a row."""
     return ("\n" in cell or "\r" in cell) and cell.count(",") >= width - 1
 
 
@@ -70,6 +72,7 @@ def _header(cells: tuple[str, ...], columns: Iterable[str]) -> list[str]:
 
 
 def _checked(chunk: dict[int, tuple[str, ...]], header: list[str], columns: dict[str, tuple[str, str]]) -> pd.DataFrame:
+    """Return rows, given by line number, as a data frame; or raise ``ValueError`` for the first invalid cell."""
     cells = pd.DataFrame(list(chunk.values()), index=list(chunk), columns=header, dtype=str)
     rows = pd.DataFrame({name: cells[name].str.strip() for name in columns})
     for name, (pattern, meaning) in columns.items():

@@ -2,13 +2,14 @@
 
 The rules of this file:
 
-* Every write has a version: the time of a hybrid logical clock, then the writer. The higher version always wins, so all
-  nodes end up with the same entry, in whatever order they received the writes.
-* A deletion is an entry without a value (a tombstone), and has a version like any other. It is written even if the key
-  seems absent, because an unreachable node may hold it.
+* Every write has a version: the time of a hybrid logical clock, and the writer to break ties. The higher version always
+  wins, so all nodes end up with the same entry, in whatever order they received the writes.
+* A deletion is an entry without a value (a tombstone), and has a version like any other entry. It is written even if
+  the key seems absent, because an unreachable node may hold it.
 * Lifetimes are sent as durations, because nodes do not share a clock.
-* A change is data, and is sent to the node that decides about its key; see ``writing``. A change that depends on the
-  current value, such as counting or comparing, must not be applied twice. The others may be repeated.
+* A *change* describes a write as data. It is sent to the one node that *decides* about its key, which means that this
+  node applies it and informs the others; see ``writing.py``. A change that depends on the current value, such as
+  counting or comparing, must not be applied twice. All other changes may be repeated.
 * Numbers follow memcached: decimal digits, 64 bits; counting up wraps around and counting down stops at 0.
 """
 
@@ -81,7 +82,7 @@ class Found:
     token: int
     """Identifies this write of the value, for ``compare_and_set``."""
     flags: int = 0
-    """The number that the writer stored with it."""
+    """The number that the writer stored with the value."""
 
 
 def newest(entries: Iterable[Entry | None]) -> Entry | None:
@@ -138,14 +139,14 @@ class Result:
 
 @attrs.frozen
 class Request:
-    """The origin and the age of a list of changes."""
+    """Identifies a list of changes: which node has sent them, and when."""
 
     node_id: str
     """The node that waits for the results."""
     version: Version
     """The version of the first change. Each further change has the next counter."""
     unchanged_since: Version | None = None
-    """For a loaded value, the version of its key before the load. If the key has a later one, nothing is written."""
+    """For a value from ``get_or_load``: its key's version before the load. If that has changed, nothing is written."""
 
 
 @attrs.frozen
@@ -178,7 +179,7 @@ class Put:
         return self.when is If.ANY and self.token is None
 
     def apply(self, live: Entry | None, version: Version) -> Applied:
-        """Return the effect on an existing value, or on None."""
+        """Return the effect on the current entry, ``live``, which is None if the key has no value."""
         if self.when is If.ABSENT and live is not None:
             return Applied(Outcome.PRESENT)
         if live is None and (self.when is If.PRESENT or self.token is not None):
@@ -204,7 +205,7 @@ class Extend:
         return False
 
     def apply(self, live: Entry | None, version: Version) -> Applied:
-        """Return the effect on an existing value, or on None."""
+        """Return the effect on the current entry, ``live``, which is None if the key has no value."""
         if live is None or live.value is None:
             return Applied(Outcome.ABSENT)
         value = self.value + live.value if self.in_front else live.value + self.value
@@ -229,7 +230,7 @@ class Count:
         return False
 
     def apply(self, live: Entry | None, version: Version) -> Applied:
-        """Return the effect on an existing value, or on None."""
+        """Return the effect on the current entry, ``live``, which is None if the key has no value."""
         if live is None or live.value is None:
             if self.start is None:
                 return Applied(Outcome.ABSENT)
@@ -255,10 +256,11 @@ class Touch:
         return True
 
     def apply(self, live: Entry | None, version: Version) -> Applied:
-        """Return the effect on an existing value, or on None."""
+        """Return the effect on the current entry, ``live``, which is None if the key has no value."""
         if live is None:
             return Applied(Outcome.ABSENT)
-        # The value stays as old as it is. Otherwise it would beat a later write or deletion across a partition.
+        # The version grows as little as possible. With the current time, the old value would beat a later write or
+        # deletion on the other side of a partition.
         version = Version(live.version.counter + 1, version.writer)
         return Applied(Outcome.DONE, attrs.evolve(live, version=version, seconds_left=self.seconds))
 
@@ -275,7 +277,7 @@ class Delete:
         return True
 
     def apply(self, live: Entry | None, version: Version) -> Applied:
-        """Return the effect on an existing value, or on None."""
+        """Return the effect on the current entry, ``live``, which is None if the key has no value."""
         return Applied(Outcome.ABSENT if live is None else Outcome.DONE, Entry(version, None))
 
 
@@ -293,12 +295,12 @@ class Replica(Protocol):
 
     @rpcnet.rpc(idempotent=True)
     async def fetch(self, keys: list[str]) -> list[Entry | None]:
-        """Return the local entries of keys, including deletions; only the first ones if all would be too large."""
+        """Return the local entries of keys, including deletions. The list ends early if it would be too large."""
         ...
 
     @rpcnet.rpc(idempotent=True)
     async def keep(self, entries: dict[str, Entry]) -> dict[str, Version]:
-        """Store entries; return the versions of those for which a later one exists here."""
+        """Store entries. For each key of which this node already has a later version, return that version."""
         ...
 
     @rpcnet.rpc(idempotent=True)
@@ -313,7 +315,7 @@ class Replica(Protocol):
 
     @rpcnet.rpc(idempotent=True)
     async def renew(self, request: Request, above: int) -> Version | None:
-        """Return a version above a counter for a request of this node; None if the node no longer waits for it."""
+        """Give a request of this node a new version, above the counter ``above``; None if the node has given it up."""
         ...
 
     @rpcnet.rpc

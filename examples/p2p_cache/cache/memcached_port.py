@@ -5,7 +5,8 @@ The rules of this file:
 * Every node answers for the whole cache, so a client may connect to any of them, and to another one if that fails.
 * The protocol has neither passwords nor encryption. By default, only programs on the same machine can connect. Traffic
   between the nodes is always encrypted.
-* For a client that does not read its answers, only one portion is held in memory, and no other client is delayed.
+* Requests are answered in *portions* of a few keys. So a client that does not read its answers holds only one portion
+  in memory, and delays no other client.
 """
 
 from __future__ import annotations
@@ -161,12 +162,13 @@ class MemcachedPort:
             self._connections -= 1
 
     async def _converse(self, stream: trio.abc.Stream) -> None:
+        """Answer the requests of a connection. Consecutive requests of one kind are executed together."""
         parser = RequestParser(self._cache.max_value_bytes)
         while data := await stream.receive_some(_CHUNK):
             for kind, group in itertools.groupby(parser.feed(bytes(data), self._wall_clock()), type):
                 try:
                     goes_on = await self._do(kind, list(group), stream)
-                except rpcnet.RpcNetError as error:  # part of an answer may be out, so this has to end
+                except rpcnet.RpcNetError as error:  # Part of an answer may have been sent, so the connection must end.
                     await stream.send_all(replies.server_error(error))
                     return
                 if not goes_on:

@@ -29,6 +29,7 @@ _BY_VERB: Mapping[str, Mapping[Outcome, bytes]] = {
     "append": {**_STORING, Outcome.TOO_LARGE: b"NOT_STORED\r\n"},
     "prepend": {**_STORING, Outcome.TOO_LARGE: b"NOT_STORED\r\n"},
 }
+"""The replies that depend on the command. Commands without an entry use ``_STORING``."""
 _OF_ALL = {
     Outcome.NOT_A_NUMBER: b"CLIENT_ERROR cannot increment or decrement non-numeric value\r\n",
     Outcome.TOO_LARGE: TOO_LARGE,
@@ -36,6 +37,7 @@ _OF_ALL = {
     Outcome.UNREACHABLE: b"SERVER_ERROR nobody who could write it was reached in time\r\n",
     Outcome.UNKNOWN: b"SERVER_ERROR the node that decides was lost; the change may have been made\r\n",
 }
+"""The errors that are the same for all commands."""
 
 
 def written(verb: str, result: Result) -> bytes:

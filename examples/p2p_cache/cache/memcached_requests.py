@@ -107,7 +107,9 @@ class _Block:
 
     length: int
     finish: Callable[[bytes], Request]
+    """Makes the request from the complete value."""
     is_held: bool = True
+    """Whether the value is wanted. Otherwise its bytes are discarded as they arrive."""
 
 
 def lifetime(exptime: int, wall_time: float) -> float | None:
@@ -134,8 +136,10 @@ class RequestParser:
         self._max_value_bytes = max_value_bytes
         self._buffer = bytearray()
         self._looked_at = 0
+        """The buffer has no line end before this offset."""
         self._block: _Block | None = None
         self._skips_line = False
+        """Whether to drop the next line, which is the rest of a value that was longer than announced."""
         self._wall_time = 0.0
 
     def feed(self, data: bytes, wall_time: float) -> Iterator[Request]:
@@ -229,6 +233,7 @@ def _read_get_and_touch(line: _Line) -> Request:
 
 
 def _read_store(line: _Line) -> _Block:
+    """Parse ``<verb> <key> <flags> <exptime> <bytes>``, which ``cas`` follows with a token."""
     count = 5 if line.verb == "cas" else 4
     _check_count(line, count, count + 1)  # memcached accepts any extra word, but only noreply has an effect
     length = _number(line.words[3], 1 << 31)
@@ -329,7 +334,8 @@ _LEAST_WORDS_WITH_NOREPLY = {
     **dict.fromkeys((*_STORING, "incr", "decr", "touch", "delete"), 2),
     **dict.fromkeys(("flush_all", "verbosity"), 1),
 }
-"""The commands that support ``noreply``, with the minimum number of words after the command for it to count as such."""
+"""The commands that support ``noreply``. It is only a keyword if the line has at least this many words after the
+verb."""
 _READERS: dict[str, Callable[[_Line], Request | _Block]] = {
     **dict.fromkeys(("get", "gets"), _read_get),
     **dict.fromkeys(("gat", "gats"), _read_get_and_touch),

@@ -1,15 +1,15 @@
 """Move entries to other nodes: after a change of the cluster, after a missed write, and before this node leaves.
 
-The rules of this file:
+Each key *belongs* on a few nodes, its replicas; see ``peers.py``. The rules of this file:
 
-* Versions are sent first, and values only to nodes that lack them: after a small change, little data is sent.
-* An entry that does not belong on this node is dropped only when all nodes to which it belongs have it.
-* If a node cannot be reached, a hint is recorded (hinted hand-off), and the move is retried, unless the node has left
-  the cluster. A node that stores an entry in place of another also records a hint, so that the write is delivered even
-  if the node that decided about it dies.
-* A hint is a node and a key, not a value: when the node is reachable again, it gets the current entry. The delay
-  between attempts doubles with every failure.
-* There are at most ``max_hints``; beyond that, the oldest are discarded. Reading such a key then repairs it.
+* Versions are sent first, and values only to nodes that lack them. So after a small change, little data is sent.
+* An entry that does not belong on this node is dropped only when all nodes on which it belongs have it.
+* If a node cannot be reached, a *hint* is recorded (hinted hand-off), and the move is retried, unless the node has left
+  the cluster. A node that stores an entry in place of another node also records a hint, so that the write is delivered
+  even if the node that has made it dies.
+* A hint is a node and a key, not a value: when the node is reachable again, it gets the current entry. Attempts use
+  exponential backoff.
+* There are at most ``max_hints``; beyond that, the oldest hints are discarded. Reading such a key then repairs it.
 """
 
 from __future__ import annotations
@@ -32,6 +32,8 @@ __all__ = ["HintBook", "Mover"]
 
 @attrs.define
 class _Missing:
+    """The keys that one node has missed, as an ordered set, with the time of the next attempt and the backoff."""
+
     due_at: float
     wait: float
     keys: dict[str, None] = attrs.field(factory=dict)
@@ -65,7 +67,7 @@ class HintBook:
         missing.keys.update(dict.fromkeys(keys))
         self._count += len(missing.keys) - before
         while self._count > self._max_hints:
-            oldest = next(each for each in self._missing.values() if each.keys)
+            oldest = next(candidate for candidate in self._missing.values() if candidate.keys)
             del oldest.keys[next(iter(oldest.keys))]
             self._count -= 1
 
@@ -112,7 +114,7 @@ class Mover:
         store: the local entries.
         peers: the nodes.
         hints: the missed writes.
-        settle_seconds: how long to wait after a change of the cluster for the next one.
+        settle_seconds: how long to wait after a change of the cluster, in case that further changes follow.
     """
 
     def __init__(self, store: Store, peers: Peers, hints: HintBook, settle_seconds: float) -> None:
@@ -151,7 +153,7 @@ class Mover:
         """Send missing entries to the nodes to which they belong, and drop those that do not belong here. A checkpoint.
 
         Args:
-            keys: at most as many as fit into one message.
+            keys: at most as many keys as fit into one message.
         """
         now = trio.current_time()
         peers = self._peers
@@ -166,6 +168,7 @@ class Mover:
             self._hints.answered(node_id)
         for node_id in failures:
             self.miss(node_id, work[node_id])
+        # If all replicas of a key have answered, this node is not one of them, because it has not asked itself.
         for key, node_ids in places.items():
             if node_ids and having.keys() >= set(node_ids):
                 self._store.drop(key, entries[key].version)

@@ -3,11 +3,12 @@
 The rules of this file:
 
 * Keys are assigned to nodes by rendezvous hashing (Thaler and Ravishankar, 1998): every node computes the same ranking
-  of nodes for a key, without communication. When a node joins or leaves, only the keys assigned to it move.
-* The nodes of a key are determined from this node's registry alone. Registries agree a moment after every change.
+  of nodes for a key, without communication. The first nodes of that ranking are the key's *replicas*. When a node joins
+  or leaves, only the keys assigned to it move.
+* The replicas of a key are determined from this node's registry alone. Registries agree a moment after every change.
 * A node that is suspected, draining or gone no longer takes part in writes.
 * A node that does not answer delays a single operation by the timeout, and has no other effect.
-* Data for one node is divided into messages of limited size.
+* Data for one node is divided into messages of limited size, called *parcels*.
 """
 
 from __future__ import annotations
@@ -141,10 +142,10 @@ class Peers:
         return self.ranked(key)[: self.replicas]
 
     def deciding(self, key: str) -> list[str]:
-        """Return the nodes that may decide about a key, in order: its replicas, then this node."""
+        """Return the nodes that may apply the changes of a key, the best first: its replicas, then this node."""
         places = self.places(key)
-        own = self.node.id
-        return [*places, own] if own in self.ids and own not in places else places
+        local_id = self.node.id
+        return [*places, local_id] if local_id in self.ids and local_id not in places else places
 
     def usable(self) -> list[str]:
         """Return all nodes that hold entries and may answer, including suspected ones."""
@@ -163,13 +164,14 @@ class Peers:
             work: the argument of each call, by node id.
             call: calls one node. If it sends several messages, it reports progress after each, which restarts the
                 timeout.
-            timeout: seconds after which a call has failed. By default, this is ``call_timeout``, and the call must only
-                read or store entries: it then runs on this node first, without a timeout.
+            timeout: seconds after which a call has failed. If this is None, other nodes get ``call_timeout``, and this
+                node is called first, without a timeout. So the call must then only read or store entries.
         """
         results: dict[str, R] = {}
         failures: dict[str, rpcnet.RpcNetError] = {}
 
         async def ask_one(node_id: str, what: T) -> None:
+            # The failure is recorded in advance, and stays if the timeout cancels the call.
             failures[node_id] = rpcnet.DeadlineExceeded(f"{node_id} did not answer in time")
             seconds = self.call_timeout if timeout is None else timeout
             with trio.move_on_after(seconds) as scope:
@@ -186,8 +188,8 @@ class Peers:
                         log.warning("a call to %s failed: %r", node_id, error)
 
         remote = dict(work)
-        if timeout is None and (own := self.node.id) in remote:
-            results[own] = await call(self._local, remote.pop(own), lambda: None)
+        if timeout is None and (local_id := self.node.id) in remote:
+            results[local_id] = await call(self._local, remote.pop(local_id), lambda: None)
         if len(remote) == 1:  # the usual case, and a nursery costs half as much as a call
             await ask_one(*remote.popitem())
         elif remote:
@@ -209,8 +211,8 @@ class Peers:
 
 def by_node(places: Mapping[T, Iterable[str]]) -> dict[str, list[T]]:
     """Convert a mapping from items to nodes into one from nodes to items."""
-    found: dict[str, list[T]] = {}
-    for thing, node_ids in places.items():
+    items_by_node: dict[str, list[T]] = {}
+    for item, node_ids in places.items():
         for node_id in node_ids:
-            found.setdefault(node_id, []).append(thing)
-    return found
+            items_by_node.setdefault(node_id, []).append(item)
+    return items_by_node

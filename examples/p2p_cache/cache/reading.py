@@ -1,4 +1,4 @@
-"""Read from all replicas, and repair outdated ones.
+"""Read a key from all its replicas (the nodes that store it), and repair the replicas that are outdated.
 
 The rules of this file:
 
@@ -19,11 +19,11 @@ from .peers import MAX_KEYS, Peers, Progress, by_node, parcels
 __all__ = ["Reader", "keep_all"]
 
 Answers = dict[str, dict[str, Entry | None]]
-"""The entry of each requested key, by node that answered."""
+"""For each node that has answered: its entry for each requested key."""
 
 
 async def keep_all(replica: Replica, entries: Mapping[str, Entry], progress: Progress) -> set[str]:
-    """Store entries on one node, in as many messages as needed; return the keys for which it has later ones."""
+    """Store entries on one node, in as many messages as needed. Return the keys of which it has later versions."""
     later: set[str] = set()
     for parcel in parcels(entries.items(), lambda item: len(item[0]) + len(item[1].value or b"")):
         later.update(await replica.keep(dict(parcel)))
@@ -32,6 +32,7 @@ async def keep_all(replica: Replica, entries: Mapping[str, Entry], progress: Pro
 
 
 async def _fetch_all(replica: Replica, keys: list[str], progress: Progress) -> dict[str, Entry | None]:
+    """Fetch the entries of keys from one node, which may return only a part of them in each response."""
     found: list[Entry | None] = []
     while len(found) < len(keys):
         found += await replica.fetch(keys[len(found) : len(found) + MAX_KEYS])
@@ -59,7 +60,7 @@ class Reader:
         if missing and peers.is_unsettled:
             usable = peers.usable()
             elsewhere = await self._fetch(
-                {key: [each for each in usable if each not in places[key]] for key in missing}
+                {key: [node_id for node_id in usable if node_id not in places[key]] for key in missing}
             )
             found.update({key: entry for key in missing if (entry := _latest(elsewhere, key)) is not None})
         await self._repair(answers, found)
@@ -70,6 +71,7 @@ class Reader:
         return answers
 
     async def _repair(self, answers: Answers, found: Mapping[str, Entry]) -> None:
+        """Send the latest entries to the nodes that have answered with older entries, or with none."""
         behind: dict[str, dict[str, Entry]] = {}
         for node_id, had in answers.items():
             stale = {key: found[key] for key, entry in had.items() if key in found and _is_behind(entry, found[key])}

@@ -1,15 +1,16 @@
-"""The cache: one service object per node, for the local application, for guests, and for the other nodes.
+"""The cache: one service object per node, for the local application, for clients, and for the other nodes.
 
 The README lists what is guaranteed, and what is not. The rules of :meth:`Cache.get_or_load`, which loads a value only
 once, however many callers request it at the same time:
 
-* Within a process, the first caller loads the value, and the others wait for its result or error. If the first caller
-  is cancelled, the next one takes over.
-* Between nodes, the first node of the key's ranking assigns turns. A turn lasts as long as a call: when the caller is
-  done, or dead, the next one gets its turn, and finds the value.
+* Within a process, the first caller loads the value, and the other callers wait for its result or error. Such a load is
+  a *flight*. If the first caller is cancelled, the next caller takes over.
+* Between nodes, the first replica of the key lets one caller load at a time, which is that caller's *turn*. A turn
+  lasts as long as a streaming call. When the caller is done, or dead, the next caller gets its turn, and finds the
+  value.
 * If the key is written or deleted during a load, the loaded value may be outdated. It is not stored, and callers that
   arrive after the change do not share it.
-* Loading never depends on the cache. If no node can assign a turn, the caller loads without one.
+* Loading never depends on the cache. If no node can assign a turn, the caller loads without a turn.
 """
 
 from __future__ import annotations
@@ -376,21 +377,21 @@ class Cache:
 
     @rpcnet.rpc(idempotent=True)
     async def fetch(self, keys: list[str]) -> list[Entry | None]:
-        """Return the local entries of keys, including deletions; only the first ones if all would be too large."""
+        """Return the local entries of keys, including deletions. The list ends early if it would be too large."""
         now = trio.current_time()
-        found = list[Entry | None]()
+        entries = list[Entry | None]()
         total = 0
         for key in keys:
             entry = self._store.get(key, now)
             total += len(entry.value or b"") if entry is not None else 0
-            if found and total > PARCEL_BYTES:
+            if entries and total > PARCEL_BYTES:
                 break
-            found.append(entry)
-        return found
+            entries.append(entry)
+        return entries
 
     @rpcnet.rpc(idempotent=True)
     async def keep(self, entries: dict[str, Entry]) -> dict[str, Version]:
-        """Store entries; return the versions of those for which a later one exists here."""
+        """Store entries. For each key of which this node already has a later version, return that version."""
         now = trio.current_time()
         later = {key: self._store.put(key, entry, now) for key, entry in entries.items()}
         self._writer.see(max((entry.version.counter for entry in entries.values()), default=0))
@@ -411,7 +412,7 @@ class Cache:
 
     @rpcnet.rpc(idempotent=True)
     async def renew(self, request: Request, above: int) -> Version | None:
-        """Return a version above a counter for a request of this node; None if the node no longer waits for it."""
+        """Give a request of this node a new version, above the counter ``above``; None if the node has given it up."""
         return self._writer.renew(request, above)
 
     @rpcnet.rpc

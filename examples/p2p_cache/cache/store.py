@@ -32,6 +32,7 @@ class _Stored:
     value: bytes | None
     flags: int
     ends_at: float
+    """When the value expires, or when the deletion is forgotten."""
 
 
 @attrs.frozen
@@ -88,13 +89,13 @@ class Store:
         return entry
 
     def put(self, key: str, entry: Entry, now: float) -> Version | None:
-        """Store an entry. If a later one exists, keep that and return its version; a known entry is ignored."""
-        had = self._current(key, now)
-        if had is not None and had.version >= entry.version:
-            return had.version if had.version > entry.version else None
+        """Store an entry and return None. If the key already has a later version, keep that, and return it instead."""
+        existing = self._current(key, now)
+        if existing is not None and existing.version >= entry.version:
+            return existing.version if existing.version > entry.version else None
         self._forget(key)
-        forever = math.inf if entry.value is not None else self.tombstone_seconds
-        ends_at = now + (forever if entry.seconds_left is None else entry.seconds_left)
+        default_seconds = math.inf if entry.value is not None else self.tombstone_seconds
+        ends_at = now + (default_seconds if entry.seconds_left is None else entry.seconds_left)
         version = Version(entry.version.counter, sys.intern(entry.version.writer))
         self._entries[key] = stored = _Stored(version, entry.value, entry.flags, ends_at)
         self._bytes += _size(key, stored)

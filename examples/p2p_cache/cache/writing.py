@@ -1,20 +1,26 @@
-"""Write: one node decides about a key, and informs all replicas.
+"""Write to the cache: one node decides about the changes of a key, and informs all replicas.
+
+The *replicas* of a key are the nodes that store it, which are the first nodes of its ranking (``peers.py``). The
+*sender* is the node on which the application has asked for a change. A write has three steps::
+
+    sender (`make`)  --changes, version-->  deciding node (`decide`)  --new entries-->  replicas (`keep`)
 
 The rules of this file:
 
-* All changes of a key are sent to the first node of its ranking, which applies them one after another. So counting and
-  comparing are exact while the nodes agree on the ranking.
-* If that node cannot be reached, the next one decides. A change that may have been applied is repeated only if that is
-  harmless; otherwise the caller is told that the outcome is unknown.
-* A write is as old as its request: the node that sends a change also chooses its version. Otherwise a node that has
-  paused would find abandoned requests in its socket, and put them over everything that was written meanwhile.
-* If the key already has a later version, the request is abandoned, was overtaken, or comes from a slow clock. Only its
-  sender knows, so the deciding node asks it for a new version, and gets one only if the sender still waits. The key
-  stays locked meanwhile, so the request cannot be overtaken again.
-* A loaded value is as old as the start of its load, and is written only if its key has not changed since.
+* All changes of a key are sent to its first replica, which applies them one after another. So counting and comparing
+  are exact while the nodes agree on the ranking.
+* If that node cannot be reached, the next replica decides. A change that may have been applied is repeated only if that
+  is harmless; otherwise the caller is told that the outcome is unknown.
+* The sender chooses the version of a change, so a write is as old as its request. Otherwise a deciding node that has
+  been paused would find abandoned requests in its socket, and put them over everything that was written meanwhile.
+* If the key already has a later version, the request was abandoned, was overtaken, or comes from a slow clock. Only the
+  sender knows which. So the deciding node asks the sender to *renew* the request with a new version, which it only does
+  if it still waits. The key stays locked meanwhile, so the request cannot be overtaken again.
+* A value from ``get_or_load`` is as old as the start of its load, and is written only if its key has not changed since.
 * On a side of a partition that may not continue, changes that depend on the current value are rejected: the other side
   may be changing the same number. Plain values are written on both sides, and the later write wins.
-* If a replica does not answer, a hint is recorded, and another node stores the value in its place.
+* If a replica does not answer, another node stores the value in its place, and a hint is recorded, so that the replica
+  gets it later (``moving.py``).
 """
 
 from __future__ import annotations
@@ -88,6 +94,7 @@ class Writer:
         self._max_value_bytes = max_value_bytes
         self._locks = KeyLocks()
         self._counter = 0
+        """The hybrid logical clock: the highest counter that this node has used or seen."""
         self._waiting: dict[Request, int] = {}
         """The requests whose results this node waits for, each with its number of changes."""
 
@@ -95,14 +102,14 @@ class Writer:
         """Record a version's counter, so that the next version of this node is higher."""
         self._counter = max(self._counter, counter)
 
-    # --- on the node that is called
+    # --- on the sender
 
     def _reserve(self, count: int) -> Version:
         """Take consecutive versions from the clock, and return the first."""
         first = max(self._counter + 1, int(time.time() * 1e6))
         self.see(first + count)
-        own = self._peers.node.membership.local
-        return Version(first, f"{own.id}/{own.boot_id}")
+        local = self._peers.node.membership.local
+        return Version(first, f"{local.id}/{local.boot_id}")
 
     @contextmanager
     def request(self, count: int) -> Generator[Request, None, None]:
@@ -115,7 +122,7 @@ class Writer:
             del self._waiting[request]
 
     def renew(self, request: Request, above: int) -> Version | None:
-        """Return a version above a counter for a request; None if this node no longer waits for it."""
+        """Give a request a new version, above the counter ``above``; None if this node no longer waits for it."""
         if request not in self._waiting:
             return None
         self.see(above)
@@ -135,6 +142,7 @@ class Writer:
             load: the result of :meth:`begin_load`, if the only change stores a loaded value.
         """
         results = [Result(Outcome.UNREACHABLE)] * len(changes)
+        # By the index of each unfinished change: the nodes that remain to be tried, in order.
         deciding = {number: self._peers.deciding(change.key) for number, change in enumerate(changes)}
         while deciding:
             work = by_node({number: node_ids[:1] for number, node_ids in deciding.items()})
@@ -147,18 +155,20 @@ class Writer:
     async def _ask(
         self, work: Mapping[str, list[int]], changes: Sequence[Change], load: Request | None
     ) -> dict[int, Result]:
+        """Send each node in ``work`` the changes with its indices, and return the results by index."""
         results: dict[int, Result] = {}
 
         async def decide(replica: Replica, numbers: list[int], progress: Progress) -> None:
             for parcel in parcels(numbers, lambda number: _size(changes[number])):
                 for number in parcel:  # unknown until it answers
                     results[number] = Result(Outcome.UNKNOWN)
-                made = await self._send(replica, [changes[number] for number in parcel], load)
-                results.update(zip(parcel, made, strict=True))
+                decided = await self._send(replica, [changes[number] for number in parcel], load)
+                results.update(zip(parcel, decided, strict=True))
                 progress()
 
         timeout = _PATIENCE * self._peers.call_timeout
         _, failures = await self._peers.ask(work, decide, timeout=timeout)
+        # A change without an answer goes to the next node if it cannot have been applied, or may be applied twice.
         for node_id, error in failures.items():
             never_ran = getattr(error, "never_ran", True)
             for number in work[node_id]:
@@ -204,7 +214,7 @@ class Writer:
         for round_number in range(_ROUNDS):
             current = await self._current(todo.values(), to_read)
             latest = max((entry.version for entry in current.values()), default=_NEVER_WRITTEN)
-            if since is not None and latest > since:
+            if since is not None and latest > since:  # The key has changed while its value was being loaded.
                 _conclude(todo, Outcome.CHANGED, results)
                 return
             if latest.counter >= version.counter:
@@ -215,6 +225,8 @@ class Writer:
                     return
                 version = renewed
             written = self._apply(todo, version, current, results)
+            # Replicas report the keys of which they have later versions. Those changes are applied again, on top of
+            # them.
             to_read = await self._tell(written) if written else set()
             todo = {number: change for number, change in todo.items() if change.key in to_read}
             if not todo:
@@ -254,12 +266,12 @@ class Writer:
         return written
 
     async def _tell(self, entries: Mapping[str, Entry]) -> set[str]:
-        """Write entries to their replicas; return the keys for which a replica has a later one."""
+        """Write entries to their replicas, and return the keys of which some replica has a later version."""
         peers = self._peers
         places = {key: peers.places(key) for key in entries}
         work = {node_id: {key: entries[key] for key in keys} for node_id, keys in by_node(places).items()}
         later, failures = await peers.ask(work, keep_all)
-        took = Counter(key for node_id in later for key in work[node_id])
+        took = Counter(key for node_id in later for key in work[node_id])  # How many nodes have stored each key.
         for node_id in failures:
             self._miss(node_id, work[node_id])
         missed = {key for node_id in failures for key in work[node_id]}
@@ -272,6 +284,7 @@ class Writer:
         """Store missed entries on this node, which has recorded a hint, and on the next nodes in the ranking."""
         own = self._peers.node.id
         for turn in range(1 + self._peers.replicas):
+            # In each turn, a key that still lacks copies goes to its next spare node. This node always takes a copy.
             work: dict[str, dict[str, Entry]] = {}
             for key, entry in entries.items():
                 spare = [own] * (own not in places[key])

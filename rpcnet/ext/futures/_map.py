@@ -4,7 +4,7 @@ The dispatcher's thread (``_dispatcher.py``) sends the tasks, and stores their *
 Everything else happens in the application's thread. The rules of this file:
 
 * The thread that calls ``map`` or reads its results takes the items. It pickles each item before it takes the next,
-  because an iterable may change and reuse one object.
+  so an iterable may change and reuse one object.
 * That thread also unpickles each result, when the result is read. So results that wait are compact, and loading them
   does not delay the dispatcher.
 * If an item cannot be pickled, that error becomes its outcome.

@@ -181,7 +181,7 @@ class Guard:
                 hosts.append(value)
             elif name == b"origin":
                 origins.append(value.decode("latin-1"))
-            elif name[:1] in b"fvxFVX" and _PROXY_HEADER.fullmatch(name):  # The first letter spares most the regex.
+            elif name[:1] in b"fvxFVX" and _PROXY_HEADER.fullmatch(name):  # Most headers can skip the regex.
                 is_forwarded = True
         host = b",".join(hosts).decode("latin-1").lower()
         if self._digest is None:

@@ -155,10 +155,10 @@ class Catalog:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         if service not in self._versions:
             raise rpcnet.NoWorkers(f"no worker has described {service}")
-        found = self._methods(service, method)
-        if not found and any(method in version.methods for version in self._versions[service]):
+        usable = self._methods(service, method)
+        if not usable and any(method in version.methods for version in self._versions[service]):
             raise rpcnet.NoWorkers(f"only older nodes have described {service}, and they hide nothing")
-        return found
+        return usable
 
     def _methods(self, service: str, method: str) -> list[Method]:
         """Return the versions of a method that requests may use."""

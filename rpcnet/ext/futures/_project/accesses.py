@@ -106,9 +106,9 @@ class Identity(NamedTuple):
 
 def identity(path: str) -> Identity:
     """Return the identity of a regular file. If there is no such file, only its directory is identified."""
-    found = Identity()
+    result = Identity()
     with suppress(OSError, ValueError):
-        found = Identity(os.stat(os.path.dirname(path)).st_ino)
+        result = Identity(os.stat(os.path.dirname(path)).st_ino)
         if stat.S_ISREG((status := os.stat(path)).st_mode):
-            found = found._replace(inode=status.st_ino, size_and_time=(status.st_size, int(status.st_mtime)))
-    return found
+            result = result._replace(inode=status.st_ino, size_and_time=(status.st_size, int(status.st_mtime)))
+    return result

@@ -9,13 +9,15 @@ item may need classes that the function does not mention. Pickling those for eac
 task. So they get pickles of their own, which travel with the function. Items refer to them by number. For example, in
 ``map(area, [Square(1), Circle(2)])``::
 
-    pickle 0   area                                              loaded by every task
-    pickle 1   class Square, which uses no mutable global        *independent*: loaded when an item refers to it
-    pickle 2   class Circle, which uses a global dict            *supplement*: loaded right after pickle 0
-    items      (definition 1)(1), and (definition 2)(2) with the supplement at position 2
+    position 0   area                                          loaded by every task
+    position 1   class Square, which uses no mutable global    *independent*: loaded when an item refers to it
+    position 2   class Circle, which uses a global dict        *supplement*: loaded right after position 0
 
-A supplement *continues* the function's pickle: both come from one pickler, and are loaded by one unpickler. So if
-``area`` uses that dict too, the task gets only one dict.
+    first item   "an instance of the class with Square's number"
+    second item  "an instance of the class with Circle's number", and the task must load position 2
+
+A supplement *continues* the function's pickle: both come from one pickler, and are loaded by one unpickler. They share
+pickle's *memo*, the table of the objects so far. So if ``area`` uses that dict too, the task gets only one dict.
 
 The rules of this file:
 
@@ -80,6 +82,7 @@ _MAX_SUPPLEMENT_BYTES = 512 << 20
 _LARGE_SUPPLEMENT_BYTES = 256 << 10
 """Only a larger supplement is worth being continued by another supplement."""
 _MISSING = object()
+"""Stands for a variable that does not exist."""
 _WITHOUT_STATE = (
     int,
     float,
@@ -95,10 +98,11 @@ _WITHOUT_STATE = (
     Pattern,
     Enum,
 )
+"""The types whose values count as immutable, so that a task cannot tell one from its copy."""
 
 
 class FunctionPickles(NamedTuple):
-    """A function and its supplements."""
+    """All pickles of a function: its own at position 0, followed by supplements and independent classes."""
 
     pickles: tuple[Pickle, ...] = ()
     size: int = 0
@@ -117,6 +121,8 @@ class Item(NamedTuple):
 
 
 class _Supplement(NamedTuple):
+    """What a ``FunctionPickler`` knows about one of its supplements."""
+
     positions: tuple[int, ...]
     """The position of the supplement that this one continues, if any, followed by its own position."""
     size: int
@@ -151,9 +157,11 @@ class FunctionPickler(TaskPickler):
         self._supplements: dict[frozenset[object], _Supplement] = {}
         """The key is the set of definitions for which a supplement was made."""
         self._definition_picklers: dict[object, FunctionPickler] = {}
+        """The cache of :meth:`addresses_in`."""
         self.original = function
         self.globals: dict[int, Namespace] = {}
-        """The values that were pickled, by the address of their namespace."""
+        """The globals that were pickled, with their values at that time, by the address of their module's
+        dictionary."""
         self.lock = threading.RLock()
         self._variables: list[tuple[Callable[[], object], object]] = []
         """With ``keep_globals``: a reader for each global, class attribute and closure variable, and its old value."""
@@ -178,12 +186,13 @@ class FunctionPickler(TaskPickler):
         try:
             self._append(self.pickled(definition))
         except BaseException:
+            # The pickle is not added, so later pickles must not refer to anything in it.
             restore()
             self.globals = variables
             raise
 
     def add(self, cls: type) -> None:
-        """Give a class an independent pickle, or admit it to supplements, if there is room."""
+        """Give a class an independent pickle, or else mark it for supplements. Without room, do nothing."""
         if not self._room:
             return
         pickler = _IndependentPickler(self)
@@ -199,7 +208,7 @@ class FunctionPickler(TaskPickler):
 
     def move_to_supplements(self, definition: object) -> None:
         """Make later items get a definition from their supplements."""
-        self.number_of(definition)  # this keeps its address from being reused
+        self.number_of(definition)  # This keeps the definition alive, so that its address is not reused.
         self.supplemented.add(id(definition))
 
     def comes_with(self, definition: object, others: list[object]) -> bool:
@@ -275,8 +284,8 @@ class FunctionPickler(TaskPickler):
         """Return a function that restores the pickler's present state, so that later pickles continue from here."""
         included = set(self.included)
         backup: Any = pickle.Pickler(io.BytesIO())
-        backup.memo = self.memo  # this copies the table, without an object for each entry
-        pickler: Any = weakref.proxy(self)  # a cycle would keep large pickles alive after their map
+        backup.memo = self.memo  # This copies the memo's table, without creating an object for each entry.
+        pickler: Any = weakref.proxy(self)  # A reference cycle would keep large pickles alive after their map.
 
         def restore() -> None:
             pickler.included = set(included)
@@ -327,8 +336,9 @@ class FunctionPickler(TaskPickler):
         """Record that a definition is being pickled, with its variables for :meth:`is_outdated`; return its number."""
         self._note(partial(_content, cell) for cell in closure)
         self._note(partial(vars(definition).get, name, _MISSING) for name in vars(definition))
+        # pickle itself may add `__slotnames__` to a class later, which is not a change by the script.
         self._attributes.append((definition, {*vars(definition), "__slotnames__"}))
-        if type(definition) is FunctionType:
+        if type(definition) is FunctionType:  # Also watch for globals that the function names, but that are undefined.
             namespace = definition.__globals__
             names = names_in(definition.__code__)
             self._note(partial(namespace.get, name, _MISSING) for name in names if name not in namespace)
@@ -374,11 +384,15 @@ class ItemPickler(TaskPickler):
         self._own.clear()
         self._globals.clear()
         pickled = self.pickled(args)
+
+        # Pickling has shown which definitions the item needs. Find a supplement that has them.
         supplement = None
         if self._supplemented:
             supplement = self.function.supplement_with(self._supplemented)
             if supplement is None:
                 return self._whole(args)
+
+        # Make sure that the task gets no definition and no mutable object twice.
         if (self._own or supplement) and (repeated := self._repeated_definitions(supplement)):
             for definition in repeated:
                 self.function.move_to_supplements(definition)
@@ -392,8 +406,8 @@ class ItemPickler(TaskPickler):
         present = supplement.definitions if supplement else set()
         repeated = [definition for address, definition in self._own.items() if address in present]
         for cls in self._independent:
-            inside = self.function.independent[id(cls)]
-            if not inside.isdisjoint(present) or not inside.isdisjoint(self._own):
+            in_its_pickle = self.function.independent[id(cls)]
+            if not in_its_pickle.isdisjoint(present) or not in_its_pickle.isdisjoint(self._own):
                 repeated.append(cls)
         return repeated
 
@@ -415,7 +429,7 @@ class ItemPickler(TaskPickler):
             return super()._reduce_definition(value)
 
     def _leave_to_function(self, value: Any) -> bool:
-        """Have a definition pickled once for all items, and return whether that was possible."""
+        """Try to leave a definition to the function's pickles, and return whether they will provide it."""
         function = self.function
         address = id(value)
         if self._is_kept:
@@ -442,6 +456,7 @@ class ItemPickler(TaskPickler):
         return id(namespace) in self.function.globals
 
     def _choose_globals(self, namespace: Namespace, variables: Namespace) -> Namespace:
+        """With ``keep_globals``, leave out the globals that the worker has kept. Otherwise note the mutable globals."""
         known = self.function.globals.get(id(namespace), {})
         if self._is_kept:
             return {name: value for name, value in variables.items() if name not in known}
@@ -551,6 +566,7 @@ class RememberedFunctions:
 
         Only a new pickler uses ``contents``.
         """
+        # The key covers the data that the function is bound to, such as a partial's arguments, but not its globals.
         key = digest_of(DataPickler(in_files=in_files).pickled(function), _addresses(_owners(function)))
         with self._lock:
             pickler = self._picklers.get(key)

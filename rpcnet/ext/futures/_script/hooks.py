@@ -4,6 +4,9 @@ Workers cannot import the classes of the user's script. So a pickle first create
 attributes, and only then sets them. In between, the class is *open*. That is a problem in a script like this::
 
     class Point:
+        def __init__(self, x):
+            self.x = x
+
         def __hash__(self):
             return hash(self.x)
 

@@ -116,14 +116,14 @@ class KeptFunctions:
 
     def activate(self, digest: bytes) -> KeptFunction | None:
         """Make a kept function the active one, and return it; or return None if the worker does not have it."""
-        found = self._functions.get(digest)
-        if found is not self._active:
+        function = self._functions.get(digest)
+        if function is not self._active:
             if self._active is not None:
                 self._active.scope.suspend()
-            if found is not None:
-                found.scope.resume()
-            self._active = found
-        return found
+            if function is not None:
+                function.scope.resume()
+            self._active = function
+        return function
 
     def add(self, digest: bytes, copies: Copies) -> KeptFunction:
         """Load a function that ``activate`` has not found."""

@@ -92,12 +92,12 @@ def _array(cls: type, *layout: object) -> Any:
 def _origin(array: Any, mapping: mmap.mmap) -> _Origin:
     """Ask Linux for the file behind a mapping. The file name that numpy has noted may belong to another file by now."""
     if mapping not in _origins:
-        found = _Origin(0, 0, "")
+        origin = _Origin(0, 0, "")
         with suppress(OSError):
             for line in Path("/proc/self/maps").read_bytes().splitlines():
                 addresses, _, offset, _, inode, *path = line.split(maxsplit=5)
                 start, end = (int(address, 16) for address in addresses.split(b"-"))
                 if path and start <= array.ctypes.data < end:
-                    found = _Origin(start - int(offset, 16), int(inode), os.fsdecode(path[0]))
-        _origins[mapping] = found
+                    origin = _Origin(start - int(offset, 16), int(inode), os.fsdecode(path[0]))
+        _origins[mapping] = origin
     return _origins[mapping]
