@@ -49,7 +49,8 @@ class Model:
         try:
             for left in reversed(range(max_tokens)):
                 step = self._model(torch.tensor([tokens[read:]]), cache=cache, logits_to_keep=1)
-                read, cache = len(tokens), step.cache
+                read = len(tokens)
+                cache = step.cache
                 tokens.append(int(step.logits[0, -1].argmax()))
                 is_last = tokens[-1] == self._tokenizer.eos_token_id
                 text = self._tokenizer.decode(tokens[prompt:], skip_special_tokens=True)

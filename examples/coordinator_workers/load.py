@@ -93,7 +93,7 @@ async def main() -> int:
             await anext(signals)
             nursery.cancel_scope.cancel()
     print(load, flush=True)
-    return int(load.failed > 0)
+    return 1 if load.failed else 0
 
 
 if __name__ == "__main__":

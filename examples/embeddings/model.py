@@ -19,7 +19,8 @@ class Model:
         from huggingface_hub import hf_hub_download  # noqa: PLC0415
 
         tokenizer = tokenizers.Tokenizer.from_file(hf_hub_download(REPOSITORY, "tokenizer.json"))
-        tokenizer.truncation, tokenizer.padding = tokenizers.Truncation(MAX_TOKENS), tokenizers.Padding()
+        tokenizer.truncation = tokenizers.Truncation(MAX_TOKENS)
+        tokenizer.padding = tokenizers.Padding()
         self._tokenizer = tokenizer.compile()
         tokenizers.set_max_threads(1)  # each worker process has one core
         options = onnxruntime.SessionOptions()

@@ -10,7 +10,8 @@ PORT = 7950
 
 def address_at_home(port: int, region: str, number: int) -> str:
     """Return the address of a node in the cluster of its region."""
-    return f"127.0.0.1:{port + 2 * (len(NODES) * REGIONS.index(region) + number - 1)}"
+    index = len(NODES) * REGIONS.index(region) + number - 1
+    return f"127.0.0.1:{port + 2 * index}"  # Each node has two ports; see below.
 
 
 def address_abroad(port: int, region: str, number: int) -> str:

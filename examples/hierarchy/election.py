@@ -106,9 +106,11 @@ class Election:
         if candidate not in self._electorate:
             return False  # a client, or a node that has failed from this node's point of view
         now = trio.current_time()
-        is_given = now < self._given_until
-        if candidate != self._favourite if is_given else now < self._settled_at:
-            return False
+        if now < self._given_until:
+            if candidate != self._favourite:
+                return False  # Another candidate still has the vote.
+        elif now < self._settled_at:
+            return False  # The vote is free, but the electorate has changed too recently.
         self._favourite = candidate
         self._given_until = now + LEASE
         return True
@@ -117,7 +119,8 @@ class Election:
         """Update the electorate. A change starts the time in which no new candidate is accepted."""
         electorate = electorate_of(node)
         if electorate != self._electorate:
-            self._electorate, self._settled_at = electorate, trio.current_time() + SETTLE
+            self._electorate = electorate
+            self._settled_at = trio.current_time() + SETTLE
 
 
 def first_of(nodes: Collection[rpcnet.NodeInfo]) -> str:

@@ -18,12 +18,12 @@ async def live(
     process = await trio.lowlevel.open_process([*command, *arguments], stdout=subprocess.PIPE)
     assert process.stdout is not None
     try:
-        said = b""
+        output = b""
         async for chunk in process.stdout:
-            said += chunk
-            if said.endswith(b"\n"):  # it prints a single line, when it serves
-                print(f"{said.decode().strip()}; to end it: kill -9 {process.pid}", flush=True)
-                task_status.started(said.decode().split()[-1])
+            output += chunk
+            if output.endswith(b"\n"):  # it prints a single line, when it serves
+                print(f"{output.decode().strip()}; to end it: kill -9 {process.pid}", flush=True)
+                task_status.started(output.decode().split()[-1])
         print(f"{name} has ended with {await process.wait()}", flush=True)
     finally:
         # The node first moves its entries to the other nodes, within a time limit of its own.
@@ -39,7 +39,8 @@ async def main() -> None:
     parser.add_argument("--port", type=int, default=7947, help="UDP port of the first node (%(default)s)")
     parser.add_argument("--memcached", type=int, default=11211, help="its TCP port (%(default)s); others have the next")
     options = parser.parse_args()
-    ports = [options.memcached and options.memcached + number for number in range(options.nodes)]
+    # Port 0 means that each node picks a free port.
+    ports = [options.memcached + number if options.memcached else 0 for number in range(options.nodes)]
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(live_all, options.port, ports, nursery.cancel_scope)

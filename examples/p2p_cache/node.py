@@ -52,7 +52,7 @@ async def operate(options: argparse.Namespace) -> int:
             await client.registry.wait_for(1, where="role=cache")
             value = await apply(client.stub(Cache), options.operation)
     print(value)
-    return int(value == MISSING)
+    return 1 if value == MISSING else 0
 
 
 async def apply(cache: Cache, operation: list[str]) -> str:

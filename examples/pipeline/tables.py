@@ -31,7 +31,8 @@ def read_chunks(path: Path, columns: dict[str, tuple[str, str]], size: int) -> I
     try:
         with path.open(encoding="utf-8-sig", newline="") as file:
             rows = _rows(file)
-            header = _header(next(rows, (0, ()))[1], columns)
+            _, first_row = next(rows, (0, ()))
+            header = _header(first_row, columns)
             yield _checked(dict(islice(rows, size)), header, columns)  # even without rows
             while chunk := dict(islice(rows, size)):
                 yield _checked(chunk, header, columns)

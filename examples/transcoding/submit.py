@@ -58,7 +58,8 @@ def find_clips(root: Path, results: Path) -> dict[Path, Path]:
     outputs = {}
     earlier_results = results.resolve()
     for path in sorted(root.rglob("*")):
-        relative, name = path.relative_to(root), f"{path.name}.mp4"
+        relative = path.relative_to(root)
+        name = f"{path.name}.mp4"
         is_result = any(root.resolve() / parent == earlier_results for parent in relative.parents)
         if is_result or (path.is_dir() and not path.is_symlink()):
             continue

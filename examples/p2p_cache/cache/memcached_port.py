@@ -70,7 +70,8 @@ class Answerer:
         touches: list[Change] = [touch for read in reads for touch in read.touches]
         if touches:
             await self._cache.apply(touches)
-        for portion in _portions([(read, number) for read in reads for number in range(len(read.keys))]):
+        positions = [(read, number) for read in reads for number in range(len(read.keys))]
+        for portion in _portions(positions):
             found = await self._cache.find(list(dict.fromkeys(read.keys[number] for read, number in portion)))
             answer = []
             for read, number in portion:

@@ -50,7 +50,9 @@ def written(verb: str, result: Result) -> bytes:
 def value(key: str, found: Found, *, with_token: bool) -> bytes:
     """Return the reply for a value."""
     head = b"VALUE %b %d %d" % (key.encode(), found.flags, len(found.value))
-    return b"%b%b\r\n%b\r\n" % (head, b" %d" % found.token if with_token else b"", found.value)
+    if with_token:
+        head += b" %d" % found.token
+    return b"%b\r\n%b\r\n" % (head, found.value)
 
 
 def statistics(values: Mapping[str, object]) -> bytes:

@@ -238,7 +238,9 @@ def _read_store(line: _Line) -> _Block:
     _check_count(line, count, count + 1)  # memcached accepts any extra word, but only noreply has an effect
     length = _number(line.words[3], 1 << 31)
     try:
-        key, flags, seconds = _key(line.words[0]), _number(line.words[1], 1 << 32), _lifetime(line, line.words[2])
+        key = _key(line.words[0])
+        flags = _number(line.words[1], 1 << 32)
+        seconds = _lifetime(line, line.words[2])
         token = _number(line.words[4], 1 << 64) if line.verb == "cas" else None
     except _Wrong:
         refusal = Refuse(_BAD_LINE, line.is_quiet)
@@ -275,7 +277,8 @@ def _read_delete(line: _Line) -> Request:
 
 def _read_flush(line: _Line) -> Request:
     _check_count(line, 0, 1)
-    return Flush((_lifetime(line, line.words[0]) if line.words else None) or 0.0, line.is_quiet)
+    delay = _lifetime(line, line.words[0]) if line.words else None
+    return Flush(delay or 0.0, line.is_quiet)
 
 
 def _read_stats(line: _Line) -> Request:

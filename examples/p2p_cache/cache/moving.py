@@ -76,16 +76,16 @@ class HintBook:
         return min((missing.due_at for missing in self._missing.values() if missing.keys), default=None)
 
     def take_due(self, now: float) -> list[str]:
-        """Remove and return the keys to deliver now. If a node still misses one, it has to be added again."""
-        found: dict[str, None] = {}
+        """Remove and return the keys that are due. If the delivery of a key fails, the caller has to add it again."""
+        due: dict[str, None] = {}
         for missing in self._missing.values():
             if missing.keys and missing.due_at <= now:
                 self._count -= len(missing.keys)
-                found.update(missing.keys)
+                due.update(missing.keys)
                 missing.keys = {}
                 missing.wait = min(2 * missing.wait, self._longest_wait)
                 missing.due_at = now + missing.wait
-        return list(found)
+        return list(due)
 
     def answered(self, node_id: str) -> None:
         """Record that a node is reachable, so that its next missed write is retried soon."""
@@ -160,7 +160,7 @@ class Mover:
         entries = {key: entry for key in keys if (entry := self._store.peek(key, now)) is not None}
         places = {key: peers.places(key) for key in entries}
         others = by_node(
-            {key: [each for each in node_ids if each != peers.node.id] for key, node_ids in places.items()}
+            {key: [node_id for node_id in node_ids if node_id != peers.node.id] for key, node_ids in places.items()}
         )
         work = {node_id: {key: entries[key] for key in missing} for node_id, missing in others.items()}
         having, failures = await peers.ask(work, _bring_up_to_date, timeout=peers.call_timeout)

@@ -197,10 +197,10 @@ class Writer:
         A checkpoint; if cancelled, some changes may not be applied.
         """
         results = [Result(Outcome.UNKNOWN)] * len(changes)
-        may_look = self._peers.node.membership.writable
+        may_depend_on_value = self._peers.node.membership.writable
         async with self._locks.hold(change.key for change in changes):
             todo = dict(enumerate(changes))
-            for number in [number for number, change in todo.items() if not (may_look or change.may_repeat)]:
+            for number in [number for number, change in todo.items() if not (may_depend_on_value or change.may_repeat)]:
                 results[number] = Result(Outcome.HALTED)
                 del todo[number]
             await self._write(todo, request, results)
@@ -282,14 +282,14 @@ class Writer:
         self, entries: Mapping[str, Entry], places: Mapping[str, list[str]], took: Counter[str]
     ) -> None:
         """Store missed entries on this node, which has recorded a hint, and on the next nodes in the ranking."""
-        own = self._peers.node.id
+        local_id = self._peers.node.id
         for turn in range(1 + self._peers.replicas):
             # In each turn, a key that still lacks copies goes to its next spare node. This node always takes a copy.
             work: dict[str, dict[str, Entry]] = {}
             for key, entry in entries.items():
-                spare = [own] * (own not in places[key])
-                spare += [node_id for node_id in self._peers.ranked(key)[self._peers.replicas :] if node_id != own]
-                if turn < len(spare) and (took[key] < self._peers.replicas or spare[turn] == own):
+                spare = [] if local_id in places[key] else [local_id]
+                spare += [node_id for node_id in self._peers.ranked(key)[self._peers.replicas :] if node_id != local_id]
+                if turn < len(spare) and (took[key] < self._peers.replicas or spare[turn] == local_id):
                     work.setdefault(spare[turn], {})[key] = entry
             kept, _ = await self._peers.ask(work, keep_all)
             took.update(key for node_id in kept for key in work[node_id])

@@ -143,7 +143,8 @@ class IncomingRequest:
             InvalidInput: they do not match the method.
             HttpError: the request has the wrong content type, or exceeds a limit.
         """
-        description, max_depth = method.description, self._limits.max_depth
+        description = method.description
+        max_depth = self._limits.max_depth
         content_type = request_type(description)
         if self._headers.get(b"content-type") != content_type.encode():
             self._check_content_type(content_type)

@@ -148,7 +148,8 @@ def _restarts(statistics: Statistics) -> Mapping[str, int]:
 
 
 def _dropped(statistics: Statistics) -> dict[str, int]:
-    port, pump = statistics.port, statistics.pump
+    port = statistics.port
+    pump = statistics.pump
     return {
         "not_sent": port.datagrams_refused,
         "overflow": port.datagrams_overflowed,

@@ -114,8 +114,10 @@ def _skip_init(*_: object) -> None:
 
 def _own_attributes(member: enum.Enum, can_travel: Callable[[object], bool]) -> dict[str, Any]:
     """Return the attributes that the program has given a member, which excludes those like ``_value_``."""
-    own = {name: value for name, value in vars(member).items() if name == "__doc__" or name[0] + name[-1] != "__"}
-    return {name: value for name, value in own.items() if can_travel(value)}  # a task may not need the others
+    attributes = {
+        name: value for name, value in vars(member).items() if name == "__doc__" or name[0] + name[-1] != "__"
+    }
+    return {name: value for name, value in attributes.items() if can_travel(value)}  # a task may not need the others
 
 
 def _set_enum_state(cls: type[enum.Enum], state: tuple[Any, ...]) -> None:

@@ -30,7 +30,7 @@ from rpcnet.ext.futures._script.scopes import MAIN
 
 from .watches import Setting, has_default
 
-_LIBRARIES = tuple(f"{Path(each.__file__ or '').parent}{os.sep}" for each in (os, rpcnet))
+_LIBRARIES = tuple(f"{Path(library.__file__ or '').parent}{os.sep}" for library in (os, rpcnet))
 _CACHE = re.compile("cache|memo", re.IGNORECASE)
 """Empty dictionaries with such names are ignored, because a task that finds a cache empty computes the same result."""
 _MAX_SEARCHED = 1000
@@ -100,24 +100,24 @@ class _Uses:
 
     def _inside(self, value: Any, module: str, names: frozenset[str]) -> list[tuple[object, frozenset[str]]]:
         """Return what to search next from an object, each with the names that are used there."""
-        found: list[object]
+        inner_values: list[object]
         if type(value) is ModuleType:
             variables = vars(value)
             self._variables.update((module, name) for name in names if name in variables)
-            found = [variables[name] for name in names if name in variables]
+            inner_values = [variables[name] for name in names if name in variables]
         elif type(value) in (FunctionType, CachedFunction):
             names = frozenset(names_in(value.__code__) if type(value) is FunctionType else ())
-            found = [sys.modules[module], vars(value).get("__wrapped__")]
+            inner_values = [sys.modules[module], vars(value).get("__wrapped__")]
         elif issubclass(type(value), type):
-            found = [*value.__bases__, *vars(value).values()]
+            inner_values = [*value.__bases__, *vars(value).values()]
         else:
-            found = [type(value)]
-        return [(each, names) for each in found]
+            inner_values = [type(value)]
+        return [(inner, names) for inner in inner_values]
 
 
 def _variables(module: str) -> dict[str, Any]:
-    found = sys.modules.get(module)
-    return vars(found) if type(found) is ModuleType else {}  # any access would make a lazy module load
+    loaded = sys.modules.get(module)
+    return vars(loaded) if type(loaded) is ModuleType else {}  # any access would make a lazy module load
 
 
 def _own_module(value: Any) -> str | None:

@@ -57,7 +57,8 @@ class Advanced(NamedTuple):
 
     def has_drawn(self) -> bool:
         """Return whether the task has certainly drawn numbers. Otherwise it has set a seed, or has drawn very many."""
-        before, after = pickle.loads(self.before), pickle.loads(self.after)  # noqa: S301 - from the script's worker
+        before = pickle.loads(self.before)  # noqa: S301 - from the script's worker
+        after = pickle.loads(self.after)  # noqa: S301 - as above
         if not hasattr(before, "seed"):
             return True  # Only drawing can have changed it.
         # If the task has only drawn, the output of `after` occurs somewhere in the output of `before`.
