@@ -81,6 +81,7 @@ def _process(event: Event, hint: Hint) -> Event | None:
     if record is not None and record.name == "rpcnet.rpc" and getattr(record, "call_id", ""):
         event.setdefault("transaction", record.method)
         event.setdefault("tags", {})["rpcnet.call_id"] = record.call_id
+        # The call has failed, so mark the last exception of the chain, if there is one, as unhandled.
         for raised in event.get("exception", {}).get("values", ())[-1:]:
             raised["mechanism"].update(type="rpcnet", handled=False)
     return event
@@ -93,6 +94,7 @@ def _hide_other_threads(event: Event, hint: Hint) -> None:
     threads = sys._current_frames()  # noqa: SLF001 - documented
     threads.pop(threading.get_ident(), None)
     running = {frame for top in threads.values() for frame, _ in walk_stack(top)}
+    # The event has no frame objects, so its frames are matched by function name and line number.
     raised = (entry for _, _, traceback in walk_exception_chain(hint["exc_info"]) for entry in walk_tb(traceback))
     hidden = {(frame.f_code.co_name, line) for frame, line in raised if frame in running}
     for value in event.get("exception", {}).get("values", ()):

@@ -36,6 +36,7 @@ MAX_BYTES = 10**9
 
 Buffer: TypeAlias = bytes | memoryview
 _File: TypeAlias = BufferFile | FileRange
+"""A buffer that is in a file: a sealed copy in memory, or a part of a large memmap's file."""
 
 
 class Pickle(NamedTuple):

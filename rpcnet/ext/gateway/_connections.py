@@ -151,6 +151,7 @@ class _Connection(HttpConnection):
             self.abort()
 
     def _check_keep_alive(self) -> None:
+        """Close the connection if it has been idle for the keep-alive timeout, and otherwise check again later."""
         idle_for = 0.0 if self.idle_since is None else self.loop.time() - self.idle_since
         if (left := self._keep_alive - idle_for) > 0:
             self._keep_alive_timer = self.loop.call_later(left, self._check_keep_alive)

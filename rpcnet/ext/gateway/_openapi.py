@@ -95,6 +95,7 @@ def openapi_document(
 
 
 def _error(detail: Schema) -> Schema:
+    """Return the schema of an error response whose ``details`` have the given schema."""
     details = {"type": "array", "items": detail}
     properties = {"code": reference("ErrorCode"), "message": {"type": "string"}, "details": details}
     return object_schema(properties, ["code", "message"], is_input=False)
@@ -181,6 +182,7 @@ class _Operation:
         return {"schema": schema, "x-itemSchema": schema}
 
     def _error(self) -> Schema:
+        """Describe the error responses of the method, including the errors that it declares."""
         details = [self._detail(name, fields) for name, fields in self._json.errors.items()]
         if not details:
             return reference("Error")
@@ -214,7 +216,7 @@ def _with_gaps(schema: Schema, parameters: Iterable[FieldSchema]) -> Schema:
     Such a node runs an rpcnet that cannot fill in a skipped argument. So if a request gives a later argument, it must
     also give each earlier argument whose default only the node knows.
     """
-    needed: list[str] = []
+    needed: list[str] = []  # The earlier parameters whose defaults only the node knows.
     for field in parameters:
         if needed and field.required:
             schema["required"] = list(dict.fromkeys([*schema["required"], *needed]))

@@ -60,6 +60,7 @@ class Shedder:
 
     def __init__(self) -> None:
         self._limit = ConcurrencyLimit()
+        """Estimates from the recorded calls whether a new call would end within a given time."""
         self._answers: deque[float] = deque(maxlen=_RECENT)
         """The seconds that the latest answers took."""
         self._waits: deque[float] = deque(maxlen=_RECENT)
@@ -82,6 +83,7 @@ class Shedder:
         """Return whether a new request without a deadline would be answered too late."""
         if now > self._forget_at or self._patience == math.inf:
             return False
+        # Clients have recently left although requests were being refused; see `_RECOVERY_SHARE`.
         is_recovering = now < min(self._moment_at, self._probed_at) + 2 * self._patience
         return self._limit.refusal(self._patience * (_RECOVERY_SHARE if is_recovering else 1), now) is not None
 
@@ -142,11 +144,12 @@ class Shedder:
         return seconds < min(self._answers, default=0.0)
 
     def _note_stay(self, seconds: float, now: float) -> None:
+        """Record a client that has not left, if it has waited long enough for that to mean something."""
         if seconds > self._shortest_stay and now <= self._forget_at:
             self._add_wait(math.inf)
 
     def _remember(self, seconds: float, now: float) -> None:
-        """Keep the patience for a while after a disconnect, or begin to learn it again."""
+        """Postpone the expiry of the patience, after a disconnect. If it has expired already, start from scratch."""
         if now > self._forget_at:
             self._waits.clear()
             self._moments = 0
@@ -158,4 +161,5 @@ class Shedder:
         disconnects = [wait for wait in self._waits if wait != math.inf]
         self._shortest_stay = _CLEARLY_LONGER * statistics.median(disconnects or [math.inf])
         is_known = min(len(disconnects), self._moments) >= _MIN_DISCONNECTS
+        # If most of the waits are stays, the median is infinite too.
         self._patience = statistics.median_low(self._waits) if is_known else math.inf

@@ -44,6 +44,7 @@ class ProjectFiles:
     def __init__(self, project: Project, *, idempotent: bool) -> None:
         self.mirror = _mirror_of(project, idempotent=idempotent) if project.mirrored else None
         self.is_shutdown_awaited = False
+        """Whether the script waits in ``shutdown``, which then raises the unseen errors."""
         self._strays = Strays(project)
         self._outputs = None if self.mirror is None else Outputs(self.mirror)
         self._errors: list[OSError] = []
@@ -102,7 +103,8 @@ class ProjectFiles:
         """
         if self.mirror is None:
             return tasks
-        # The tasks of one batch do not need each other's outputs.
+        # The new tasks may need the outputs that the script has received so far, but only those of other batches. The
+        # tasks of one batch (such as one `map`) do not need each other's outputs.
         of_others = [moment for batch, moment in self._deliveries.items() if batch is not group.batch]
         moment = self.mirror.note_submission(max(of_others, default=0), begins_batch=not group.batch.has_begun)
         group.batch.has_begun = True
@@ -116,6 +118,7 @@ class ProjectFiles:
         return self.mirror.sent
 
     def error_of_sending(self, problem: str) -> Callable[[], BaseException]:
+        """Return the outcome for the tasks whose files could not be sent."""
         return self._error([problem])
 
     def left_out(self) -> frozenset[str]:
@@ -225,6 +228,7 @@ def _raise(problems: list[str]) -> None:
 
 
 def _with_note(make: Callable[[], BaseException], note: str) -> BaseException:
+    """Create the exception of an outcome, and add a note to it."""
     error = make()
     vars(error).setdefault("__notes__", []).append(note)  # the class may be frozen
     return error

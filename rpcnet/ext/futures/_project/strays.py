@@ -58,11 +58,13 @@ class Strays:
         if access.area is Area.OUTSIDE:
             return os.path.dirname(access.name)
         top = os.path.normpath(os.path.join(self._project.directory, self._entry(access.name)))
+        # One warning covers all files that are written directly into the project's directory.
         return self._project.directory if access.use is Use.WRITE and top == access.name else top
 
     def _entry(self, name: str) -> str:
         """Return the entry of ``mirror=`` that would cover a name."""
         parts = os.path.relpath(name, self._project.directory).split("/")
+        # Keep the first real component: "data/a/b.csv" gives "data", and "../data/b.csv" gives "../data".
         return "/".join(parts[: parts.count("..") + 1])
 
     def _problem(self, host: str, access: Access) -> str:
@@ -70,9 +72,10 @@ class Strays:
         if access.area is Area.MIRROR:
             return ""
         if isinstance(access.found, Identity):
+            # The task has written outside the project, which is fine on a file system that both machines share.
             return "which stays there" if _stays_behind(access.found, identity(access.name)) else ""
         if access.area is Area.OUTSIDE and access.use is not Use.READ and access.found is not None:
-            return ""  # such as a listing of /tmp
+            return ""  # It exists, and is expected to differ, such as a listing of /tmp.
         if access.use is Use.WRITE:
             is_harmless = access.found in (None, "no file") or self._project.excludes(access.name)
             return "" if is_harmless else f"which stays there as {access.path!r}"
@@ -105,9 +108,10 @@ class Strays:
 
 
 def _stays_behind(theirs: Identity, ours: Identity) -> bool:
-    """Return whether a host has written a file that the script could expect, and does not see."""
+    """Return whether a host has written a file that the script does not see, although it has that directory too."""
     if theirs.inode is None or ours.directory_inode is None:
         return False
-    if ours.inode is None:  # a network file system may show a new file late
+    if ours.inode is None:
+        # A network file system may show a new file late. So only another directory proves that the file stays behind.
         return ours.directory_inode != theirs.directory_inode
     return ours.inode != theirs.inode and ours.size_and_time != theirs.size_and_time

@@ -67,7 +67,9 @@ class FileWatch:
         self._calls: set[tuple[object, Use]] = set()
         """The paths and uses that the current chunk has passed to the wrapped functions."""
         self._accesses: list[Access] = []
+        """The new accesses of the current chunk."""
         self._reported: set[Access] = set()
+        """The accesses that earlier chunks have reported, and that are not reported again."""
         self._written: set[str] = set()
         self._outside: defaultdict[Use, set[str]] = defaultdict(set)
         self._uses = 0
@@ -75,6 +77,7 @@ class FileWatch:
         self.room = 0
         """How many more calls of the current chunk are looked at."""
         self.is_needed = bool(self._foreign_roots) or not self._is_at_home or not host.homes
+        """Whether a path may mean another file on this host than on the script's machine."""
 
     def begin(self) -> None:
         """Begin a chunk. If it never ends, its mark tells the mirror that files may be half written."""
@@ -96,6 +99,7 @@ class FileWatch:
                 self._add(access)
 
     def _add(self, access: Access) -> None:
+        """Record a new access, within the limits for its area."""
         if access.area is not Area.OUTSIDE:
             self._accesses.append(access)
             self._uses += 1
@@ -118,10 +122,12 @@ class FileWatch:
         if host.tree and path.startswith(f"{host.tree}/"):
             name = project.without_alias(path[len(host.tree) :])
             if project.mirrors(name):
+                # The mirror takes care of this file. Only appends from several hosts can go wrong; see `outputs.py`.
                 return Access(use, name, path, Area.MIRROR) if use is Use.APPEND else None
         elif path.startswith(f"{host.copy}/"):  # The host's copy of the program's code.
             name = path[len(host.copy) :]
         elif is_relative and not self._is_at_home and os.getcwd() == self._directory:
+            # In the script, a relative path would start in the project's directory.
             name = os.path.normpath(f"{project.directory}/{given}")
         elif not self._is_of_project(path):
             if _SYSTEM.search(path) or is_within(path, self._ignored):
@@ -144,6 +150,7 @@ class FileWatch:
         self._has_raised = self._marker is not None and self._marker.may_have_cut_files(error)
         if isinstance(error, FileNotFoundError):
             with suppress(Exception):
+                # Without a `filename`, take the longest path that the chunk has used and that the message mentions.
                 named = (path for path, _ in self._calls if isinstance(path, str) and path in str(error))
                 given = os.fsdecode(error.filename or max(named, key=len))
                 is_read = self._calls.isdisjoint([(given, Use.WRITE), (given, Use.APPEND)])
@@ -187,6 +194,7 @@ class FileWatch:
 
 
 def _found(access: Access) -> object:
+    """Return what the script needs to compare the file of an access with its own file."""
     is_output = access.area is Area.OUTSIDE and access.use is Use.WRITE
     return identity(access.path) if is_output else fingerprint(access.path, access.use)
 
@@ -236,6 +244,7 @@ def _wrap_functions(watch: FileWatch) -> None:
 
 
 def _globbed(path: Path, pattern: object, **_: object) -> tuple[Any, Use]:
+    """Describe ``Path.glob`` as a listing of the directory before the first wildcard."""
     return path / os.path.dirname(str(pattern).partition("*")[0]), Use.LIST
 
 
@@ -271,7 +280,7 @@ class _Watched:
                 if caller.partition(".")[0] not in _MACHINERY:
                     self._watch.note(*self._describe(*args, **kwargs))
         except (TypeError, ValueError, LookupError, AttributeError, OSError):
-            pass
+            pass  # Watching must never fail a call. If the arguments are wrong, the real function raises.
         return self._function(*args, **kwargs)
 
     def __eq__(self, other: object) -> bool:

@@ -193,9 +193,10 @@ class _AfterDraft(_Attempt):
         own_eq = cls.__eq__
 
         def is_equal(first: object, second: object) -> Any:
+            """Compare like the class, except that a blank object only equals itself."""
             for instance in first, second:
                 if id(instance) in self._blanks and _is_blank(instance):
-                    return first is second  # a set compares members whose hashes collide
+                    return first is second  # A set compares its members whenever their hashes collide.
             return own_eq(first, second)
 
         self._note_hashes(cls)
@@ -209,6 +210,7 @@ class _AfterDraft(_Attempt):
         if not _is_blank(instance):
             return own_hash(instance)
         if id(instance) not in self._blanks:
+            # The first attempt after the draft knows no hashes yet, and uses the address as a provisional hash.
             self._blanks[id(instance)] = next(self._unused_hashes, id(instance))
         return self._blanks[id(instance)]
 
@@ -218,6 +220,7 @@ _running: list[_Attempt] = []
 
 
 def _current() -> _Attempt:
+    """Return the attempt in progress, or a throwaway attempt if a pickle is loaded without one."""
     return _running[-1] if _running else _Attempt([])
 
 
@@ -246,7 +249,10 @@ def _set_stand_ins(cls: Any, hook_names: list[str]) -> None:
 
 
 def open_class(cls: type, hook_names: list[str], needs_stand_ins: bool) -> None:  # noqa: FBT001 - from a pickle
-    """Prepare a class with hooks, before any of its attributes is loaded."""
+    """Prepare a class with hooks, before any of its attributes is loaded.
+
+    ``needs_stand_ins`` says whether its instances would be wrong without their hooks.
+    """
     attempt = _current()
     attempt.open_classes[cls] = {name: vars(cls)[name] for name in hook_names if name in vars(cls)}
     attempt.open(cls, hook_names, needs_stand_ins=needs_stand_ins)
@@ -258,7 +264,7 @@ def renew_hooks(cls: type, hooks: dict[str, Any]) -> None:
 
 
 def close_class(cls: type, *, has_instances: bool) -> None:
-    """Note that a class has got all its attributes."""
+    """Note that a class has got all its attributes. ``has_instances`` says whether those have led to its instances."""
     attempt = _current()
     attempt.open_classes.pop(cls, None)
     attempt.classes.append(cls)

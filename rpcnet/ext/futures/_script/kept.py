@@ -16,6 +16,7 @@ class Kept(Generic[_T]):
 
     def __init__(self) -> None:
         self._entries: dict[bytes, tuple[_T, int]] = {}
+        """Each value with its size, the least recently used first."""
 
     def get(self, digest: bytes) -> _T | None:
         """Return a value and mark it as recently used, or return None."""

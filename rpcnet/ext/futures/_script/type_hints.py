@@ -35,6 +35,7 @@ def despite_annotations(pickle: Callable[_P, _T], /, *args: _P.args, **kwargs: _
         return pickle(*args, **kwargs)
     except Exception:  # noqa: BLE001 - any other cause fails the second attempt too
         token = _is_second_attempt.set(True)
+    # The second attempt is outside the `except` block, so that its error is not chained to the first error.
     try:
         return pickle(*args, **kwargs)
     finally:
@@ -85,6 +86,7 @@ def readable_copy(function: FunctionType) -> FunctionType:
 
 
 def _evaluated(definition: Any) -> Namespace:
+    """Return the lazy annotations of Python 3.14, with forward references or text for the names that do not exist."""
     if sys.version_info >= (3, 14):
         from annotationlib import Format, get_annotations  # noqa: PLC0415 - older versions lack it
 
@@ -126,6 +128,7 @@ def _reduce_forward_reference(reference: Any) -> Any:
 
 
 def _reduce_alias(alias: Any) -> Any:
+    """Reduce an alias from a ``type`` statement."""
     if _is_importable(alias):
         return NotImplemented
     try:

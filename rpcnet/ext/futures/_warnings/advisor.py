@@ -105,6 +105,7 @@ class Advisor:
         if self._copy_seconds < self._patience:
             return
         if self._copy_seconds > self._run_seconds:
+            # Only warn if there is a remedy: the cost must come from a large global, or else from the function.
             size, name = contents.largest_global
             if size >= max(sum(sizes) / 8, _MEASURED_BYTES):
                 self._warn_of_copies(f"the largest global is {name!r}", size)
@@ -128,6 +129,7 @@ class Advisor:
                     self._note_generator(report, contents)
                 case Refilled(what):
                     self._refills[what] += 1
+                    # Even with keep_globals, each worker would fill it once.
                     if self._refills[what] > max(_LEAST_REFILLS, 2 * workers) and not self._keeps_globals:
                         text = "each task fills %s again, because it has its own copy of the globals; %s"
                         self.warn(report, text, what, "ClusterExecutor(keep_globals=True) keeps them in each worker")
@@ -139,6 +141,7 @@ class Advisor:
                     self.warn((module, name), text, module, name, "set it in an initializer, or pass it as an argument")
 
     def _note_generator(self, report: Advanced, contents: Contents) -> None:
+        """Record that a task has used its copy of a random generator, and warn if tasks draw the same numbers."""
         if len(self._advanced) >= _MAX_STATES:
             del self._advanced[next(iter(self._advanced))]
         same = self._advanced.setdefault((report.serial, report.before), [])

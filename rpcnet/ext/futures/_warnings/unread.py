@@ -58,6 +58,7 @@ class UnreadFailures:
                 self._open.append(failures)
             failures.machines[machine] = failures.machines.get(machine, 0) + count
             if len(self._open) >= self._sweep_at:
+                # Sweep when the list has doubled, so that it stays short at a constant cost for each failure.
                 self._sweep(is_final=False)
                 self._sweep_at = 2 * len(self._open) + 64
 
@@ -96,6 +97,7 @@ class UnreadFailures:
 
 
 _undecided: list[UnreadFailures] = []
+"""The executors that have ended with failures which the script may still read."""
 
 
 @atexit.register

@@ -130,7 +130,9 @@ class Watch:
         self._scope = scopes.current
         self._globals = self._scope.namespaces.get(scopes.MAIN, {})
         self._empty = [name for name, value in self._globals.items() if value is None]
+        """The globals that are None before the task, and which it may load lazily."""
         self._settings = settings
+        # Record the state of the first few generators and shared arrays, as pairs of serial and value.
         values = list(itertools.islice((scopes.initial.watched | self._scope.watched).items(), _MAX_VALUES))
         if any(serial <= SHARED_ARRAY for serial, _ in values) and next(_array_checks) >= _CHECKED_ARRAY_TASKS:
             values = [(serial, value) for serial, value in values if serial > SHARED_ARRAY]  # Only the generators.
@@ -181,6 +183,7 @@ class _GlobalUses(NamedTuple):
 
 @lru_cache(maxsize=256)
 def _global_uses(code: CodeType) -> _GlobalUses:
+    """Find in bytecode which globals a function tests in a condition, and which it assigns."""
     instructions = [instruction for instruction in dis.get_instructions(code) if "ARG" not in instruction.opname]
     tested = {
         first.argval
