@@ -15,6 +15,7 @@ from starlette.applications import Starlette
 from starlette.routing import Route
 from starlette.types import ASGIApp
 
+from rpcnet._handlers.processes.app_metrics import Family as PlainFamily
 from rpcnet._net.http import HttpListener
 from rpcnet._processes import app_metrics
 
@@ -74,15 +75,13 @@ def serving_metrics(
     return BridgedBlock(lambda: _serving_in_trio(setting, bind, page), None, lambda url, _: url)
 
 
-def plain_metrics(
-    gateway: Gateway, middleware: Sequence[object], security: Security | None
-) -> list[app_metrics.Family]:
+def plain_metrics(gateway: Gateway, middleware: Sequence[object], security: Security | None) -> list[PlainFamily]:
     """Return the same metrics as data, which one of several processes sends to its parent."""
-    return [app_metrics.Family.of(family) for family in _registry(gateway, middleware, security).collect()]
+    return [PlainFamily.of(family) for family in _registry(gateway, middleware, security).collect()]
 
 
 def serving_gathered_metrics(
-    setting: str, bind: str, gather: Callable[[], Awaitable[list[app_metrics.Family]]]
+    setting: str, bind: str, gather: Callable[[], Awaitable[list[PlainFamily]]]
 ) -> AbstractAsyncContextManager[str]:
     """Return a context manager for Trio that serves the metrics of several processes, and yields their URL."""
 
