@@ -143,12 +143,12 @@ def pack(pickles: Iterable[Pickle], header: object = None) -> list[memoryview]:
         parts.append(buffer)
         return len(parts) - 1
 
-    entries = [
-        pieces[0]
-        if size < SHARED_BYTES and len(pieces) == 1
-        else ([*map(placed, joined(pieces))], [*map(placed, buffers)], size)
-        for pieces, buffers, size in pickles
-    ]
+    entries: list[object] = []
+    for pieces, buffers, size in pickles:
+        if size < SHARED_BYTES and len(pieces) == 1:
+            entries.append(pieces[0])
+        else:
+            entries.append(([*map(placed, joined(pieces))], [*map(placed, buffers)], size))
     parts[0] = pickle.dumps((entries, header), 5)
     return [memoryview(part) for part in parts]
 

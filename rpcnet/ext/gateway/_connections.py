@@ -105,7 +105,8 @@ class _Connection(HttpConnection):
         is_permitted = self.is_made and self._permitted.is_set()
         if not is_permitted:
             return True
-        return not (self.is_running or any(self._unsent()) or self._has_next_request())
+        is_busy = self.is_running or any(self._unsent()) or self._has_next_request()
+        return not is_busy
 
     def _has_next_request(self) -> bool:
         """Return whether the system has bytes that the next iteration of the loop will read."""

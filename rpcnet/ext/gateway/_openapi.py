@@ -113,7 +113,8 @@ def _with_titles(schemas: dict[str, Schema]) -> dict[str, Schema]:
     taken = set[str]()
     titled = {}
     for key in sorted(schemas):
-        title = wanted = re.sub(r"[.-]", "", short[key] if counts[word(short[key])] == 1 else key)
+        is_class_name_unique = counts[word(short[key])] == 1
+        title = wanted = re.sub(r"[.-]", "", short[key] if is_class_name_unique else key)
         number = 1
         while word(title) in taken:
             number += 1

@@ -85,7 +85,8 @@ class Shedder:
             return False
         # Clients have recently left although requests were being refused; see `_RECOVERY_SHARE`.
         is_recovering = now < min(self._moment_at, self._probed_at) + 2 * self._patience
-        return self._limit.refusal(self._patience * (_RECOVERY_SHARE if is_recovering else 1), now) is not None
+        allowed_seconds = self._patience * _RECOVERY_SHARE if is_recovering else self._patience
+        return self._limit.refusal(allowed_seconds, now) is not None
 
     def start_probe(self, now: float) -> float:
         """Return the seconds that a refused request has to wait as a probe, or 0 if no probe is due."""

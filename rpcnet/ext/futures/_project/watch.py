@@ -93,10 +93,15 @@ class FileWatch:
         if self.room <= 0:
             return
         self.room -= 1
-        if type(given) is not int and (key := (os.fspath(given), use)) not in self._calls:
-            self._calls.add(key)
-            if (access := self._access(os.fsdecode(key[0]), use)) is not None and access not in self._reported:
-                self._add(access)
+        if type(given) is int:
+            return  # It is a descriptor.
+        path = os.fspath(given)
+        if (path, use) in self._calls:
+            return
+        self._calls.add((path, use))
+        access = self._access(os.fsdecode(path), use)
+        if access is not None and access not in self._reported:
+            self._add(access)
 
     def _add(self, access: Access) -> None:
         """Record a new access, within the limits for its area."""

@@ -22,8 +22,9 @@ class Kept(Generic[_T]):
         """Return a value and mark it as recently used, or return None."""
         if digest not in self._entries:
             return None
-        entry = self._entries[digest] = self._entries.pop(digest)
-        return entry[0]
+        value, size = self._entries.pop(digest)
+        self._entries[digest] = value, size
+        return value
 
     def put(self, digest: bytes, value: _T, size: int) -> int:
         """Add or replace a value, and return the total size of the values that were evicted for it."""
@@ -31,6 +32,7 @@ class Kept(Generic[_T]):
         entries.pop(digest, None)
         before = left = sum(entry_size for _, entry_size in entries.values())
         while entries and (len(entries) >= MAX_FUNCTIONS or left + size > MAX_KEPT_BYTES):
-            left -= entries.pop(next(iter(entries)))[1]
+            _, evicted_size = entries.pop(next(iter(entries)))
+            left -= evicted_size
         entries[digest] = value, size
         return before - left

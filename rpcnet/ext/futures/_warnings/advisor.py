@@ -104,13 +104,14 @@ class Advisor:
         self._run_seconds += run_seconds
         if self._copy_seconds < self._patience:
             return
+        function_size, arguments_size = sizes
         if self._copy_seconds > self._run_seconds:
             # Only warn if there is a remedy: the cost must come from a large global, or else from the function.
             size, name = contents.largest_global
             if size >= max(sum(sizes) / 8, _MEASURED_BYTES):
                 self._warn_of_copies(f"the largest global is {name!r}", size)
-            elif sizes[0] > sizes[1]:
-                self._warn_of_copies("most of it comes with the function", sizes[0])
+            elif function_size > arguments_size:
+                self._warn_of_copies("most of it comes with the function", function_size)
             self._patience *= 2
         self._copy_seconds = self._run_seconds = 0
 

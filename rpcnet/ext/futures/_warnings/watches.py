@@ -115,7 +115,11 @@ def serial_of(generator: object) -> int:
 def name_of(serial: int) -> str | None:
     """Return the name of the script's global that holds the generator with a serial, or None."""
     variables = vars(sys.modules[scopes.MAIN]).copy()
-    return next((name for name, value in variables.items() if _serials.get(id(value), [None])[0] == serial), None)
+    for name, value in variables.items():
+        its_serial, _ = _serials.get(id(value), (None, None))
+        if its_serial == serial:
+            return name
+    return None
 
 
 # --- in a worker
