@@ -1,4 +1,16 @@
-"""Checks the settings of a client that is not a member of a cluster, puts its parts together, and runs them."""
+"""Puts together a client that is not a member of a cluster, for ``rpcnet.connect`` and ``rpcnet.connect_cluster``.
+
+Both start in the same way: they find the addresses of their seeds, and open a port from which these can be reached.
+
+* An *endpoint* is one port with its QUIC connections. A port is either IPv4 or IPv6. If the seeds have addresses of
+  both families, the client opens two endpoints, and later keeps only the one through which a seed has answered.
+* A *route* is an address together with the endpoint from which to dial it.
+* If the seeds are *relays*, the port is not a UDP socket but a *tunnel*: a WebSocket to a relay, which forwards the
+  datagrams to the cluster.
+
+``connect`` then calls one peer. ``connect_cluster`` *follows* a node: it mirrors that node's list of members, with the
+``ClusterFollower`` of ``_builtin/cluster_follower.py``.
+"""
 
 from __future__ import annotations
 
@@ -54,16 +66,16 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("rpcnet.client")
 _ANY_IPV4 = "127.0.0.1:1"
-"""Stands for seeds without an address when a port is opened; it is never dialled."""
+"""An address for opening an IPv4 port while no seed has an address yet. It is never dialled."""
 _LOOKUP_INTERVAL = 1.0
 """Seconds between two lookups of names that do not resolve yet."""
 
 
 class ClientAssembly:
-    """The settings and the parts of a client. The arguments are those of :func:`rpcnet.connect`.
+    """The settings and the parts of a client. The first arguments are the same as for :func:`rpcnet.connect`.
 
-    A worker process also passes ``node``, the id and the boot id of the node on whose behalf it calls, the names of
-    that node's ``services``, and the ``hooks`` of its clients.
+    A worker process makes calls on behalf of its node, and passes three more arguments. ``node`` is the id and the boot
+    id of that node, ``services`` has the names of its services, and ``hooks`` are the hooks of its clients.
 
     Raises:
         ConfigError: an argument is wrong.
@@ -79,6 +91,7 @@ class ClientAssembly:
     _hub: SubscriptionHub
     _relay: RelayPort | None = None
     _keep_tunnel: Callable[[], Awaitable[None]] | None = None
+    """With a relay: the task that keeps the tunnel open."""
 
     def __init__(
         self,
@@ -119,6 +132,7 @@ class ClientAssembly:
         self.ports = ports = ClientPorts(endpoints=_endpoints_of(routes), keep_tunnel=self._keep_tunnel)
 
         async def dial() -> None:
+            """Find the first route that answers, and use only that route from now on."""
             nonlocal peer
             winner, refusals = await first_to_answer(routes)
             if winner is None:
@@ -139,12 +153,18 @@ class ClientAssembly:
         begins_after: trio.Event | None = None,
         **policies: Any,
     ) -> AsyncGenerator[ClusterClient, None]:
-        """Follow a cluster through one of its nodes, found by seeds or by relays, and yield a client.
+        """Follow a cluster through one of its nodes, and yield a client.
 
-        With ``begins_after``, the client is yielded at once, and only connects after that event.
+        Args:
+            seeds: the sources of the addresses of nodes.
+            relays: the relays to use instead of seeds.
+            is_required: whether to raise ``JoinError`` if no node answers, instead of trying on in the background.
+            begins_after: with this event, the client is yielded immediately, and only connects when the event is set.
+            policies: further arguments for ``ClusterClient``.
         """
         environment = current_environment()
         self._rng = environment.rng()
+        # `answers` says for each seed or relay what went wrong, for error messages.
         if relays:
             endpoints, routes, answers = await self._open_tunnel(relays, environment, is_required=is_required)
             book = SeedBook([check_seed("seeds", self._relay)], environment=environment, rng=self._rng)
@@ -194,11 +214,15 @@ class ClientAssembly:
     async def _open_seeds(
         self, book: SeedBook, environment: Environment, *, follows_cluster: bool, is_required: bool
     ) -> tuple[list[str], list[Route], dict[str, str]]:
-        """Return the addresses of some seeds, and the results of :meth:`_open` for them. A checkpoint."""
+        """Look up the addresses of the seeds, and open the ports for them. A checkpoint.
+
+        Returns:
+            The addresses, followed by the two results of :meth:`_open`.
+        """
         timeout = self.config.connect_timeout
         deadline = trio.current_time() + timeout
-        # A long timeout asks to wait for the server, and the name of a container only resolves once it runs. With the
-        # default timeout, a mistyped name fails immediately.
+        # A long timeout means that the user wants to wait for the server, and the name of a container only resolves
+        # once it runs. So the lookup is repeated. With the default timeout, a mistyped name fails immediately.
         waits_for_names = is_required and timeout > SPARE_INTERVAL
         has_warned = False
         while True:
@@ -228,13 +252,14 @@ class ClientAssembly:
             is_required: whether to wait for slow lookups if no address resolves within ``connect_timeout``.
 
         Returns:
-            The routes to the addresses, the preferred ones first, and the reasons for the addresses without a route.
+            The routes to the addresses, the preferred routes first; and the reason for each address without a route.
 
         Raises:
             ConfigError: the name is too long, or no port could be opened for the resolved addresses.
             SecurityError: the security settings do not permit the name or the addresses.
         """
         security = self._choose_name()
+        # The port may be bound to loopback only, unless the client may later have to reach nodes on other machines.
         may_be_local = not (follows_cluster and allows_other_machines(security))
         resolved = await resolve_all(addresses, environment, within=self.config.connect_timeout, needs_one=is_required)
         found = resolved.ips
@@ -249,6 +274,7 @@ class ClientAssembly:
             for port in ports.values():
                 port.close()
             raise
+        # Give the results of the lookups to the endpoints, so that the first dial need not wait for DNS again.
         for endpoint in endpoints.values():
             for address, answer in found.items():
                 # The first dial then need not wait for a slow lookup again.
@@ -267,16 +293,17 @@ class ClientAssembly:
     async def _open_tunnel(
         self, relays: Sequence[RelayUrl], environment: Environment, *, wanted: str = "", is_required: bool = True
     ) -> tuple[list[Endpoint], list[Route], dict[str, str]]:
-        """Choose the name, and open a port on one of some relays. A checkpoint.
+        """Choose the name, and open a tunnel through one of the relays. A checkpoint.
 
         Args:
             relays: the relays.
-            environment: learns of the sockets.
+            environment: the real environment, which is told about the sockets of the tunnel.
             wanted: the name of the only member to connect to; empty for any.
             is_required: whether to give up if no relay can be used now.
 
         Returns:
-            The endpoint unless it has given up, the routes to some members, and the reasons if there are none.
+            A list with the endpoint of the tunnel, which is empty if the client has given up; the routes to the members
+            that the relay reaches; and the reason for each relay that could not be used.
         """
         from rpcnet._net.relay.port import RelayPort  # noqa: PLC0415 - an extra
 
@@ -315,11 +342,13 @@ class ClientAssembly:
     def _endpoint(
         self, port: DatagramPort, environment: Environment, security: Security, *, follows_cluster: bool
     ) -> Endpoint:
+        """Create the endpoint for a port, with the HELLO that it sends on each connection."""
         hello = attrs.evolve(
             hello_of(self.config), node_id=self._node[0], boot_id=self._node[1], knows_notes=follows_cluster
         )
         if self._relay is not None:
-            # While the client replaces a broken tunnel, its servers hear nothing, and find its former port closed.
+            # While the client replaces a broken tunnel, its servers hear nothing, and find its former port closed. So
+            # it asks them to tolerate a longer silence.
             hello = attrs.evolve(hello, max_silence=self.config.silence_timeout)
         return Endpoint(
             port,

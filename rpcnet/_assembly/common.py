@@ -1,4 +1,7 @@
-"""What nodes, servers and clients share before they run: checked settings, the advertised address and HELLO."""
+"""Helpers that nodes, servers and clients share: checks of their settings, their advertised address, and HELLO.
+
+HELLO is the first message on every connection. It tells the peer the sender's identity, limits and services.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ def check_seeds(seeds: Iterable[str | SeedSource]) -> list[Seed]:
     """Return the seeds to contact.
 
     Raises:
-        ConfigError: it is not a list, or an item is neither an address nor a source of addresses.
+        ConfigError: the value is not a list, or an item is neither an address nor a source of addresses.
     """
     if isinstance(seeds, str):
         raise ConfigError(f"seeds = {seeds!r}: must be a sequence of addresses, not one string")
@@ -33,10 +36,10 @@ def check_seeds(seeds: Iterable[str | SeedSource]) -> list[Seed]:
 
 
 def check_seeds_or_relays(seeds: Iterable[str | SeedSource]) -> tuple[list[Seed], list[RelayUrl]]:
-    """Return the seeds of a client, and its relays; one of the lists is empty.
+    """Split the argument ``seeds`` of a client into seeds and relays. At least one of the two lists is empty.
 
     Raises:
-        ConfigError: an item is invalid, or there are both.
+        ConfigError: an item is invalid, or seeds and relays are mixed.
     """
     if isinstance(seeds, str):
         return check_seeds(seeds), []
@@ -51,7 +54,7 @@ def checked_security(security: Security | None) -> Security | None:
     """Return the security settings, after checking their type.
 
     Raises:
-        ConfigError: they have another type; the message does not show the value, which may be a secret.
+        ConfigError: the value has another type. The message does not show the value, which may be a secret.
     """
     if security is not None and not isinstance(security, Security):
         raise ConfigError(f"security: must be a Security, not {type(security).__name__}")
@@ -62,7 +65,7 @@ def checked_config(config: RpcConfig | None) -> RpcConfig:
     """Return the limits of the RPC layer, after checking their type.
 
     Raises:
-        ConfigError: they have another type.
+        ConfigError: the value has another type.
     """
     if config is not None and not isinstance(config, RpcConfig):
         raise ConfigError(f"config = {config!r}: must be an RpcConfig")
@@ -72,11 +75,12 @@ def checked_config(config: RpcConfig | None) -> RpcConfig:
 async def advertised(bound: str, environment: Environment) -> str:
     """Return the address that others connect to, for the address that a port is bound to.
 
-    If the port is bound to all addresses, this is the address of this machine's name. On many machines, that is a
-    loopback address, which is useless for others; then the address towards other networks is used, if there is one.
+    If the port is bound to all addresses, one of them has to be chosen. The first choice is the address of this
+    machine's host name. On many machines, that is a loopback address, which is useless for others. Then the source
+    address of the default route is used, if there is one.
 
     Raises:
-        ConfigError: the port is bound to all addresses, and none of that family can be found.
+        ConfigError: the port is bound to all addresses, and no address of the same family (IPv4 or IPv6) can be found.
     """
     host, port = parse_address(bound)
     if not is_wildcard(host):
@@ -111,10 +115,10 @@ def hello_of(
     """Return the first message that a side sends on a connection.
 
     Args:
-        config: its limits.
-        node_id: its id if it is a node.
-        boot_id: its boot id if it is a node.
-        services: the services that it has.
+        config: the sender's limits.
+        node_id: the sender's id, if it is a node.
+        boot_id: the sender's boot id, if it is a node.
+        services: the services that the sender has.
     """
     return Hello(
         protocol_min=PROTOCOL_MIN,

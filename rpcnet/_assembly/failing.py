@@ -1,4 +1,15 @@
-"""Tells the cluster which methods fail on this node; ``_core/balancing/failing.py`` has the rules."""
+"""Tells the cluster which methods keep failing on this node, so that clients can send these calls elsewhere.
+
+``FailingMethods`` in ``_core/balancing/failing.py`` decides when a method counts as failing. This file feeds it with
+the outcomes of the node's calls, and turns its decisions into a tag of the node, which gossip spreads::
+
+    "Printing.submit:7,Printing.flush:8"
+
+The number after each method changes when the method fails again, which tells clients to keep avoiding the node.
+
+Clients also avoid a node on their own evidence, and report that to the node. These reports only appear in its
+statistics.
+"""
 
 from __future__ import annotations
 
@@ -16,28 +27,36 @@ from rpcnet.errors import Status
 
 log = logging.getLogger("rpcnet.rpc")
 _MAX_ANNOUNCED = 8
+"""The most methods in the tag."""
 _REPORT_LIFETIME = 60.0
+"""Seconds for which the statistics show that a caller avoids this node."""
 _MIN_INTERVAL = 0.05
+"""Seconds between two changes of the tag."""
 
 
 class FailureAnnouncer:
-    """Counts how the calls of a node end, keeps its tag up to date, and knows what its callers avoid."""
+    """Counts how the calls of a node end, keeps its tag up to date, and knows for which methods callers avoid it.
+
+    Args:
+        table: returns the node's table of handlers, which does not exist yet when this object is created.
+    """
 
     def __init__(self, table: Callable[[], HandlerTable]) -> None:
         self._table, self._methods, self._changed = table, FailingMethods(), trio.Event()
         self.tags: dict[str, str] = {}
-        """What the node adds to its tags."""
+        """What the node adds to its tags: either nothing, or the tag with the failing methods."""
         self._avoided_until: dict[tuple[str, str], float] = {}
+        """When each report of a caller expires, by its method and its reason."""
 
     def on_avoided(self, method: str, reason: str) -> None:
-        """Record the report of a caller. Unknown methods and reasons are ignored, so the records are bounded."""
+        """Record that a caller avoids this node. Unknown methods and reasons are ignored, to limit the memory."""
         table = self._table()
         names = [each.definition.full_name for each in map(table.get, range(len(table))) if each is not None]
         if method in (ALL_METHODS, *names) and reason in list(Reason):
             self._avoided_until[method, reason] = trio.current_time() + _REPORT_LIFETIME
 
     def avoided(self) -> tuple[tuple[str, str], ...]:
-        """Return the methods for which callers avoid the node, with the reasons."""
+        """Return ``(method, reason)`` for each method for which callers avoid the node."""
         reported = [key for key, until in self._avoided_until.items() if trio.current_time() < until]
         return tuple(sorted({*reported, *[(method, Reason.ANNOUNCED.value) for method in failing_in(self.tags)]}))
 
@@ -63,7 +82,7 @@ class FailureAnnouncer:
         if status in (Status.INTERNAL, Status.UNAVAILABLE):
             is_known = number in methods.announced
             if not call.may_have_run or self._table().is_builtin(call):
-                return
+                return  # Only failures of the application's handlers count.
             if methods.failed(number, call.session.peer_name, trio.current_time()):
                 self._changed.set()
                 if not is_known and (handler := self._table().get(number)) is not None:

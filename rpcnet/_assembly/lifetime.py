@@ -1,14 +1,22 @@
-"""The lifetime of a node: its services run until the body has ended and the node has said goodbye.
+"""Runs a node, a server or a client in the background of the user's ``async with`` block.
+
+Here, the *body* is the code inside that block, and the *services* are everything that runs in the background: the
+port, the tasks and the service objects.
+
+A plain nursery would not do. If the body were cancelled or raised an error, the nursery would cancel the services at
+the same moment, and they could neither finish their calls nor tell the cluster that the node leaves. It would also
+wrap the body's error in an exception group. So :func:`serving` ends things in this order: the body, the *goodbye*
+(draining and leaving), the services.
 
 The rules of this file:
 
-* Services run shielded. Whatever ends the body (its end, an error, a cancellation from outside), they keep running
-  while it unwinds and during the goodbye.
-* The goodbye is shielded too, and must limit its own duration.
+* The services run shielded. However the body ends (normally, with an error, or by a cancellation from outside), they
+  keep running while the body unwinds, and during the goodbye.
+* The goodbye is shielded too, so it must limit its own duration.
 * Errors of the body are raised without a group. A crash of the services cancels the body and raises
   :class:`NodeCrashed`.
-* Ctrl-C never lands in the services or in a task that they start: it would cancel their nurseries, and with them the
-  calls that should drain. Trio delivers it to the main task instead. It is raised without a group.
+* Ctrl-C is never raised inside the services, or in a task that they start. It would cancel their nurseries, and with
+  them the calls that should drain. Trio delivers it to the main task instead, where it is raised without a group.
 """
 
 from __future__ import annotations
@@ -27,7 +35,7 @@ from rpcnet.errors import NodeCrashed
 
 
 class Services(Protocol):
-    """What runs for as long as the body."""
+    """What runs in the background for as long as the body."""
 
     async def run(self, on_crash: Callable[[Exception], None], *, task_status: trio.TaskStatus[None]) -> None:
         """Serve until cancelled; report a crash instead of raising it, so that the goodbye is still possible."""
@@ -49,13 +57,14 @@ async def serving(
     """Run services around a body.
 
     Args:
-        services: started before the body, in a clean context with the same environment.
-        enter: runs between the start of the services and the body.
-        name: the name of their owner, for the log.
+        services: are started before the body, in a clean context with the same environment.
+        enter: runs between the start of the services and the body. A node joins its cluster here.
+        name: the name of the node or client, for the log.
 
     Raises:
         NodeCrashed: the services crashed; the cause is their error.
     """
+    # Errors are collected in these lists, and raised after the nursery has closed, so that it cannot wrap them.
     crashes: list[Exception] = []
     outcome: list[BaseException] = []
     async with _ungrouped_interrupt(), trio.open_nursery() as nursery:
@@ -65,7 +74,7 @@ async def serving(
 
         def on_crash(error: Exception) -> None:
             crashes.append(error)
-            nursery.cancel_scope.cancel(reason="the node has crashed")
+            nursery.cancel_scope.cancel(reason="the node has crashed")  # This only reaches the body.
 
         context = clean_context()
         context.run(logged_as.set, name)
@@ -93,6 +102,7 @@ async def serving(
 
 @asynccontextmanager
 async def _ungrouped_interrupt() -> AsyncGenerator[None, None]:
+    """Replace an exception group that only contains a ``KeyboardInterrupt`` with that interrupt."""
     try:
         yield
     except BaseExceptionGroup as group:
@@ -109,7 +119,9 @@ async def _serve(
     started: trio.Event,
     failure: list[Exception],
 ) -> None:
-    if not is_simulated():  # the watchdog of a simulation interrupts stuck tasks
+    """Run the services until ``scope`` is cancelled. Set ``started`` when their start has succeeded or failed."""
+    # A simulation needs no protection from Ctrl-C here, because its watchdog must be able to interrupt a stuck task.
+    if not is_simulated():
         protect_task_tree()
     try:
         with scope:
@@ -118,7 +130,7 @@ async def _serve(
                 started.set()
     except Exception as error:  # noqa: BLE001 - any error ends the node, not the nursery
         if isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
-            error = error.exceptions[0]  # the group comes from the nursery
+            error = error.exceptions[0]  # The group only comes from the nursery above.
         if started.is_set():
             on_crash(error)
         else:

@@ -1,7 +1,11 @@
-"""The pool of ``start_workers``, with a node of its own: in a thread of the script, or in a process on a host.
+"""The pool of worker processes behind ``start_workers`` and the executor, together with a node of its own.
 
-A start is mostly imports. So :meth:`LocalPool.launching` starts the fork server first, and its caller imports the
-client or the node meanwhile. That only works while this module imports neither of them, nor cryptography.
+That node runs either in a thread of the user's script, or in a process on a remote *host*. In the second case, the
+script pickles the pool and sends it to the host.
+
+Starting such a pool mostly consists of imports. To overlap them, :meth:`LocalPool.launching` first starts the *fork
+server*: a process that imports rpcnet once, and from which the worker processes are forked. Meanwhile, the caller
+imports the client or the node. That only works as long as this module imports neither of them, nor ``cryptography``.
 """
 
 from __future__ import annotations
@@ -28,14 +32,25 @@ if TYPE_CHECKING:
 
 
 def check_may_start() -> None:
-    """Raise an error if no pool can start now: while a worker process imports its script, or in a simulation."""
+    """Raise an error if no pool may start now: while a worker process imports its script, or in a simulation."""
     check_not_importing()
     if current_turn() is not None:
         raise ConfigError("a simulation cannot start processes: give the services to one of its nodes")
 
 
 class LocalPool(ProcessPool):
-    """A pool for a person who waits: the first batch uses all cores, and Ctrl-C frees them."""
+    """A pool for interactive use.
+
+    It waits for all of its processes, so that the first batch of jobs uses all cores. And it soon kills a process whose
+    cancelled handler keeps running, so that Ctrl-C frees the cores.
+
+    Args:
+        app: as for ``ProcessPool``.
+        warning_filters: whether the processes get the warning filters of this program.
+        is_executor: whether the pool belongs to an executor.
+        has_journals: whether each process records its results in a file, from which they survive a crash.
+        options: further arguments of ``ProcessPool``.
+    """
 
     _waits_for_all = True
     _kill_cancelled_after = 1.0
@@ -55,18 +70,22 @@ class LocalPool(ProcessPool):
         super().__init__(app, **options)
 
     def __getstate__(self) -> dict[str, object]:
-        """Return what a host gets. With the key of ``multiprocessing``, it could run code in the script's managers."""
+        """Return the state that is sent to a host.
+
+        The authentication key of ``multiprocessing`` is left out. With it, the host could run code in the script's
+        ``Manager`` processes.
+        """
         return vars(self) | {"_inheritance": attrs.evolve(self._inheritance, authkey=None)}
 
     @property
     def authkey(self) -> bytes | None:
-        """That key, which only the script's own machine may get."""
+        """The authentication key of ``multiprocessing``, which only the script's own machine may get."""
         return self._inheritance.authkey
 
     def use_copy(self, layout: Layout, workers: int, authkey: bytes | None) -> None:
         """Prepare a pool that was sent to a host, which has a copy of the program's files."""
         self.workers = workers
-        self._roots = []  # the host's sys.path leads to all modules
+        self._roots = []  # The host's sys.path already leads to all modules.
         self._inheritance = attrs.evolve(self._inheritance, layout=json.dumps(layout), authkey=authkey)
         if (script := self._inheritance.script) is not None:
             path = os.fsencode(layout.copy) + os.path.normpath(script.path)
@@ -74,13 +93,14 @@ class LocalPool(ProcessPool):
 
     @contextmanager
     def launching(self, variables: Callable[[int], Mapping[str, str]], processors: int | None = None) -> Iterator[None]:
-        """Start the fork server for a block that enters :meth:`served`, in any thread. End it if the block fails.
+        """Start the fork server. The body of the block must enter :meth:`served`, which it may do in any thread.
 
-        Otherwise the server outlives the block, because :meth:`served` has taken it over.
+        If the body fails, the fork server is stopped. Otherwise the server outlives the block, because :meth:`served`
+        has taken it over.
 
         Args:
-            variables: returns further environment variables for the process with a number.
-            processors: how many the processes share; by default all that may be used.
+            variables: takes the number of a worker process, and returns further environment variables for it.
+            processors: how many processors the worker processes share; by default all that this process may use.
         """
         from rpcnet._processes.launching import EagerLauncher  # noqa: PLC0415 - other clients do not need it
 
@@ -103,7 +123,7 @@ class LocalPool(ProcessPool):
     async def served(
         self, security: Security, config: NodeConfig, name: str = "local", tags: Mapping[str, str] | None = None
     ) -> AsyncGenerator[Node, None]:
-        """After :meth:`launching`, start the processes and their node, and yield that. All end with the block."""
+        """Start the worker processes and their node for the duration of a block. Call :meth:`launching` first."""
         from rpcnet.node import Node  # noqa: PLC0415 - other clients do not need it
 
         async with (

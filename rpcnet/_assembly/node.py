@@ -1,4 +1,16 @@
-"""Checks the settings of a node, puts its parts together, and runs them. ``server.py`` has those that serve calls."""
+"""The object behind ``rpcnet.Node``: checks its settings, puts its parts together, and runs them.
+
+A node is a server that is also a member of a cluster. ``server.py`` has the parts that serve calls, and describes the
+order of the start and the shutdown. The subclass in this file adds:
+
+* three more supervised tasks: membership, the failure detector and the registry;
+* joining through seeds, and leaving the cluster properly;
+* the built-in services ``Cluster``, ``Keys`` and ``Admin``, a default client, and the dashboard.
+
+A node tells the cluster about itself through its *record*, which gossip spreads. The record has the application's tags.
+It also has internal tags, which list the node's periodic methods, the services that are not ready, and the methods that
+keep failing. :meth:`NodeAssembly._publish_tags` combines them.
+"""
 
 from __future__ import annotations
 
@@ -75,10 +87,10 @@ log = logging.getLogger("rpcnet.node")
 
 
 class NodeAssembly(ServerAssembly):
-    """The settings and the parts of a node: those of a server, and those that make it a member of a cluster.
+    """The settings and the parts of a node: the parts of a server, and the parts that make it a member of a cluster.
 
     Args:
-        node: the public object, which handlers get. The other arguments are those of :class:`Node`.
+        node: the public object, which handlers get. The other arguments are the same as for :class:`Node`.
     """
 
     kind = "node"
@@ -88,11 +100,12 @@ class NodeAssembly(ServerAssembly):
     """The node's first record; ``record`` is the current one."""
     _joiner: Joiner
     _book: SeedBook
-    """The configured seeds, and the nodes that this one knew before its restart."""
+    """The sources of seeds: the configured seeds, and the nodes that this node knew before its restart."""
     _file: SnapshotFile | None = None
     _has_tasks = False
+    """Whether the supervised tasks are being started or have started, so that membership can take commands."""
     _joins_until = -math.inf
-    """Until when a node that knows no other one takes that for a join in progress."""
+    """Until this time, a node that knows no other node assumes that it is still joining, and is not really alone."""
 
     def __init__(
         self,
@@ -143,7 +156,7 @@ class NodeAssembly(ServerAssembly):
         self._dashboard = None if dashboard is None else _dashboard_task(dashboard)
         self.dashboard_url: str | None = None
         self._dashboard_error: ConfigError | None = None
-        """Why the dashboard could not be served; raised outside the nursery, which would add a group."""
+        """Why the dashboard could not be served. It is raised later, because the nursery would wrap it in a group."""
         self._snapshot = None if snapshot is None else checked("snapshot", snapshot, str)
 
     def _check_member(self) -> None:
@@ -152,7 +165,7 @@ class NodeAssembly(ServerAssembly):
 
     @property
     def record(self) -> MemberRecord:
-        """This node's record, as membership has it."""
+        """This node's current record, as the membership task has it."""
         snapshot = self.bus.latest(MembershipSnapshot)
         return self.local if snapshot is None else snapshot.local
 
@@ -169,6 +182,7 @@ class NodeAssembly(ServerAssembly):
     # --- putting the parts together
 
     async def _assemble(self, environment: Environment, security: Security) -> None:
+        """Choose the name, open the port, create the node's first record, and prepare the join."""
         self.hub.thread = self.health.thread
         self.bus.post(NodeTime(self.read_clock))
         self.registry._await_proof = functools.partial(await_proof, self.bus)  # noqa: SLF001 - private only for users
@@ -207,9 +221,11 @@ class NodeAssembly(ServerAssembly):
 
     @property
     def _must_join(self) -> bool:
+        """Whether the node has seeds, and entering has to wait for the join."""
         return bool(self._book) and self.config.join == "required"
 
     def _on_table_complete(self) -> None:
+        """Add the services of the pools to the node's first record."""
         super()._on_table_complete()
         self._check_metadata(self.name, self.tags)
         self.local = attrs.evolve(self.local, tags=self._with_periodic(self.tags), services=self.table.service_names)
@@ -219,6 +235,7 @@ class NodeAssembly(ServerAssembly):
         return any(service in node.services and is_ready(node, service) for node in others)
 
     def _for_processes(self) -> dict[str, object]:
+        # The worker processes run on this machine. If the port is bound to all addresses, they use loopback.
         host, port = parse_address(self.endpoint.address)
         local_host = ("::1" if ":" in host else "127.0.0.1") if is_wildcard(host) else host
         return {
@@ -231,8 +248,10 @@ class NodeAssembly(ServerAssembly):
         }
 
     def _before_start(self) -> None:
-        self.bus.post(RegistrySnapshot())  # so that the calls of a service that is starting can wait for workers
+        """Create the default client, which the service objects may already use while they are entered."""
+        self.bus.post(RegistrySnapshot())  # With an empty registry, their calls can wait for workers.
         self._client = ClusterClient(self._node, middleware=self.client_middleware)
+        # The calls that wait in this client appear in the node's metrics.
         self._client._caller.waiting.is_exported = True  # noqa: SLF001 - a client and its node are one component
 
     @property
@@ -259,17 +278,21 @@ class NodeAssembly(ServerAssembly):
         return default_name(security, environment.hostname(), self.rng)
 
     def _check_metadata(self, name: str, tags: Mapping[str, str]) -> None:
+        """Raise ``ConfigError`` if a record with this name and these tags would be invalid or too large."""
         check_metadata(name, self._with_periodic(tags), self.table.service_names, self.config.gossip.max_metadata_bytes)
 
     def _with_periodic(self, tags: Mapping[str, str]) -> dict[str, str]:
+        """Return tags plus an internal tag that lists the periodic methods that must run on only one node."""
         methods = [handler.definition for handler in self.table.periodic.values()]
-        names = {each.full_name for each in methods if each.schedule and not each.schedule.on_each}
+        names = {method.full_name for method in methods if method.schedule and not method.schedule.on_each}
         if self._periodic is not None and self.endpoint.draining.is_set():
+            # A draining node takes no more turns. It lists what it is still running, so that no other node starts that.
             return with_periodic(tags, names & self._periodic.running, RUNNING_TAG)
         return with_periodic(tags, names)
 
     async def _announce(self) -> None:
-        with contextlib.suppress(RuntimeError):  # membership has ended
+        """Publish the current tags, unless the membership task has ended."""
+        with contextlib.suppress(RuntimeError):
             await self._publish_tags()
 
     @property
@@ -301,13 +324,13 @@ class NodeAssembly(ServerAssembly):
         return said
 
     def _find_caller(self, node_id: str) -> NodeInfo | None:
-        """Return a member, unless its id is not that of its name: gossip can pair any two."""
+        """Return the member with an id, for checking the tags of a caller; None if there is no trustworthy record."""
         member = self.registry.get(node_id)
         security = self._security
         return member if member and security and member.id == node_id_of(security.cluster, member.name) else None
 
     def _find_node(self, name: str) -> NodeInfo | None:
-        """Return a known node; None while this node starts, when others may already be connected to it."""
+        """Return a known node, or None. Other nodes may already connect while this node has no registry yet."""
         snapshot = self.bus.latest(RegistrySnapshot)
         return None if snapshot is None else snapshot.get(name)
 
@@ -335,6 +358,7 @@ class NodeAssembly(ServerAssembly):
         )
 
     def _key_host(self) -> KeyHost:
+        """Return what ``node.keys`` needs from the node. Its client has none of the application's middleware."""
         name = self.running.name
         client = ClusterClient(self._node)
         return KeyHost(
@@ -373,7 +397,7 @@ class NodeAssembly(ServerAssembly):
         }
 
     async def _start_more(self, nursery: trio.Nursery) -> None:
-        """Start the tasks for readiness, seeds and the snapshot file; join in the background if requested."""
+        """Start the helper tasks, which are not supervised: for tags, seeds, the snapshot file and the dashboard."""
         book = self._book
         if book:
             self._joins_until = trio.current_time() + self.config.join_timeout
@@ -386,6 +410,7 @@ class NodeAssembly(ServerAssembly):
         await nursery.start(seeding.run)
         if book and self.config.join == "background":
             nursery.start_soon(self._joiner.keep_joining, book)
+        # The port is bound to all addresses, and the node has chosen one of them to advertise.
         is_address_guessed = self._advertise is None and self.address != self.endpoint.address
         if is_address_guessed and isinstance(environment := current_environment(), RealEnvironment):
             nursery.start_soon(self._joiner.check_guessed_address, environment, name="rpcnet address check")
@@ -397,18 +422,23 @@ class NodeAssembly(ServerAssembly):
                 self._dashboard_error = error
 
     async def _follow_readiness(self, *, task_status: trio.TaskStatus[None]) -> None:
-        """Tell the cluster about each change of readiness; the node does not join before the first is recorded."""
+        """Tell the cluster about each change of readiness, until cancelled.
+
+        The task only counts as started when the record has the initial readiness, so that the node does not join
+        with a record that says that it is ready.
+        """
         published = self.health.not_ready()
         if published:
             await self._publish_tags()
         task_status.started()
-        with contextlib.suppress(RuntimeError):  # membership has crashed
+        with contextlib.suppress(RuntimeError):  # The membership task has crashed.
             while True:
                 await self.health.wait_not_ready_changed(published)
                 published = self.health.not_ready()
                 await self._publish_tags()
 
     async def _leave_on_request(self) -> None:
+        """Leave the cluster when an operator requests that through the service ``Admin``."""
         await self._leave_requested.wait()
         await self.leave()
 
@@ -424,9 +454,10 @@ class NodeAssembly(ServerAssembly):
         except JoinError as error:
             if self._seeds:
                 raise
+            # The only seeds came from the snapshot file. All of these nodes may have been stopped.
             log.warning("%s found none of the nodes it knew and starts alone: %s", self.name, error)
         await await_first_proof(self.bus)
-        if is_joining(self.bus):
+        if is_joining(self.bus):  # With LeaseQuorum, the node has counted as not writable until now.
             self.bus.post(RequiredJoin(is_pending=False))
             if self.membership.writable:
                 self.bus.publish(WritableChanged(writable=True, at=trio.current_time()))
@@ -439,11 +470,15 @@ class NodeAssembly(ServerAssembly):
         self.followers.end()
         if self._periodic is not None and self._periodic.running:
             await self._announce()
-        with contextlib.suppress(RuntimeError):  # membership has crashed
+        # Without services in its record, the node gets no more calls. RuntimeError means that membership has crashed.
+        with contextlib.suppress(RuntimeError):
             await self.bus.changes.request(UpdateRecord(services=(), at=trio.current_time()))
 
     async def leave(self) -> None:
-        """Drain and say goodbye, within ``drain_timeout`` and ``leave_timeout``; repeated only if it was cancelled."""
+        """Drain, and then tell the cluster that this node leaves. After one success, this does nothing.
+
+        The drain takes at most ``drain_timeout``, and the announcement at most ``leave_timeout``.
+        """
         if self._has_left:
             return
         await super().leave()
@@ -458,14 +493,14 @@ class NodeAssembly(ServerAssembly):
         departure = Departure(self.local.id, self.config.partition.strategy, trio.current_time())
 
         def must_wait() -> bool:
-            seen = self.bus.latest(PartitionSnapshot)
-            is_member = self.record.state is not NodeState.LEFT  # another task may have said goodbye
-            return is_member and seen is not None and departure.must_wait(seen, trio.current_time())
+            partition = self.bus.latest(PartitionSnapshot)
+            is_member = self.record.state is not NodeState.LEFT  # Another task may have left in the meantime.
+            return is_member and partition is not None and departure.must_wait(partition, trio.current_time())
 
         if must_wait():
             log.info("%s stays for some seconds, because the quorum needs its vote", self.name)
             with trio.move_on_at(self.begin_stop() + self.config.drain_timeout):
-                while must_wait():  # noqa: ASYNC110 - a generation expires without an event
+                while must_wait():  # noqa: ASYNC110 - the need for the vote can expire without an event
                     await trio.sleep(CHECK_INTERVAL)
 
     def close(self) -> None:
@@ -485,13 +520,13 @@ class NodeAssembly(ServerAssembly):
         """Replace all tags and notify the cluster.
 
         Raises:
-            ConfigError: they are too large or not strings; nothing changed.
+            ConfigError: the tags are too large or not strings; nothing changed.
         """
         self._check_metadata(self.here.name, tags)
         self.tags = tags
         if self._has_tasks:
             await self._publish_tags()
-        else:  # a service is being entered, and the first record is not published yet
+        else:  # A service is being entered. The first record is not published yet, so it can simply be changed.
             self.local = attrs.evolve(self.local, tags=self._with_periodic(tags))
             await trio.lowlevel.checkpoint()
 
@@ -503,9 +538,10 @@ class NodeAssembly(ServerAssembly):
         except ConfigError as error:
             log.warning("%s cannot tell the cluster that it is not ready: %s", name, error)
             tags = self.tags
-        tags = {key: value for key, value in tags.items() if key != FAILING_TAG}  # a program may have copied it
+        # A program may have copied an outdated tag about failing methods from `node.tags` into its own tags.
+        tags = {key: value for key, value in tags.items() if key != FAILING_TAG}
         if self._failures.tags:
-            with contextlib.suppress(ConfigError):  # each client then finds out for itself
+            with contextlib.suppress(ConfigError):  # Without the tag, each client has to notice the failures itself.
                 self._check_metadata(name, tags | self._failures.tags)
                 tags |= self._failures.tags
         await self.bus.changes.request(UpdateRecord(self._with_periodic(tags), at=trio.current_time()))

@@ -1,4 +1,9 @@
-"""Connects the process pools of a node or server with its table of methods and its health."""
+"""Connects the ``ProcessPool`` entries among the services of a node or server with the rest of that node.
+
+Each pool gets a ``PoolSupervisor``, which starts its worker processes and replaces them when they fail. The node does
+not import the application of a pool. So it only learns the pool's methods when the first worker process describes them,
+and then adds a ``Forwarder`` for each method to its table of handlers.
+"""
 
 from __future__ import annotations
 
@@ -39,14 +44,14 @@ from .worker_process import services_of_pool
 
 
 class ProcessPools:
-    """The pools among the services of one node, whose methods are only known when their worker processes have started.
+    """All pools of one node.
 
     Args:
-        pools: the pools.
-        table: gets their methods.
-        owner: knows the callers.
-        health: gets their readiness.
-        on_complete: called when the table has all methods.
+        pools: the settings of the pools.
+        table: the node's table of handlers, to which the methods of the pools are added.
+        owner: identifies the callers.
+        health: is told whether the services of the pools are ready.
+        on_complete: is called when the table has all methods.
         is_ready_elsewhere: returns whether another node is ready for a service.
     """
 
@@ -70,7 +75,7 @@ class ProcessPools:
         self._supervisors: list[PoolSupervisor] = []
 
     async def load_here(self) -> list[object]:
-        """Serve the applications in this process, as in a simulation, and return their service objects."""
+        """Load the applications into this process, for a simulation, and return their service objects."""
         loaded: list[object] = []
         for pool in self.pools:
             try:
@@ -90,7 +95,7 @@ class ProcessPools:
     async def running(
         self, name: str, config: NodeConfig, draining: trio.Event, about_node: Mapping[str, object]
     ) -> AsyncGenerator[None, None]:
-        """Run the worker processes for the duration of a block, which begins when each pool has one."""
+        """Run the worker processes for the duration of a block, which begins when each pool has its first process."""
         if sys.platform == "win32":
             raise ConfigError("worker processes need Linux or macOS; on Windows, start one node per processor instead")
         check_not_importing()
@@ -126,6 +131,7 @@ class ProcessPools:
             forwarders = {}
             supervisor.definitions.append(definition)
             for name, method in {**definition.methods, **definition.periodic}.items():
+                # Where the method runs in the worker process, such as in a task or in a thread.
                 place = described.get("places", {}).get(name, "task")
                 forwarders[name] = Forwarder(
                     supervisor, number, method, self._owner, place, timeouts=self._table.timeouts
@@ -136,7 +142,8 @@ class ProcessPools:
     async def begin(self, node: Mapping[str, object]) -> None:
         """Tell the worker processes that the node runs, and wait until each pool takes calls."""
         for supervisor in self._supervisors:
-            await supervisor.begin({"services": node.get("services", ())})  # they have the credentials already
+            # The processes have received the other facts about the node, such as the credentials, at their start.
+            await supervisor.begin({"services": node.get("services", ())})
 
     async def app_metrics(self) -> list[Part]:
         """Return the application's metrics in the worker processes. A checkpoint."""
@@ -165,7 +172,9 @@ class ProcessPools:
         Raises:
             FailedPrecondition: a pool still has old code; the message says why.
         """
-        requested = trio.Event()  # `ProcessPool.reload` reaches its supervisor through the same queue
+        # `ProcessPool.reload` reaches its supervisor through `run_sync_soon`, whose calls run in order. So once this
+        # event is set, the reload has begun.
+        requested = trio.Event()
         trio.lowlevel.current_trio_token().run_sync_soon(requested.set)
         await requested.wait()
         if problems := [problem for each in self._supervisors if (problem := await each.wait_reloaded())]:
@@ -178,11 +187,12 @@ class ProcessPools:
         return ClientStatistics(**counts)
 
     def add_counters(self, counters: dict[str, Any]) -> None:
-        """Add the state and the counters of the worker processes to those of their node."""
+        """Add the state and the counters of the worker processes to the counters of their node, in place."""
         for supervisor in self._supervisors:
             counters["processes"] += tuple(supervisor.statistics())
             counters["batches"].update(supervisor.batches())
             counters["loaded"].update(supervisor.loaded())
+            # The node counts a forwarded call as running, even while it waits for a worker process or inside one.
             for service, count in supervisor.waiting_calls().items():
                 counters["waiting_calls"][service] += count
                 counters["running_calls"][service] = max(0, counters["running_calls"][service] - count)

@@ -1,4 +1,9 @@
-"""Puts a relay together: its TCP address, and a client of the cluster that tells it the members."""
+"""Puts a relay together, for the command ``rpcnet relay``.
+
+A relay lets clients without UDP reach a cluster: it accepts WebSocket connections, and forwards their datagrams to the
+members. It has two parts. A listener accepts the connections on a TCP address, and a client of the cluster tells the
+relay which members exist.
+"""
 
 from __future__ import annotations
 
@@ -21,23 +26,30 @@ from .common import check_seeds
 
 log = logging.getLogger("rpcnet.relay")
 _RETRY_INTERVAL = 1.0
+"""Seconds between two attempts to reach the cluster."""
 _REVIEW_INTERVAL = 1.0
+"""Seconds between two updates of the relay's list of members, while there are no events."""
 _MIN_REVIEW_INTERVAL = 0.02
+"""Seconds between an event and the update that it causes, so that one update covers a burst of events."""
 
 
 @asynccontextmanager
 async def open_relay(
     bind: str, seeds: Sequence[str], security: Security | None, limits: RelayLimits
 ) -> AsyncGenerator[tuple[Relay, str], None]:
-    """Run a relay beside a block, and yield it with its address. It waits for its cluster meanwhile.
+    """Run a relay for the duration of a block, and yield it with its ``ws://`` URL.
+
+    The block does not wait for the cluster. The relay keeps trying to reach it in the background.
 
     Raises:
         ConfigError: a seed is invalid, or the address cannot be bound.
-        SecurityError: the secret is the user's own, and other machines can reach the address or run the seeds.
+        SecurityError: only the user's local secret is set, but other machines can reach the address or run the seeds.
     """
     checked = check_seeds(seeds)
     security = security or Security.default()
     security.check_bind(bind)
+    # The relay's clients have its IP address. Only on Linux can the relay mark its ports, so that a node on the same
+    # machine can tell these clients from local callers.
     if not can_mark():
         log.warning("nodes on this machine take the relay's clients for local administrators: set NodeConfig.admins")
     relay = Relay(security, default_name(security, "relay", current_environment().rng()), limits)
@@ -53,6 +65,7 @@ async def open_relay(
 
 
 async def _reach_cluster(relay: Relay, seeds: list[Seed]) -> None:
+    """Follow the cluster until cancelled. While it cannot be reached, log each new reason once."""
     reported = ""
     while True:
         try:
@@ -64,11 +77,12 @@ async def _reach_cluster(relay: Relay, seeds: list[Seed]) -> None:
 
 
 async def _follow_cluster(relay: Relay, seeds: list[Seed]) -> None:
+    """Connect to the cluster, and keep the relay's list of members up to date until the client's events end."""
     assembly = ClientAssembly(name=relay.name, security=relay.security, config=None, retry=None, middleware=())
     async with assembly.connect_cluster(seeds) as client, client.events() as events, trio.open_nursery() as nursery:
         while True:
             relay.members.review(client.registry.nodes(), assembly.ports.endpoint, nursery)
             with trio.move_on_after(_REVIEW_INTERVAL) as pause:
-                async for _ in events:  # one review covers a burst of them
+                async for _ in events:  # An event ends the pause early.
                     pause.deadline = min(pause.deadline, trio.current_time() + _MIN_REVIEW_INTERVAL)
-                return
+                return  # The events have ended, because the client has closed.

@@ -1,7 +1,12 @@
 """The program of a fork server and its forks: ``python -m rpcnet._assembly.run_fork_server APP PICKLER SOCKET NODE``.
 
-It imports what every worker process needs, but never the application. Each fork renews what those imports have drawn
-at random or noted about their process, and then goes on as ``run_worker.py``.
+Most of the time that a worker process needs to start goes into importing rpcnet. The fork server pays for that only
+once: it imports what every worker process needs, but never the application, and then forks a worker process for each
+request of its node. ``_processes/fork_server.py`` has its loop and its protocol.
+
+A fork must look like a freshly started process. So it renews whatever the imports have drawn at random or noted about
+their process, and then continues as ``run_worker.py``. If the server finds that forking would not be safe, it exits,
+and the node starts its worker processes in the ordinary way.
 """
 
 from __future__ import annotations
@@ -23,9 +28,9 @@ _START_WORKERS = "rpcnet.ext.sync._workers"
 
 
 def main(app: str, pickler: str, requests: int, node: int) -> int:
-    """Serve until the node ends. Only a fork returns, with its exit code.
+    """Fork worker processes until the node ends. This function only returns in a fork, with that fork's exit code.
 
-    The server skips the exit handlers, which belong to the worker processes.
+    The server itself ends with ``os._exit``. That skips the exit handlers, which belong to the worker processes.
 
     Args:
         app: the name of the application.
@@ -35,51 +40,62 @@ def main(app: str, pickler: str, requests: int, node: int) -> int:
     """
     if sys.platform != "linux":
         raise NotImplementedError
+    # Code such as `sitecustomize` may have created state that a fork would not know how to renew.
     if fork_server.has_run_hooks():
         os._exit(0)
-    gc.disable()  # it would slow down these imports, and find nothing to free
+
+    gc.disable()  # The collector would slow down these imports, and find nothing to free.
     from rpcnet._assembly import run_worker, worker_process  # noqa: PLC0415 - after the check
     from rpcnet._processes import journals  # noqa: PLC0415 - as above
     from rpcnet._services import code  # noqa: PLC0415 - as above
 
     worker_process.warm_up()
-    generators = [found for found in gc.get_objects() if type(found) is random.Random]  # Trio has its own
-    # A collection in a fork would copy all pages with these objects. The next modules are not frozen, because they will
-    # hold objects of the application, which must be finalized at the exit.
+    # Find all random generators, because libraries such as Trio have their own.
+    generators = [value for value in gc.get_objects() if type(value) is random.Random]
+    # A collection in a fork would touch these objects, and so copy all their memory pages. The next imports are not
+    # frozen, because their modules will hold objects of the application, which must be finalized at the exit.
     gc.freeze()
-    # The program may have put another version on its path, whose pickles this one could not load.
+    # The executor imports cloudpickle. The program may have another version on its path, whose pickles the version of
+    # this process could not load. In that case, each fork has to import the executor itself.
     has_same_pickler = bool(pickler) and pickler == fork_server.find_pickler(sys.path)
     is_executor = app.startswith(f"{_EXECUTOR}.")
     if not is_executor:
         importlib.import_module(_START_WORKERS)
     elif has_same_pickler:
         importlib.import_module(_EXECUTOR)
-    gc.collect()  # into the oldest generation
+    gc.collect()  # This moves the new objects into the oldest generation, which is rarely collected.
     gc.enable()
+    # A fork would lack the threads of this process, and would share its open files.
     if fork_server.has_threads_or_files(requests):
         os._exit(0)
 
     forked = fork_server.serve(requests, node)
-    if forked is None:
+    if forked is None:  # This is still the server, and the node has ended.
         os._exit(0)
+
+    # From here on, this is a new worker process.
     _renew_state(generators)
     code.note_start()
     os.environ.update(forked.variables)
     arguments = [app, *map(str, forked.descriptors)]
-    if journals.VARIABLE in forked.variables:  # it has the number that the last descriptor has in the node
+    if journals.VARIABLE in forked.variables:
+        # The last descriptor is the journal. The variable has its number in the node, which is different here.
         os.environ[journals.VARIABLE] = arguments.pop()
-    del forked  # error trackers report local variables, and this one may have a secret
+    del forked  # Error trackers report local variables, and this variable may contain a secret.
     return run_worker.main(arguments)
 
 
 def _renew_state(generators: Sequence[random.Random]) -> None:
+    """Replace the state that a fork has inherited, but that must be different in every process."""
     for generator in generators:
         generator.seed()
     if (multiprocessing := sys.modules.get("multiprocessing")) is not None:
         multiprocessing.current_process().authkey = os.urandom(32)
-    vars(threading.main_thread())["_native_id"] = threading.get_native_id()  # older Pythons keep that of the parent
-    vars(logging)["_startTime"] = time.time_ns() if sys.version_info >= (3, 13) else time.time()  # for relativeCreated
-    sys.path_importer_cache.clear()  # directories may have been created since the server has looked for them
+    # Older versions of Python keep the thread id of the parent.
+    vars(threading.main_thread())["_native_id"] = threading.get_native_id()
+    # The field `relativeCreated` of log records counts from this time.
+    vars(logging)["_startTime"] = time.time_ns() if sys.version_info >= (3, 13) else time.time()
+    sys.path_importer_cache.clear()  # Directories may have been created since the server has looked for them.
 
 
 if __name__ == "__main__":

@@ -1,12 +1,25 @@
 """The program of a worker process: ``python -m rpcnet._assembly.run_worker APP SOCKET LOG CLAIMS INSPECTION PARTS``.
 
+A node with a ``ProcessPool`` starts this program for each of its worker processes. ``APP`` is the name of the
+application, and the other arguments are inherited file descriptors:
+
+* ``SOCKET`` carries the settings, the calls and all other messages between the node and this process.
+* ``LOG`` carries log records to the node.
+* ``CLAIMS`` is the pipe from which the process reads its permission to start each call.
+* ``INSPECTION`` lets the node ask which calls are running, even if the event loop of this process is blocked.
+* ``PARTS`` passes large arguments that several calls share. An old node does not pass this descriptor.
+
+This file prepares the process, imports the application, and starts the event loop. ``worker_process.py`` does the rest.
+
 The rules of this file:
 
 * Only the node ends a worker process. SIGTERM, SIGINT and SIGHUP do not, because systemd sends them to every
   process of a service, and the node needs its worker processes while it drains.
-* A worker process calls other services as a client of the cluster, with the name and the id of its node. So they see
-  the node as the caller, with its tags. It follows the node's registry before it takes its first call.
-* An error before the worker process is ready goes to the node, which decides what follows.
+* A worker process calls other services as a client of the cluster, with the name and the id of its node. So those
+  services see the node as the caller, with its tags. The process gets the node's list of members before its first call.
+* If an error occurs before the worker process is ready, it is sent to the node, which decides what follows.
+* The node may run an older release than this process, because rpcnet may have been upgraded on disk while the node was
+  running. So the settings of older releases must still be understood.
 """
 
 from __future__ import annotations
@@ -27,7 +40,7 @@ from functools import partial
 from typing import Any
 
 if __name__ == "__main__":
-    gc.disable()  # it would slow down these imports, and find nothing to free
+    gc.disable()  # The collector would slow down these imports, and find nothing to free.
 
 import trio
 from outcome import Error, Outcome
@@ -145,6 +158,7 @@ def _code_of(outcome: Outcome[None], sock: ProcessSocket) -> int:
 
 
 def _report_failure(error: BaseException, sock: ProcessSocket) -> None:
+    """Send an error to the node. The message says whether a setting is to blame, and has the reason or a traceback."""
     if isinstance(error, (ApplicationConfigError, ConfigError)):
         sock.tell(Message.FAILED, (True, printable(error)))
     else:
@@ -163,20 +177,26 @@ def _agree_on_version(sock: ProcessSocket, settings: Mapping[str, Any]) -> bool:
 
 
 def _early_middleware(settings: Mapping[str, Any]) -> list[object]:
-    """Import the middleware that can decide about the event loop. A single name may rely on the factory having run."""
+    """Import the middleware that is known before the event loop starts, because it may need an asyncio loop.
+
+    Only middleware that is given as a list of names is imported here. A single name is imported later, because it may
+    rely on the application's factory having run.
+    """
     lists = [settings[key] for key in ("middleware", "client_middleware") if isinstance(settings[key], list)]
     return [import_named(name) for names in lists for name in names]
 
 
 def _disregard_signals() -> None:
+    """Keep the signals that stop a program from ending this process; see the first rule of this file."""
     if sys.platform == "win32":
         raise NotImplementedError
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        handle_except_in_forks(number, lambda *_: detach_closed_terminal())  # subprocesses would inherit SIG_IGN
+        # This is a handler instead of SIG_IGN, because subprocesses would inherit SIG_IGN.
+        handle_except_in_forks(number, lambda *_: detach_closed_terminal())
 
 
 def _prepare_for_crash() -> None:
-    """Make a crash leave its stack and the earlier output, also in a file or a pipe."""
+    """Make sure that a crash prints its stack, and loses no earlier output even if stdout is a file or a pipe."""
     if sys.stderr is not None:
         faulthandler.enable()
     if isinstance(sys.stdout, io.TextIOWrapper):
@@ -184,7 +204,7 @@ def _prepare_for_crash() -> None:
 
 
 def _widen_thread_stacks() -> None:
-    """Give threads a large stack if the user has lifted the limit. glibc then chooses 2 MB instead of the usual 8."""
+    """Give threads a large stack after ``ulimit -s unlimited``. glibc would then choose 2 MB instead of the usual 8."""
     if sys.platform != "win32":  # pragma: no branch: for mypy
         import resource  # noqa: PLC0415 - not on Windows
 
@@ -193,7 +213,10 @@ def _widen_thread_stacks() -> None:
 
 
 def _skip_breakpoint(*args: Any, **kwargs: Any) -> None:
-    """Replace ``breakpoint()``, unless it is switched off or names a debugger, which may need no terminal."""
+    """Replace ``breakpoint()`` with a warning, because a worker process has no terminal.
+
+    If ``PYTHONBREAKPOINT`` is set, it applies as usual. It may switch breakpoints off, or name a remote debugger.
+    """
     if os.environ.get("PYTHONBREAKPOINT"):
         sys.__breakpointhook__(*args, **kwargs)  # noqa: T100 - the application has called it
     else:
@@ -203,7 +226,11 @@ def _skip_breakpoint(*args: Any, **kwargs: Any) -> None:
 
 
 def _receive_settings(sock: ProcessSocket) -> Mapping[str, Any] | None:
-    """Return the settings. They stay at the bottom of every stack, so their credentials are hidden."""
+    """Wait for the settings, which are the node's first message; None if the node has closed the socket.
+
+    The settings stay in a variable at the bottom of every stack, where error trackers would find them. So their
+    credentials are wrapped in ``Hidden``.
+    """
     while (frames := sock.receive(waits=True)) is not None:
         if frames:
             settings: dict[str, Any] = message_of(frames[0])[1]
@@ -216,6 +243,7 @@ def _receive_settings(sock: ProcessSocket) -> Mapping[str, Any] | None:
 
 
 def _take_inheritance(settings: dict[str, Any]) -> Inheritance:
+    """Return the state of the parent program that this process has to adopt, such as ``sys.argv``."""
     if "inheritance" in settings:
         return Inheritance.from_data(settings["inheritance"])
     if (script := settings.pop("script", None)) is None:  # from a node of version 1 or 2

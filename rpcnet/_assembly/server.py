@@ -1,11 +1,25 @@
-"""Checks the settings of a server, puts its parts together, and runs them. A node is a server with more parts.
+"""The object behind ``rpcnet.Server``: checks its settings, puts its parts together, and runs them.
+
+A node is a server with more parts. So ``NodeAssembly`` in ``node.py`` is a subclass, and overrides several methods that
+do little or nothing here. The life of both has these steps::
+
+    __init__    check the settings, and build the table of handlers
+    enter       bind the port (`_assemble`), start `run` in the background, and join (`_after_start`)
+    run         enter the service objects, then start the port and the supervised tasks
+                ... the body of the user's block runs ...
+    goodbye     drain, and close the connections; then `run` is cancelled, and leaves the service objects
+
+To *drain* means to reject new calls and to wait for the running ones. Meanwhile, the server *hands back* waiting calls:
+it refuses them before they have started, so that their callers can safely send them to another node.
 
 The rules of this file:
 
-* Service objects are entered first and left last. In between, the port is open and the tasks run. While they are
-  entered, the port only answers health checks, so that a slow start does not look like a dead process.
-* A stop has one ``drain_timeout``. Running calls use it first, and the service objects get the rest for leaving, but at
-  least ``CLEANUP_TIMEOUT``. A killed server skips the goodbye.
+* The service objects are entered before the tasks start, and left after the tasks have ended.
+* While the service objects are being entered, the port only answers health checks, so that a slow start does not look
+  like a dead process.
+* A shutdown has one ``drain_timeout`` in total. Running calls use it first. The service objects get the rest for
+  leaving, but at least ``CLEANUP_TIMEOUT``.
+* A server that is killed in a simulation skips the goodbye.
 """
 
 from __future__ import annotations
@@ -63,15 +77,23 @@ if TYPE_CHECKING:
     from .pools import ProcessPools
 
 log = logging.getLogger("rpcnet.node")
+# The limits of the time between two checks of the certificate's expiry, in seconds.
 _MIN_EXPIRY_INTERVAL = 1.0
 _MAX_EXPIRY_INTERVAL = 10.0
 _HAND_BACK_INTERVAL = 0.5
-"""A drain also waits that long at first, to learn which other nodes stop at the same moment."""
+"""Seconds between two rounds of handing back calls during a drain.
+
+Calls are only sent on to other nodes after the first interval, when it is known which of them are stopping too.
+"""
 _BACKLOG_TIME = 1.0
-"""Seconds within which callers notice a drain, and send the calls that wait there."""
+"""Seconds within which callers notice a drain, and send the calls that have been waiting in their own queues."""
 _REFUSAL_TIME = 0.05
+"""Seconds for sending the last refusals, after a drain has timed out."""
 _CONNECTIONS_PER_PROCESS = 32
-"""A worker process has two to its node, and those of crashed ones stay until they are idle."""
+"""Connections that the node reserves for each worker process.
+
+A process only needs two. But the connections of crashed processes stay open until their idle timeout.
+"""
 
 
 class ServerSettings(TypedDict):
@@ -89,13 +111,14 @@ def server_config(config: RpcConfig | None, drain_timeout: float) -> NodeConfig:
     """Return the settings of a standalone server.
 
     Raises:
-        ConfigError: one of them is wrong.
+        ConfigError: a setting is wrong.
     """
     if checked_config(config).propagate_metadata:
         raise ConfigError("RpcConfig.propagate_metadata: needs a Node, because a Server has no clients of its own")
     try:
         return NodeConfig(rpc=checked_config(config), drain_timeout=drain_timeout)
     except ConfigError as error:
+        # The user has passed `drain_timeout` directly, and has never seen a NodeConfig.
         raise ConfigError(str(error).removeprefix("NodeConfig.")) from None
 
 
@@ -103,16 +126,16 @@ class ServerAssembly:
     """The settings and the parts of a server: a port, a supervised RPC server, and the service objects.
 
     Args:
-        owner: the public object, which handlers get.
+        owner: the public ``Server`` or ``Node``, which handlers get from ``current_node()``.
         config: limits and timeouts.
         bus: connects the tasks; by default a new one.
-        builtin: built-in service objects that not every server has.
+        builtin: further built-in service objects, in addition to health and reflection.
         find_node: looks up a member of the cluster by its id.
         settings: the arguments of the public object.
     """
 
     kind: ClassVar[str] = "server"
-    """What it is, for errors."""
+    """What error messages call this object."""
 
     # These exist once the port is open; code outside reads them through `running`.
     name: str
@@ -139,9 +162,10 @@ class ServerAssembly:
         if self._advertise is not None:
             check_setting("advertise", self._advertise, is_dialled=True)
         self._security = checked_security(settings["security"])
-        given = list(checked("services", settings["services"], Iterable))
-        self.pools = tuple(each for each in given if isinstance(each, ProcessPool))
-        self._services = [each for each in given if not isinstance(each, ProcessPool)]
+        entries = list(checked("services", settings["services"], Iterable))
+        self.pools = tuple(entry for entry in entries if isinstance(entry, ProcessPool))
+        self._services = [entry for entry in entries if not isinstance(entry, ProcessPool)]
+
         self.health = HealthState(self._draining)
         everywhere = [HealthService(self.health), ReflectionService(lambda: self.table.definitions, self._list_code)]
         configure_logs(config.rpc.log_metadata)
@@ -162,15 +186,17 @@ class ServerAssembly:
                 is_ready_elsewhere=self._is_ready_elsewhere,
             )
         self._own_code: dict[int, Code] = {}
+        """The version of the application's code in this process, by its digest; at most one entry."""
         self.on_reload: Callable[[], None] = self._reload_pools
         """Begins a reload that ``rpcnet reload`` has asked for. ``rpcnet run`` also reads its settings file again."""
         self._said: Hello | None = None
         self.bus = Bus(config.supervision.inbox_size) if bus is None else bus
         self.supervisor = Supervisor(config.supervision, self.bus)
+
         self.is_killed = False
         """Whether to skip the goodbye, as if the process were killed; for simulations."""
         self.is_command = False
-        """Whether ``rpcnet run`` or ``rpcnet agent`` runs it, and no program of the user."""
+        """Whether ``rpcnet run`` or ``rpcnet agent`` runs the server, instead of a program of the user."""
         self._lifetime: AbstractAsyncContextManager[None] | None = None
         self._is_entered = self._is_assembled = self._has_started = False
         self._periodic: PeriodicCalls | None = None
@@ -190,10 +216,10 @@ class ServerAssembly:
 
     @property
     def running(self) -> Self:
-        """This object, once its port is open.
+        """This object, after checking that its port is open.
 
         Raises:
-            RuntimeError: it does not run.
+            RuntimeError: the server has not been entered.
         """
         if not self._is_assembled:
             raise RuntimeError(f"the {self.kind} is not running: use it inside its `async with` block")
@@ -201,7 +227,7 @@ class ServerAssembly:
 
     @property
     def here(self) -> Self:
-        """The same as ``running``, for methods that must be called in the run of Trio that entered the block."""
+        """Like ``running``, but also checks that the caller is in the Trio run that has entered the server."""
         check_run(self.running.endpoint.pump.thread)
         return self
 
@@ -218,16 +244,18 @@ class ServerAssembly:
         security = self._security = self._security or Security.default()
         security.check_bind(self._bind)
         self.rng = environment.rng()
-        # A scenario may read the clock in its own task, whose time is not that of a simulated node with drift.
-        # ``Environment`` cannot require this method, because applications implement that protocol.
+        # In a simulation, a node's clock may drift, and the test may read it from a task that has another time. So a
+        # simulated environment provides the node's clock. The protocol ``Environment`` cannot require that method,
+        # because applications implement the protocol too.
         self.read_clock = getattr(environment, "simulated_time", trio.lowlevel.current_clock().current_time)
         await self._assemble(environment, security)
         self._is_assembled = True
         self._before_start()
         self._lifetime = serving(self, self._after_start, self.name)
-        of_app = AppContext(takes_all=self.is_command)
-        of_app.note()
-        token = app_context.set(of_app)
+        # The tasks of the services start in a clean context. This records the context variables that they do inherit.
+        inherited_context = AppContext(takes_all=self.is_command)
+        inherited_context.note()
+        token = app_context.set(inherited_context)
         try:
             await self._lifetime.__aenter__()
         except BaseException:
@@ -247,8 +275,8 @@ class ServerAssembly:
 
     async def _assemble(self, environment: Environment, security: Security) -> None:
         """Choose the name, open the port, and create the parts that need them."""
-        given = self._given_name
-        self.name = default_name(security, environment.hostname(), self.rng) if given is None else given
+        given_name = self._given_name
+        self.name = default_name(security, environment.hostname(), self.rng) if given_name is None else given_name
         security.check_name(self.name)
         await self._open(environment, security, role=Role.SERVER)
 
@@ -321,7 +349,7 @@ class ServerAssembly:
             self._own_code[code.digest], self.endpoint.calls.code = code, code.digest
         if self._processes is None:
             return ServiceLifetimes(self._services, self.table)
-        if is_simulated():
+        if is_simulated():  # A simulation cannot start processes, so the services of the pools run in the node.
             loaded = await self._processes.load_here()
             return ServiceLifetimes([*loaded, *self._services], self.table)
         self.endpoint.reserve_connections(_CONNECTIONS_PER_PROCESS * self._processes.n_processes)
@@ -329,6 +357,7 @@ class ServerAssembly:
         return ServiceLifetimes(self._services, self.table, [running])
 
     def _list_code(self, *, also_earlier: bool = False) -> dict[int, Code]:
+        """Return the versions of the code in this process and in its worker processes, by digest."""
         return self._own_code | ({} if self._processes is None else self._processes.code(also_earlier=also_earlier))
 
     def _reload_pools(self) -> None:
@@ -346,6 +375,7 @@ class ServerAssembly:
 
     @trio.lowlevel.enable_ki_protection
     async def _watch_expiry(self, security: Security) -> None:
+        """Report the server as not ready while its certificate is expired, until cancelled."""
         wall_clock = current_environment().wall_clock
         while True:
             self.health.note_certificate(is_expired=has_expired(security, trio.current_time(), wall_clock()))
@@ -358,12 +388,12 @@ class ServerAssembly:
             self.endpoint.calls.on_measured = partial(log_call, self.name, self.table)
 
     def _on_table_complete(self) -> None:
-        """Take note of the services of the process pools."""
+        """Finish the setup that depends on all services, now that the pools have added theirs to the table."""
         self.table.check_limits()
         self.health.know(self.table.service_names)
 
     def _is_ready_elsewhere(self, service: str) -> bool:
-        """Return whether another node is ready for a service."""
+        """Return whether another node is ready for a service. A standalone server knows no other nodes."""
         return False
 
     def _for_processes(self) -> dict[str, object]:
@@ -371,6 +401,7 @@ class ServerAssembly:
         return {"address": self.address}
 
     async def _answer_while_starting(self) -> None:
+        """Answer health checks, and nothing else, while the service objects are being entered."""
         self.health.is_starting = True
         try:
             await self.endpoint.pump.answer_health_checks()
@@ -403,14 +434,14 @@ class ServerAssembly:
         }
 
     async def _announce(self) -> None:
-        """Tell the cluster which periodic methods still run here, while this node drains."""
+        """Tell the cluster which periodic methods still run here during a drain. A standalone server has no cluster."""
 
     def _is_writable(self) -> bool:
-        """Return False if a partition has halted this node."""
+        """Return False if a partition forbids this node to run periodic methods."""
         return True
 
     def _has_turn(self, method: MethodDefinition) -> bool:
-        """Return whether a periodic method is to run here now."""
+        """Return whether it is this node's turn to run a periodic method."""
         return self._has_started
 
     def _exit_timeout(self) -> float:
@@ -425,6 +456,7 @@ class ServerAssembly:
         *,
         task_status: trio.TaskStatus[None],
     ) -> None:
+        """Run a task under the supervisor. If the supervisor gives up, report that as a crash of the whole server."""
         try:
             await self.supervisor.supervise(name, make, task_status=task_status)
         except Exception as error:
@@ -432,12 +464,16 @@ class ServerAssembly:
             on_crash(error)
         finally:
             if name == "membership":
-                self.bus.close()
+                self.bus.close()  # Nobody would ever reply to the commands that wait for this task.
 
     # --- draining and closing
 
     async def drain(self) -> None:
-        """Reject new calls, and wait until the others have their answers; has no timeout of its own."""
+        """Reject new calls, and wait until the accepted calls have been answered. There is no timeout here.
+
+        Some calls may be waiting at their callers for a slot of this node. ``table.awaited`` has the methods for which
+        that is so. These methods still accept calls for a short while, so the drain also waits until ``backlogs_end``.
+        """
         backlogs_end = trio.current_time() + min(_BACKLOG_TIME, self.config.drain_timeout / 2)
         self._hand_back(())
         with trio.move_on_after(self.config.leave_timeout):
@@ -454,6 +490,12 @@ class ServerAssembly:
         await trio.lowlevel.checkpoint()
 
     def _hand_back(self, elsewhere: Sequence[str] | None) -> None:
+        """Refuse the waiting calls that another node can serve, or that would not finish before the drain ends.
+
+        Args:
+            elsewhere: the services that other nodes have. With None, time is up, and the other calls are refused too.
+        """
+        # A drain that the application has requested without a shutdown has no end.
         began_at = math.inf if self._stop_began_at is None else self._stop_began_at
         seconds = began_at + self.config.drain_timeout - trio.current_time()
         self.table.hand_back(self.name, elsewhere, seconds)
@@ -466,13 +508,13 @@ class ServerAssembly:
         await trio.lowlevel.checkpoint()
 
     def begin_stop(self) -> float:
-        """Let ``drain_timeout`` run from now, unless it does already; return since when."""
+        """Start the ``drain_timeout`` of the shutdown, unless it has started already. Return the time of its start."""
         if self._stop_began_at is None:
             self._stop_began_at = trio.current_time()
         return self._stop_began_at
 
     async def leave(self) -> None:
-        """Drain, until ``drain_timeout`` after the stop began; repeated only if it was cancelled."""
+        """Drain, for at most ``drain_timeout`` from the start of the shutdown. After one success, this does nothing."""
         if self._drain_seconds is None:
             began_at = self.begin_stop()
             with trio.move_on_at(began_at + self.config.drain_timeout):

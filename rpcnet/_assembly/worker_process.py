@@ -1,4 +1,19 @@
-"""Puts the parts of a worker process together: its services, the socket to its node, and a client of the cluster."""
+"""Puts the parts of a worker process together: its services, the socket to its node, and a client of the cluster.
+
+A worker process is a child of a node with a ``ProcessPool``. It has no port for incoming calls. The node forwards calls
+to it over a socket, and it runs them with the same handlers as a node would. ``run_worker.py`` is its main program.
+
+The start is a dialogue over that socket::
+
+    node                                 worker process
+    START, with the settings     -->     imports the application, and enters the services
+                                 <--     ENTERED, with the descriptions of the services
+    adds the methods to its table,
+    and starts its own tasks
+    NODE_RUNS                    -->     connects its client to the node, and gets the list of members
+                                 <--     READY
+    forwards calls               -->
+"""
 
 from __future__ import annotations
 
@@ -52,26 +67,34 @@ from .client import ClientAssembly
 from .common import check_seeds
 
 _OF_THE_CLIENT = ("stub", "open_nursery", "workers", "registry", "events")
+"""The attributes of a node that :class:`ParentNode` takes from the client of the worker process."""
 _COMPARES_SEEDS_SINCE = 3
-"""A ``SOCKET_VERSION``."""
+"""The ``SOCKET_VERSION`` from which a node compares the states of the random generators in its worker processes."""
 
 
 def warm_up() -> None:
     """Fill the caches that every worker process needs, whatever it serves. Forks then inherit them."""
     write_json_service(JsonService())
-    contract = contract_of(definition_of(Cluster))  # through which it follows its node's registry
+    contract = contract_of(definition_of(Cluster))  # Through this service, the process follows its node's registry.
     contract.codecs(RpcConfig().max_depth, HIGHEST_MESSAGE_BYTES, native_codec())
-    _ = contract.hashes
+    _ = contract.hashes  # Reading the property computes and caches it.
 
 
 async def services_of_pool(
     app: str, found: object, arguments: Hidden[bytes], homes: Homes | None = None
 ) -> list[object]:
-    """Create the service objects of a pool, given its application's name, that object and its pickled arguments."""
+    """Create the service objects of a pool.
+
+    Args:
+        app: the name of the application.
+        found: the imported object that the name refers to.
+        arguments: the pickled arguments for its class or factory.
+        homes: creates the objects in the main thread; None to create them in the current thread.
+    """
 
     def load() -> Arguments:
-        given = Hidden(pickle.loads(arguments.reveal()))  # noqa: S301 - from the node, which has started this process
-        return converted_arguments(app, found, given)
+        unpickled = Hidden(pickle.loads(arguments.reveal()))  # noqa: S301 - from the node, which has started this process
+        return converted_arguments(app, found, unpickled)
 
     if homes is None:
         return await make_services(app, found, load())
@@ -79,8 +102,9 @@ async def services_of_pool(
 
 
 class ParentNode:
-    """What ``current_node()`` is in a worker process: the parts of a node that a handler can use from there."""
+    """The result of ``current_node()`` in a worker process: the parts of a node that a handler can use from there."""
 
+    # These are set when the client is opened. If the parent is a standalone server, there is no `id` and no `client`.
     name: str
     address: str
     id: str
@@ -109,6 +133,8 @@ class ParentNode:
 
 
 class _ForwardedCall(ServerCall):
+    """A call that the node has forwarded. Its header names the original caller, whom the node has verified."""
+
     @property
     def peer(self) -> Peer:
         """The caller."""
@@ -116,6 +142,7 @@ class _ForwardedCall(ServerCall):
         return Peer(header.peer_name, header.peer_id, MappingProxyType(header.peer_tags), header.peer_address)
 
     def _note_trace(self, trace_id: int) -> None:
+        """Also tell the node, which writes the access log, unless it knows this trace id from the call's metadata."""
         if self._host.config.access_log and f"{trace_id:032x}" != trace_id_of(self.metadata.get("traceparent", "")):
             report_trace(self._incoming, trace_id)
         super()._note_trace(trace_id)
@@ -123,6 +150,8 @@ class _ForwardedCall(ServerCall):
 
 @attrs.frozen(eq=False)
 class _ProcessCallHost(CallHost):
+    """The ``CallHost`` of a worker process, which learns about callers from the node instead of from a connection."""
+
     def call_of(self, call: IncomingCall, handler: Handler) -> ServerCall:
         return _ForwardedCall(self, call, handler)
 
@@ -130,7 +159,7 @@ class _ProcessCallHost(CallHost):
         return header_of(call).peer_tags
 
     def is_periodic(self, call: IncomingCall) -> bool:
-        return True  # the node has checked that
+        return True  # The node only forwards a call of a periodic method if its own schedule has made that call.
 
 
 class WorkerProcessAssembly:
@@ -141,7 +170,7 @@ class WorkerProcessAssembly:
         settings: the argument of ``Message.START``, with the credentials in a ``Hidden``.
         sock: the connection with the node.
         claims: says which calls the node has taken back.
-        homes: the threads of the services.
+        homes: decides in which thread the code of each service runs.
     """
 
     def __init__(
@@ -165,6 +194,8 @@ class WorkerProcessAssembly:
         self._node = ParentNode(self._health)
         self._about_node: Mapping[str, Any] = settings["node"]
         self._services_of_node: list[str] = []
+        """Filled in place when the node runs, because the client already holds this list."""
+
         now = trio.lowlevel.current_clock().current_time
         self._host = host = _ProcessCallHost(self._node, lambda _: None, lambda: self._draining, config, now)
         middleware = homes.in_main_thread(lambda: import_middleware(settings["middleware"]))
@@ -173,15 +204,23 @@ class WorkerProcessAssembly:
             services, config, host, middleware, is_complete=False, home_of=homes.home_of, validator_home=validator_home
         )
         self._health.know(self._table.service_names)
+
+        # After too many calls, or with too much memory, the process asks the node to replace it.
         wear = Wear(settings["max_calls"], settings["max_memory_bytes"], lambda *why: sock.tell(Message.WORN_OUT, why))
         self._server = ProcessServer(sock, claims, self._table, config, self._take, wear=wear)
         self._metrics, self._metrics_wanted = AppMetrics(self._client_middleware), trio.Semaphore(0)
         self._describer = JsonDescriber(self._table.definitions, sock)
         self._serving = trio.CancelScope()
+        """Cancelling this scope stops the process."""
         self._crash: Exception | None = None
 
     async def run(self, inspection: int, parts: int | None = None) -> None:
-        """Enter the services, serve until the node says so or is gone, and leave them."""
+        """Enter the services, serve until the node says stop or is gone, and leave the services.
+
+        Args:
+            inspection: the descriptor through which the node asks for the running calls.
+            parts: the descriptor through which the node passes shared arguments; None for an old node.
+        """
         self._health.thread = enter_run()
         logged_as.set(self._name)
         app_context.set(of_app := AppContext(takes_all=True))
@@ -191,7 +230,7 @@ class WorkerProcessAssembly:
         entered = lifetimes.entered(self._on_crash, lambda: self._exit_timeout, trio.sleep_forever)
         self._homes.widen_main_stack()
         async with self._open_client() as client, entered:
-            self._homes.widen_main_stack()  # `__enter__` may have needed the size, or may have chosen it
+            self._homes.widen_main_stack()  # Again, because `__enter__` may have set `threading.stack_size`.
             offer_own_log(self._socket)
             if self._node_compares_seeds:
                 self._socket.tell(Message.RANDOM_STATES, random_states(self._services))
@@ -208,6 +247,7 @@ class WorkerProcessAssembly:
             raise self._crash
 
     def _describe(self, service: object) -> Described:
+        """Return the description of a service for the node. It also says where each method runs: its *place*."""
         definition = definition_of(service)
         places = {name: place_of(service, method) for name, method in definition.methods.items()}
         return {**describe(definition), "places": places}
@@ -249,7 +289,10 @@ class WorkerProcessAssembly:
 
     @asynccontextmanager
     async def _open_client(self) -> AsyncGenerator[ClientAssembly | None, None]:
-        """Give the node its client, so that services can make stubs while they start. It connects later."""
+        """Give ``current_node()`` its client, so that services can create stubs while they start.
+
+        The client only connects when the node runs. The result is None if the parent is a standalone server.
+        """
         about = self._about_node
         node = self._node
         node.name, node.address = self._name, about["address"]
@@ -277,7 +320,7 @@ class WorkerProcessAssembly:
         await self._report_readiness()
 
     async def _report_readiness(self) -> None:
-        """Tell the node that this worker process is ready, and then which services are not, until cancelled."""
+        """Tell the node that this process is ready. Then report which services are not ready, whenever that changes."""
         code = code_of(self._services, is_worker=True)
         self._socket.tell(Message.READY, (code, stamps()))
         reported: tuple[str, ...] = ()

@@ -1,13 +1,16 @@
-"""The implementation of ``rpcnet.Admin``, and the rules for who may change something with it.
+"""The implementation of ``rpcnet.Admin``, the service through which operators inspect and change a node.
+
+The command line and the dashboard are its main clients. ``admin_contract.py`` documents its methods.
 
 The rules of this file:
 
-* Every client that can connect may read: connecting requires the cluster's secret or a certificate.
-* Changes require more. By default, the caller must be on the node's own machine: that allows an operator who is logged
-  in there, but not every remote process that knows the secret. ``NodeConfig.admins`` replaces this rule by names, which
-  certificates prove. Tags would not be safe, because every member chooses its own.
-* Stacks are for callers that may see tracebacks.
-* No caller can send code, name a file or see a key. A reload only imports what is on the node's disk.
+* Every client that can connect may read, because connecting requires the cluster's secret or a certificate.
+* Changes require more. By default, the caller must be on the node's own machine. That allows an operator who is logged
+  in there, but not every remote process that knows the secret.
+* ``NodeConfig.admins`` replaces that default with a list of names, which callers prove with their certificates. A rule
+  based on tags would not be safe, because every member chooses its own tags.
+* The stacks of running calls are only shown to callers that may also see tracebacks.
+* No caller can send code, name a file or see a key. A reload only imports what is already on the node's disk.
 """
 
 from __future__ import annotations
@@ -56,20 +59,22 @@ from .keys import KeyReport
 _MOST_CALLS = 100
 _KEY_BYTES = 32
 _CODE_TIMEOUT = 2.0
+"""Seconds that the other nodes have to report the digests of their code."""
 _MAX_ASKED = 32
+"""How many nodes are asked for these digests concurrently."""
 _ANYBODY = "*"
 _BUILTIN = "rpcnet."
 
 
 def check_admins(admins: Collection[str] | None, *, names_are_free: bool) -> None:
-    """Reject a setting that protects against nobody.
+    """Reject a value of ``NodeConfig.admins`` that looks like a restriction, but would keep nobody out.
 
     Args:
         admins: patterns of names; None to allow callers on the node's own machine.
         names_are_free: whether every client that can connect may use any name, as with a shared secret.
 
     Raises:
-        ConfigError: it depends on names that prove nothing.
+        ConfigError: the setting depends on names, although names prove nothing.
     """
     if admins is not None and names_are_free and not set(admins) <= {_ANYBODY}:
         raise ConfigError(
@@ -82,8 +87,8 @@ def may_change(name: str, address: str, *, admins: Collection[str] | None, bound
     """Return whether a caller may change a node.
 
     Args:
-        name: the name that its certificate proves.
-        address: the source address of its datagrams.
+        name: the name that the caller's certificate proves.
+        address: the source address of the caller's datagrams.
         admins: patterns of names; None to allow callers on the node's own machine.
         bound: the address that the node is bound to.
     """
@@ -97,7 +102,7 @@ class AdminService(Admin):
     """The implementation of ``rpcnet.Admin``.
 
     Args:
-        followers: the followers of its events.
+        followers: keeps track of the clients that stream the node's events.
         endpoint: returns the node's endpoint.
         leave_soon: makes the node leave in the background.
     """
@@ -139,8 +144,11 @@ class AdminService(Admin):
                 yield self._report(node, own_load)
 
     def _report(self, node: NodeInfo, own_load: int) -> MemberReport:
+        """Return what this node knows about a member. ``own_load`` is the exact load of this node itself."""
         here = current_call().node
         membership = here.membership
+        # There are two lower bounds for a member's load: what it gossips, and the calls that this node has sent to it.
+        # A full member gossips no number.
         reported = here.registry._reported_load(node.id, trio.current_time())  # noqa: SLF001 - part of the package
         load = max(here.workers.active_calls(node.id), 1 if reported == FULL else reported)
         return MemberReport(
@@ -159,13 +167,15 @@ class AdminService(Admin):
         )
 
     def _active_calls(self) -> int:
-        """Return the number of active calls on the node, without this one, which has not waited for anything yet.
+        """Return the number of active calls on the node, apart from the current call of this service.
 
-        Calls of built-in services do not count while they wait, because watching a node is not load.
+        Watching a node is not load, so calls of built-in services stop counting once they wait. The current call has
+        not waited yet, and so has to be subtracted.
         """
         return self._endpoint().calls.in_progress - 1
 
     def _age(self, node: NodeInfo) -> float:
+        """Return the seconds since a member entered its current state."""
         now = trio.current_time()
         return now - current_call().node.registry.snapshot().since.get(node.id, now)
 
@@ -174,6 +184,8 @@ class AdminService(Admin):
         registry = current_call().node.registry
         now = trio.current_time()
         since = registry.snapshot().since
+        # The stream begins with a NodeJoined for each known member, the oldest first. These members may have joined
+        # long ago, so their events get the time at which they entered their state.
         known = sorted(registry.nodes(), key=lambda node: since.get(node.id, now))
         earlier = {node.id: since.get(node.id, now) for node in known if node.is_usable}
         with self._followers.follow((ClusterEvent,), known) as events:
@@ -195,7 +207,7 @@ class AdminService(Admin):
     async def calls(self, older_than: float = 0.0, limit: int = 100, stacks: bool = False) -> CallListing:  # noqa: FBT001, FBT002
         if not 1 <= limit <= MAX_CALLS:
             raise InvalidArgument(f"limit = {limit}: must be from 1 to {MAX_CALLS}")
-        if not older_than >= 0:
+        if not older_than >= 0:  # Unlike `older_than < 0`, this also rejects NaN.
             raise InvalidArgument(f"older_than = {older_than}: must be at least 0")
         call = current_call()
         if stacks and not call.node.config.rpc.tracebacks:
@@ -239,7 +251,7 @@ class AdminService(Admin):
 
         async def ask_some() -> None:
             while waiting:
-                with suppress(RpcNetError):  # such as an older node
+                with suppress(RpcNetError):  # For example, an older node lacks the method.
                     node_id = waiting.pop()
                     found[node_id] = await here.stub(Reflection, node=node_id).code_digests()
 
@@ -260,7 +272,7 @@ class AdminService(Admin):
     async def join(self, seeds: list[str]) -> int:
         with self._permitted():
             for seed in seeds:
-                if "://" in seed and not seed.startswith("dns"):
+                if "://" in seed and not seed.startswith("dns"):  # With file://, a caller could name a file.
                     raise ConfigError(f"seed {seed!r}: must be an address or a name in DNS")
             await current_call().node.join(seeds)
         return len(current_call().node.registry.alive())
@@ -270,6 +282,7 @@ class AdminService(Admin):
         with self._permitted(even_if_left=True):
             self._leave_soon()
         config = current_call().node.config
+        # After the drain, the node waits for its last answers to be sent, and for its goodbye to spread.
         return config.drain_timeout + 2 * config.leave_timeout
 
     @rpc(idempotent=True)
@@ -303,7 +316,7 @@ class AdminService(Admin):
     async def install_key(self) -> KeyRings:
         with self._permitted():
             ring = self._endpoint().keys.ring_sync.ring
-            while True:  # an id has only one byte, so it may be taken
+            while True:  # The id of a key is only one byte, so it may be taken. Then another key is tried.
                 key = GossipKey.of(current_environment().token_bytes(_KEY_BYTES))
                 if ring.get(key.key_id) is None:
                     return _rings(await current_call().node.keys.install(key.secret))
@@ -320,12 +333,13 @@ class AdminService(Admin):
 
     @contextmanager
     def _permitted(self, *, even_if_left: bool = False) -> Iterator[None]:
-        """Reject callers that are not allowed, and convert errors of the node to statuses."""
+        """Surround a change: reject callers that may not make it, and convert the node's errors to statuses."""
         call = current_call()
         peer, admins = call.peer, call.node.config.admins
         if not may_change(peer.name, peer.address, admins=admins, bound=_own_address(self._endpoint().address)):
             rule = "callers on the node's own machine" if admins is None else "the names in NodeConfig.admins"
             raise PermissionDenied(f"{call.method} is for {rule}, not for {peer.name} at {peer.address}")
+        # The clients of a relay on this machine have a local address, although they may be anywhere.
         if admins is None and isinstance(current_environment(), RealEnvironment) and may_be_relayed(peer.address):
             raise PermissionDenied(f"{call.method} is not for clients of a relay, unless NodeConfig.admins has them")
         if call.node.membership.local.state is NodeState.LEFT and not even_if_left:
@@ -335,7 +349,7 @@ class AdminService(Admin):
 
 
 def _own_address(bound: str) -> str:
-    """Return the IP address that a node is bound to; if it is bound to all, the one used towards other machines."""
+    """Return the address that a node is bound to. If it is bound to all addresses, return its outward address."""
     host, port = parse_address(bound)
     outward = current_environment().outward_address(is_ipv6=":" in host) if is_wildcard(host) else None
     return bound if outward is None else format_address((outward, port))
@@ -355,11 +369,13 @@ def _refusals() -> Iterator[None]:
 
 def _counted(calls: MethodCalls) -> MethodReport:
     statuses = {int(status): count for status, count in calls.statuses.items()}
+    # In the report, `durations` ends with one bucket for all long calls, and `longer` has the details of that bucket.
     short = calls.durations[: len(SHORT_DURATIONS)]
     longer = list(calls.durations[len(SHORT_DURATIONS) :])
     return MethodReport(statuses, [*short, sum(longer)], calls.seconds, longer, sum(calls.runs), calls.run_seconds)
 
 
 def _rings(report: KeyReport) -> KeyRings:
+    """Convert a report about keys to the form that is sent to the caller."""
     listed = {name: KeyListing(node.changes, list(node.keys)) for name, node in report.nodes.items() if node.keys}
     return KeyRings(listed, {name: str(error) for name, error in report.errors.items()})

@@ -1,4 +1,7 @@
-"""The contract of the built-in service for operators, and its value classes."""
+"""The contract of ``rpcnet.Admin``, the built-in service for operators, and the values that its methods return.
+
+The implementation is in ``admin.py``. In this file, "the node" and "the reporting node" mean the node that is called.
+"""
 
 from __future__ import annotations
 
@@ -19,29 +22,29 @@ class MemberReport:
     """A member, as the reporting node sees it."""
 
     name: str
-    """Its name."""
+    """The member's name."""
     id: str
-    """Its id."""
+    """The member's id."""
     address: str
     """The address that others connect to."""
     state: NodeState
-    """Its state, as the reporting node sees it."""
+    """The member's state, as the reporting node sees it."""
     age: float
-    """Seconds since it entered this state, in the current run of its process."""
+    """Seconds since the member entered this state, in the current run of its process."""
     phi: float | None
-    """How unlikely its silence is, as in :meth:`ClusterMembership.phi`; None once it has failed or left."""
+    """How unlikely the member's silence is, as in :meth:`ClusterMembership.phi`; None once it has failed or left."""
     rtt: float | None
     """The estimated round-trip time in seconds; None if it is unknown."""
     load: int
-    """The estimated number of calls in flight on it."""
+    """The estimated number of calls in flight on the member."""
     stall: float
-    """Seconds that its event loop stalls at times, as it reports."""
+    """Seconds for which the member's event loop stalls at times, as the member reports."""
     tags: dict[str, str]
-    """Its tags."""
+    """The member's tags."""
     services: list[str]
-    """The sorted names of its services, without the built-in ones."""
+    """The sorted names of the member's services, without the built-in services."""
     is_full: bool = False
-    """Whether it reports that further calls must wait. It then reports no number, so ``load`` is a lower bound."""
+    """Whether the member reports that further calls must wait. It then reports no number: ``load`` is a lower bound."""
 
 
 @attrs.frozen
@@ -49,31 +52,31 @@ class NodeReport:
     """Information about a node, from the node itself."""
 
     name: str
-    """Its name."""
+    """The node's name."""
     id: str
-    """Its id."""
+    """The node's id."""
     address: str
     """The address that others connect to."""
     version: str
-    """Its version of rpcnet."""
+    """The node's version of rpcnet."""
     python: str
-    """Its version of Python."""
+    """The node's version of Python."""
     state: NodeState
-    """``ALIVE``, or ``LEFT`` once it has left the cluster."""
+    """``ALIVE``, or ``LEFT`` once the node has left the cluster."""
     draining: bool
-    """Whether it rejects new calls."""
+    """Whether the node rejects new calls."""
     age: float
-    """Seconds since it started."""
+    """Seconds since the node started."""
     active_calls: int
-    """Incoming calls that are queued or running, without those that only watch the node."""
+    """Incoming calls that are queued or running, except for calls that only watch the node."""
     tags: dict[str, str]
-    """Its tags."""
+    """The node's tags."""
     services: list[str]
-    """The sorted names of its services, without the built-in ones."""
+    """The sorted names of the node's services, without the built-in services."""
     cluster: ClusterHealth
-    """A summary of the cluster, as it sees it."""
+    """A summary of the cluster, as the node sees it."""
     statistics: dict[str, Any]
-    """Its counters by group: the result of :meth:`Node.statistics` as plain data."""
+    """The node's counters by group: the result of :meth:`Node.statistics` as plain data."""
 
 
 @attrs.frozen
@@ -89,7 +92,7 @@ class MethodReport:
     longer: list[int] = attrs.Factory(list)
     """The last entry of ``durations`` in detail: up to 1, 2.5, 5, 10, 30 minutes, 1, 2, 6 hours, and longer."""
     runs: int = 0
-    """The calls whose handlers started."""
+    """The number of calls whose handlers started."""
     run_seconds: float = 0.0
     """The part of ``seconds`` in which their handlers ran."""
 
@@ -101,9 +104,9 @@ class EventReport:
     kind: str
     """The name of the event's class, such as ``"NodeFailed"``."""
     age: float
-    """Seconds since it happened."""
+    """Seconds since the event happened."""
     text: str
-    """A one-line description for people."""
+    """A human-readable description in one line."""
     fields: dict[str, Any]
     """The fields of the event as plain data, bytes as base64."""
 

@@ -1,6 +1,7 @@
 """The implementation of ``Node.publish``, ``Node.query`` and ``Node.respond``.
 
-Each of them is a command to the membership task, which replies when it is processed; a query, when it ends.
+The membership task does the real work, because events and queries travel by gossip. This file checks the arguments, and
+sends a command to that task. The task replies when it has processed the command, or for a query, when the query ends.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ from rpcnet.events import QueryReceived
 from rpcnet.selectors import Selector
 
 _GRACE = 0.5
-"""Seconds after its deadline at which a query is given up that gossip could not carry before."""
+"""Seconds after its deadline at which a query is given up if membership has not replied.
+
+That happens if the query was still waiting for room in gossip, and so was never sent.
+"""
 
 
 @attrs.frozen(eq=False)
@@ -34,7 +38,9 @@ class QueryAnswers(Mapping[str, bytes]):
     """
 
     _answers: Mapping[str, bytes]
+    """The answers, by the name of the node."""
     _names: Mapping[str, str]
+    """The names of the nodes, by their ids."""
     silent: tuple[str, ...]
     """The names of the nodes that confirmed the query and have not answered."""
     unreached: tuple[str, ...]
@@ -89,6 +95,7 @@ class Broadcaster:
     ) -> QueryAnswers:
         """Query all matching nodes; see ``Node.query``."""
         check_event(name, payload, self._config.max_event_bytes)
+        # Regular expressions are not sent. They are replaced with the values that they match on the known nodes.
         selector = Selector.parse(where).spelled_out(node.tags for node in nodes_of(self._bus) if node.is_usable)
         check_where(selector)
         now = trio.current_time()
@@ -100,26 +107,31 @@ class Broadcaster:
                 command = Ask(number, name, payload, str(selector), deadline, at=now)
                 outcome = await self._bus.broadcasts.request(command)
         finally:
-            if outcome is None:
+            if outcome is None:  # The caller was cancelled or has given up, so membership can forget the query.
                 self._bus.publish(QueryCancelled(number, at=trio.current_time()))
         return self._answers(outcome, selector)
 
     def _timeout(self, timeout: object) -> float:
-        most = self._config.max_query_timeout
+        """Check the timeout of a query. The default grows with the logarithm of the cluster's size, as gossip does."""
+        longest = self._config.max_query_timeout
         if timeout is None:
             n_members = sum(node.is_usable for node in nodes_of(self._bus))
             factor = self._config.query_timeout_factor * self._config.gossip_interval
-            return min(factor * math.ceil(math.log10(max(n_members, 1) + 1)), most)
-        if not is_number(timeout) or not 0 < timeout <= most:
-            raise ConfigError(f"timeout = {timeout!r}: must be a number above 0 and at most max_query_timeout = {most}")
+            return min(factor * math.ceil(math.log10(max(n_members, 1) + 1)), longest)
+        if not is_number(timeout) or not 0 < timeout <= longest:
+            raise ConfigError(
+                f"timeout = {timeout!r}: must be a number above 0 and at most max_query_timeout = {longest}"
+            )
         return timeout
 
     def _answers(self, outcome: QueryOutcome | None, selector: Selector) -> QueryAnswers:
+        """Translate the outcome of a query, which has node ids, into the public result, which has names."""
         nodes = nodes_of(self._bus)
-        if outcome is None:
+        if outcome is None:  # The query was never sent, so it has reached none of the matching nodes.
             unasked = tuple(node.name for node in nodes if node.is_usable and selector.matches(node.tags))
             return QueryAnswers({}, {}, (), unasked)
         names = {node.id: node.name for node in nodes}
+        # A node that is no longer known appears under its id.
         answers = {names.get(node_id, node_id): answer for node_id, answer in outcome.answers.items()}
         reached = dict.fromkeys(outcome.receipts)
         silent = tuple(names.get(node_id, node_id) for node_id in reached if node_id not in outcome.answers)

@@ -1,9 +1,12 @@
-"""The built-in service that lets programs outside a cluster follow it.
+"""``rpcnet.Cluster``: the built-in service through which programs outside a cluster *follow* it.
+
+A client from ``connect_cluster`` takes no part in gossip. Instead, it calls ``watch`` on one node, which streams its
+whole list of members, and then every change. ``cluster_follower.py`` is the client's side.
 
 The rules of this file:
 
-* Every client that can connect may follow: connecting requires the cluster's secret or a certificate.
-* A follower that reads too slowly gets the complete state again.
+* Every client that can connect may follow, because connecting requires the cluster's secret or a certificate.
+* If a follower reads so slowly that it misses events, it gets the complete state again.
 """
 
 from __future__ import annotations
@@ -33,12 +36,12 @@ class Cluster:
 
     @rpc
     async def report_demand(self, waiting: dict[str, int]) -> None:
-        """Count the calls that wait at this caller, by service, for five seconds or until its next report."""
+        """Report how many calls wait at this caller, by service. This replaces its last report, for five seconds."""
         raise NotImplementedError
 
     @rpc
     async def report_avoided(self, method: str, reason: str) -> None:
-        """Show for a while that the caller avoids this node for a method, or ``*`` for all. No other caller reacts."""
+        """Report that the caller avoids this node for a method, or ``*`` for all. This only appears in statistics."""
         raise NotImplementedError
 
 
@@ -49,8 +52,8 @@ class ClusterService(Cluster):
         followers: the followers of the node's events.
         nodes: returns every node in the registry's latest snapshot.
         loads: returns the loads that nodes report.
-        demand: takes the reports of followers.
-        on_avoided: takes the method and the reason for which a caller avoids the node.
+        demand: stores the followers' reports of waiting calls.
+        on_avoided: is called with the method and the reason for which a caller avoids the node.
     """
 
     def __init__(
@@ -81,6 +84,7 @@ class ClusterService(Cluster):
     async def watch(self) -> AsyncIterator[ClusterReport]:
         if self._followers.is_over:
             return
+        # The subscription starts before the state is read, so that no change is missed in between.
         with self._followers.follow((ClusterEvent, LoadReported)) as events:
             for piece in self._everything():
                 yield piece

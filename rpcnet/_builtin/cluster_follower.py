@@ -1,16 +1,22 @@
-"""The client of the service in ``cluster.py``: follows the registry of one node at a time, without being a member.
+"""Keeps the list of members up to date in a client that is not a member of the cluster.
+
+Such a client takes no part in gossip. Instead, it *follows* one node at a time: it calls ``Cluster.watch`` there (see
+``cluster.py``), and receives that node's complete list of members, and then every change.
+
+The main loop works in *rounds*. A round tries a list of *routes*, which are addresses to dial, and follows the first
+node that answers, for as long as that works. Then the next round begins.
 
 The rules of this file:
 
-* When the followed node drains, dies or becomes unreachable, the client follows another one: any that is known to be
-  alive, in random order, then the seeds.
-* While the followed node has lost most members, the client asks a few of those, with exponential backoff. It changes to
-  one that sees more nodes alive, and so leaves the minority of a partition.
-* The known state is kept until another node has sent its own, so calls continue in the meantime.
-* Connections to a node that is reported as failed, left or restarted are closed, as a member would do.
-* Once a node was followed, or if it joins in the background, the client never gives up. If no node could be followed
-  in a round, or only briefly, there is a pause, and the sources of the seeds are queried at once. Seeds that are new
-  come first in the next round.
+* When the followed node drains, dies or becomes unreachable, the client follows another node. It first tries the nodes
+  that it knows to be alive, in random order, and then the seeds.
+* The client keeps its list of members until another node has sent a complete list, so calls continue in the meantime.
+* If the followed node has lost most members, it may be on the minority side of a partition. The client then asks a few
+  of the lost members, with exponential backoff. If one of them sees more live nodes, the client follows that member.
+* When a node is reported as failed, left or restarted, the client closes its connections to it, as a member would do.
+* The client only gives up if its very first round fails, and it was not told to join in the background.
+* If a round has found no node to follow, or has ended quickly, the next round waits with exponential backoff. Meanwhile
+  the sources of the seeds, such as DNS, are queried again. Seeds that are new come first in the next round.
 """
 
 from __future__ import annotations
@@ -48,15 +54,18 @@ log = logging.getLogger("rpcnet.client")
 _ONCE = RetryPolicy(max_attempts=1)
 _MIN_FOLLOWED = 1.0
 """The minimum number of seconds that a node must have been followed for the next round to start immediately."""
+# The backoff between rounds reuses `Redialling`, which needs a key and an error.
 _ROUNDS: DialKey = ("", None)
 _NONE_FOLLOWED = Unavailable("no node could be followed")
 _ASK_INTERVAL = 30.0
 """Seconds between two queries of the seed sources, plus or minus a fifth."""
 _LOST_ASKED = 3
+"""How many of the lost members are asked at a time whether they see more nodes than the followed node."""
+# The limits of the backoff between these questions, in seconds.
 _FIRST_DOUBT = 1.0
 _LONGEST_DOUBT = 60.0
 _ANSWER_TIMEOUT = 1.0
-"""Seconds that a round waits for the seed sources after its pause. A later answer counts for the next one."""
+"""Seconds that a round waits for the seed sources after its pause. A later answer is used by the next round."""
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -66,30 +75,43 @@ class ClusterFollower(ClientPorts):
     book: SeedBook
     """The sources of the seeds, which are queried again periodically, and after each failed round."""
     seeds: Sequence[Route]
+    """The routes to the latest addresses of the seeds."""
     answers: dict[str, str]
-    """The answer of each seed that could not be followed."""
+    """Why each seed could not be followed in the first round, by its address."""
     keeps_trying: Sequence[str] | None = None
-    """The addresses to try again if no seed can be followed at first; None to give up."""
+    """The addresses to keep trying if the first round fails; None to give up in that case."""
     begins_after: trio.Event | None = None
-    """No seed is tried before this is set."""
+    """No seed is tried before this event is set. A worker process uses this to wait for its node."""
     config: RpcConfig
     rng: Random
     bus: Bus
+    """Where the snapshots of the registry are posted."""
     hub: SubscriptionHub
+    """The application's subscriptions to events."""
     demand: UnseenDemand
+    """Counts the calls that wait in this client and that no worker knows of. They are reported to the followed node."""
     _node: Cluster | None = None
-    """Calls the node that was last followed."""
+    """A stub for the node that is being followed, or was followed last."""
     _is_reporting: bool = False
+    """Whether the task that reports the waiting calls is running."""
     _followed: FollowedCluster = attrs.field(factory=FollowedCluster)
+    """The state machine that turns the node's reports into snapshots and events."""
     _rounds: Redialling = attrs.field(init=False)
     _has_result: trio.Event = attrs.field(factory=trio.Event)
+    """Set when a node is followed for the first time, or when the first round has failed."""
     _needs_seeds: trio.Event = attrs.field(factory=trio.Event)
+    """Asks for an early query of the seed sources."""
     _has_seeds: trio.Event = attrs.field(factory=trio.Event)
+    """Set when that query has finished."""
     _has_begun: bool = False
+    """Whether any node has ever sent its complete state."""
     _is_closing: bool = False
     _begun_at: float = 0.0
+    """When the followed node last sent its complete state."""
     _has_lost_node: trio.Event = attrs.field(factory=trio.Event)
+    """Set when the followed node reports that it suspects a member, or that a member has failed."""
     _larger_side: Sequence[Route] = ()
+    """The route to a node that sees more members than the followed node, if one was found; otherwise empty."""
 
     def __attrs_post_init__(self) -> None:
         """Post an empty registry, and create the backoff for the pauses between rounds."""
@@ -104,10 +126,10 @@ class ClusterFollower(ClientPorts):
             nursery.start_soon(self._query_sources, name="rpcnet seeds of a client")
 
     async def enter(self) -> None:
-        """Wait until a seed is followed, or each was tried. A checkpoint.
+        """Wait until a seed is followed, or every seed was tried. A checkpoint.
 
         Raises:
-            JoinError: no seed could be followed; the message lists each with its answer.
+            JoinError: no seed could be followed; the message lists each seed with its answer.
         """
         await self._has_result.wait()
         if not self._has_begun:
@@ -128,12 +150,15 @@ class ClusterFollower(ClientPorts):
         self.hub.close()
 
     async def _query_sources(self) -> None:
+        """Query the sources of the seeds at intervals, and whenever a round has failed."""
         while True:
             with trio.move_on_after(_ASK_INTERVAL * self.rng.uniform(0.8, 1.2)):
                 await self._needs_seeds.wait()
             self._needs_seeds = trio.Event()
+            # `_pause` may replace this event during the query. It then waits for the next query, and not for this one.
             has_seeds = self._has_seeds
             routes = [Route(self.endpoint, address) for address in await self.book.addresses()]
+            # While the client still has two ports, it is not known from which of them a new address should be dialled.
             if routes and len(self.endpoints) == 1:
                 self.seeds = routes
             has_seeds.set()
@@ -147,12 +172,14 @@ class ClusterFollower(ClientPorts):
             with trio.move_on_after(_ANSWER_TIMEOUT):
                 await self._has_seeds.wait()
 
-    # --- reporting the demand
+    # --- reporting the waiting calls, so that an autoscaler can see them in the metrics of the followed node
 
     def _start_reporting(self, nursery: trio.Nursery) -> None:
+        """Start the task that reports waiting calls, unless it runs already. This is called when a call has to wait."""
         if not self._is_reporting:
             self._is_reporting = True
-            with suppress(RuntimeError):  # the client has been closed
+            with suppress(RuntimeError):  # The client has been closed.
+                # The task must not inherit the context variables of the application's call.
                 clean_context().run(nursery.start_soon, self._report_demand)
 
     @enable_ki_protection
@@ -172,6 +199,7 @@ class ClusterFollower(ClientPorts):
 
     @enable_ki_protection
     async def _keep_following(self) -> None:
+        """Run one round after another, until cancelled. This is the main loop."""
         if self.begins_after is not None:
             await self.begins_after.wait()
         new: list[Route] = []
@@ -193,14 +221,19 @@ class ClusterFollower(ClientPorts):
                 new = [seed for seed in self.seeds if seed.address not in seeds]
 
     def _settle_on_one_port(self, addresses: Sequence[str]) -> None:
-        """Choose the port before any node has answered, because the client is made with it. Nodes default to IPv4."""
+        """Choose between the IPv4 and the IPv6 port, although no node has answered.
+
+        The client is about to be created, and can only use one port. IPv4 is preferred, because nodes default to it.
+        """
+        # An IPv6 address starts with a bracket, and False sorts before True.
         self.keep_only(min(self.endpoints, key=lambda endpoint: endpoint.address.startswith("[")))
         self.seeds = [Route(self.endpoint, address) for address in addresses]
 
     def _routes(self, *, first: Sequence[Route]) -> list[Route]:
-        """Return the nodes to follow next, the best first.
+        """Return the routes for the next round, the most promising first.
 
-        The address of a seed may belong to a new node by now, so it is also tried without the name of the old one.
+        A known node is dialled with its name, which it must prove. If its address is also a seed, that address is tried
+        again without a name, because it may belong to a new node by now.
         """
         nodes = list(self._followed.snapshot().alive())
         self.rng.shuffle(nodes)
@@ -224,7 +257,7 @@ class ClusterFollower(ClientPorts):
         return False
 
     async def _follow(self, route: Route) -> bool:
-        """Follow a node until that ends; return whether it ever sent its complete state."""
+        """Follow one node for as long as possible. Return whether the node ever sent its complete state."""
         has_state = trio.Event()
         async with trio.open_nursery() as nursery:
 
@@ -249,14 +282,14 @@ class ClusterFollower(ClientPorts):
         return has_state.is_set()
 
     async def _find_larger_side(self) -> None:
-        """Wait until the followed node is in a minority, and a node that it has lost sees more."""
+        """Wait until the followed node is in a minority, and a member that it has lost sees more live nodes."""
         pause = 0.0
         while not self._larger_side:
             await trio.sleep(pause)
             snapshot = self._followed.snapshot()
             self._has_lost_node = trio.Event()
             lost = [node for node in snapshot.nodes if node.state in (NodeState.SUSPECT, NodeState.FAILED)]
-            if len(lost) <= len(snapshot.alive()):
+            if len(lost) <= len(snapshot.alive()):  # The node is not in a minority, so wait until it loses more.
                 pause = 0.0
                 await self._has_lost_node.wait()
                 continue
@@ -268,6 +301,7 @@ class ClusterFollower(ClientPorts):
 
     @enable_ki_protection
     async def _compare_side(self, route: Route, search: trio.CancelScope) -> None:
+        """Count the live nodes that another node sees. If there are more than here, record it and end the search."""
         alive = 0
         with suppress(RpcNetError):
             async with self._stub(route).watch() as watched:
@@ -284,12 +318,13 @@ class ClusterFollower(ClientPorts):
         return Stubs(caller, self.config).make(Cluster)
 
     async def _listen(self, route: Route, has_state: trio.Event) -> None:
+        """Apply the reports of a node until its stream ends. Set ``has_state`` once its complete state has arrived."""
         self._followed.begin()
         stub = self._stub(route)
-        async with stub.watch() as watched:
-            async for news in watched:
-                self._apply(news, route.name or route.address)
-                if news.kind is ReportKind.LAST_PIECE:
+        async with stub.watch() as reports:
+            async for report in reports:
+                self._apply(report, route.name or route.address)
+                if report.kind is ReportKind.LAST_PIECE:  # The complete state arrives in several pieces.
                     self._node = stub
                     self._begin(route)
                     has_state.set()
@@ -304,9 +339,11 @@ class ClusterFollower(ClientPorts):
             self._has_result.set()
 
     def _log_failure(self, route: Route, answer: str, *, is_usual: bool = False) -> None:
+        """Log why a node is not followed. During the first round, also keep the reason for the ``JoinError``."""
         if not self._has_result.is_set():
             self.answers[route.address] = answer
-        # A worker process loses its own node at each shutdown of a host, and the node reports any other reason.
+        # A worker process follows its own node, and loses it at every shutdown of a host. If anything else is wrong,
+        # the node logs that itself.
         is_worker_process = self.begins_after is not None
         level = logging.DEBUG if is_usual or is_worker_process or self._is_closing else logging.INFO
         log.log(level, "the cluster is not followed through %s: %s", route.name or route.address, answer)
@@ -324,7 +361,11 @@ class ClusterFollower(ClientPorts):
         self.bus.post(loads or NO_REPORTS)
 
     def _close_connections(self, event: ClusterEvent) -> None:
-        """Close the connections to a node that is gone; one that was merely forgotten may still be alive."""
+        """Close the connections to a node that is gone.
+
+        ``NodeFailed`` is also published for a node that is merely missing from the followed node's list. Such a node
+        may still be alive, so its connections stay open.
+        """
         match event:
             case NodeFailed(node=node) if self._followed.knows(node.id):
                 self.endpoint.cut(node.name, node.boot_id, f"{node.name} was declared failed")

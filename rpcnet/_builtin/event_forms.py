@@ -1,11 +1,14 @@
-"""Formats of cluster events: a line of text for people, and JSON-compatible data for programs.
+"""Formats cluster events for output: as a human-readable line, or as JSON-compatible data for programs.
+
+``Admin.events`` sends both forms, and the command line prints them.
 
 The rules of this file:
 
-* A line starts with the event's class and, if it is about one node, with the name of that node, so that both can be
-  searched for.
-* The data has every field of the event under its own name, bytes as base64. Trio's time has no meaning outside the
-  process; the code that prints the event adds ``time``, in UTC.
+* A line starts with the event's class and, if the event is about one node, with the name of that node, so that both can
+  be searched for. For example: ``NodeJoined worker-3 at 10.0.0.3:7946``.
+* The data has every field of the event under its own name, with bytes in base64.
+* Trio's time has no meaning outside the process, so such fields are left out. The code that prints the event adds the
+  field ``time`` instead, in UTC.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ from rpcnet.events import (
 )
 
 _MOST_NAMES = 8
+"""The most nodes that a line lists by name."""
 
 
 def as_line(event: ClusterEvent) -> str:
@@ -109,7 +113,7 @@ def _difference(old: NodeInfo, new: NodeInfo) -> str:
 def as_data(event: ClusterEvent) -> dict[str, Any]:
     """Return the fields of an event, without its time, as JSON-compatible data."""
     fields = attrs.asdict(event, value_serializer=lambda _, __, value: plain(value))
-    for name in ("at", "cause", "deadline"):  # only meaningful inside this process
+    for name in ("at", "cause", "deadline"):  # These are only meaningful inside this process.
         fields.pop(name, None)
     return fields
 
@@ -118,9 +122,9 @@ def timed(kind: str, fields: Mapping[str, Any], *, age: float, now: dt.datetime)
     """Return an event as it is printed: its kind, its time and its fields.
 
     Args:
-        kind: the name of its class.
+        kind: the name of the event's class.
         fields: the result of :func:`as_data`.
-        age: seconds since it happened.
+        age: seconds since the event happened.
         now: the current time of day.
     """
     time = (now - dt.timedelta(seconds=age)).isoformat(timespec="milliseconds")

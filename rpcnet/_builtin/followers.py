@@ -1,9 +1,10 @@
-"""Clients that follow a node's events through a built-in service.
+"""Keeps track of a node's *followers*: remote clients that stream its events through a built-in service.
 
-The rules of this file:
+``Cluster.watch`` and ``Admin.events`` are such streams. Each is a subscription to the node's events, like those of the
+application, so the node buffers only a bounded number of events for a slow follower.
 
-* The node buffers a bounded number of events for a slow follower.
-* A draining node ends the streams of its followers, so that they continue on another node and do not delay draining.
+These streams never end by themselves, and so they would delay every drain. Therefore a draining node ends them, and
+its followers continue on another node.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ class Followers:
 
     @contextmanager
     def follow(self, kinds: tuple[type[ClusterEvent], ...], known: Iterable[NodeInfo] = ()) -> Iterator[EventStream]:
-        """Open a stream of all events of some kinds, which ends when the node drains.
+        """Open a stream of all events of some classes. The stream ends when the node drains.
 
         Args:
             kinds: the classes of events.
-            known: nodes that are first reported as joined.
+            known: the nodes for which the stream begins with a ``NodeJoined``.
         """
         mailbox = self._hub.subscribe(kinds, known)
         self._mailboxes[mailbox] = None
@@ -48,7 +49,7 @@ class Followers:
             self._hub.unsubscribe(mailbox)
 
     def end(self) -> None:
-        """End all streams, and accept no new followers."""
+        """End all streams. A stream that is opened later ends immediately."""
         self.is_over = True
         for mailbox in self._mailboxes:
             mailbox.close()

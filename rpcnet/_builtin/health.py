@@ -1,4 +1,8 @@
-"""The health of a node, as set by its application and read by clients."""
+"""The health of a node: its application sets it through ``node.health``, and clients read it from ``rpcnet.Health``.
+
+As in Kubernetes, there are two questions. A node is *live* if its process works at all, and need not be restarted. It
+is *ready* if it should get calls now. Readiness can also be set for a single service.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +27,7 @@ class HealthState:
 
     def __init__(self, draining: Callable[[], trio.Event]) -> None:
         self._ready = {"": True}
+        """Whether each service is ready, by its name. The empty name stands for the whole node."""
         self._is_live = True
         self._is_expired = False
         self._draining = draining
@@ -33,15 +38,15 @@ class HealthState:
         """The thread of the node's Trio run, once it runs."""
 
     def know(self, services: Iterable[str]) -> None:
-        """Set the names of the services that clients can ask for."""
+        """Register the names of the services whose health can be set and asked for. They start as ready."""
         self._ready.update(dict.fromkeys(services, True))
 
     def set_ready(self, ready: bool, service: str = "") -> None:  # noqa: FBT001 - set_ready(False) is clear enough
         """Set whether this node should get calls. Balancing prefers ready nodes, but calls are not rejected.
 
         Args:
-            ready: whether it is ready.
-            service: one of the node's services; default all of them.
+            ready: whether the node or the service is ready.
+            service: the name of one of the node's services; by default, the whole node.
 
         Raises:
             ConfigError: the node has no such service.
@@ -59,7 +64,7 @@ class HealthState:
         self._note()
 
     def note_certificate(self, *, is_expired: bool) -> None:
-        """Record whether the node's certificate has expired; it is not ready then, whatever the application says."""
+        """Record whether the node's certificate has expired. If so, the node is not ready, whatever else is set."""
         if is_expired != self._is_expired:
             self._is_expired = is_expired
             self._note()
@@ -70,7 +75,7 @@ class HealthState:
 
     @property
     def is_live(self) -> bool:
-        """What :meth:`set_live` has set; unlike :meth:`status`, it can be read before the node runs."""
+        """The value that :meth:`set_live` has set. Unlike :meth:`status`, this can be read before the node runs."""
         return self._is_live
 
     def status(self, service: str = "") -> HealthStatus:
@@ -92,12 +97,12 @@ class HealthState:
         return tuple([service for service, is_ready in self._ready.items() if not is_ready])
 
     async def wait_not_ready_changed(self, known: tuple[str, ...]) -> None:
-        """Wait until :meth:`not_ready` returns something else. A checkpoint only if it waits."""
+        """Wait until :meth:`not_ready` returns something other than ``known``. A checkpoint only if it waits."""
         while self.not_ready() == known:
             await self._changed.wait()
 
     def flags(self, service: str = "") -> HealthFlags:
-        """Return the same information as flags, for the answer to a health check by datagram."""
+        """Return :meth:`status` as flags, for the answer to a health check that arrives as a single datagram."""
         try:
             status = self.status(service)
         except NotFound:

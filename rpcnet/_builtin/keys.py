@@ -1,18 +1,28 @@
-"""The implementation of ``node.keys``: changes the keys for membership datagrams on all nodes of a cluster.
+"""The implementation of ``node.keys``: key rotation for the membership datagrams of a whole cluster.
+
+Each node has a *key ring* with up to three keys. It *seals* (encrypts and authenticates) its datagrams with one of
+them, the key *in use*, and can *open* datagrams that are sealed with any of them. Rings have versions. When two nodes
+*compare* their rings, the node with the older ring takes over the newer ring.
+
+A rotation has three steps, which an operator starts on any one node::
+
+    install(new)    every node can open datagrams with both keys, and still seals with the old key
+    use(new)        every node seals with the new key
+    remove(old)     no node accepts the old key any more
 
 The rules of this file:
 
-* A cluster changes its key in three steps: install, use, remove. A step is rejected while a live node has not completed
-  the previous one, so every node can always open what any other node seals.
-* A step creates a new ring from the newest one on any node. It is applied on this node first, and then compared with
-  every other node: a node with an older ring takes over the new one. Nothing is lost if a message arrives late, twice
-  or not at all.
+* A step is rejected while a live node has not completed the previous step. So every node can always open what any other
+  node seals.
+* A step first finds the newest ring on any node, and derives the new ring from that. The new ring is applied on this
+  node, and then compared with every other node. Because whole rings are compared, nothing is lost if a message arrives
+  late, twice or not at all.
 * If two operators make a step simultaneously, one of the two rings wins everywhere. The other operator's node detects
-  this, and repeats its step with the current ring.
-* Everything is bounded: the number of nodes at a time, the time per node, and the total time. A node that could not be
-  asked is in the report with the reason, and takes over the ring the next time that it exchanges state with another
-  node.
-* Secrets never enter the RPC layer: rings are compared on a separate stream of the connection, and RPC only lists ids
+  this, and repeats its step with the winning ring.
+* Everything is bounded: the number of nodes that are asked concurrently, the time per node, and the total time. A node
+  that could not be asked appears in the report with the reason. It takes over the ring the next time that it exchanges
+  state with another node.
+* Secrets never enter the RPC layer. Rings are compared on a separate stream of the connection, and RPC only lists ids
   and fingerprints.
 """
 
@@ -39,13 +49,20 @@ from rpcnet.events import NodeInfo
 from rpcnet.service import rpc
 
 _AT_ONCE = 32
+"""How many nodes are asked concurrently."""
 _NODE_TIMEOUT = 5.0
+"""Seconds that each node has to answer."""
+# The default timeout for all nodes together is the first value, plus the second value for each node.
 _TIMEOUT = 30.0
 _TIMEOUT_PER_NODE = 0.1
 _MAX_PASSES = 3
+"""How often all nodes are asked, at most, until they agree on the newest ring before a step."""
 _MAX_ATTEMPTS = 5
+"""How often a step is made, at most, if the steps of other operators keep replacing it."""
 _PAUSE = 0.2
+"""Seconds by which the pause between these attempts grows."""
 _MAX_NAMED = 5
+"""The most nodes that an error message lists by name."""
 
 
 @attrs.frozen
@@ -53,20 +70,20 @@ class NodeKeys:
     """The keys of one node in a report."""
 
     keys: tuple[KeyInfo, ...] = ()
-    """Its keys, starting with the one in use; empty if it could not be asked."""
+    """The node's keys, starting with the key in use; empty if the node could not be asked."""
     changes: int = 0
-    """How often its ring has changed."""
+    """How often the node's ring has changed."""
     error: RpcNetError | None = attrs.field(default=None, eq=False)
-    """Why it could not be asked, or did not get the new ring."""
+    """Why the node could not be asked, or did not get the new ring."""
 
     @property
     def in_use(self) -> int | None:
-        """The id of the key that it seals with; None if it could not be asked."""
+        """The id of the key that the node seals with; None if the node could not be asked."""
         return self.keys[0].key_id if self.keys else None
 
     def has(self, key: KeyInfo) -> bool:
-        """Return whether it has a key, in use or not."""
-        return any(own.fingerprint == key.fingerprint for own in self.keys)
+        """Return whether the node has a key, in use or not."""
+        return any(installed.fingerprint == key.fingerprint for installed in self.keys)
 
 
 @attrs.frozen
@@ -78,9 +95,9 @@ class KeyUse:
     fingerprint: str
     """16 hexadecimal digits that identify the key."""
     have: int
-    """The number of nodes that have it."""
+    """The number of nodes that have the key."""
     use: int
-    """The number of nodes that seal with it."""
+    """The number of nodes that seal with the key."""
 
 
 @attrs.frozen
@@ -93,12 +110,13 @@ class KeyReport:
     @property
     def is_complete(self) -> bool:
         """Whether every live node has answered, and all have the same ring."""
+        # Two rings are the same if they have the same version, the same key in use, and the same keys in any order.
         rings = {(node.changes, node.keys[:1], frozenset(node.keys)) for node in self.nodes.values()}
         return len(rings) == 1 and all(node.keys and node.error is None for node in self.nodes.values())
 
     @property
     def keys(self) -> tuple[KeyUse, ...]:
-        """Every key on any node: first those in use on most nodes, then those that most nodes have."""
+        """Every key on any node, sorted by how many nodes use it, and then by how many nodes have it."""
         seen = {key.fingerprint: key.key_id for node in self.nodes.values() for key in node.keys}
         counted = [self._count(key_id, fingerprint) for fingerprint, key_id in seen.items()]
         return tuple(sorted(counted, key=lambda key: (-key.use, -key.have, key.fingerprint)))
@@ -110,28 +128,28 @@ class KeyReport:
 
     @property
     def errors(self) -> Mapping[str, RpcNetError]:
-        """Errors by name of the node: why it could not be asked, or did not get the new ring."""
+        """Errors by the name of the node: why the node could not be asked, or did not get the new ring."""
         return {name: node.error for name, node in self.nodes.items() if node.error is not None}
 
 
 @attrs.frozen(eq=False)
 class KeyHost:
-    """What the keys need from their node."""
+    """What :class:`ClusterKeys` needs from its node."""
 
     name: str
-    """Its name."""
+    """The node's name."""
     endpoint: Endpoint
     """Owns the connections."""
     nodes: Callable[[], Sequence[NodeInfo]]
-    """Returns every node that it knows."""
+    """Returns every node that this node knows."""
     stub: Callable[[NodeInfo], Keys]
-    """Returns a client for a node's list of keys."""
+    """Returns a stub that lists the keys of a node."""
     rng: Random
-    """For the pauses between attempts."""
+    """The random generator for the pauses between attempts."""
 
     @property
     def exchange(self) -> KeyExchange:
-        """Has this node's ring."""
+        """The object that has this node's ring, and compares it with the rings of other nodes."""
         return self.endpoint.keys
 
 
@@ -153,7 +171,7 @@ class ClusterKeys:
     exclude a node permanently, revoke its certificate before its key.
 
     Args:
-        host: returns the node that it belongs to.
+        host: returns the node's parts. It is only called on first use, when the node runs.
     """
 
     def __init__(self, host: Callable[[], KeyHost]) -> None:
@@ -171,7 +189,7 @@ class ClusterKeys:
         """Ask every live node for its keys. A checkpoint.
 
         Args:
-            timeout: seconds for all of them together; by default 30, plus a tenth for each node. Nodes that have not
+            timeout: seconds for all nodes together; by default 30, plus a tenth for each node. Nodes that have not
                 answered by then are in the report with an error.
 
         Raises:
@@ -205,7 +223,7 @@ class ClusterKeys:
         try:
             key = _key_of(secret)
         finally:
-            del secret  # from stack traces
+            del secret  # It must not appear among the variables of a stack trace.
         return await self._change(lambda ring: ring.install(key), None, timeout)
 
     async def use(self, key_id: int, *, force: bool = False, timeout: float | None = None) -> KeyReport:  # noqa: ASYNC109
@@ -220,7 +238,7 @@ class ClusterKeys:
 
         Raises:
             SecurityError: there is no such key.
-            FailedPrecondition: not all live nodes have it; the message names those without it.
+            FailedPrecondition: not all live nodes have the key; the message names the nodes without it.
             Aborted: other nodes keep changing keys at the same time.
             ConfigError: the timeout is not a number above 0.
             RuntimeError: the node does not run.
@@ -243,15 +261,15 @@ class ClusterKeys:
         Cancelling may leave it incomplete.
 
         Args:
-            key_id: the id of the key; an unknown one is ignored.
-            force: whether to continue even if live nodes still seal with it, or do not answer; datagrams of these nodes
+            key_id: the id of the key; an unknown id is ignored.
+            force: whether to continue even if live nodes still seal with the key, or do not answer; their datagrams
                 are rejected until they have taken over the ring.
             timeout: seconds for all nodes together; by default 30, plus a tenth for each node. Nodes that have not
                 answered by then are in the report with an error.
 
         Raises:
-            SecurityError: it is the key in use.
-            FailedPrecondition: not all live nodes use another one; the message names those that do not.
+            SecurityError: the key is in use.
+            FailedPrecondition: not all live nodes use another key; the message names the nodes that do not.
             Aborted: other nodes keep changing keys at the same time.
             ConfigError: the timeout is not a number above 0.
             RuntimeError: the node does not run.
@@ -276,15 +294,23 @@ class ClusterKeys:
         check: Callable[[KeyReport], None] | None,
         timeout: float | None,  # noqa: ASYNC109 - late ones are in the report
     ) -> KeyReport:
-        """Apply a step on all nodes, and repeat it until no other change has replaced it."""
+        """Apply a step of a rotation on all nodes, and repeat it if another operator's change has replaced it.
+
+        Args:
+            step: returns the changed ring. It returns the same object if the ring already has the change.
+            check: gets the keys of all nodes before the step, and raises an error if the step is not safe.
+            timeout: seconds for everything.
+        """
         host = self._host
         seconds = self._timeout(timeout)
         ring_sync = host.exchange.ring_sync
         async with self._changing:
             deadline = trio.current_time() + seconds
             for attempt in range(_MAX_ATTEMPTS):
+                # Agree on the newest ring. This may use half of the remaining time.
                 now = trio.current_time()
                 before = await self._settle(now + (deadline - now) / 2)
+                # Make the step here, and spread the new ring.
                 ring = step(ring_sync.ring)
                 if check is not None:
                     check(before)
@@ -306,11 +332,13 @@ class ClusterKeys:
         return report
 
     def _key(self, key_id: int) -> KeyInfo | None:
+        """Return a key of this node's ring by its id; None if there is no such key."""
         return next((key for key in self._host.exchange.ring_sync.listing().keys if key.key_id == key_id), None)
 
     # --- asking
 
     def _timeout(self, timeout: object) -> float:
+        """Check the argument ``timeout``, and return it or its default. Also check that the caller is in Trio."""
         check_run(self._host.endpoint.pump.thread)
         if timeout is None:
             return _TIMEOUT + _TIMEOUT_PER_NODE * len(self._host.nodes())
@@ -323,11 +351,11 @@ class ClusterKeys:
 
         Args:
             deadline: when to stop waiting for answers.
-            is_given: whether nodes with an older ring get the ring of this node.
+            compares_rings: whether to compare rings with each node first, so that both end up with the newer ring.
             last: the nodes to ask after all others, because they did not answer recently.
         """
         host = self._host
-        host.exchange.look()
+        host.exchange.look()  # Reload the key file, if it has changed.
         answers: dict[str, NodeKeys] = {}
         late = NodeKeys(error=DeadlineExceeded("the node did not answer in time"))
         with trio.move_on_at(deadline):
@@ -379,7 +407,7 @@ def _key_of(secret: bytes | str) -> GossipKey:
         try:
             secret = base64.b64decode(secret.strip(), validate=True)
         except (binascii.Error, ValueError):
-            secret = b""
+            secret = b""  # `GossipKey.of` rejects this, with a message that does not show the secret.
     if not isinstance(secret, bytes):
         raise SecurityError(f"a key must be bytes, or text in base64, not {type(secret).__name__}")
     return GossipKey.of(secret)

@@ -1,4 +1,10 @@
-"""The built-in service that describes the services of a node."""
+"""The built-in service that describes the services of a node, for clients that do not have their classes.
+
+``rpcnet call`` and the gateway use it, for example. The contract is ``Reflection`` in ``_core/builtin_contracts.py``.
+
+Describing a large service takes long. So a description is computed in a thread, only once, and is then cached on the
+service's contract.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +24,10 @@ from rpcnet.service import ServiceDefinition, rpc
 
 
 class CodeListing(Protocol):
-    """Returns the code of the processes that take calls, by digest; with ``also_earlier``, that of others too."""
+    """Returns the versions of the code in the processes that take calls, by digest.
+
+    With ``also_earlier``, the result includes the versions of processes that have recently been replaced.
+    """
 
     def __call__(self, *, also_earlier: bool = False) -> Mapping[int, Code]: ...
 
@@ -28,7 +37,7 @@ class ReflectionService(Reflection):
 
     Args:
         served: returns the services of the node.
-        code: returns the code of its processes.
+        code: returns the versions of the code in the node's processes.
     """
 
     def __init__(self, served: Callable[[], Iterable[ServiceDefinition]], code: CodeListing) -> None:
@@ -42,8 +51,8 @@ class ReflectionService(Reflection):
 
     @rpc(idempotent=True)
     async def services(self) -> list[ServiceSummary]:
-        found = sorted(self._definitions.values(), key=lambda definition: definition.name)
-        return [ServiceSummary(each.name, each.version, sorted(each.methods)) for each in found]
+        definitions = sorted(self._definitions.values(), key=lambda definition: definition.name)
+        return [ServiceSummary(service.name, service.version, sorted(service.methods)) for service in definitions]
 
     @rpc(idempotent=True)
     async def describe(self, name: str) -> dict[str, Any]:
@@ -60,7 +69,7 @@ class ReflectionService(Reflection):
     @rpc(idempotent=True)
     async def describe_json(self, name: str, style: str) -> dict[str, Any]:
         definition = self._definitions.get(name)
-        if definition is None or style not in [one.value for one in Style]:
+        if definition is None or style not in [known_style.value for known_style in Style]:
             raise NotFound(f"{name!r} is not served here in the style {style!r:.40}")
         from rpcnet._json.describing import describe_json  # noqa: PLC0415 - most programs have no gateway
 
@@ -76,8 +85,8 @@ class ReflectionService(Reflection):
 
     @rpc(idempotent=True)
     async def describe_code(self, digest: str) -> dict[str, dict[str, str]]:
-        for known, code in self._code(also_earlier=True).items():
-            if f"{known:08x}" == digest:
+        for known_digest, code in self._code(also_earlier=True).items():
+            if f"{known_digest:08x}" == digest:
                 return {"services": dict(code.services), "files": dict(code.files)}
         raise NotFound(f"no process here has had the code {digest!r:.40} lately")
 

@@ -1,6 +1,13 @@
 """The dashboard: the cluster as a node sees it, live in a browser.
 
-The rule of this file: nothing of the extra ``dashboard`` is imported until a dashboard is started.
+The data flows through the files of this package in this order:
+
+* ``watcher.py`` polls the built-in service ``Admin`` of the nodes.
+* ``figures.py`` turns the counters of calls into rates, and ``services.py`` turns these into tables.
+* ``board.py`` holds everything that is shown, and computes what each open page has not seen yet.
+* ``web.py`` sends these differences to the browser, and ``server.py`` opens the port. The page is in ``assets/``.
+
+The dashboard needs the optional packages of the extra ``dashboard``. They are only imported when it is started.
 """
 
 from __future__ import annotations
@@ -16,7 +23,7 @@ __all__ = ["ClusterSource", "dashboard_task"]
 
 
 def dashboard_task(bind: str) -> Callable[..., Awaitable[None]]:
-    """Check that a dashboard can be served, and return the task: ``await nursery.start(serve, source)``.
+    """Check that a dashboard can be served, and return its task, for ``await nursery.start(task, source)``.
 
     Args:
         bind: ``"host:port"``; port 0 picks a free one.

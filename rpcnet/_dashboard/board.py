@@ -1,11 +1,14 @@
-"""The state that the dashboard shows, and the changes that each page has not seen yet.
+"""The *board*: all the data that the dashboard shows, in the form in which it is sent to the browser.
+
+The ``Watcher`` writes to the :class:`Board`. Each open page has a :class:`Reader`, which returns what has changed since
+that page last asked.
 
 The rules of this file:
 
-* Pages get differences. Each part of the board has the number of its last change, and a reader stores the number up to
-  which it has read. So nothing is queued for any reader: a slow one gets fewer and larger differences.
-* Times are seconds since 1970, as in browsers. Numbers are rounded to three digits, so that noise is not a change.
-* Events and samples are bounded; a page that opens late sees the latest ones.
+* The board numbers its changes. Each part of the board stores the number of its last change, and each reader stores the
+  number up to which it has read. So nothing is queued for any reader: a slow reader gets fewer and larger differences.
+* Times are Unix times in seconds. Numbers are rounded to three digits, so that noise does not count as a change.
+* Only the latest events and samples are kept, for pages that open later. A *sample* is one point in the charts.
 """
 
 from __future__ import annotations
@@ -36,12 +39,16 @@ _SAME_MOMENT = 2.0
 
 @attrs.define(eq=False)
 class _Member:
+    """One member on the board. It has two parts, so that the large part is only sent when it has changed."""
+
     record: dict[str, Any]
     """The fields that rarely change."""
     vitals: list[float | None]
-    """The values that change all the time: phi, load, round-trip time, and four figures about its calls."""
+    """The values that change all the time: phi, load, round-trip time, and then ``Rates.row()`` of its calls."""
     record_changed: int
+    """The number of the last change of ``record``."""
     vitals_changed: int
+    """The number of the last change of ``vitals``."""
 
 
 @attrs.define(eq=False)
@@ -53,13 +60,19 @@ class Board:
     change: int = attrs.field(default=0, init=False)
     """The number of the last change."""
     events: deque[tuple[int, dict[str, Any]]] = attrs.field(factory=lambda: deque(maxlen=MOST_EVENTS), init=False)
+    """The latest cluster events, each with the number of the change that has added it."""
     samples: deque[tuple[int, dict[str, Any]]] = attrs.field(factory=lambda: deque(maxlen=MOST_SAMPLES), init=False)
+    """The latest samples of the call rates, each with the number of the change that has added it."""
     members: dict[str, _Member] = attrs.field(factory=dict, init=False)
+    """The members, by their ids."""
     cluster: dict[str, Any] = attrs.field(factory=dict, init=False)
+    """Facts about the cluster as a whole, and about the node that reports it."""
     cluster_changed: int = attrs.field(default=0, init=False)
     services: dict[str, Any] = attrs.field(factory=dict, init=False)
+    """The tables of ``services.py``."""
     services_changed: int = attrs.field(default=0, init=False)
     _reports: list[MemberReport] = attrs.field(factory=list, init=False)
+    """The latest reports about the members, from which the tables are computed."""
     _joined: set[str | None] = attrs.field(factory=set, init=False)
     """The members whose ``NodeJoined`` has been received."""
 
@@ -70,7 +83,7 @@ class Board:
             self.cluster_changed = self._next()
 
     def take_members(self, members: Iterable[MemberReport], now: float) -> None:
-        """Update all members; those that are missing are removed.
+        """Replace all members. A member that is not in the list is removed.
 
         Args:
             members: the members, as the node reports them.
@@ -91,6 +104,7 @@ class Board:
             self.services, self.services_changed = services, self._next()
 
     def _take_member(self, member: MemberReport, since: float) -> None:
+        """Add or update one member. ``since`` is the time at which the member entered its state."""
         known = self.members.get(member.id)
         if known is not None and abs(known.record["since"] - since) < _SAME_MOMENT:
             since = known.record["since"]
@@ -122,7 +136,10 @@ class Board:
         return [phi, load, rounded(member.rtt), *([None] * 4 if rates is None else rates.row())]
 
     def knows(self, event: EventReport) -> bool:
-        """Return whether an event only repeats that a member exists, as each new stream of events does at its start."""
+        """Return whether an event is a ``NodeJoined`` that the board already has.
+
+        Each new stream of events begins with a ``NodeJoined`` for every member, so a reconnect would repeat them.
+        """
         node_id = _node_id(event)
         member = self.members.get(node_id or "")
         is_there = member is None or member.record["state"] == NodeState.ALIVE.value
@@ -153,21 +170,24 @@ class Board:
 
 
 def _node_id(event: EventReport) -> str | None:
+    """Return the id of the node that an event is about; None if it is about no single node."""
     node = event.fields.get("node")
     return node.get("id") if isinstance(node, dict) else None
 
 
 @attrs.define(eq=False)
 class Reader:
-    """One page, which gets the changes that it has not seen yet."""
+    """Finds the changes of a board that one page has not seen yet."""
 
     board: Board
     _seen: int = attrs.field(default=-1, init=False)
+    """The number of the last change that the page has received; -1 before its first message."""
     _members: frozenset[str] = attrs.field(default=frozenset(), init=False)
+    """The ids of the members that the page knows, so that it can be told which of them are gone."""
 
     @property
     def is_behind(self) -> bool:
-        """Whether there are such changes."""
+        """Whether the board has changes that the page has not seen."""
         return self._seen != self.board.change
 
     def news(self, now: float) -> dict[str, Any] | None:

@@ -1,6 +1,7 @@
-"""The second line of an event on the dashboard, in plain words.
+"""Writes the second line of an event on the dashboard, which explains the event in plain words.
 
-It is made from the event's fields, because the text that a node sends is meant for logs, and depends on its version.
+The line is made from the event's fields. The text that a node sends with an event is meant for logs, and depends on the
+node's version, so it is only used for the events that this file does not know.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from rpcnet._builtin.admin_contract import EventReport
 from rpcnet._core.registry.readiness import ALL_SERVICES, NOT_READY_TAG
 
 _NO_ANSWER = re.compile(r"no answer to (\d+) accusers \(.*\), and no refutation for (\S+) s")
+"""The usual ``reason`` of ``NodeFailed``. Its groups are the number of accusers and the seconds."""
 
 
 def detail_of(event: EventReport) -> str:
@@ -25,9 +27,9 @@ def detail_of(event: EventReport) -> str:
         case "NodeUpdated", {"previous": dict(old), "node": dict(new)}:
             return "; ".join([*_changed_state(old, new), *_changed_tags(old["tags"], new["tags"])])
         case "UserEvent" | "QueryReceived", _:
-            return ""  # its whole text is the first line
+            return ""  # The first line already shows the whole text.
         case _:
-            return event.text.partition(": ")[2]
+            return event.text.partition(": ")[2]  # The text after the kind and the member.
 
 
 def _members(count: int) -> str:
@@ -46,6 +48,7 @@ def _changed_state(old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[s
 
 
 def _changed_tags(old: Mapping[str, str], new: Mapping[str, str]) -> Iterator[str]:
+    """Describe each changed tag. The internal tag that lists the services that are not ready is put into words."""
     for name in sorted({*old, *new}):
         value = new.get(name)
         if value == old.get(name):

@@ -1,11 +1,17 @@
-"""Calls per second, errors and durations, from counters that only increase.
+"""Computes calls per second, errors per second and quantiles of durations from the counters of the workers.
+
+A *worker* is a node with services. Each worker counts its finished calls since its start, so its counters only grow.
+The dashboard takes a *reading* of these counters every few seconds.
 
 The rules of this file:
 
-* Each worker counts its own calls. Recent activity is the difference between two readings of the same counter; a
-  counter that has decreased belongs to a restarted node.
-* Durations are counted in buckets, so those of many workers can be added. A quantile is interpolated within its bucket,
-  as if the calls were spread evenly over as much of it as their mean duration allows.
+* Recent activity is the difference between two readings of the same worker. If a counter has decreased, the worker has
+  restarted, and the whole new value counts as the difference.
+* Durations are counted in a histogram, whose buckets end at ``DURATIONS``. Unlike quantiles, the histograms of many
+  workers can be added.
+* A quantile is interpolated within its bucket. The total duration of the calls shows where in the bucket they lie on
+  average. The calls are assumed to be spread evenly around that mean, as widely as the bucket allows. For example, if
+  the calls between 10 and 25 ms take 12 ms on average, they are assumed to take from 10 to 14 ms.
 """
 
 from __future__ import annotations
@@ -22,7 +28,7 @@ from rpcnet._core.calls.call_meter import DURATIONS
 from rpcnet._handlers.call_listing import CallReport
 from rpcnet.errors import Status
 
-_NO_FAULT = (Status.OK, Status.CANCELLED)  # cancelling a call is not an error
+_NO_FAULT = (Status.OK, Status.CANCELLED)  # Cancelling a call is not an error.
 SERVER_ERRORS = (
     Status.INTERNAL,
     Status.UNKNOWN,
@@ -30,23 +36,29 @@ SERVER_ERRORS = (
     Status.DEADLINE_EXCEEDED,
     Status.RESOURCE_EXHAUSTED,
 )
-"""The statuses that show a problem of a service, as in ``alerts.yml``. A healthy one also responds with the others."""
+"""The statuses that show a problem of a service, as in ``alerts.yml``. A healthy service also returns the others."""
 ERROR_WINDOW = 60.0
 """Seconds for which errors are listed."""
 _RECENT_RUNS = 100
-"""The most weight that earlier calls have in the mean run time. It does not fade, because jobs may take hours."""
+"""In the mean run time of a service, all earlier calls together weigh at most as much as this many new calls.
+
+Their weight does not fade with time, because a single job may take hours.
+"""
 
 
 @attrs.frozen
 class Rates:
-    """Rates of some calls, per second."""
+    """The rates of a set of calls, per second."""
 
     durations: tuple[float, ...] = (0.0,) * (len(DURATIONS) + 1)
-    """Finished calls, by the buckets of ``DURATIONS``."""
+    """Finished calls, by the buckets of ``DURATIONS``. The last bucket has all longer calls."""
     errors: float = 0.0
     """Calls that failed."""
     positions: tuple[float, ...] = (0.0,) * (len(DURATIONS) + 1)
-    """For each bucket, its calls times their mean position in it, from 0 at its start to 1 at its end."""
+    """For each bucket, its calls multiplied by their mean position in it, from 0 at its start to 1 at its end.
+
+    Unlike the mean itself, this product can be added.
+    """
     server_errors: float = 0.0
     """Calls that failed with one of ``SERVER_ERRORS``."""
 
@@ -69,8 +81,9 @@ class Rates:
         for number, calls in enumerate(self.durations):
             if calls and wanted <= calls:
                 if number == len(DURATIONS):
-                    break
+                    break  # The last bucket has no end, so its start is the best answer.
                 start = DURATIONS[number - 1] if number else 0.0
+                # The calls lie evenly between `mean - spread` and `mean + spread`, as positions from 0 to 1.
                 mean = self.positions[number] / calls
                 position = mean + min(mean, 1 - mean) * (2 * wanted / calls - 1)
                 return start + (DURATIONS[number] - start) * position
@@ -82,7 +95,7 @@ class Rates:
         return [rounded(value) for value in (self.calls, self.quantile(0.5), self.quantile(0.99), self.errors)]
 
     def service_row(self) -> list[float | None]:
-        """Return :meth:`row`, followed by the server errors per second, which the headline reports."""
+        """Return :meth:`row`, followed by the server errors per second, which the headline of the page reports."""
         return [*self.row(), rounded(self.server_errors)]
 
 
@@ -93,25 +106,32 @@ def rounded(value: float | None) -> float | None:
 
 @attrs.define(eq=False)
 class CallBook:
-    """The calls of all queried workers, by service."""
+    """The latest figures about the calls on all queried nodes.
+
+    Unless their description says otherwise, the dictionaries have the id of a node as their key. They only contain the
+    nodes that have answered the latest query.
+    """
 
     waiting: dict[str, Mapping[str, int]] = attrs.field(factory=dict, init=False)
-    """The waiting calls of each worker that answers, by service."""
+    """The waiting calls of each node, by service."""
     running: dict[str, Mapping[str, int]] = attrs.field(factory=dict, init=False)
+    """The running calls of each node, by service."""
     slots: dict[str, Mapping[str, int]] = attrs.field(factory=dict, init=False)
+    """How many calls each node can run concurrently, by service."""
     method_slots: dict[str, Mapping[str, Sequence[int]]] = attrs.field(factory=dict, init=False)
-    """The running calls and the slots of each worker that answers, by method with ``concurrency``."""
+    """``(running calls, slots)`` of each node, by method with ``concurrency``."""
     run_times: dict[str, tuple[int, float]] = attrs.field(factory=dict, init=False)
-    """The number and the mean run time of the latest calls of each service."""
+    """By service: the weight of its earlier calls, and the moving average of their run times in seconds."""
     processes: dict[str, Sequence[Mapping[str, Any]]] = attrs.field(factory=dict, init=False)
-    """The worker processes of each worker that answers."""
+    """The worker processes of each node."""
     oldest: dict[str, Sequence[CallReport]] = attrs.field(factory=dict, init=False)
-    """The oldest calls of each worker that answers."""
+    """The oldest calls of each node."""
     avoided: dict[str, Sequence[tuple[str, ...]]] = attrs.field(factory=dict, init=False)
-    """The avoided nodes that each one knows of: their name, which is empty for itself, the method and the reason."""
+    """The avoided nodes that each node knows of, as ``(name, method, reason)``. An empty name means the node itself."""
     _errors: deque[tuple[float, Counter[tuple[str, int]]]] = attrs.field(factory=deque, init=False)
     _last: dict[str, tuple[float, Mapping[str, MethodReport]]] = attrs.field(factory=dict, init=False)
     _rates: dict[str, dict[str, Rates]] = attrs.field(factory=dict, init=False)
+    """The rates of each worker between its last two readings, by service."""
 
     def take(self, node_id: str, counted: Mapping[str, MethodReport], now: float) -> None:
         """Store the counters of a worker since its start, by method."""
@@ -138,6 +158,7 @@ class CallBook:
             self._errors.append((now, errors))
 
     def _take_runs(self, service: str, counted: MethodReport, last: MethodReport | None) -> None:
+        """Add the calls that one method has run since its last reading to the mean run time of its service."""
         runs = counted.runs
         seconds = counted.run_seconds
         if last is not None and last.runs <= runs and last.run_seconds <= seconds:
@@ -147,15 +168,16 @@ class CallBook:
             self.run_times[service] = min(weight + runs, _RECENT_RUNS), (weight * mean + seconds) / (weight + runs)
 
     def take_statistics(self, node_id: str, statistics: Mapping[str, Any]) -> None:
-        """Store the calls, slots and worker processes of a node; an older one may report none of them."""
+        """Store the calls, slots and worker processes from a node's statistics. An older node may lack any of them."""
         client = statistics.get("client", {})
+        # Calls may wait in the node's own client. If it has reported them to a worker, that worker already counts them.
         unreported = Counter[str](client.get("waiting_calls")) - Counter[str](client.get("reported_calls"))
         self.waiting[node_id] = Counter[str](statistics.get("waiting_calls")) + unreported
         self.running[node_id], self.slots[node_id] = statistics.get("running_calls", {}), statistics.get("slots", {})
         self.method_slots[node_id] = statistics.get("method_slots", {})
         self.processes[node_id] = statistics.get("processes", ())
-        own = [("", *each) for each in statistics.get("avoided", ())]
-        self.avoided[node_id] = [*own, *map(tuple, client.get("avoided", ()))]
+        avoided_by_callers = [("", *entry) for entry in statistics.get("avoided", ())]
+        self.avoided[node_id] = [*avoided_by_callers, *map(tuple, client.get("avoided", ()))]
 
     def miss(self, node_id: str) -> None:
         """Remove the figures of a worker that did not answer, but keep its counters for the next difference."""
@@ -183,7 +205,11 @@ class CallBook:
         return found
 
     def load_of(self, member: MemberReport) -> int:
-        """Return the calls on a member. Its gossiped load is rough, and has no number if it is full."""
+        """Return the number of calls on a member.
+
+        The load that a member gossips is rough, and is no number at all while the member is full. So its running calls
+        are used if there are more of them.
+        """
         return max(member.load, sum(self.running.get(member.id, {}).values()))
 
     def has_rates(self, node_id: str) -> bool:
@@ -205,8 +231,13 @@ class CallBook:
 
 
 def _difference(last: MethodReport | None, counted: MethodReport) -> tuple[list[int], float, Counter[int]]:
-    """Return the calls between two readings by duration, their mean position in the buckets, and the failed ones."""
-    if last is None or sum(counted.durations) < sum(last.durations):
+    """Compare two readings of the counters of one method.
+
+    Returns:
+        The new calls in each bucket; their mean position within their buckets, from 0 to 1; and the number of new
+        errors by status.
+    """
+    if last is None or sum(counted.durations) < sum(last.durations):  # The method is new, or the worker has restarted.
         last = MethodReport({}, [0] * len(counted.durations))
     durations = [max(0, now - then) for now, then in zip(_durations(counted), _durations(last), strict=True)]
     least, most = (sum(map(mul, durations, bounds)) for bounds in ((0.0, *DURATIONS), DURATIONS))
@@ -216,10 +247,14 @@ def _difference(last: MethodReport | None, counted: MethodReport) -> tuple[list[
 
 
 def _durations(counted: MethodReport) -> list[int]:
-    """Return the calls in all buckets. An older node's calls above 30 seconds count as the next bucket."""
+    """Return the number of calls in every bucket.
+
+    An older node has only one bucket for all calls above 30 seconds. These calls count as the first bucket above that.
+    """
     known = [*counted.durations[:-1], *counted.longer] if counted.longer else counted.durations
     return known + [0] * (len(DURATIONS) + 1 - len(known))
 
 
 def _faults(counted: MethodReport) -> Counter[int]:
+    """Return the number of failed calls by status."""
     return Counter({status: count for status, count in counted.statuses.items() if status not in _NO_FAULT})

@@ -1,9 +1,9 @@
-"""Serve the dashboard at an address of its own.
+"""Serves the dashboard over HTTP, at an address of its own.
 
 The rules of this file:
 
-* Without a token, it is only available on this machine.
-* An error here only causes a line in the log: the dashboard must not affect the node that it shows.
+* Without a token, the dashboard may only listen on a loopback address, so that other machines cannot reach it.
+* An error in a running dashboard only causes a line in the log, because it must not affect the node that it shows.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ log = logging.getLogger("rpcnet.dashboard")
 
 @hides_variables
 def check_dashboard(bind: str) -> Hidden[str | None]:
-    """Return the token of a dashboard; None if it needs none.
+    """Check the address of a dashboard, and return its token from the environment; None if there is no token.
 
     Args:
-        bind: the address to serve it at.
+        bind: the address to serve the dashboard at.
 
     Raises:
         ConfigError: the address is invalid, or other machines can reach it and the token is missing or too short.

@@ -1,10 +1,13 @@
-"""The tables at the top of the dashboard: services, recent errors, worker processes and the oldest calls.
+"""Computes the tables at the top of the dashboard: services, recent errors, avoided nodes, pools and the oldest calls.
+
+A *worker* is a member that has services. The rows are plain dictionaries, which the page receives as JSON. A value of
+None means that the number is unknown.
 
 The rules of this file:
 
-* Membership says which nodes have a service, so a service without calls, or without a live node, has a row too.
-  So has one for which calls only wait.
-* Each table is bounded. If rows must be left out, those that show a problem are kept.
+* The list of services comes from membership, and not from the calls. So a service has a row even if it has no calls, or
+  no live node. A service that no node has also gets a row if calls wait for it.
+* Each table has a limited number of rows. If rows must be left out, the rows that show a problem are kept.
 """
 
 from __future__ import annotations
@@ -25,16 +28,16 @@ from rpcnet.events import NodeState
 from .figures import CallBook, Rates, rounded
 
 MOST_ROWS = 100
-"""The number of services, and of pools."""
+"""The most rows in the table of services, and in the table of pools."""
 MOST_ERRORS = 8
-"""The number of avoided nodes, and of kinds of errors, the most frequent first."""
+"""The most rows in the table of errors, which has the most frequent first, and in the table of avoided nodes."""
 MOST_CALLS = 10
 
 _Row = dict[str, Any]
 
 
 def summarize(members: Iterable[MemberReport], calls: CallBook) -> dict[str, Any]:
-    """Return the tables, and the number of live workers and of those whose calls they include."""
+    """Return all tables. The result also says how many workers are alive, and how many of them have answered."""
     workers = [member for member in members if member.services and member.state is not NodeState.LEFT]
     alive = [worker for worker in workers if worker.state is NodeState.ALIVE]
     services = _services(workers, calls)
@@ -56,7 +59,8 @@ def summarize(members: Iterable[MemberReport], calls: CallBook) -> dict[str, Any
 
 
 def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
-    waiting = sum(map(Counter, calls.waiting.values()), Counter[str]())
+    """Return one row for each service, sorted by name."""
+    waiting = sum(map(Counter, calls.waiting.values()), Counter[str]())  # By service, over all nodes.
     by_service = defaultdict[str, list[MemberReport]](list, {service: [] for service in waiting})
     for worker in workers:
         for service in worker.services:
@@ -86,7 +90,11 @@ def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
 
 
 def _usage(calls: CallBook, nodes: Sequence[MemberReport], service: str) -> tuple[int | None, int | None]:
-    """Return the running calls and the slots: of the fullest method if several have their own, as a sum hides it."""
+    """Return how many calls of a service are running on some nodes, and how many could run: its slots.
+
+    If several methods of the service have slots of their own, a sum would hide that one method is full. Then the result
+    has the numbers of the fullest method.
+    """
     running = Counter[str]()
     slots = Counter[str]()
     for node in nodes:
@@ -101,11 +109,13 @@ def _usage(calls: CallBook, nodes: Sequence[MemberReport], service: str) -> tupl
 
 
 def _total(by_node: Mapping[str, Mapping[str, int]], nodes: Iterable[MemberReport], service: str) -> int | None:
+    """Add up the numbers that some nodes report for a service; None if no node reports a number."""
     counts = [by_node[node.id][service] for node in nodes if service in by_node.get(node.id, ())]
     return sum(counts) if counts else None
 
 
 def _avoided(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
+    """Return a row for each worker and method that callers avoid, with the reason."""
     names = {worker.id: worker.name for worker in workers}
     found = {(worker.name, method, Reason.ANNOUNCED.value) for worker in workers for method in failing_in(worker.tags)}
     for node_id, known in calls.avoided.items():
@@ -115,6 +125,7 @@ def _avoided(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
 
 
 def _pools(nodes: Iterable[Sequence[Mapping[str, Any]]]) -> list[_Row]:
+    """Return a row for each pool, which counts its processes by state, given the worker processes of each node."""
     counts = defaultdict[str, Counter[str]](Counter)
     for processes in nodes:
         slots = defaultdict[tuple[str, int], list[Mapping[str, Any]]](list)  # two processes during a replacement
@@ -129,6 +140,7 @@ def _pools(nodes: Iterable[Sequence[Mapping[str, Any]]]) -> list[_Row]:
 
 
 def _oldest(workers: Iterable[MemberReport], calls: CallBook) -> list[_Row]:
+    """Return the oldest calls on all workers, the oldest first."""
     rows = [
         {"node": worker.name, **attrs.asdict(call)} for worker in workers for call in calls.oldest.get(worker.id, ())
     ]

@@ -1,12 +1,15 @@
-"""Watching a cluster through the ``Admin`` service of its nodes, while a page is open.
+"""Collects the data of the dashboard, by polling the built-in service ``Admin`` of the cluster's nodes.
+
+The :class:`Watcher` writes this data to a ``Board``, from which the open pages read it. It has three loops: one streams
+the cluster's events, one polls the list of members, and one polls the *workers*, which are the nodes with services.
 
 The rules of this file:
 
-* One node provides the members, their states and the events. Call rates, waiting calls and worker processes come
-  from the workers themselves, up to a maximum number of workers.
-* While no page is open, they are queried rarely, so that a new page can show some history.
-* Queries take at most a twentieth of the time, however large the cluster is. A single slow one does not count: a
-  stall of three seconds would otherwise freeze the members for a minute.
+* One node provides the members, their states and the events. Call rates, waiting calls and worker processes come from
+  the workers themselves, up to a maximum number of workers.
+* While no page is open, the nodes are still polled, but rarely, so that a new page can show some history.
+* Polling the members takes at most a twentieth of the time, however large the cluster is. For this, only the faster of
+  the last two polls counts. Otherwise a single stall of three seconds would freeze the list of members for a minute.
 * If a node does not answer, the dashboard shows that and continues.
 """
 
@@ -32,18 +35,21 @@ from .services import MOST_CALLS
 MOST_WORKERS = 64
 """The number of workers that are asked for their call rates; if there are more, the first ones by name."""
 MOST_OTHERS = 16
-"""The same for nodes without services, which know the calls that wait for a worker to appear."""
+"""The number of nodes without services that are asked. Calls may wait there for a worker to appear."""
 
+# Seconds between two polls: of the members, of the workers, and of both while no page is open.
 _MEMBERS_INTERVAL = 1.0
 _CALLS_INTERVAL = 2.0
 _UNSEEN_INTERVAL = 10.0
 _SOON = 0.1
-"""Seconds between an event and the update that it causes, so that simultaneous events cause only one."""
+"""The least seconds between two polls of the members, so that a burst of events causes only one poll."""
 _SHARE = 20
+"""The pause after a poll of the members is at least this many times as long as the poll."""
 _TIMEOUT = 5.0
 _AT_ONCE = 16
+"""How many workers are asked concurrently."""
 _OLD = 1.0
-"""Seconds after which a call is listed; younger ones would have ended before anyone has read their row."""
+"""Seconds after which a call is listed. A younger call would have ended before anyone has read its row."""
 
 log = logging.getLogger("rpcnet.dashboard")
 
@@ -53,9 +59,9 @@ class ClusterSource:
     """Where the dashboard gets its data."""
 
     here: Callable[[], Admin]
-    """Returns the client for the node whose view is shown; for another node if that one has gone."""
+    """Returns the stub for the node whose view is shown. If that node has gone, it may return another node's stub."""
     admin_of: Callable[[str], Admin]
-    """Returns the client for another node, by its id."""
+    """Returns the stub for any node, by its id."""
 
 
 class Watcher:
@@ -70,12 +76,15 @@ class Watcher:
         self.board = Board()
         self._viewers = 0
         self._is_viewed = trio.Event()
+        """Set while at least one page is open."""
         self._changed = trio.Event()
+        """Wakes the pages."""
         self._happened = trio.Event()
+        """Set by a cluster event, so that the members are polled early."""
 
     @contextmanager
     def viewer(self) -> Iterator[None]:
-        """Count a viewer while this context is open."""
+        """Count one open page for the duration of a block."""
         self._viewers += 1
         self._is_viewed.set()
         try:
@@ -101,6 +110,7 @@ class Watcher:
             nursery.start_soon(self._poll_workers)
 
     async def _listen(self) -> None:
+        """Add the cluster's events to the board. If the stream ends or fails, open another."""
         while True:
             with _failures("tells no events"):
                 async with self.source.here().events() as events:
@@ -126,14 +136,18 @@ class Watcher:
             await self._pause(_MEMBERS_INTERVAL, self._happened.wait)
 
     async def _pause(self, seconds: float, wait_for_reason: Callable[[], Awaitable[None]]) -> None:
-        """Wait for the next update: until there is a reason, or for some time, which is longer without viewers."""
+        """Wait for the next poll.
+
+        While a page is open, that takes ``seconds``, or until ``wait_for_reason`` returns. Otherwise it takes
+        ``_UNSEEN_INTERVAL``, unless a page is opened in the meantime.
+        """
         with trio.move_on_after(_UNSEEN_INTERVAL):
             await self._is_viewed.wait()
             with trio.move_on_after(seconds):
                 await wait_for_reason()
 
     async def _read_members(self) -> str | None:
-        """Update the board from the node; return the reason if that failed."""
+        """Update the members on the board. Return None, or the reason if the node did not answer."""
         try:
             with trio.fail_after(_TIMEOUT):
                 here = self.source.here()
@@ -165,6 +179,7 @@ class Watcher:
             await self._pause(_CALLS_INTERVAL, trio.sleep_forever)
 
     def _alive(self, *, has_services: bool) -> list[str]:
+        """Return the ids of the live members that have services, or that have none, sorted by name."""
         records = [
             member.record for member in self.board.members.values() if bool(member.record["services"]) is has_services
         ]
@@ -180,10 +195,10 @@ async def ask_workers(
     *,
     lists_calls: bool = False,
 ) -> None:
-    """Store the counters and statistics of workers, and remove those that are not queried.
+    """Ask nodes for their counters and statistics, and store them. The figures of all other nodes are removed.
 
     Args:
-        admin_of: returns the client for a node, by its id.
+        admin_of: returns the stub for a node, by its id.
         asked: the ids of the workers.
         calls: stores the counters.
         others: the ids of the nodes without services.
@@ -204,7 +219,7 @@ async def ask_workers(
                 calls.take_statistics(node_id, report.statistics)
                 calls.oldest[node_id] = await _oldest_calls(admin) if lists_calls and report.active_calls else []
                 return
-            calls.miss(node_id)
+            calls.miss(node_id)  # This is only reached after an error or a timeout.
 
     async with trio.open_nursery() as nursery:
         for node_id in nodes:
@@ -214,7 +229,7 @@ async def ask_workers(
 async def _oldest_calls(admin: Admin) -> list[CallReport]:
     try:
         return (await admin.calls(_OLD, MOST_CALLS)).calls
-    except Unimplemented:  # a node of an earlier version
+    except Unimplemented:  # The node runs an earlier version.
         return []
 
 

@@ -1,17 +1,19 @@
-"""The pages of the dashboard and their data.
+"""The web application of the dashboard: it serves the static page, and the data that the page fetches.
+
+A *page* is the dashboard in one browser tab. It gets its data from ``/api/feed``, a stream of server-sent events: first
+the complete state, and then the differences, a few times per second at most.
 
 The rules of this file:
 
-* ``/api/feed`` is a stream of server-sent events: first the complete state, then differences, a few per second at most.
-* Selectors are only evaluated here; the page sends their text.
-* A page that is gone or too slow costs nothing: its connection ends, and nothing is stored for it.
+* Selectors are only evaluated here. The page sends their text to ``/api/select``.
+* Nothing is queued for a page, so a page that is slow or gone costs no memory.
 * The dashboard is read-only: the only methods are GET and HEAD.
-* Without a token, only pages of this server may send requests. Another page could reach it through a host name that
-  suddenly resolves to this machine (DNS rebinding), so the request must name an IP address or ``localhost``.
-* With a token, only requests that contain it get data. Browsers never send it for other pages, whatever their host name
-  resolves to, so the host name does not matter then. The token is compared in constant time, and is never part of a
-  URL, so it appears in no log.
-* The page only runs and shows content from this server, and only connects to it.
+* Without a token, the dashboard is only for this machine. But a foreign website in a local browser could still reach
+  it, by making its own host name resolve to this machine (DNS rebinding). So the header ``Host`` of a request must be
+  an IP address or ``localhost``.
+* With a token, only requests that contain the token get data. A foreign website does not have it, so the host name does
+  not matter then. The token is compared in constant time. It is never part of a URL, so it appears in no log.
+* A content security policy makes sure that the page only loads content from this server, and only connects to it.
 """
 
 from __future__ import annotations
@@ -42,10 +44,11 @@ from .watcher import Watcher
 
 _ASSETS = Path(__file__).parent / "assets"
 _PACE = 0.25
-"""Seconds between two differences."""
+"""The least seconds between two messages to a page."""
 _SILENCE = 10.0
 """Seconds without changes after which a page gets an empty message, which shows that the server is alive."""
 _TIMEOUT = 5.0
+"""Seconds that a member has to answer when a page asks for its details."""
 
 
 def application(watcher: Watcher, token: str | None = None) -> ASGIApp:
@@ -67,6 +70,8 @@ def application(watcher: Watcher, token: str | None = None) -> ASGIApp:
 
 @attrs.frozen(eq=False)
 class _Api:
+    """The handlers of the paths below ``/api/``."""
+
     watcher: Watcher
 
     async def feed(self, request: Request) -> Response:
@@ -101,7 +106,7 @@ class _Feed(Response):
 
     def __init__(self, watcher: Watcher) -> None:
         super().__init__()
-        del self.headers["content-length"]
+        del self.headers["content-length"]  # The response has no end.
         self._watcher = watcher
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -125,8 +130,9 @@ class _Feed(Response):
 
 
 def _event(news: dict[str, Any] | None) -> bytes:
+    """Encode a server-sent event."""
     if news is None:
-        return b": nothing new\n\n"
+        return b": nothing new\n\n"  # A line that starts with a colon is a comment.
     return b"data: " + json.dumps(news, separators=(",", ":")).encode() + b"\n\n"
 
 
@@ -145,7 +151,7 @@ _HEADERS = {
 
 
 class _Guard:
-    """Checks requests before the application gets them.
+    """ASGI middleware that rejects forbidden requests, and adds the security headers to every response.
 
     Args:
         app: the application.
@@ -168,15 +174,16 @@ class _Guard:
         await (refusal or self._app)(scope, receive, send_guarded)
 
     def _refusal(self, scope: Scope) -> PlainTextResponse | None:
+        """Return the response that rejects a request; None if the request is allowed."""
         headers = Headers(scope=scope)
         if scope["method"] not in ("GET", "HEAD"):
             return PlainTextResponse("the dashboard is read only", 405, {"allow": "GET, HEAD"})
         if self._token is None:
             if not _is_address(headers.get("host", "")):
                 return PlainTextResponse("ask by address, or as localhost", 421)
-        elif scope["path"].startswith("/api/"):
-            given = headers.get("authorization", "").encode("latin-1")
-            if not hmac.compare_digest(given, self._token):
+        elif scope["path"].startswith("/api/"):  # The static files contain no data, and need no token.
+            authorization = headers.get("authorization", "").encode("latin-1")
+            if not hmac.compare_digest(authorization, self._token):
                 return PlainTextResponse("the token is missing or wrong", 401, {"www-authenticate": "Bearer"})
         return None
 
