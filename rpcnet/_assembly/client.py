@@ -105,7 +105,7 @@ class ClientAssembly:
         services: Sequence[str] = (),
         hooks: tuple[Middleware[ClientCall], ...] = (),
     ) -> None:
-        self._node = node
+        self._node_id, self._boot_id = node
         self._services = services
         self._hooks = hooks
         self._given_name = checked("name", name or "", str)
@@ -125,11 +125,15 @@ class ClientAssembly:
         else:
             _, routes, failures = await self._open_tunnel([relay], environment, wanted=peer.name)
         if not routes:
-            is_refused = self._relay is not None and self._relay.is_refused
-            why = failures[peer.address] if relay is None else f"the relay {peer.address}: {failures[peer.address]}"
-            raise (Unauthenticated if is_refused else Unavailable)(why, never_ran=True)
+            reason = failures[peer.address]
+            if relay is not None:
+                reason = f"the relay {peer.address}: {reason}"
+            if self._relay is not None and self._relay.is_refused:
+                raise Unauthenticated(reason, never_ran=True)
+            raise Unavailable(reason, never_ran=True)
         routes = [attrs.evolve(route, name=peer.name) for route in routes]
-        self.ports = ports = ClientPorts(endpoints=_endpoints_of(routes), keep_tunnel=self._keep_tunnel)
+        ports = ClientPorts(endpoints=_endpoints_of(routes), keep_tunnel=self._keep_tunnel)
+        self.ports = ports
 
         async def dial() -> None:
             """Find the first route that answers, and use only that route from now on."""
@@ -174,21 +178,41 @@ class ClientAssembly:
             addresses, routes, failures = await self._open_seeds(
                 book, environment, follows_cluster=True, is_required=is_required
             )
-            endpoints, answers = _endpoints_of(routes), book.answers() | failures
-        if not (endpoints or is_required):  # a name may only resolve once a node runs
+            endpoints = _endpoints_of(routes)
+            answers = book.answers() | failures
+        if not endpoints and not is_required:
+            # The names of the seeds may only resolve once a node runs, but the client needs a port now.
             [placeholder], _ = await self._open([_ANY_IPV4], environment, follows_cluster=True, is_required=True)
             endpoints = [placeholder.endpoint]
         if not endpoints:
             listed = "; ".join(f"{seed}: {answer}" for seed, answer in answers.items())
             raise JoinError(f"no {'relay' if relays else 'node'} of the cluster could be reached: {listed}", answers)
+
+        follower = self._create_follower(
+            endpoints, book, routes, answers, keeps_trying=None if is_required else addresses, begins_after=begins_after
+        )
+        async with serving(follower, follower.enter if begins_after is None else trio.lowlevel.checkpoint):
+            yield ClusterClient(self, retry=self._retry, middleware=self._middleware, **policies)
+
+    def _create_follower(
+        self,
+        endpoints: list[Endpoint],
+        book: SeedBook,
+        routes: list[Route],
+        answers: dict[str, str],
+        *,
+        keeps_trying: list[str] | None,
+        begins_after: trio.Event | None,
+    ) -> ClusterFollower:
+        """Create the client's registry, and the follower that fills it. The arguments are fields of the follower."""
         supervision = SupervisionConfig()
         bus = Bus(supervision.inbox_size)
         self._hub = SubscriptionHub(supervision.subscription_size)
         self._registry = NodeRegistry(bus, self._hub)
         self._demand = UnseenDemand()
-        self.ports = follower = ClusterFollower(
+        follower = ClusterFollower(
             endpoints=endpoints,
-            keeps_trying=None if is_required else addresses,
+            keeps_trying=keeps_trying,
             keep_tunnel=self._keep_tunnel,
             begins_after=begins_after,
             book=book,
@@ -200,15 +224,23 @@ class ClientAssembly:
             hub=self._hub,
             demand=self._demand,
         )
+        self.ports = follower
         self._hub.thread = follower.endpoint.pump.thread
         self.wait_following = follower.enter
-        async with serving(follower, follower.enter if begins_after is None else trio.lowlevel.checkpoint):
-            yield ClusterClient(self, retry=self._retry, middleware=self._middleware, **policies)
+        return follower
 
     def _client_host(self) -> ClientHost:
-        parts = self._registry, self._hub.listeners, self.ports.endpoint, self.config, child(self._rng)
+        """Return what a ``ClusterClient`` would otherwise get from its node."""
         return ClientHost(
-            *parts, own_id=self._node[0], own_services=lambda: self._services, hooks=self._hooks, demand=self._demand
+            registry=self._registry,
+            listeners=self._hub.listeners,
+            endpoint=self.ports.endpoint,
+            config=self.config,
+            rng=child(self._rng),
+            own_id=self._node_id,
+            own_services=lambda: self._services,
+            hooks=self._hooks,
+            demand=self._demand,
         )
 
     async def _open_seeds(
@@ -262,12 +294,13 @@ class ClientAssembly:
         # The port may be bound to loopback only, unless the client may later have to reach nodes on other machines.
         may_be_local = not (follows_cluster and allows_other_machines(security))
         resolved = await resolve_all(addresses, environment, within=self.config.connect_timeout, needs_one=is_required)
-        found = resolved.ips
+        ips_by_address = resolved.ips
+        # There is at most one port for each address family. The key says whether the family is IPv6.
         ports: dict[bool, DatagramPort] = {}
         endpoints: dict[bool, Endpoint] = {}
         try:
-            ips = [ip for ips in found.values() for ip in ips]
-            await bind_all(ports, ips, environment, security, may_be_local=may_be_local)
+            all_ips = [ip for ips in ips_by_address.values() for ip in ips]
+            await bind_all(ports, all_ips, environment, security, may_be_local=may_be_local)
             for is_ipv6, port in ports.items():
                 endpoints[is_ipv6] = self._endpoint(port, environment, security, follows_cluster=follows_cluster)
         except BaseException:
@@ -276,15 +309,14 @@ class ClientAssembly:
             raise
         # Give the results of the lookups to the endpoints, so that the first dial need not wait for DNS again.
         for endpoint in endpoints.values():
-            for address, answer in found.items():
-                # The first dial then need not wait for a slow lookup again.
-                endpoint.names.remember(parse_address(address)[0], answer)
-        routes = [
-            Route(endpoints[is_ipv6], address)
-            for address, ips in found.items()
-            for is_ipv6 in dict.fromkeys(":" in ip for ip in ips)
-            if is_ipv6 in endpoints
-        ]
+            for address, ips in ips_by_address.items():
+                host, _ = parse_address(address)
+                endpoint.names.remember(host, ips)
+        # An address gets one route for each family in which it resolves.
+        routes: list[Route] = []
+        for address, ips in ips_by_address.items():
+            families = dict.fromkeys(":" in ip for ip in ips)
+            routes += [Route(endpoints[is_ipv6], address) for is_ipv6 in families if is_ipv6 in endpoints]
         if routes and is_required:
             # The other seeds may be down, so a name with a slow lookup is tried last. Its dial looks it up again.
             routes += [Route(routes[0].endpoint, address) for address in resolved.late]
@@ -314,7 +346,8 @@ class ClientAssembly:
             if not is_loopback(relay.address[0]) and not allows_other_machines(security):
                 raise SecurityError(f"{relay.text}: a relay on another machine needs RPCNET_SECRET or certificates")
         timeout = self.config.connect_timeout
-        self._relay = port = RelayPort(relays, security, self.name, environment, timeout=timeout, wanted=wanted)
+        port = RelayPort(relays, security, self.name, environment, timeout=timeout, wanted=wanted)
+        self._relay = port
         with ExitStack() as on_failure:
             on_failure.callback(port.close)
             deadline = trio.current_time() + timeout
@@ -344,7 +377,7 @@ class ClientAssembly:
     ) -> Endpoint:
         """Create the endpoint for a port, with the HELLO that it sends on each connection."""
         hello = attrs.evolve(
-            hello_of(self.config), node_id=self._node[0], boot_id=self._node[1], knows_notes=follows_cluster
+            hello_of(self.config), node_id=self._node_id, boot_id=self._boot_id, knows_notes=follows_cluster
         )
         if self._relay is not None:
             # While the client replaces a broken tunnel, its servers hear nothing, and find its former port closed. So

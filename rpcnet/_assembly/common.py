@@ -42,12 +42,14 @@ def check_seeds_or_relays(seeds: Iterable[str | SeedSource]) -> tuple[list[Seed]
         ConfigError: an item is invalid, or seeds and relays are mixed.
     """
     if isinstance(seeds, str):
-        return check_seeds(seeds), []
-    given = list(checked("seeds", seeds, Iterable))
-    relays = [check_relay("seeds", str(seed)) for seed in given if is_relay(seed)]
-    if relays and len(relays) < len(given):
+        return check_seeds(seeds), []  # This raises the error for a single string.
+    items = list(checked("seeds", seeds, Iterable))
+    relays = [check_relay("seeds", str(item)) for item in items if is_relay(item)]
+    if not relays:
+        return check_seeds(items), []
+    if len(relays) < len(items):
         raise ConfigError(f"seeds: {relays[0].text} is a relay, and other seeds are not; name only relays, or none")
-    return ([] if relays else check_seeds(given)), relays
+    return [], relays
 
 
 def checked_security(security: Security | None) -> Security | None:
@@ -86,26 +88,26 @@ async def advertised(bound: str, environment: Environment) -> str:
     if not is_wildcard(host):
         return bound
     problem = ""
-    found = list[str]()
+    resolved: list[str] = []
     try:
-        found = await environment.resolve(environment.hostname())
+        resolved = await environment.resolve(environment.hostname())
     except OSError as error:
         problem = f"bind = {bound!r} means all addresses of this machine, whose host name does not resolve ({error})"
     is_ipv6 = ":" in host
-    fitting = [ip for ip in found if (":" in ip) == is_ipv6]
+    same_family = [ip for ip in resolved if (":" in ip) == is_ipv6]
     outward = environment.outward_address(is_ipv6=is_ipv6)
-    reachable = [ip for ip in (*fitting, outward) if ip is not None and not is_loopback(ip)]
-    if fitting and not reachable:
+    reachable = [ip for ip in (*same_family, outward) if ip is not None and not is_loopback(ip)]
+    if reachable:
+        return format_address((reachable[0], port))
+    if same_family:  # There are only loopback addresses.
         log.warning(
             "advertising %s, which other machines cannot reach: the host name has no other address, and there is no "
             "default route. Pass this machine's address as --advertise HOST:PORT, or as advertise=",
-            fitting[0],
+            same_family[0],
         )
-    if reachable or fitting:
-        return format_address(((reachable or fitting)[0], port))
-    problem = problem or (
-        f"bind = {bound!r} means all addresses of one family, and the host name resolves to {found[0]}"
-    )
+        return format_address((same_family[0], port))
+    if not problem:
+        problem = f"bind = {bound!r} means all addresses of one family, and the host name resolves to {resolved[0]}"
     raise ConfigError(f"{problem}: set advertise= to the address that others should use")
 
 

@@ -42,7 +42,10 @@ class FailureAnnouncer:
     """
 
     def __init__(self, table: Callable[[], HandlerTable]) -> None:
-        self._table, self._methods, self._changed = table, FailingMethods(), trio.Event()
+        self._table = table
+        self._methods = FailingMethods()
+        """Identifies each method by its number in the table."""
+        self._changed = trio.Event()
         self.tags: dict[str, str] = {}
         """What the node adds to its tags: either nothing, or the tag with the failing methods."""
         self._avoided_until: dict[tuple[str, str], float] = {}
@@ -51,41 +54,51 @@ class FailureAnnouncer:
     def on_avoided(self, method: str, reason: str) -> None:
         """Record that a caller avoids this node. Unknown methods and reasons are ignored, to limit the memory."""
         table = self._table()
-        names = [each.definition.full_name for each in map(table.get, range(len(table))) if each is not None]
+        handlers = (table.get(number) for number in range(len(table)))
+        names = [handler.definition.full_name for handler in handlers if handler is not None]
         if method in (ALL_METHODS, *names) and reason in list(Reason):
             self._avoided_until[method, reason] = trio.current_time() + _REPORT_LIFETIME
 
     def avoided(self) -> tuple[tuple[str, str], ...]:
         """Return ``(method, reason)`` for each method for which callers avoid the node."""
         reported = [key for key, until in self._avoided_until.items() if trio.current_time() < until]
-        return tuple(sorted({*reported, *[(method, Reason.ANNOUNCED.value) for method in failing_in(self.tags)]}))
+        announced = [(method, Reason.ANNOUNCED.value) for method in failing_in(self.tags)]
+        return tuple(sorted({*reported, *announced}))
 
     async def run(self, calls: CallQueue, publish: Callable[[], Awaitable[None]]) -> None:
-        """Call ``publish`` whenever ``tags`` has changed, until cancelled."""
-        calls.on_outcome, calls.watched = self._count, self._methods.watched
+        """Observe the calls of a queue, and call ``publish`` whenever ``tags`` has changed, until cancelled."""
+        calls.on_outcome = self._count
+        calls.watched = self._methods.watched  # The queue only reports successes of methods that have failed recently.
         while True:
-            self._changed, due = trio.Event(), self._methods.expire(trio.current_time())
-            entries = [
-                f"{handler.definition.full_name}:{serial}"
-                for number, serial in list(self._methods.announced.items())[:_MAX_ANNOUNCED]
-                if (handler := self._table().get(number)) is not None
-            ]
-            if (tags := {FAILING_TAG: ",".join(entries)} if entries else {}) != self.tags:
+            self._changed = trio.Event()
+            next_expiry = self._methods.expire(trio.current_time())
+            tags = self._current_tags()
+            if tags != self.tags:
                 self.tags = tags
                 await publish()
                 await trio.sleep(_MIN_INTERVAL)
-            with trio.move_on_at(due):
+            with trio.move_on_at(next_expiry):
                 await self._changed.wait()
 
+    def _current_tags(self) -> dict[str, str]:
+        entries = []
+        for number, serial in list(self._methods.announced.items())[:_MAX_ANNOUNCED]:
+            handler = self._table().get(number)
+            if handler is not None:
+                entries.append(f"{handler.definition.full_name}:{serial}")
+        return {FAILING_TAG: ",".join(entries)} if entries else {}
+
     def _count(self, call: IncomingCall, status: int) -> None:
-        methods, number = self._methods, call.number
+        """Count the outcome of one call. Only two statuses suggest that something is wrong with this node."""
+        methods = self._methods
+        number = call.number
         if status in (Status.INTERNAL, Status.UNAVAILABLE):
-            is_known = number in methods.announced
+            was_announced = number in methods.announced
             if not call.may_have_run or self._table().is_builtin(call):
                 return  # Only failures of the application's handlers count.
             if methods.failed(number, call.session.peer_name, trio.current_time()):
                 self._changed.set()
-                if not is_known and (handler := self._table().get(number)) is not None:
+                if not was_announced and (handler := self._table().get(number)) is not None:
                     log.warning("%s fails for all callers, who now prefer other nodes", handler.definition.full_name)
         elif status == Status.OK and methods.succeeded(number):
             self._changed.set()

@@ -44,10 +44,10 @@ class Services(Protocol):
         """Leave the cluster properly, within bounded time."""
 
 
-async def _wait_started(started: trio.Event, failure: list[Exception]) -> None:
+async def _wait_started(started: trio.Event, start_errors: list[Exception]) -> None:
     await started.wait()
-    if failure:
-        raise failure[0]
+    if start_errors:
+        raise start_errors[0]
 
 
 @asynccontextmanager
@@ -66,11 +66,11 @@ async def serving(
     """
     # Errors are collected in these lists, and raised after the nursery has closed, so that it cannot wrap them.
     crashes: list[Exception] = []
-    outcome: list[BaseException] = []
+    body_errors: list[BaseException] = []
     async with _ungrouped_interrupt(), trio.open_nursery() as nursery:
-        scope = trio.CancelScope(shield=True)
+        services_scope = trio.CancelScope(shield=True)
         started = trio.Event()
-        failure = list[Exception]()
+        start_errors: list[Exception] = []
 
         def on_crash(error: Exception) -> None:
             crashes.append(error)
@@ -78,26 +78,27 @@ async def serving(
 
         context = clean_context()
         context.run(logged_as.set, name)
-        context.run(nursery.start_soon, _serve, services, scope, on_crash, started, failure)
+        context.run(nursery.start_soon, _serve, services, services_scope, on_crash, started, start_errors)
         try:
             try:
-                await _wait_started(started, failure)
+                await _wait_started(started, start_errors)
                 await enter()
                 yield
             except BaseException as error:  # noqa: BLE001 - raised again below, ungrouped, once the services have ended
-                outcome.append(error)
-            if not failure:
+                body_errors.append(error)
+            if not start_errors:
                 with trio.CancelScope(shield=True):
                     await services.goodbye()
         finally:
-            nursery.cancel_scope.shield = True  # an error while the services end must not replace that of the body
-            scope.cancel(reason="the node is leaving")
+            # A cancellation from outside, while the services end, must not replace the error of the body.
+            nursery.cancel_scope.shield = True
+            services_scope.cancel(reason="the node is leaving")
     if crashes:
         crashed = NodeCrashed(f"the node has crashed: {crashes[0]}")
-        crashed.__context__ = outcome[0] if outcome else None
+        crashed.__context__ = body_errors[0] if body_errors else None
         raise crashed from crashes[0]
-    if outcome:
-        raise outcome[0]
+    if body_errors:
+        raise body_errors[0]
 
 
 @asynccontextmanager
@@ -117,7 +118,7 @@ async def _serve(
     scope: trio.CancelScope,
     on_crash: Callable[[Exception], None],
     started: trio.Event,
-    failure: list[Exception],
+    start_errors: list[Exception],
 ) -> None:
     """Run the services until ``scope`` is cancelled. Set ``started`` when their start has succeeded or failed."""
     # A simulation needs no protection from Ctrl-C here, because its watchdog must be able to interrupt a stuck task.
@@ -134,5 +135,5 @@ async def _serve(
         if started.is_set():
             on_crash(error)
         else:
-            failure.append(error)
+            start_errors.append(error)
             started.set()

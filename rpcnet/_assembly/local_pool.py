@@ -87,7 +87,9 @@ class LocalPool(ProcessPool):
         self.workers = workers
         self._roots = []  # The host's sys.path already leads to all modules.
         self._inheritance = attrs.evolve(self._inheritance, layout=json.dumps(layout), authkey=authkey)
-        if (script := self._inheritance.script) is not None:
+        script = self._inheritance.script
+        if script is not None:
+            # The copy contains each file under its original absolute path.
             path = os.fsencode(layout.copy) + os.path.normpath(script.path)
             self._inheritance = attrs.evolve(self._inheritance, script=script._replace(path=path))
 

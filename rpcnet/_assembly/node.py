@@ -142,13 +142,7 @@ class NodeAssembly(ServerAssembly):
         self.keys = ClusterKeys(self._key_host)
         self._client: ClusterClient | None = None
         self.client_middleware = check_middleware(client_middleware, "client_middleware")
-        for pool in self.pools if self.client_middleware else ():
-            if pool.client_middleware is None:
-                log.warning(
-                    "Node(client_middleware=) does not apply to the calls that worker processes make; "
-                    'name a list for them, which may be empty: ProcessPool("%s", client_middleware="module:attribute")',
-                    pool.app,
-                )
+        self._warn_of_pools_without_middleware()
         self._seeds = check_seeds(seeds)
         self.tags = dict(checked("tags", {} if tags is None else tags, Mapping))
         if self._given_name is not None:
@@ -158,6 +152,18 @@ class NodeAssembly(ServerAssembly):
         self._dashboard_error: ConfigError | None = None
         """Why the dashboard could not be served. It is raised later, because the nursery would wrap it in a group."""
         self._snapshot = None if snapshot is None else checked("snapshot", snapshot, str)
+
+    def _warn_of_pools_without_middleware(self) -> None:
+        """Warn if the node has client middleware, which the user may expect to apply in worker processes too."""
+        if not self.client_middleware:
+            return
+        for pool in self.pools:
+            if pool.client_middleware is None:
+                log.warning(
+                    "Node(client_middleware=) does not apply to the calls that worker processes make; "
+                    'name a list for them, which may be empty: ProcessPool("%s", client_middleware="module:attribute")',
+                    pool.app,
+                )
 
     def _check_member(self) -> None:
         if self.here.record.state is NodeState.LEFT:
@@ -187,18 +193,17 @@ class NodeAssembly(ServerAssembly):
         self.bus.post(NodeTime(self.read_clock))
         self.registry._await_proof = functools.partial(await_proof, self.bus)  # noqa: SLF001 - private only for users
         check_admins(self.config.admins, names_are_free=not security.name_prefix)
-        given = self._given_name
-        self.name = self._default_name(environment, security) if given is None else given
+        self.name = self._default_name(environment, security) if self._given_name is None else self._given_name
         self._check_metadata(self.name, self.tags)
         if self._snapshot is not None:
             self._file = SnapshotFile(self._snapshot, environment, security.cluster, self.name)
-        last = None if self._file is None else await self._file.load()
+        previous_run = None if self._file is None else await self._file.load()
         await self._open(environment, security, find_node=self._find_node)
         self.local = MemberRecord(
             id=node_id_of(security.cluster, self.name),
             name=self.name,
             address=self.address,
-            boot_id=next_boot_id(last, environment.wall_clock()),
+            boot_id=next_boot_id(previous_run, environment.wall_clock()),
             incarnation=0,
             state=NodeState.ALIVE,
             meta_version=1,
@@ -206,16 +211,17 @@ class NodeAssembly(ServerAssembly):
             services=self.table.service_names,
             vitals=FIRST_VITALS,
         )
-        known = [] if last is None else check_seeds([peer.address for peer in last.peers])
-        joining = child(self.rng)
+        former_peers = [] if previous_run is None else check_seeds([peer.address for peer in previous_run.peers])
+        joining_rng = child(self.rng)
         self._book = SeedBook(
-            [*self._seeds, *known],
+            [*self._seeds, *former_peers],
             environment=environment,
-            rng=joining,
+            rng=joining_rng,
             own=(self.address, self.endpoint.address),
             is_ipv6=self.endpoint.address.startswith("["),
         )
-        self._joiner = Joiner(self.bus, self.endpoint, self.local, self.config, joining)
+        self._joiner = Joiner(self.bus, self.endpoint, self.local, self.config, joining_rng)
+        # Alone, a node with LeaseQuorum would be its own quorum. So it is not writable until it has joined.
         if self._must_join and isinstance(self.config.partition.strategy, LeaseQuorum):
             self.bus.post(RequiredJoin(is_pending=True))
 
@@ -237,7 +243,9 @@ class NodeAssembly(ServerAssembly):
     def _for_processes(self) -> dict[str, object]:
         # The worker processes run on this machine. If the port is bound to all addresses, they use loopback.
         host, port = parse_address(self.endpoint.address)
-        local_host = ("::1" if ":" in host else "127.0.0.1") if is_wildcard(host) else host
+        local_host = host
+        if is_wildcard(host):
+            local_host = "::1" if ":" in host else "127.0.0.1"
         return {
             **super()._for_processes(),
             "id": self.local.id,
@@ -307,27 +315,33 @@ class NodeAssembly(ServerAssembly):
         if self._is_starting:
             return False
         snapshot = self.registry.snapshot()
-        if len(snapshot.nodes) == 1 and trio.current_time() < self._joins_until:  # it is about to meet the others
-            return False
+        is_alone = len(snapshot.nodes) == 1
+        if is_alone and trio.current_time() < self._joins_until:
+            return False  # The node is about to meet the others, and one of them may have the turn.
         if method.schedule is not None and method.schedule.on_each:
             return True
         chosen = chosen_node(snapshot.all_workers(method.service_name, Selector()), method.full_name)
-        return chosen is not None and chosen.id == self.local.id and not is_finishing(snapshot.nodes, method.full_name)
+        if chosen is None or chosen.id != self.local.id:
+            return False
+        # A draining node may still be finishing its last run of the method.
+        return not is_finishing(snapshot.nodes, method.full_name)
 
     def _hello(self) -> Hello:
-        local = self.record
-        said = self._said
-        if said is None or (said.node_id, said.boot_id) != (local.id, local.boot_id):
-            rpc = self.config.rpc
-            services = self.table.entries
-            said = self._said = hello_of(rpc, node_id=local.id, boot_id=local.boot_id, services=services)
-        return said
+        """Return the first message on a new connection. It is built again if the node's identity has changed."""
+        record = self.record
+        hello = self._cached_hello
+        if hello is None or (hello.node_id, hello.boot_id) != (record.id, record.boot_id):
+            hello = hello_of(self.config.rpc, node_id=record.id, boot_id=record.boot_id, services=self.table.entries)
+            self._cached_hello = hello
+        return hello
 
     def _find_caller(self, node_id: str) -> NodeInfo | None:
         """Return the member with an id, for checking the tags of a caller; None if there is no trustworthy record."""
         member = self.registry.get(node_id)
-        security = self._security
-        return member if member and security and member.id == node_id_of(security.cluster, member.name) else None
+        if member is None or self._security is None:
+            return None
+        # Gossip can pair any id with any name. Only accept a record whose id is really derived from its name.
+        return member if member.id == node_id_of(self._security.cluster, member.name) else None
 
     def _find_node(self, name: str) -> NodeInfo | None:
         """Return a known node, or None. Other nodes may already connect while this node has no registry yet."""
@@ -340,20 +354,17 @@ class NodeAssembly(ServerAssembly):
     def client_host(self) -> ClientHost:
         """Return what a client needs from the node."""
         endpoint = self.running.endpoint
-        tags = functools.partial(own_tags, self.bus)
-        rtt = self.membership.rtt
-        listeners, config = self.hub.listeners, self.config.rpc
         return ClientHost(
-            self.registry,
-            listeners,
-            endpoint,
-            config,
-            child(self.rng),
-            rtt,
-            tags,
-            self.local.id,
-            lambda: self.table.service_names,
-            self._host._client_hooks(),  # noqa: SLF001 - private only for users
+            registry=self.registry,
+            listeners=self.hub.listeners,
+            endpoint=endpoint,
+            config=self.config.rpc,
+            rng=child(self.rng),
+            rtt=self.membership.rtt,
+            own_tags=functools.partial(own_tags, self.bus),
+            own_id=self.local.id,
+            own_services=lambda: self.table.service_names,
+            hooks=self._host._client_hooks(),  # noqa: SLF001 - private only for users
             demand=self._demand,
         )
 
@@ -373,7 +384,9 @@ class NodeAssembly(ServerAssembly):
 
     def _tasks(self) -> dict[str, Callable[[bool], NodeTask]]:
         """Return factories for the four tasks."""
-        config, bus, rng = self.config, self.bus, self.rng
+        config = self.config
+        bus = self.bus
+        rng = self.rng
         self._has_tasks = True
         return {
             "membership": lambda _: MembershipTask(
@@ -412,7 +425,8 @@ class NodeAssembly(ServerAssembly):
             nursery.start_soon(self._joiner.keep_joining, book)
         # The port is bound to all addresses, and the node has chosen one of them to advertise.
         is_address_guessed = self._advertise is None and self.address != self.endpoint.address
-        if is_address_guessed and isinstance(environment := current_environment(), RealEnvironment):
+        environment = current_environment()
+        if is_address_guessed and isinstance(environment, RealEnvironment):
             nursery.start_soon(self._joiner.check_guessed_address, environment, name="rpcnet address check")
         nursery.start_soon(self._leave_on_request, name="rpcnet leaving")
         if self._dashboard is not None:
@@ -531,8 +545,12 @@ class NodeAssembly(ServerAssembly):
             await trio.lowlevel.checkpoint()
 
     async def _publish_tags(self) -> None:
-        """Publish the application's tags and, if there is room for them, those that say what is not ready or fails."""
-        name, tags = self.running.name, with_readiness(self.tags, self.health.not_ready())
+        """Publish the application's tags together with the internal tags.
+
+        The tags about readiness and about failing methods are left out if they would make the record too large.
+        """
+        name = self.running.name
+        tags = with_readiness(self.tags, self.health.not_ready())
         try:
             self._check_metadata(name, tags)
         except ConfigError as error:
@@ -551,7 +569,9 @@ class NodeAssembly(ServerAssembly):
         endpoint = self.running.endpoint
         detector = self.bus.latest(DetectorSnapshot)
         users = self.bus.latest(UserState)
-        client, counters = self.client.statistics(), self.counters()
+        client = self.client.statistics()
+        counters = self.counters()
+        # Add the waiting calls that no worker counts, such as calls for a service that no node has yet.
         for service, count in self._demand.for_metrics(trio.current_time()).items():
             counters["waiting_calls"][service] = counters["waiting_calls"].get(service, 0) + count
         return NodeStatistics(

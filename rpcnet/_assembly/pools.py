@@ -109,23 +109,27 @@ class ProcessPools:
                     launcher=pool._launcher or Launcher(pool.app, self.n_processes, pool._roots),  # noqa: SLF001
                     about_node=about_node,
                     draining=draining,
-                    on_described=self._serve,
-                    offer_slots=lambda: self._table.offer_slots(),  # noqa: PLW0108 - it is set when the node serves
+                    on_described=self._add_methods,
+                    offer_slots=lambda: self._table.offer_slots(),  # noqa: PLW0108 - it is replaced when the node serves
                     set_ready=self._health.set_ready,
                     is_ready_elsewhere=self._is_ready_elsewhere,
                 )
                 self._supervisors.append(supervisor)
-                reload, listeners = partial(token.run_sync_soon, supervisor.reload), pool._on_reload  # noqa: SLF001
+                # `ProcessPool.reload` may be called from any thread.
+                reload = partial(token.run_sync_soon, supervisor.reload)
+                listeners = pool._on_reload  # noqa: SLF001
                 listeners.append(reload)
                 stack.callback(listeners.remove, reload)
-                if (handler := pool._node_handler) is not None:  # noqa: SLF001
-                    stack.enter_context(NodeLog(handler, supervisor.running_processes).diverting())
+                log_handler = pool._node_handler  # noqa: SLF001
+                if log_handler is not None:
+                    stack.enter_context(NodeLog(log_handler, supervisor.running_processes).diverting())
                 await stack.enter_async_context(supervisor.running())
             self._on_complete()
             yield
 
-    def _serve(self, supervisor: PoolSupervisor, services: Sequence[Described]) -> None:
-        number = 0
+    def _add_methods(self, supervisor: PoolSupervisor, services: Sequence[Described]) -> None:
+        """Add the methods that a worker process has described to the node's table, each with a forwarder."""
+        number = 0  # The number of the method in the table of the worker process.
         for described in services:
             definition = definition_from(described)
             forwarders = {}
@@ -162,9 +166,14 @@ class ProcessPools:
         return bool(self._supervisors)
 
     def code(self, *, also_earlier: bool = False) -> dict[int, Code]:
-        """Return the code of the worker processes that take calls, by digest, and optionally that of earlier ones."""
-        found = (supervisor.code(also_earlier=also_earlier) for supervisor in self._supervisors)
-        return {digest: code for by_digest in found for digest, code in by_digest.items()}
+        """Return the versions of the code in the worker processes, by digest.
+
+        Only processes that take calls count, unless ``also_earlier`` asks for the versions of earlier processes too.
+        """
+        versions: dict[int, Code] = {}
+        for supervisor in self._supervisors:
+            versions.update(supervisor.code(also_earlier=also_earlier))
+        return versions
 
     async def wait_reloaded(self) -> None:
         """Wait for the end of the reload that was just asked for. A checkpoint.
@@ -177,12 +186,18 @@ class ProcessPools:
         requested = trio.Event()
         trio.lowlevel.current_trio_token().run_sync_soon(requested.set)
         await requested.wait()
-        if problems := [problem for each in self._supervisors if (problem := await each.wait_reloaded())]:
+        problems = []
+        for supervisor in self._supervisors:
+            problem = await supervisor.wait_reloaded()
+            if problem:
+                problems.append(problem)
+        if problems:
             raise FailedPrecondition("; ".join(problems))
 
     def with_their_calls(self, own: ClientStatistics) -> ClientStatistics:
-        """Return the counters of the node's client together with those of the worker processes."""
-        counts = dict(total_client([attrs.asdict(own), *(supervisor.client() for supervisor in self._supervisors)], []))
+        """Return the counters of the node's own client, added to the counters of the worker processes' clients."""
+        clients = [attrs.asdict(own), *(supervisor.client() for supervisor in self._supervisors)]
+        counts = dict(total_client(clients, []))
         counts["per_node"] = {node_id: NodeCalls(**attempts) for node_id, attempts in counts["per_node"].items()}
         return ClientStatistics(**counts)
 

@@ -45,7 +45,7 @@ async def open_relay(
         ConfigError: a seed is invalid, or the address cannot be bound.
         SecurityError: only the user's local secret is set, but other machines can reach the address or run the seeds.
     """
-    checked = check_seeds(seeds)
+    checked_seeds = check_seeds(seeds)
     security = security or Security.default()
     security.check_bind(bind)
     # The relay's clients have its IP address. Only on Linux can the relay mark its ports, so that a node on the same
@@ -57,7 +57,7 @@ async def open_relay(
         with closing(await HttpListener.open("--bind", bind)) as listener:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(listener.accept, relay.serve)
-                nursery.start_soon(_reach_cluster, relay, checked)
+                nursery.start_soon(_reach_cluster, relay, checked_seeds)
                 yield relay, listener.url.replace("http", "ws", 1).removesuffix("/")
                 nursery.cancel_scope.cancel()
     except ExceptionGroup as group:
@@ -72,7 +72,8 @@ async def _reach_cluster(relay: Relay, seeds: list[Seed]) -> None:
             await _follow_cluster(relay, seeds)
         except JoinError as error:
             if str(error) != reported:
-                log.warning("waiting for the cluster: %s", reported := str(error))
+                reported = str(error)
+                log.warning("waiting for the cluster: %s", reported)
         await trio.sleep(_RETRY_INTERVAL)
 
 

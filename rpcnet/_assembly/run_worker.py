@@ -92,8 +92,10 @@ def main(arguments: Sequence[str]) -> int:
     descriptors = list(map(int, arguments[1:]))
     for descriptor in descriptors:
         os.set_inheritable(descriptor, False)  # noqa: FBT003 - positional only
-    sock, log_socket = (ProcessSocket(socket.socket(fileno=each), waits=True) for each in descriptors[:2])
-    keep_forever((sock, log_socket))  # they close with the process, without a ResourceWarning
+    node_descriptor, log_descriptor, *other_descriptors = descriptors
+    sock = ProcessSocket(socket.socket(fileno=node_descriptor), waits=True)
+    log_socket = ProcessSocket(socket.socket(fileno=log_descriptor), waits=True)
+    keep_forever((sock, log_socket))  # They close with the process, without a ResourceWarning.
     settings = _receive_settings(sock)
     if settings is None or not _agree_on_version(sock, settings):
         return 1
@@ -103,7 +105,7 @@ def main(arguments: Sequence[str]) -> int:
     sys.breakpointhook = _skip_breakpoint
     services: list[object] = []
     signal_exit = SignalExit()
-    code = _run_application(app, settings, sock, descriptors[2:], services, signal_exit=signal_exit)
+    code = _run_application(app, settings, sock, other_descriptors, services, signal_exit=signal_exit)
     release(services)
     signal_exit.raise_if_requested()
     return code
@@ -118,17 +120,27 @@ def _run_application(
     *,
     signal_exit: SignalExit,
 ) -> int:
-    """Import and serve the application, add its objects to a list, and return the exit code."""
-    homes = Homes()
-    read = ReadVariables(settings.get("read_variables", ()))  # A node of 0.8.0 or earlier names none.
+    """Import and serve the application, and return the exit code.
+
+    Args:
+        app: the name of the application.
+        settings: what the node has sent.
+        sock: the connection with the node.
+        descriptors: ``CLAIMS``, ``INSPECTION`` and, unless the node is old, ``PARTS``.
+        services: receives the service objects, so that the caller can release them afterwards.
+        signal_exit: postpones a ``sys.exit`` in a signal handler until the services have been left.
+    """
+    homes = Homes()  # Decides in which thread each service is created and runs.
+    read_variables = ReadVariables(settings.get("read_variables", ()))  # A node of 0.8.0 or earlier names none.
     is_executor = settings.get("is_executor", False)  # A node of 0.9.0 or earlier does not say.
 
     async def serve() -> None:
-        services.extend(await services_of_pool(app, found, settings["arguments"], homes))
-        assembly = WorkerProcessAssembly(services, settings, sock, ClaimHolder(descriptors[0]), homes)
+        claims_descriptor = descriptors[0]
+        services.extend(await services_of_pool(app, application, settings["arguments"], homes))
+        assembly = WorkerProcessAssembly(services, settings, sock, ClaimHolder(claims_descriptor), homes)
         start_default_log()
         if os.environ.get("RPCNET_WORKER_INDEX") == "0":  # One warning is enough for a pool.
-            read.warn_of_changes()
+            read_variables.warn_of_changes()
         with trio.CancelScope() as scope:
             if not is_executor:  # An executor has no service to leave, and its running task gets the exception.
                 stop = partial(trio.lowlevel.current_trio_token().run_sync_soon, scope.cancel)
@@ -137,11 +149,13 @@ def _run_application(
 
     try:
         with settings["inheritance"].applied():
-            found = import_pool(app, settings["inheritance"].script)
-        run_loop = partial(run_serving, serve, found, _early_middleware(settings), is_executor=is_executor)
-        has_middleware = settings["middleware"] or settings["client_middleware"]  # which the event loop runs
-        if wants_main_thread(found) and not (has_middleware or needs_asyncio_loop(found, ())):
-            homes.run_loop_aside(run_loop, lambda outcome: exit_without_main_thread(_code_of(outcome, sock)))
+            application = import_pool(app, settings["inheritance"].script)
+        run_loop = partial(run_serving, serve, application, _early_middleware(settings), is_executor=is_executor)
+        # A service may want the main thread for its handlers. The event loop then moves to another thread, unless the
+        # loop runs code of the application too: middleware, or asyncio services.
+        has_middleware = settings["middleware"] or settings["client_middleware"]
+        if wants_main_thread(application) and not (has_middleware or needs_asyncio_loop(application, ())):
+            homes.run_loop_aside(run_loop, lambda outcome: exit_without_main_thread(_exit_code_of(outcome, sock)))
         else:
             run_loop()
     except Exception as error:  # noqa: BLE001 - from the application
@@ -150,11 +164,13 @@ def _run_application(
     return 0
 
 
-def _code_of(outcome: Outcome[None], sock: ProcessSocket) -> int:
-    if isinstance(outcome, Error):
-        with suppress(OSError):
-            _report_failure(outcome.error, sock)
-    return int(isinstance(outcome, Error))
+def _exit_code_of(outcome: Outcome[None], sock: ProcessSocket) -> int:
+    """Return the exit code for the outcome of the event loop, and report a failure to the node."""
+    if not isinstance(outcome, Error):
+        return 0
+    with suppress(OSError):
+        _report_failure(outcome.error, sock)
+    return 1
 
 
 def _report_failure(error: BaseException, sock: ProcessSocket) -> None:
@@ -208,7 +224,8 @@ def _widen_thread_stacks() -> None:
     if sys.platform != "win32":  # pragma: no branch: for mypy
         import resource  # noqa: PLC0415 - not on Windows
 
-        if resource.getrlimit(resource.RLIMIT_STACK)[0] == resource.RLIM_INFINITY:
+        soft_limit, _ = resource.getrlimit(resource.RLIMIT_STACK)
+        if soft_limit == resource.RLIM_INFINITY:
             threading.stack_size(_WIDE_STACK_BYTES)
 
 
@@ -222,7 +239,8 @@ def _skip_breakpoint(*args: Any, **kwargs: Any) -> None:
     else:
         advice = "run without --workers" if is_rpcnet_command() else "call the function directly in your script"
         text = "breakpoint() in %s, line %d is skipped: a worker process has no terminal; %s to debug"
-        log.warning(text, *traceback.extract_stack(limit=2)[0][:2], advice)
+        caller = traceback.extract_stack(limit=2)[0]
+        log.warning(text, caller.filename, caller.lineno, advice)
 
 
 def _receive_settings(sock: ProcessSocket) -> Mapping[str, Any] | None:
@@ -234,7 +252,8 @@ def _receive_settings(sock: ProcessSocket) -> Mapping[str, Any] | None:
     while (frames := sock.receive(waits=True)) is not None:
         if frames:
             settings: dict[str, Any] = message_of(frames[0])[1]
-            settings.setdefault("version", int("prefer_zone" in settings["rpc"]))  # 0.4.0 added that setting
+            # The oldest nodes send no version. Version 1 came with 0.4.0, which also added the setting `prefer_zone`.
+            settings.setdefault("version", 1 if "prefer_zone" in settings["rpc"] else 0)
             settings["arguments"] = Hidden(settings["arguments"])
             settings["inheritance"] = _take_inheritance(settings)
             settings["node"]["security"] = Hidden(settings["node"].get("security"))
@@ -246,9 +265,12 @@ def _take_inheritance(settings: dict[str, Any]) -> Inheritance:
     """Return the state of the parent program that this process has to adopt, such as ``sys.argv``."""
     if "inheritance" in settings:
         return Inheritance.from_data(settings["inheritance"])
-    if (script := settings.pop("script", None)) is None:  # from a node of version 1 or 2
+    # A node of version 1 or 2 only sends its script, if any.
+    script = settings.pop("script", None)
+    if script is None:
         return Inheritance()
-    return Inheritance(script=Script(*script[:2]), argv=script[2])
+    path, module_name, argv = script[:3]
+    return Inheritance(script=Script(path, module_name), argv=argv)
 
 
 if __name__ == "__main__":

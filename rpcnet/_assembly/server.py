@@ -155,9 +155,11 @@ class ServerAssembly:
         find_node: Callable[[str], NodeInfo | None] = lambda _: None,
         **settings: Unpack[ServerSettings],
     ) -> None:
-        self._owner, self._given_name = owner, settings["name"]
+        self._owner = owner
+        self._given_name = settings["name"]
         self.config = config
-        self._bind, self._advertise = settings["bind"], settings["advertise"]
+        self._bind = settings["bind"]
+        self._advertise = settings["advertise"]
         check_setting("bind", self._bind, is_dialled=False)
         if self._advertise is not None:
             check_setting("advertise", self._advertise, is_dialled=True)
@@ -167,29 +169,19 @@ class ServerAssembly:
         self._services = [entry for entry in entries if not isinstance(entry, ProcessPool)]
 
         self.health = HealthState(self._draining)
-        everywhere = [HealthService(self.health), ReflectionService(lambda: self.table.definitions, self._list_code)]
+        standard = [HealthService(self.health), ReflectionService(lambda: self.table.definitions, self._list_code)]
         configure_logs(config.rpc.log_metadata)
-        self._host = host = CallHost(owner, find_node, self._draining, config.rpc, self._now)
-        served = [*self._services, *everywhere, *builtin]
-        self.table = HandlerTable(served, config.rpc, host, settings["middleware"], is_complete=not self.pools)
+        self._host = CallHost(owner, find_node, self._draining, config.rpc, self._now)
+        served = [*self._services, *standard, *builtin]
+        # The methods of a pool are only added to the table when its worker processes have started.
+        self.table = HandlerTable(served, config.rpc, self._host, settings["middleware"], is_complete=not self.pools)
         self.health.know(self.table.service_names)
-        self._processes: ProcessPools | None = None
-        if self.pools:
-            from . import pools  # noqa: PLC0415 - most programs have none
-
-            self._processes = pools.ProcessPools(
-                self.pools,
-                self.table,
-                host,
-                self.health,
-                self._on_table_complete,
-                is_ready_elsewhere=self._is_ready_elsewhere,
-            )
+        self._processes = self._create_pools()
         self._own_code: dict[int, Code] = {}
         """The version of the application's code in this process, by its digest; at most one entry."""
         self.on_reload: Callable[[], None] = self._reload_pools
         """Begins a reload that ``rpcnet reload`` has asked for. ``rpcnet run`` also reads its settings file again."""
-        self._said: Hello | None = None
+        self._cached_hello: Hello | None = None
         self.bus = Bus(config.supervision.inbox_size) if bus is None else bus
         self.supervisor = Supervisor(config.supervision, self.bus)
 
@@ -198,11 +190,28 @@ class ServerAssembly:
         self.is_command = False
         """Whether ``rpcnet run`` or ``rpcnet agent`` runs the server, instead of a program of the user."""
         self._lifetime: AbstractAsyncContextManager[None] | None = None
-        self._is_entered = self._is_assembled = self._has_started = False
+        self._is_entered = False  # `enter` has been called.
+        self._is_assembled = False  # The port is open.
+        self._has_started = False  # The tasks are running.
         self._periodic: PeriodicCalls | None = None
         self._stop_began_at: float | None = None
         self._drain_seconds: float | None = None
-        """How much of ``drain_timeout`` the calls have used; None until the stop has drained."""
+        """How much of ``drain_timeout`` the calls have used; None until the shutdown has finished its drain."""
+
+    def _create_pools(self) -> ProcessPools | None:
+        """Return the object that runs the worker processes; None if the services include no ``ProcessPool``."""
+        if not self.pools:
+            return None
+        from . import pools  # noqa: PLC0415 - most programs have none
+
+        return pools.ProcessPools(
+            self.pools,
+            self.table,
+            self._host,
+            self.health,
+            self._on_table_complete,
+            is_ready_elsewhere=self._is_ready_elsewhere,
+        )
 
     def describe(self) -> str:
         """Return the name and the address, for a repr."""
@@ -288,10 +297,10 @@ class ServerAssembly:
         await trio.lowlevel.checkpoint()
 
     def _hello(self) -> Hello:
-        """Return the first message on a new connection."""
-        if self._said is None:
-            self._said = hello_of(self.config.rpc, services=self.table.entries)
-        return self._said
+        """Return the first message on a new connection. It is built on first use, when all methods are known."""
+        if self._cached_hello is None:
+            self._cached_hello = hello_of(self.config.rpc, services=self.table.entries)
+        return self._cached_hello
 
     async def _open(self, environment: Environment, security: Security, **options: Any) -> None:
         """Bind the port, and find the address that others connect to."""
@@ -344,9 +353,11 @@ class ServerAssembly:
             self.close()
 
     async def _lifetimes(self) -> ServiceLifetimes:
-        """Return what is entered before the first call; a simulation has no processes, so it loads their services."""
-        if not is_simulated() and (code := code_of(self._services)) is not None:
-            self._own_code[code.digest], self.endpoint.calls.code = code, code.digest
+        """Return the service objects and worker processes that have to be started before the first call."""
+        code = None if is_simulated() else code_of(self._services)
+        if code is not None:
+            self._own_code[code.digest] = code
+            self.endpoint.calls.code = code.digest  # Every result carries this digest.
         if self._processes is None:
             return ServiceLifetimes(self._services, self.table)
         if is_simulated():  # A simulation cannot start processes, so the services of the pools run in the node.
@@ -379,7 +390,8 @@ class ServerAssembly:
         wall_clock = current_environment().wall_clock
         while True:
             self.health.note_certificate(is_expired=has_expired(security, trio.current_time(), wall_clock()))
-            await trio.sleep(min(max(security.expires_at - wall_clock(), _MIN_EXPIRY_INTERVAL), _MAX_EXPIRY_INTERVAL))
+            remaining = security.expires_at - wall_clock()
+            await trio.sleep(min(max(remaining, _MIN_EXPIRY_INTERVAL), _MAX_EXPIRY_INTERVAL))
 
     def _start_access_log(self) -> None:
         if self.config.rpc.access_log:
@@ -445,8 +457,11 @@ class ServerAssembly:
         return self._has_started
 
     def _exit_timeout(self) -> float:
-        whole = 0.0 if self.is_killed else self.config.drain_timeout
-        return max(whole - (self._drain_seconds or 0.0), min(whole, CLEANUP_TIMEOUT))
+        """Return the seconds that the service objects have for leaving."""
+        total = 0.0 if self.is_killed else self.config.drain_timeout
+        remaining = total - (self._drain_seconds or 0.0)
+        guaranteed = min(total, CLEANUP_TIMEOUT)
+        return max(remaining, guaranteed)
 
     async def _supervise(
         self,
@@ -475,7 +490,7 @@ class ServerAssembly:
         that is so. These methods still accept calls for a short while, so the drain also waits until ``backlogs_end``.
         """
         backlogs_end = trio.current_time() + min(_BACKLOG_TIME, self.config.drain_timeout / 2)
-        self._hand_back(())
+        self._hand_back(elsewhere=())
         with trio.move_on_after(self.config.leave_timeout):
             await self._begin_draining()
         while self.endpoint.calls.active or (self.table.awaited and trio.current_time() < backlogs_end):
@@ -483,8 +498,8 @@ class ServerAssembly:
                 await self.endpoint.calls.wait_idle()
                 if self.table.awaited:
                     await trio.sleep_until(backlogs_end)
-            others = [node for node in nodes_of(self.bus) if node.name != self.name and node.is_usable]
-            self._hand_back(sorted({service for node in others for service in node.services}))
+            other_nodes = [node for node in nodes_of(self.bus) if node.name != self.name and node.is_usable]
+            self._hand_back(elsewhere=sorted({service for node in other_nodes for service in node.services}))
         self.table.awaited.clear()
         await self.endpoint.wait_answered(self.config.leave_timeout)
         await trio.lowlevel.checkpoint()
@@ -497,10 +512,11 @@ class ServerAssembly:
         """
         # A drain that the application has requested without a shutdown has no end.
         began_at = math.inf if self._stop_began_at is None else self._stop_began_at
-        seconds = began_at + self.config.drain_timeout - trio.current_time()
-        self.table.hand_back(self.name, elsewhere, seconds)
-        for process in () if self._processes is None else self._processes.processes():
-            process.hand_back(elsewhere, seconds)
+        seconds_left = began_at + self.config.drain_timeout - trio.current_time()
+        self.table.hand_back(self.name, elsewhere, seconds_left)
+        if self._processes is not None:
+            for process in self._processes.processes():
+                process.hand_back(elsewhere, seconds_left)
 
     async def _begin_draining(self) -> None:
         """Reject new calls, and notify the callers. A checkpoint."""
@@ -519,8 +535,9 @@ class ServerAssembly:
             began_at = self.begin_stop()
             with trio.move_on_at(began_at + self.config.drain_timeout):
                 await self.drain()
-            if self.endpoint.calls.active:  # so that callers learn which calls never ran
-                self._hand_back(None)
+            if self.endpoint.calls.active:
+                # Time is up. Refuse the calls that still wait, so that their callers learn that they never ran.
+                self._hand_back(elsewhere=None)
                 await trio.sleep(min(_REFUSAL_TIME, self.config.drain_timeout))
             self._drain_seconds = trio.current_time() - began_at
 
@@ -547,7 +564,8 @@ class ServerAssembly:
 
     async def list_calls(self, *, older_than: float, limit: int, stacks: bool) -> CallListing:
         """Return the oldest running and waiting calls. A checkpoint."""
-        queued, processes = self.endpoint.calls.waiting, [] if self._processes is None else self._processes.processes()
+        queued = self.endpoint.calls.waiting
+        processes = [] if self._processes is None else self._processes.processes()
         return await list_calls(self.table, queued, processes, older_than=older_than, limit=limit, stacks=stacks)
 
     def counters(self) -> dict[str, Any]:

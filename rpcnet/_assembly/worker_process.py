@@ -126,10 +126,14 @@ class ParentNode:
         return self.client._host  # noqa: SLF001 - a client and its node are one component
 
     def __getattr__(self, name: str) -> Any:
-        if name in _OF_THE_CLIENT and "client" in vars(self):
+        """Delegate some attributes to the client. For any other, raise an error that lists what is available."""
+        has_client = "client" in vars(self)
+        if has_client and name in _OF_THE_CLIENT:
             return getattr(self.client, name)
-        offered = ", ".join([*vars(self), *(("tags", *_OF_THE_CLIENT) if "client" in vars(self) else ())])
-        raise AttributeError(f"in a worker process, the node has no {name!r}, only {offered}")
+        available = list(vars(self))
+        if has_client:
+            available += ["tags", *_OF_THE_CLIENT]
+        raise AttributeError(f"in a worker process, the node has no {name!r}, only {', '.join(available)}")
 
 
 class _ForwardedCall(ServerCall):
@@ -187,9 +191,11 @@ class WorkerProcessAssembly:
         self._name = settings["name"]
         self._node_compares_seeds = settings["version"] >= _COMPARES_SEEDS_SINCE
         self._exit_timeout: float = settings["drain_timeout"]
-        self._config = config = RpcConfig(**settings["rpc"])
+        config = RpcConfig(**settings["rpc"])
+        self._config = config
         self._client_middleware = homes.in_main_thread(lambda: import_middleware(settings["client_middleware"]))
-        self._draining, self._node_runs = trio.Event(), trio.Event()
+        self._draining = trio.Event()
+        self._node_runs = trio.Event()
         self._health = HealthState(lambda: self._draining)
         self._node = ParentNode(self._health)
         self._about_node: Mapping[str, Any] = settings["node"]
@@ -197,7 +203,8 @@ class WorkerProcessAssembly:
         """Filled in place when the node runs, because the client already holds this list."""
 
         now = trio.lowlevel.current_clock().current_time
-        self._host = host = _ProcessCallHost(self._node, lambda _: None, lambda: self._draining, config, now)
+        host = _ProcessCallHost(self._node, lambda _: None, lambda: self._draining, config, now)
+        self._host = host
         middleware = homes.in_main_thread(lambda: import_middleware(settings["middleware"]))
         validator_home = home_of_validators(services, homes.home_of)
         self._table = HandlerTable(
@@ -207,8 +214,10 @@ class WorkerProcessAssembly:
 
         # After too many calls, or with too much memory, the process asks the node to replace it.
         wear = Wear(settings["max_calls"], settings["max_memory_bytes"], lambda *why: sock.tell(Message.WORN_OUT, why))
-        self._server = ProcessServer(sock, claims, self._table, config, self._take, wear=wear)
-        self._metrics, self._metrics_wanted = AppMetrics(self._client_middleware), trio.Semaphore(0)
+        self._server = ProcessServer(sock, claims, self._table, config, self._handle_message, wear=wear)
+        self._metrics = AppMetrics(self._client_middleware)
+        self._metrics_wanted = trio.Semaphore(0)
+        """Counts the node's requests for metrics that have not been answered."""
         self._describer = JsonDescriber(self._table.definitions, sock)
         self._serving = trio.CancelScope()
         """Cancelling this scope stops the process."""
@@ -223,8 +232,9 @@ class WorkerProcessAssembly:
         """
         self._health.thread = enter_run()
         logged_as.set(self._name)
-        app_context.set(of_app := AppContext(takes_all=True))
-        of_app.note()
+        inherited_context = AppContext(takes_all=True)
+        app_context.set(inherited_context)
+        inherited_context.note()
         own_node.set(self._node)
         lifetimes = ServiceLifetimes(self._services, self._table)
         entered = lifetimes.entered(self._on_crash, lambda: self._exit_timeout, trio.sleep_forever)
@@ -240,7 +250,8 @@ class WorkerProcessAssembly:
                 nursery.start_soon(self._describer.run)
                 nursery.start_soon(self._send_metrics_on_request)
                 with self._serving:
-                    await self._server.run(inspection, parts, dict if client is None else self._count_client)
+                    count_calls = dict if client is None else self._count_client  # Without a client: no counters.
+                    await self._server.run(inspection, parts, count_calls)
                 nursery.cancel_scope.cancel()
             await self._send_metrics()
         if self._crash is not None:
@@ -259,7 +270,8 @@ class WorkerProcessAssembly:
         self._crash = error
         self._serving.cancel()
 
-    def _take(self, message: Message, argument: Any) -> None:
+    def _handle_message(self, message: Message, argument: Any) -> None:
+        """Handle a message of the node that is not part of a call."""
         if message is Message.NODE_RUNS:
             self._services_of_node += argument.get("services", ())
             self._node_runs.set()
@@ -268,15 +280,25 @@ class WorkerProcessAssembly:
         elif message is Message.DESCRIBE_JSON:
             self._describer.take(*argument)
         elif message is Message.DRAIN:
-            self._draining.set()
-            if argument:  # a process that is only replaced finishes its calls
-                # An older node does not say how much time is left, and with socket version 1 only says True.
-                elsewhere, *seconds = (None,) if argument is True else tuple(argument)
-                self._table.hand_back(self._name, elsewhere, min(seconds, default=math.inf))
+            self._drain(argument)
         elif message is Message.METRICS:
             self._metrics_wanted.release()
-        else:
+        else:  # Message.STOP
             self._serving.cancel()
+
+    def _drain(self, argument: Any) -> None:
+        """Begin to drain. If the whole node drains, also refuse the waiting calls that should go to other nodes."""
+        self._draining.set()
+        if not argument:
+            return  # This process is only being replaced, so it finishes all of its calls.
+        # The argument has the services of other nodes, and the seconds that are left. An older node omits the seconds,
+        # and with socket version 1 it only says True.
+        if argument is True:
+            elsewhere = None
+            seconds = []
+        else:
+            elsewhere, *seconds = argument
+        self._table.hand_back(self._name, elsewhere, min(seconds, default=math.inf))
 
     async def _send_metrics_on_request(self) -> None:
         while True:
@@ -285,7 +307,8 @@ class WorkerProcessAssembly:
 
     async def _send_metrics(self) -> None:
         collected = await self._metrics.collect()
-        self._socket.tell(Message.METRICS, collected and [Family.of(metric) for metric in collected])
+        families = collected and [Family.of(metric) for metric in collected]  # None stays None.
+        self._socket.tell(Message.METRICS, families)
 
     @asynccontextmanager
     async def _open_client(self) -> AsyncGenerator[ClientAssembly | None, None]:
@@ -295,8 +318,9 @@ class WorkerProcessAssembly:
         """
         about = self._about_node
         node = self._node
-        node.name, node.address = self._name, about["address"]
-        if about["security"].reveal() is None:  # a server, which makes no calls
+        node.name = self._name
+        node.address = about["address"]
+        if about["security"].reveal() is None:  # A standalone server sends no credentials, because it makes no calls.
             yield None
             return
         node.id = about["id"]
@@ -316,7 +340,11 @@ class WorkerProcessAssembly:
             yield assembly
 
     async def _join_node(self, client: ClientAssembly | None) -> None:
-        await (self._node_runs.wait() if client is None else client.wait_following())
+        """Wait until the node runs and the client knows the cluster, and then report that this process is ready."""
+        if client is None:
+            await self._node_runs.wait()
+        else:
+            await client.wait_following()
         await self._report_readiness()
 
     async def _report_readiness(self) -> None:

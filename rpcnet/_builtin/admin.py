@@ -56,7 +56,7 @@ from .event_forms import as_data, as_line, plain
 from .followers import Followers
 from .keys import KeyReport
 
-_MOST_CALLS = 100
+_MAX_RTT_CALLS = 100
 _KEY_BYTES = 32
 _CODE_TIMEOUT = 2.0
 """Seconds that the other nodes have to report the digests of their code."""
@@ -94,8 +94,8 @@ def may_change(name: str, address: str, *, admins: Collection[str] | None, bound
     """
     if admins is not None:
         return any(fnmatch.fnmatchcase(name, pattern) for pattern in admins)
-    host = parse_address(address)[0]
-    return is_loopback(host) or host == parse_address(bound)[0]
+    caller_host, _ = parse_address(address)
+    return is_loopback(caller_host) or caller_host == parse_address(bound)[0]
 
 
 class AdminService(Admin):
@@ -117,7 +117,8 @@ class AdminService(Admin):
     @rpc(idempotent=True)
     async def info(self) -> NodeReport:
         node = current_call().node
-        local, statistics = node.membership.local, node.statistics()
+        local = node.membership.local
+        statistics = node.statistics()
         return NodeReport(
             name=node.name,
             id=node.id,
@@ -136,7 +137,7 @@ class AdminService(Admin):
 
     @rpc(idempotent=True)
     async def members(self, where: str = "") -> AsyncIterator[MemberReport]:
-        with _refusals():
+        with _errors_as_statuses():
             selector = Selector.parse(where)
         own_load = self._active_calls()
         for node in current_call().node.registry.nodes():
@@ -187,11 +188,10 @@ class AdminService(Admin):
         # The stream begins with a NodeJoined for each known member, the oldest first. These members may have joined
         # long ago, so their events get the time at which they entered their state.
         known = sorted(registry.nodes(), key=lambda node: since.get(node.id, now))
-        earlier = {node.id: since.get(node.id, now) for node in known if node.is_usable}
+        joined_at = {node.id: since.get(node.id, now) for node in known if node.is_usable}
         with self._followers.follow((ClusterEvent,), known) as events:
             async for event in events:
-                # The stream begins with a NodeJoined for each member, which may have joined long ago.
-                at = earlier.pop(event.node.id, event.at) if isinstance(event, NodeJoined) else event.at
+                at = joined_at.pop(event.node.id, event.at) if isinstance(event, NodeJoined) else event.at
                 age = trio.current_time() - at
                 yield EventReport(type(event).__name__, age, as_line(event), as_data(event))
 
@@ -199,9 +199,8 @@ class AdminService(Admin):
     async def served(self) -> dict[str, MethodReport]:
         node = current_call().node
         node.measure_calls()
-        return {
-            name: _counted(calls) for name, calls in node.statistics().served.items() if not name.startswith(_BUILTIN)
-        }
+        served = node.statistics().served
+        return {name: _method_report(calls) for name, calls in served.items() if not name.startswith(_BUILTIN)}
 
     @rpc(idempotent=True)
     async def calls(self, older_than: float = 0.0, limit: int = 100, stacks: bool = False) -> CallListing:  # noqa: FBT001, FBT002
@@ -221,20 +220,20 @@ class AdminService(Admin):
 
     @rpc(idempotent=True)
     async def rtt(self, node: str, count: int = 3) -> RttReport:
-        if not 1 <= count <= _MOST_CALLS:
-            raise InvalidArgument(f"count = {count}: must be from 1 to {_MOST_CALLS}")
+        if not 1 <= count <= _MAX_RTT_CALLS:
+            raise InvalidArgument(f"count = {count}: must be from 1 to {_MAX_RTT_CALLS}")
         here = current_call().node
-        found = here.registry.get(node)
-        if found is None:
+        target = here.registry.get(node)
+        if target is None:
             raise NotFound(f"no node {node!r} is known")
-        health = here.stub(Health, node=found.id)
-        await health.check()  # opens the connection
+        health = here.stub(Health, node=target.id)
+        await health.check()  # This first call opens the connection, and is not measured.
         measured: list[float] = []
         for _ in range(count):
             begun = trio.current_time()
             await health.check()
             measured.append(trio.current_time() - begun)
-        return RttReport(found.name, here.membership.rtt(found.id), measured)
+        return RttReport(target.name, here.membership.rtt(target.id), measured)
 
     @rpc(idempotent=True)
     async def keys(self) -> KeyRings:
@@ -242,24 +241,24 @@ class AdminService(Admin):
 
     @rpc(idempotent=True)
     async def code_digests(self, where: str = "") -> dict[str, list[str]]:
-        with _refusals():
+        with _errors_as_statuses():
             selector = Selector.parse(where)
         here = current_call().node
-        found = dict[str, list[str]]()
-        alive = (node for node in here.registry.nodes() if node.state is NodeState.ALIVE and node.services)
-        waiting = [node.id for node in alive if selector.matches(node.tags)]
+        digests: dict[str, list[str]] = {}
+        workers = (node for node in here.registry.nodes() if node.state is NodeState.ALIVE and node.services)
+        waiting = [node.id for node in workers if selector.matches(node.tags)]
 
         async def ask_some() -> None:
             while waiting:
                 with suppress(RpcNetError):  # For example, an older node lacks the method.
                     node_id = waiting.pop()
-                    found[node_id] = await here.stub(Reflection, node=node_id).code_digests()
+                    digests[node_id] = await here.stub(Reflection, node=node_id).code_digests()
 
         with trio.move_on_after(_CODE_TIMEOUT):
             async with trio.open_nursery() as nursery:
-                for _ in waiting[:_MAX_ASKED]:
+                for _ in range(min(len(waiting), _MAX_ASKED)):
                     nursery.start_soon(ask_some)
-        return found
+        return digests
 
     # --- changing
 
@@ -335,7 +334,8 @@ class AdminService(Admin):
     def _permitted(self, *, even_if_left: bool = False) -> Iterator[None]:
         """Surround a change: reject callers that may not make it, and convert the node's errors to statuses."""
         call = current_call()
-        peer, admins = call.peer, call.node.config.admins
+        peer = call.peer
+        admins = call.node.config.admins
         if not may_change(peer.name, peer.address, admins=admins, bound=_own_address(self._endpoint().address)):
             rule = "callers on the node's own machine" if admins is None else "the names in NodeConfig.admins"
             raise PermissionDenied(f"{call.method} is for {rule}, not for {peer.name} at {peer.address}")
@@ -344,7 +344,7 @@ class AdminService(Admin):
             raise PermissionDenied(f"{call.method} is not for clients of a relay, unless NodeConfig.admins has them")
         if call.node.membership.local.state is NodeState.LEFT and not even_if_left:
             raise FailedPrecondition("the node has left its cluster; start a new one to rejoin")
-        with _refusals():
+        with _errors_as_statuses():
             yield
 
 
@@ -356,7 +356,8 @@ def _own_address(bound: str) -> str:
 
 
 @contextmanager
-def _refusals() -> Iterator[None]:
+def _errors_as_statuses() -> Iterator[None]:
+    """Convert the errors of a node's methods to status errors. Otherwise the caller would only get ``Internal``."""
     try:
         yield
     except ConfigError as error:
@@ -367,7 +368,7 @@ def _refusals() -> Iterator[None]:
         raise FailedPrecondition(str(error)) from None
 
 
-def _counted(calls: MethodCalls) -> MethodReport:
+def _method_report(calls: MethodCalls) -> MethodReport:
     statuses = {int(status): count for status, count in calls.statuses.items()}
     # In the report, `durations` ends with one bucket for all long calls, and `longer` has the details of that bucket.
     short = calls.durations[: len(SHORT_DURATIONS)]

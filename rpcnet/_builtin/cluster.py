@@ -86,19 +86,21 @@ class ClusterService(Cluster):
             return
         # The subscription starts before the state is read, so that no change is missed in between.
         with self._followers.follow((ClusterEvent, LoadReported)) as events:
-            for piece in self._everything():
+            for piece in self._complete_state():
                 yield piece
             async for event in events:
-                for news in self._news_of(event):
-                    yield news
+                for report in self._reports_of(event):
+                    yield report
 
-    def _everything(self) -> list[ClusterReport]:
+    def _complete_state(self) -> list[ClusterReport]:
+        """Return all members and their loads, split into several reports."""
         return full_report(self._nodes()) + load_reports(self._loads(), trio.current_time())
 
-    def _news_of(self, event: ClusterEvent) -> list[ClusterReport]:
+    def _reports_of(self, event: ClusterEvent) -> list[ClusterReport]:
+        """Return the reports that tell a follower about an event; none for an event that it does not need."""
         match event:
             case EventsDropped():
-                return self._everything()
+                return self._complete_state()
             case LoadReported():
                 return [ClusterReport(ReportKind.CHANGE, [], loads=[LoadEntry.of(event)])]
             case NodeReaped(node=node):

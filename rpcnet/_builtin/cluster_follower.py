@@ -184,16 +184,20 @@ class ClusterFollower(ClientPorts):
 
     @enable_ki_protection
     async def _report_demand(self) -> None:
-        """Report while any call waits, because the worker that counts it may go away."""
-        told: dict[str, int] = {}
+        """Report the waiting calls that no worker counts, at intervals.
+
+        The task runs while any call waits, even a call that a worker counts, because that worker may go away.
+        """
+        demand: dict[str, int] = {}
         while self._is_reporting:
             await trio.sleep(REPORT_INTERVAL)
-            before = told
-            told = self.demand.total(trio.current_time())
-            if self._node is not None and (told or before):
-                with trio.move_on_after(2 * REPORT_INTERVAL), suppress(RpcNetError):  # an older node lacks the method
-                    await self._node.report_demand(told)
-            self._is_reporting = bool(told) or self.demand.has_waiting_calls
+            previous_demand = demand
+            demand = self.demand.total(trio.current_time())
+            # An empty report is only sent to withdraw the previous report.
+            if self._node is not None and (demand or previous_demand):
+                with trio.move_on_after(2 * REPORT_INTERVAL), suppress(RpcNetError):  # An older node lacks the method.
+                    await self._node.report_demand(demand)
+            self._is_reporting = bool(demand) or self.demand.has_waiting_calls
 
     # --- following
 
@@ -202,12 +206,12 @@ class ClusterFollower(ClientPorts):
         """Run one round after another, until cancelled. This is the main loop."""
         if self.begins_after is not None:
             await self.begins_after.wait()
-        new: list[Route] = []
+        new_seeds: list[Route] = []
         while True:
-            seeds = {seed.address for seed in self.seeds}
-            has_followed = await self._round(self._routes(first=new))
-            new = []
-            if not self._has_result.is_set():
+            old_addresses = {seed.address for seed in self.seeds}
+            has_followed = await self._round(self._routes(first=new_seeds))
+            new_seeds = []
+            if not self._has_result.is_set():  # The very first round has failed.
                 self._has_result.set()
                 if self.keeps_trying is None:
                     return
@@ -218,7 +222,7 @@ class ClusterFollower(ClientPorts):
             else:
                 self._rounds.failed(_ROUNDS, _NONE_FOLLOWED, now)
                 await self._pause(self._rounds.pause(_ROUNDS, now))
-                new = [seed for seed in self.seeds if seed.address not in seeds]
+                new_seeds = [seed for seed in self.seeds if seed.address not in old_addresses]
 
     def _settle_on_one_port(self, addresses: Sequence[str]) -> None:
         """Choose between the IPv4 and the IPv6 port, although no node has answered.
@@ -243,17 +247,17 @@ class ClusterFollower(ClientPorts):
         return [*larger_side, *first, *known, *[seed for seed in self.seeds if seed not in first]]
 
     async def _round(self, routes: Sequence[Route]) -> bool:
-        """Follow the first available node until that ends; return whether there was one."""
-        left = list(routes)
-        while left:
-            winner, failures = await first_to_answer(left)
+        """Follow the first node that answers, for as long as possible. Return whether any node could be followed."""
+        untried = list(routes)
+        while untried:
+            winner, failures = await first_to_answer(untried)
             for route, error in failures.items():
                 self._log_failure(route, str(error))
             if winner is None:
                 return False
             if await self._follow(winner):
                 return True
-            left = [route for route in left if route is not winner and route not in failures]
+            untried = [route for route in untried if route is not winner and route not in failures]
         return False
 
     async def _follow(self, route: Route) -> bool:
@@ -262,7 +266,8 @@ class ClusterFollower(ClientPorts):
         async with trio.open_nursery() as nursery:
 
             @enable_ki_protection
-            async def limit() -> None:
+            async def stop_if_unsuitable() -> None:
+                """End the following if the node sends no state in time, or turns out to be in a minority."""
                 with trio.move_on_after(self.config.connect_timeout):
                     await has_state.wait()
                 if has_state.is_set():
@@ -272,7 +277,7 @@ class ClusterFollower(ClientPorts):
                     self._log_failure(route, f"sent no state within {self.config.connect_timeout:g} s")
                 nursery.cancel_scope.cancel()
 
-            nursery.start_soon(limit)
+            nursery.start_soon(stop_if_unsuitable)
             try:
                 await self._listen(route, has_state)
                 self._log_failure(route, "is draining, and accepts no followers", is_usual=True)
@@ -293,7 +298,7 @@ class ClusterFollower(ClientPorts):
                 pause = 0.0
                 await self._has_lost_node.wait()
                 continue
-            pause = min(2 * pause or _FIRST_DOUBT, _LONGEST_DOUBT)
+            pause = min(2 * pause, _LONGEST_DOUBT) if pause else _FIRST_DOUBT
             with trio.move_on_after(self.config.connect_timeout) as scope:
                 async with trio.open_nursery() as nursery:
                     for node in self.rng.sample(lost, min(len(lost), _LOST_ASKED)):
@@ -326,11 +331,11 @@ class ClusterFollower(ClientPorts):
                 self._apply(report, route.name or route.address)
                 if report.kind is ReportKind.LAST_PIECE:  # The complete state arrives in several pieces.
                     self._node = stub
-                    self._begin(route)
+                    self._note_following(route)
                     has_state.set()
 
-    def _begin(self, route: Route) -> None:
-        """Record which node is followed."""
+    def _note_following(self, route: Route) -> None:
+        """Record that a node has sent its complete state. The first such node decides which port the client keeps."""
         self._begun_at = trio.current_time()
         if not self._has_begun:
             self._has_begun = True
@@ -348,10 +353,12 @@ class ClusterFollower(ClientPorts):
         level = logging.DEBUG if is_usual or is_worker_process or self._is_closing else logging.INFO
         log.log(level, "the cluster is not followed through %s: %s", route.name or route.address, answer)
 
-    def _apply(self, news: ClusterReport, source: str) -> None:
-        events = self._followed.take(news, source, trio.current_time())
+    def _apply(self, report: ClusterReport, source: str) -> None:
+        """Apply one report of the followed node: post the new snapshot, and then publish the resulting events."""
+        events = self._followed.take(report, source, trio.current_time())
         self.bus.post(self._followed.snapshot())
-        loads = None if news.kind is ReportKind.LAST_PIECE else self.bus.latest(ReportedLoads)
+        # A complete state discards the known loads. The node sends its current loads next.
+        loads = None if report.kind is ReportKind.LAST_PIECE else self.bus.latest(ReportedLoads)
         for event in events:
             loads = (loads or NO_REPORTS).after(event)
             self.hub.publish(event)

@@ -48,10 +48,11 @@ _MOST_NAMES = 8
 def as_line(event: ClusterEvent) -> str:
     """Return a one-line description of an event."""
     about = f" {event.node.name}" if isinstance(event, (NodeEvent, LinkDegraded, NameConflictDetected)) else ""
-    return f"{type(event).__name__}{about}{_rest(event)}"
+    return f"{type(event).__name__}{about}{_details(event)}"
 
 
-def _rest(event: ClusterEvent) -> str:
+def _details(event: ClusterEvent) -> str:
+    """Return the part of an event's line that follows its class and its node."""
     match event:
         case NodeFailed() | LinkDegraded():
             return f": {event.reason}"
@@ -72,17 +73,19 @@ def _rest(event: ClusterEvent) -> str:
         case PartitionHealed():
             return f": back are {_names(event.merged)}"
         case _:
-            return _of_this_node(event)
+            return _local_details(event)
 
 
-def _of_this_node(event: ClusterEvent) -> str:
+def _local_details(event: ClusterEvent) -> str:
+    """Return the details of an event that is about the reporting node itself."""
     match event:
         case WritableChanged():
             return f": {'writable' if event.writable else 'not writable'}"
         case SelfIsolated():
             return f": {len(event.failed)} nodes do not answer"
         case LocalDegraded():
-            return f": stops for {event.stall:g} s{f' in {event.handler}' if event.handler else ''}"
+            culprit = f" in {event.handler}" if event.handler else ""
+            return f": stops for {event.stall:g} s{culprit}"
         case EventsDropped():
             return f" {event.count}"
         case _:
@@ -96,17 +99,18 @@ def _names(nodes: Iterable[NodeInfo]) -> str:
 
 
 def _difference(old: NodeInfo, new: NodeInfo) -> str:
-    changed: list[tuple[str, object, object]] = [
+    """Describe what has changed about a node, as in ``tag zone 'eu' -> 'us'``."""
+    compared: list[tuple[str, object, object]] = [
         ("address", old.address, new.address),
         ("services", list(old.services), list(new.services)),
     ]
-    changed += [(f"tag {key}", old.tags.get(key), new.tags.get(key)) for key in sorted({*old.tags, *new.tags})]
-    changed += [
+    compared += [(f"tag {key}", old.tags.get(key), new.tags.get(key)) for key in sorted({*old.tags, *new.tags})]
+    compared += [
         ("seconds that its loop stalls", old.stall, new.stall),
         ("halted by a partition", old.is_halted, new.is_halted),
         ("halted because others are", old.is_following, new.is_following),
     ]
-    different = (f"{what} {was!r} -> {now!r}" for what, was, now in changed if was != now)
+    different = (f"{what} {was!r} -> {now!r}" for what, was, now in compared if was != now)
     return ", ".join(different) or "the same address, services and tags as before"
 
 

@@ -55,19 +55,19 @@ class HealthState:
         if service not in self._ready:
             raise ConfigError(f"health: there is no service {service!r} here")
         self._ready[service] = ready
-        self._note()
+        self._notify()
 
     def set_live(self, live: bool) -> None:  # noqa: FBT001 - as above
         """Set whether the process works at all; if not, an orchestrator that checks this should restart it."""
         self._check_thread()
         self._is_live = live
-        self._note()
+        self._notify()
 
     def note_certificate(self, *, is_expired: bool) -> None:
         """Record whether the node's certificate has expired. If so, the node is not ready, whatever else is set."""
         if is_expired != self._is_expired:
             self._is_expired = is_expired
-            self._note()
+            self._notify()
 
     @property
     def _is_node_ready(self) -> bool:
@@ -113,18 +113,19 @@ class HealthState:
         """Wait until the health changes or the node drains. A checkpoint."""
         async with trio.open_nursery() as nursery:
             for event in (self._changed, self._draining()):
-                nursery.start_soon(_wait, event, nursery.cancel_scope)
+                nursery.start_soon(_cancel_when_set, event, nursery.cancel_scope)
 
     def _check_thread(self) -> None:
         if self.thread is not None:
             check_thread(self.thread)
 
-    def _note(self) -> None:
+    def _notify(self) -> None:
+        """Wake all tasks that wait for a change."""
         self._changed.set()
         self._changed = trio.Event()
 
 
-async def _wait(event: trio.Event, scope: trio.CancelScope) -> None:
+async def _cancel_when_set(event: trio.Event, scope: trio.CancelScope) -> None:
     await event.wait()
     scope.cancel()
 

@@ -123,8 +123,9 @@ class KeyReport:
 
     def _count(self, key_id: int, fingerprint: str) -> KeyUse:
         rings = [[key.fingerprint for key in node.keys] for node in self.nodes.values()]
-        use = sum(ring[:1] == [fingerprint] for ring in rings)
-        return KeyUse(key_id, fingerprint, sum(fingerprint in ring for ring in rings), use)
+        have = sum(fingerprint in ring for ring in rings)
+        use = sum(ring[:1] == [fingerprint] for ring in rings)  # The first key of a ring is the key in use.
+        return KeyUse(key_id, fingerprint, have, use)
 
     @property
     def errors(self) -> Mapping[str, RpcNetError]:
@@ -176,14 +177,14 @@ class ClusterKeys:
 
     def __init__(self, host: Callable[[], KeyHost]) -> None:
         self._make_host = host
-        self._made: KeyHost | None = None
+        self._cached_host: KeyHost | None = None
         self._changing = trio.Lock()
 
     @property
     def _host(self) -> KeyHost:
-        if self._made is None:
-            self._made = self._make_host()
-        return self._made
+        if self._cached_host is None:
+            self._cached_host = self._make_host()
+        return self._cached_host
 
     async def list(self, *, timeout: float | None = None) -> KeyReport:  # noqa: ASYNC109 - late ones are in the report
         """Ask every live node for its keys. A checkpoint.
@@ -197,7 +198,7 @@ class ClusterKeys:
             RuntimeError: the node does not run.
         """
         seconds = self._timeout(timeout)
-        return await self._ask_all(trio.current_time() + seconds, is_given=False)
+        return await self._ask_all(trio.current_time() + seconds, compares_rings=False)
 
     async def install(
         self,
@@ -246,10 +247,10 @@ class ClusterKeys:
 
         def check(before: KeyReport) -> None:
             key = self._key(key_id)
-            lack = [name for name, node in before.nodes.items() if key is None or not node.has(key)]
-            if lack and not force:
+            lacking = [name for name, node in before.nodes.items() if key is None or not node.has(key)]
+            if lacking and not force:
                 raise FailedPrecondition(
-                    f"the key with the id {key_id} is not used: {_listed(lack)} did not report that they have it; "
+                    f"the key with the id {key_id} is not used: {_listed(lacking)} did not report that they have it; "
                     "install it again, or use force=True"
                 )
 
@@ -277,10 +278,10 @@ class ClusterKeys:
 
         def check(before: KeyReport) -> None:
             in_use = self._host.exchange.ring_sync.listing().keys[0]
-            late = [name for name, node in before.nodes.items() if node.keys[:1] != (in_use,)]
-            if late and not force:
+            behind = [name for name, node in before.nodes.items() if node.keys[:1] != (in_use,)]
+            if behind and not force:
                 raise FailedPrecondition(
-                    f"the key with the id {key_id} is not removed: {_listed(late)} did not report that they use "
+                    f"the key with the id {key_id} is not removed: {_listed(behind)} did not report that they use "
                     f"another one; use {in_use.key_id} again, or use force=True"
                 )
 
@@ -315,8 +316,10 @@ class ClusterKeys:
                 if check is not None:
                     check(before)
                 ring_sync.change(ring)
-                report = await self._ask_all(deadline, is_given=True, last=before.errors)
-                if step(ring_sync.ring) is ring_sync.ring:
+                report = await self._ask_all(deadline, compares_rings=True, last=before.errors)
+                # The comparisons may have replaced this node's ring with the ring of another operator.
+                has_survived = step(ring_sync.ring) is ring_sync.ring
+                if has_survived:
                     return report
                 await trio.sleep(_PAUSE * (attempt + host.rng.random()))
         raise Aborted(f"other nodes keep changing the keys; gave up after {_MAX_ATTEMPTS} attempts")
@@ -326,7 +329,8 @@ class ClusterKeys:
         ring_sync = self._host.exchange.ring_sync
         for _ in range(_MAX_PASSES):
             version = ring_sync.version
-            report = await self._ask_all(deadline, is_given=True)
+            report = await self._ask_all(deadline, compares_rings=True)
+            # If this node has learnt a newer ring, the nodes that it asked before that still lack it.
             if ring_sync.version == version:
                 break
         return report
@@ -346,8 +350,8 @@ class ClusterKeys:
             raise ConfigError(f"timeout = {timeout!r}: must be a number above 0")
         return timeout
 
-    async def _ask_all(self, deadline: float, *, is_given: bool, last: Collection[str] = ()) -> KeyReport:
-        """Ask every live node, including those that join in the meantime.
+    async def _ask_all(self, deadline: float, *, compares_rings: bool, last: Collection[str] = ()) -> KeyReport:
+        """Ask every live node for its keys, including nodes that join in the meantime.
 
         Args:
             deadline: when to stop waiting for answers.
@@ -357,47 +361,50 @@ class ClusterKeys:
         host = self._host
         host.exchange.look()  # Reload the key file, if it has changed.
         answers: dict[str, NodeKeys] = {}
-        late = NodeKeys(error=DeadlineExceeded("the node did not answer in time"))
+        no_answer = NodeKeys(error=DeadlineExceeded("the node did not answer in time"))
         with trio.move_on_at(deadline):
-            while others := [node for node in host.nodes() if self._is_to_be_asked(node, answers)]:
-                answers.update((node.name, late) for node in others)
-                others.sort(key=lambda node: node.name in last)
-                await self._ask_each(others, answers, is_given=is_given)
+            while unasked := [node for node in host.nodes() if self._is_to_be_asked(node, answers)]:
+                # Each node keeps this placeholder unless it answers before the deadline.
+                answers.update((node.name, no_answer) for node in unasked)
+                unasked.sort(key=lambda node: node.name in last)
+                await self._ask_each(unasked, answers, compares_rings=compares_rings)
         await trio.lowlevel.checkpoint()
-        return KeyReport({host.name: _answer(host.exchange.ring_sync.listing()), **answers})
+        return KeyReport({host.name: _node_keys(host.exchange.ring_sync.listing()), **answers})
 
     def _is_to_be_asked(self, node: NodeInfo, asked: Collection[str]) -> bool:
         return node.is_usable and node.name != self._host.name and node.name not in asked
 
-    async def _ask_each(self, nodes: Sequence[NodeInfo], answers: dict[str, NodeKeys], *, is_given: bool) -> None:
-        waiting = iter(nodes)
+    async def _ask_each(self, nodes: Sequence[NodeInfo], answers: dict[str, NodeKeys], *, compares_rings: bool) -> None:
+        """Ask some nodes, at most ``_AT_ONCE`` concurrently, and store their keys in ``answers``."""
+        waiting = iter(nodes)  # All tasks take their nodes from this one iterator.
 
         async def ask_some() -> None:
             for node in waiting:
-                answers[node.name] = await self._ask(node, is_given=is_given)
+                answers[node.name] = await self._ask(node, compares_rings=compares_rings)
 
         async with trio.open_nursery() as nursery:
             for _ in range(min(_AT_ONCE, len(nodes))):
                 nursery.start_soon(ask_some)
 
-    async def _ask(self, node: NodeInfo, *, is_given: bool) -> NodeKeys:
+    async def _ask(self, node: NodeInfo, *, compares_rings: bool) -> NodeKeys:
+        """Return the keys of one node. An error is part of the result, and is not raised."""
         host = self._host
         error = None
         try:
             with trio.fail_after(_NODE_TIMEOUT):
-                if is_given:
+                if compares_rings:
                     try:
                         await host.exchange.compare(await host.endpoint.connect(node.address, node.name))
                     except SecurityError as rejection:
-                        error = rejection
-                return _answer(await host.stub(node).list(), error)
+                        error = rejection  # The ring was not accepted, but the node can still list its keys.
+                return _node_keys(await host.stub(node).list(), error)
         except RpcNetError as failure:
             return NodeKeys(error=failure)
         except trio.TooSlowError:
             return NodeKeys(error=DeadlineExceeded(f"no answer within {_NODE_TIMEOUT} s"))
 
 
-def _answer(listing: KeyListing, error: RpcNetError | None = None) -> NodeKeys:
+def _node_keys(listing: KeyListing, error: RpcNetError | None = None) -> NodeKeys:
     return NodeKeys(tuple(listing.keys), listing.changes, error)
 
 

@@ -56,15 +56,22 @@ class ReflectionService(Reflection):
 
     @rpc(idempotent=True)
     async def describe(self, name: str) -> dict[str, Any]:
-        service_name, _, method = (name, "", None) if name in self._definitions else name.rpartition(".")
+        # The name is "service" or "service.method". But the names of built-in services contain a dot too.
+        service_name = name
+        method = None
+        if name not in self._definitions:
+            service_name, _, method = name.rpartition(".")
         definition = self._definitions.get(service_name)
         if definition is None or (method is not None and method not in definition.methods):
             raise NotFound(f"{name!r} is not served here; available: {', '.join(sorted(self._definitions))}")
         contract = contract_of(definition)
-        compute = contract.describe if method is None else lambda: dict(contract.descriptions[method])
+
+        def compute() -> dict[str, Any]:
+            return contract.describe() if method is None else dict(contract.descriptions[method])
+
         if name not in contract.reflected and is_small(definition):
-            contract.reflected[name] = compute()
-        return await self._once(contract.reflected, name, compute)
+            contract.reflected[name] = compute()  # This is quicker than starting a thread.
+        return await self._cached(contract.reflected, name, compute)
 
     @rpc(idempotent=True)
     async def describe_json(self, name: str, style: str) -> dict[str, Any]:
@@ -74,10 +81,11 @@ class ReflectionService(Reflection):
         from rpcnet._json.describing import describe_json  # noqa: PLC0415 - most programs have no gateway
 
         contract = contract_of(definition)
-        described = contract.json_descriptions
-        if style not in described and contract.fetch_json_description is not None:
+        cache = contract.json_descriptions
+        if style not in cache and contract.fetch_json_description is not None:
+            # The service runs in worker processes, and only they have its classes.
             return await contract.fetch_json_description(style)
-        return await self._once(described, style, lambda: describe_json(definition, Style(style)))
+        return await self._cached(cache, style, lambda: describe_json(definition, Style(style)))
 
     @rpc(idempotent=True)
     async def code_digests(self) -> list[str]:
@@ -90,12 +98,13 @@ class ReflectionService(Reflection):
                 return {"services": dict(code.services), "files": dict(code.files)}
         raise NotFound(f"no process here has had the code {digest!r:.40} lately")
 
-    async def _once(
-        self, known: dict[str, dict[str, Any]], key: str, compute: Callable[[], dict[str, Any]]
+    async def _cached(
+        self, cache: dict[str, dict[str, Any]], key: str, compute: Callable[[], dict[str, Any]]
     ) -> dict[str, Any]:
-        """Compute a description in a thread, unless it is known. It is kept even if its caller has given up."""
-        if key not in known:
+        """Return a description from a cache. If it is missing, compute it in a thread first."""
+        if key not in cache:
             async with self._describing:
-                if key not in known:
-                    await run_in_thread(lambda: known.setdefault(key, compute()))
-        return known[key]
+                if key not in cache:  # Another call may have computed it while this call waited for the lock.
+                    # The thread itself stores the result, so that it is kept even if the caller has given up.
+                    await run_in_thread(lambda: cache.setdefault(key, compute()))
+        return cache[key]

@@ -23,7 +23,7 @@ from rpcnet._builtin.admin_contract import EventReport, MemberReport
 from rpcnet.events import NodeState
 
 from .event_details import detail_of
-from .figures import CallBook, rounded
+from .figures import CallBook, Rates, rounded
 from .services import summarize
 
 MOST_EVENTS = 400
@@ -34,7 +34,12 @@ MOST_SERVICES = 24
 """The number of services in a sample, the busiest first."""
 
 _SAME_MOMENT = 2.0
-"""Seconds by which the start of a state may vary and still count as the same state."""
+"""Seconds by which the start of a member's state may vary and still count as unchanged.
+
+The start is computed from an age, so it is slightly different in each report.
+"""
+_N_FIGURES = 4
+"""The number of values in ``Rates.row()``."""
 
 
 @attrs.define(eq=False)
@@ -80,7 +85,7 @@ class Board:
         """Update the data about the cluster as a whole, and about the node that reports it."""
         if self.cluster != cluster:
             self.cluster = dict(cluster)
-            self.cluster_changed = self._next()
+            self.cluster_changed = self._next_change()
 
     def take_members(self, members: Iterable[MemberReport], now: float) -> None:
         """Replace all members. A member that is not in the list is removed.
@@ -89,19 +94,20 @@ class Board:
             members: the members, as the node reports them.
             now: the current time of day.
         """
-        there = {member.id: member for member in members}
-        for gone in [node_id for node_id in self.members if node_id not in there]:
+        current = {member.id: member for member in members}
+        for gone in [node_id for node_id in self.members if node_id not in current]:
             del self.members[gone]
-            self._next()
-        for member in there.values():
+            self._next_change()
+        for member in current.values():
             self._take_member(member, now - member.age)
-        self._reports = list(there.values())
+        self._reports = list(current.values())
         self._update_services()
 
     def _update_services(self) -> None:
         services = summarize(self._reports, self.calls)
         if self.services != services:
-            self.services, self.services_changed = services, self._next()
+            self.services = services
+            self.services_changed = self._next_change()
 
     def _take_member(self, member: MemberReport, since: float) -> None:
         """Add or update one member. ``since`` is the time at which the member entered its state."""
@@ -120,20 +126,25 @@ class Board:
             "services": member.services,
         }
         if known is None:
-            self.members[member.id] = _Member(record, vitals, self._next(), self.change)
+            change = self._next_change()
+            self.members[member.id] = _Member(record, vitals, record_changed=change, vitals_changed=change)
             return
         if known.record != record:
-            known.record, known.record_changed = record, self._next()
+            known.record = record
+            known.record_changed = self._next_change()
         if known.vitals != vitals:
-            known.vitals, known.vitals_changed = vitals, self._next()
+            known.vitals = vitals
+            known.vitals_changed = self._next_change()
 
     def _vitals(self, member: MemberReport) -> list[float | None]:
+        """Return ``_Member.vitals`` for a member. An unknown value is None."""
+        no_figures: list[float | None] = [None] * _N_FIGURES
         if member.state in (NodeState.FAILED, NodeState.LEFT):
-            return [None] * 7
+            return [None, None, None, *no_figures]
         rates = self.calls.of_worker(member.id)
         phi = None if member.phi is None else round(min(member.phi, 99.0), 1)
         load = self.calls.load_of(member)
-        return [phi, load, rounded(member.rtt), *([None] * 4 if rates is None else rates.row())]
+        return [phi, load, rounded(member.rtt), *(no_figures if rates is None else rates.row())]
 
     def knows(self, event: EventReport) -> bool:
         """Return whether an event is a ``NodeJoined`` that the board already has.
@@ -142,8 +153,9 @@ class Board:
         """
         node_id = _node_id(event)
         member = self.members.get(node_id or "")
-        is_there = member is None or member.record["state"] == NodeState.ALIVE.value
-        return event.kind == "NodeJoined" and is_there and node_id in self._joined
+        # If the board shows the member as not alive, then the event is news: the member has come back.
+        is_shown_as_absent = member is not None and member.record["state"] != NodeState.ALIVE.value
+        return event.kind == "NodeJoined" and not is_shown_as_absent and node_id in self._joined
 
     def take_event(self, event: EventReport, now: float) -> None:
         """Add an event."""
@@ -152,19 +164,21 @@ class Board:
         elif event.kind in ("NodeFailed", "NodeLeft", "NodeReaped"):
             self._joined.discard(_node_id(event))
         data = {"kind": event.kind, "time": round(now - event.age, 3), "text": event.text, "node": _node_id(event)}
-        self.events.append((self._next(), {**data, "detail": detail_of(event)}))
+        self.events.append((self._next_change(), {**data, "detail": detail_of(event)}))
 
     def sample(self, now: float) -> None:
-        """Add a sample of the current call rates."""
-        services = sorted(self.calls.of_services().items(), key=lambda item: (-item[1].calls, item[0]))
-        rows = {name: rates.service_row() for name, rates in services[:MOST_SERVICES]}
-        every = [rates for _, rates in services]
-        total = every[0] if len(every) == 1 else sum(every[1:], every[0]) if every else None
-        data = {"time": round(now, 1), "all": total.row() if total else None, "services": rows}
-        self.samples.append((self._next(), data))
+        """Add a sample of the current call rates: of all services together, and of each of the busiest services."""
+        rates_of = self.calls.of_services()
+        busiest_first = sorted(rates_of, key=lambda name: (-rates_of[name].calls, name))
+        rows = {name: rates_of[name].service_row() for name in busiest_first[:MOST_SERVICES]}
+        total_row = None
+        if busiest_first:
+            total_row = sum((rates_of[name] for name in busiest_first), Rates()).row()
+        self.samples.append((self._next_change(), {"time": round(now, 1), "all": total_row, "services": rows}))
         self._update_services()
 
-    def _next(self) -> int:
+    def _next_change(self) -> int:
+        """Count a change of the board, and return its number."""
         self.change += 1
         return self.change
 

@@ -22,8 +22,9 @@ def detail_of(event: EventReport) -> str:
     match event.kind, event.fields:
         case "NodeSuspected", {"accusers": [*accusers]}:
             return f"it did not answer {_members(len(accusers))}"
-        case "NodeFailed", {"reason": str(reason)} if found := _NO_ANSWER.fullmatch(reason):
-            return f"it did not answer {_members(int(found[1]))}, and stayed silent for {found[2]} s"
+        case "NodeFailed", {"reason": str(reason)} if no_answer := _NO_ANSWER.fullmatch(reason):
+            n_accusers, seconds = no_answer.groups()
+            return f"it did not answer {_members(int(n_accusers))}, and stayed silent for {seconds} s"
         case "NodeUpdated", {"previous": dict(old), "node": dict(new)}:
             return "; ".join([*_changed_state(old, new), *_changed_tags(old["tags"], new["tags"])])
         case "UserEvent" | "QueryReceived", _:
@@ -57,7 +58,7 @@ def _changed_tags(old: Mapping[str, str], new: Mapping[str, str]) -> Iterator[st
             yield f"tag {name} removed" if value is None else f"tag {name}={value}"
         elif value is None:
             yield "ready for calls"
+        elif value == ALL_SERVICES:
+            yield "not ready for calls"
         else:
-            yield (
-                "not ready for calls" if value == ALL_SERVICES else f"not ready for calls of {value.replace(',', ', ')}"
-            )
+            yield f"not ready for calls of {value.replace(',', ', ')}"

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from operator import add, mul
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import attrs
 
@@ -68,26 +68,31 @@ class Rates:
         return sum(self.durations)
 
     def __add__(self, other: Self) -> Rates:
-        """Return the sum of both."""
-        durations, positions = map(add, self.durations, other.durations), map(add, self.positions, other.positions)
-        server_errors = self.server_errors + other.server_errors
-        return Rates(tuple(durations), self.errors + other.errors, tuple(positions), server_errors)
+        """Return the rates of both sets of calls together."""
+        return Rates(
+            durations=tuple(map(add, self.durations, other.durations)),
+            errors=self.errors + other.errors,
+            positions=tuple(map(add, self.positions, other.positions)),
+            server_errors=self.server_errors + other.server_errors,
+        )
 
     def quantile(self, share: float) -> float | None:
         """Return the duration in seconds that this share of the calls did not exceed; None if there were no calls."""
-        wanted = self.calls * share
-        if not wanted:
+        # Walk through the buckets, until `rank` is the place of the wanted call among the calls of one bucket.
+        rank = self.calls * share
+        if not rank:
             return None
         for number, calls in enumerate(self.durations):
-            if calls and wanted <= calls:
+            if calls and rank <= calls:
                 if number == len(DURATIONS):
                     break  # The last bucket has no end, so its start is the best answer.
                 start = DURATIONS[number - 1] if number else 0.0
                 # The calls lie evenly between `mean - spread` and `mean + spread`, as positions from 0 to 1.
                 mean = self.positions[number] / calls
-                position = mean + min(mean, 1 - mean) * (2 * wanted / calls - 1)
+                spread = min(mean, 1 - mean)
+                position = mean + spread * (2 * rank / calls - 1)
                 return start + (DURATIONS[number] - start) * position
-            wanted -= calls
+            rank -= calls
         return DURATIONS[-1]
 
     def row(self) -> list[float | None]:
@@ -102,6 +107,13 @@ class Rates:
 def rounded(value: float | None) -> float | None:
     """Round a number to three digits, so that invisible changes are not sent."""
     return None if value is None else float(f"{value:.3g}")
+
+
+class _Reading(NamedTuple):
+    """The counters of one worker at one time."""
+
+    at: float
+    methods: Mapping[str, MethodReport]
 
 
 @attrs.define(eq=False)
@@ -129,24 +141,26 @@ class CallBook:
     avoided: dict[str, Sequence[tuple[str, ...]]] = attrs.field(factory=dict, init=False)
     """The avoided nodes that each node knows of, as ``(name, method, reason)``. An empty name means the node itself."""
     _errors: deque[tuple[float, Counter[tuple[str, int]]]] = attrs.field(factory=deque, init=False)
-    _last: dict[str, tuple[float, Mapping[str, MethodReport]]] = attrs.field(factory=dict, init=False)
+    """The time of each recent reading with new errors, and the number of these errors by method and status."""
+    _last: dict[str, _Reading] = attrs.field(factory=dict, init=False)
+    """The latest reading of each worker. It is kept while the worker does not answer."""
     _rates: dict[str, dict[str, Rates]] = attrs.field(factory=dict, init=False)
     """The rates of each worker between its last two readings, by service."""
 
     def take(self, node_id: str, counted: Mapping[str, MethodReport], now: float) -> None:
-        """Store the counters of a worker since its start, by method."""
-        last = self._last.get(node_id)
-        self._last[node_id] = (now, counted)
+        """Store a reading of a worker's counters, by method, and compute its rates since the previous reading."""
+        previous = self._last.get(node_id)
+        self._last[node_id] = _Reading(now, counted)
         for name, method in counted.items():
-            self._take_runs(name.rpartition(".")[0], method, None if last is None else last[1].get(name))
-        if last is None or now <= last[0]:
+            self._take_runs(name.rpartition(".")[0], method, None if previous is None else previous.methods.get(name))
+        if previous is None or now <= previous.at:
             return
+        seconds = now - previous.at
         services: dict[str, Rates] = {}
         errors = Counter[tuple[str, int]]()
         for name, method in counted.items():
             service = name.rpartition(".")[0] or name
-            durations, position, faults = _difference(last[1].get(name), method)
-            seconds = now - last[0]
+            durations, position, faults = _difference(previous.methods.get(name), method)
             per_second = tuple([calls / seconds for calls in durations])
             positions = tuple([calls * position for calls in per_second])
             server_errors = sum(faults[status] for status in SERVER_ERRORS)
@@ -161,11 +175,13 @@ class CallBook:
         """Add the calls that one method has run since its last reading to the mean run time of its service."""
         runs = counted.runs
         seconds = counted.run_seconds
-        if last is not None and last.runs <= runs and last.run_seconds <= seconds:
-            runs, seconds = runs - last.runs, seconds - last.run_seconds
+        if last is not None and last.runs <= runs and last.run_seconds <= seconds:  # The worker has not restarted.
+            runs -= last.runs
+            seconds -= last.run_seconds
         if runs:
             weight, mean = self.run_times.get(service, (0, 0.0))
-            self.run_times[service] = min(weight + runs, _RECENT_RUNS), (weight * mean + seconds) / (weight + runs)
+            new_mean = (weight * mean + seconds) / (weight + runs)
+            self.run_times[service] = (min(weight + runs, _RECENT_RUNS), new_mean)
 
     def take_statistics(self, node_id: str, statistics: Mapping[str, Any]) -> None:
         """Store the calls, slots and worker processes from a node's statistics. An older node may lack any of them."""
@@ -173,7 +189,8 @@ class CallBook:
         # Calls may wait in the node's own client. If it has reported them to a worker, that worker already counts them.
         unreported = Counter[str](client.get("waiting_calls")) - Counter[str](client.get("reported_calls"))
         self.waiting[node_id] = Counter[str](statistics.get("waiting_calls")) + unreported
-        self.running[node_id], self.slots[node_id] = statistics.get("running_calls", {}), statistics.get("slots", {})
+        self.running[node_id] = statistics.get("running_calls", {})
+        self.slots[node_id] = statistics.get("slots", {})
         self.method_slots[node_id] = statistics.get("method_slots", {})
         self.processes[node_id] = statistics.get("processes", ())
         avoided_by_callers = [("", *entry) for entry in statistics.get("avoided", ())]
@@ -198,11 +215,11 @@ class CallBook:
             self._errors.popleft()
 
     def recent_errors(self) -> Counter[tuple[str, int]]:
-        """Return the number of failed calls by method and status, also of workers that have gone."""
-        found = Counter[tuple[str, int]]()
+        """Return the number of recently failed calls by method and status. Workers that have gone since count too."""
+        total = Counter[tuple[str, int]]()
         for _, errors in self._errors:
-            found.update(errors)
-        return found
+            total.update(errors)
+        return total
 
     def load_of(self, member: MemberReport) -> int:
         """Return the number of calls on a member.
@@ -240,8 +257,10 @@ def _difference(last: MethodReport | None, counted: MethodReport) -> tuple[list[
     if last is None or sum(counted.durations) < sum(last.durations):  # The method is new, or the worker has restarted.
         last = MethodReport({}, [0] * len(counted.durations))
     durations = [max(0, now - then) for now, then in zip(_durations(counted), _durations(last), strict=True)]
-    least, most = (sum(map(mul, durations, bounds)) for bounds in ((0.0, *DURATIONS), DURATIONS))
-    seconds = counted.seconds - last.seconds  # 0 for an older node
+    # The total time of the calls if each were at the start of its bucket, and if each were at the end.
+    least = sum(map(mul, durations, (0.0, *DURATIONS)))
+    most = sum(map(mul, durations, DURATIONS))
+    seconds = counted.seconds - last.seconds  # An older node always reports 0. Then the middle is assumed.
     position = (seconds - least) / (most - least) if least < seconds <= most else 0.5
     return durations, position, _faults(counted) - _faults(last)
 

@@ -32,6 +32,9 @@ MOST_ROWS = 100
 MOST_ERRORS = 8
 """The most rows in the table of errors, which has the most frequent first, and in the table of avoided nodes."""
 MOST_CALLS = 10
+"""The most rows in the table of the oldest calls."""
+_ERROR_RATE = 3
+"""The position of the errors per second in ``Rates.service_row()``."""
 
 _Row = dict[str, Any]
 
@@ -42,9 +45,7 @@ def summarize(members: Iterable[MemberReport], calls: CallBook) -> dict[str, Any
     alive = [worker for worker in workers if worker.state is NodeState.ALIVE]
     services = _services(workers, calls)
     return {
-        "rows": _bounded(
-            services, [not row["ready"] or bool(row["figures"] and row["figures"][3]) for row in services]
-        ),
+        "rows": _bounded(services, [_has_problem(row) for row in services]),
         "count": len(services),
         "errors": [
             {"method": method, "error": type(error_for_status(status, "")).__name__, "calls": count}
@@ -58,6 +59,12 @@ def summarize(members: Iterable[MemberReport], calls: CallBook) -> dict[str, Any
     }
 
 
+def _has_problem(service: _Row) -> bool:
+    """Return whether the row of a service shows that no node is ready, or that calls fail."""
+    figures = service["figures"]
+    return not service["ready"] or bool(figures and figures[_ERROR_RATE])
+
+
 def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
     """Return one row for each service, sorted by name."""
     waiting = sum(map(Counter, calls.waiting.values()), Counter[str]())  # By service, over all nodes.
@@ -69,8 +76,13 @@ def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
     rows = []
     for service, nodes in sorted(by_service.items()):
         alive = [node for node in nodes if node.state is NodeState.ALIVE]
-        (running, slots), run = _usage(calls, alive, service), calls.run_times.get(service, (0, None))[1]
+        running, slots = _usage(calls, alive, service)
+        _, run_time = calls.run_times.get(service, (0, None))
         is_measured = any(calls.has_rates(node.id) for node in alive)
+        has_answered = any(node.id in calls.waiting for node in alive)
+        # A node cannot measure how long calls wait at their callers. So the wait is estimated with Little's law: the
+        # number of waiting calls, divided by the throughput `running / run_time`.
+        wait_time = waiting[service] * run_time / running if run_time and running else None
         rows.append(
             {
                 "name": service,
@@ -79,10 +91,9 @@ def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
                 "ready": sum(is_ready(node, service) for node in alive),
                 "slots": slots,
                 "running": running,
-                "waiting": waiting.get(service, 0 if any(node.id in calls.waiting for node in alive) else None),
-                "run": rounded(run),
-                # Little's law: a node cannot measure the wait at callers.
-                "wait": rounded(waiting[service] * run / running) if run and running else None,
+                "waiting": waiting.get(service, 0 if has_answered else None),
+                "run": rounded(run_time),
+                "wait": rounded(wait_time),
                 "figures": rates.get(service, Rates()).service_row() if is_measured else None,
             }
         )
@@ -117,24 +128,29 @@ def _total(by_node: Mapping[str, Mapping[str, int]], nodes: Iterable[MemberRepor
 def _avoided(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
     """Return a row for each worker and method that callers avoid, with the reason."""
     names = {worker.id: worker.name for worker in workers}
-    found = {(worker.name, method, Reason.ANNOUNCED.value) for worker in workers for method in failing_in(worker.tags)}
-    for node_id, known in calls.avoided.items():
-        found |= {(name or names.get(node_id, ""), method, reason) for name, method, reason in known}
-    shown = sorted(each for each in found if each[0] in names.values())[:MOST_ERRORS]
-    return [{"node": name, "method": method, "reason": reason} for name, method, reason in shown]
+    # Workers announce their own failing methods in a tag.
+    avoided = {
+        (worker.name, method, Reason.ANNOUNCED.value) for worker in workers for method in failing_in(worker.tags)
+    }
+    # The statistics of a node add which nodes its client avoids. An empty name means that the node itself is avoided.
+    for node_id, entries in calls.avoided.items():
+        avoided |= {(name or names.get(node_id, ""), method, reason) for name, method, reason in entries}
+    shown = sorted((name, method, reason) for name, method, reason in avoided if name in names.values())
+    return [{"node": name, "method": method, "reason": reason} for name, method, reason in shown[:MOST_ERRORS]]
 
 
 def _pools(nodes: Iterable[Sequence[Mapping[str, Any]]]) -> list[_Row]:
     """Return a row for each pool, which counts its processes by state, given the worker processes of each node."""
     counts = defaultdict[str, Counter[str]](Counter)
     for processes in nodes:
-        slots = defaultdict[tuple[str, int], list[Mapping[str, Any]]](list)  # two processes during a replacement
+        # While a process is being replaced, two processes have the same number. They count as one.
+        by_number = defaultdict[tuple[str, int], list[Mapping[str, Any]]](list)
         for process in processes:
-            slots[process["pool"], process["index"]].append(process)
-        for (pool, _), slot in slots.items():
-            states = [process["state"] for process in slot]
+            by_number[process["pool"], process["index"]].append(process)
+        for (pool, _), same_number in by_number.items():
+            states = [process["state"] for process in same_number]
             state = "ready" if "ready" in states else states[-1]
-            counts[pool].update({"processes": 1, "restarts": slot[0]["restarts"], state: 1})
+            counts[pool].update({"processes": 1, "restarts": same_number[0]["restarts"], state: 1})
     rows: list[_Row] = [{"name": pool, "ready": 0, **counted} for pool, counted in sorted(counts.items())]
     return _bounded(rows, [row["ready"] < row["processes"] for row in rows])
 
@@ -148,5 +164,6 @@ def _oldest(workers: Iterable[MemberReport], calls: CallBook) -> list[_Row]:
 
 
 def _bounded(rows: Sequence[_Row], has_problem: Sequence[bool]) -> list[_Row]:
-    kept = sorted(range(len(rows)), key=lambda number: not has_problem[number])[:MOST_ROWS]
-    return [rows[number] for number in sorted(kept)]
+    """Return at most ``MOST_ROWS`` rows in their original order. Rows with a problem are kept first."""
+    problems_first = sorted(range(len(rows)), key=lambda number: not has_problem[number])
+    return [rows[number] for number in sorted(problems_first[:MOST_ROWS])]

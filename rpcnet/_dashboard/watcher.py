@@ -98,7 +98,7 @@ class Watcher:
         """Wait until the board may have changed. A checkpoint."""
         await self._changed.wait()
 
-    def _ring(self) -> None:
+    def _wake_pages(self) -> None:
         self._changed.set()
         self._changed = trio.Event()
 
@@ -112,27 +112,29 @@ class Watcher:
     async def _listen(self) -> None:
         """Add the cluster's events to the board. If the stream ends or fails, open another."""
         while True:
-            with _failures("tells no events"):
+            with _logged_failures("tells no events"):
                 async with self.source.here().events() as events:
                     async for event in events:
                         if not self.board.knows(event):
                             self.board.take_event(event, _time_of_day())
                             self._happened.set()
-                            self._ring()
+                            self._wake_pages()
             await trio.sleep(_MEMBERS_INTERVAL)
 
     async def _poll_members(self) -> None:
-        took = 0.0
+        duration = 0.0
         while True:
             self._happened = trio.Event()
             begun = trio.current_time()
             problem = await self._read_members()
             if problem is not None:
                 self.board.take_cluster({**self.board.cluster, "problem": problem})
-            self._ring()
-            took_before = took
-            took = trio.current_time() - begun
-            await trio.sleep(max(_SOON, _SHARE * min(took, took_before) if problem is None else _MEMBERS_INTERVAL))
+            self._wake_pages()
+            previous_duration = duration
+            duration = trio.current_time() - begun
+            # Not even an event can shorten this first pause.
+            least_pause = _SHARE * min(duration, previous_duration) if problem is None else _MEMBERS_INTERVAL
+            await trio.sleep(max(_SOON, least_pause))
             await self._pause(_MEMBERS_INTERVAL, self._happened.wait)
 
     async def _pause(self, seconds: float, wait_for_reason: Callable[[], Awaitable[None]]) -> None:
@@ -153,10 +155,10 @@ class Watcher:
                 here = self.source.here()
                 report = await here.info()
                 async with here.members() as members:
-                    found = [member async for member in members]
+                    reports = [member async for member in members]
         except (RpcNetError, trio.TooSlowError) as error:
             return str(error) or "it does not answer"
-        self.board.take_members(found, _time_of_day())
+        self.board.take_members(reports, _time_of_day())
         self.board.take_cluster(
             {
                 "here": report.id,
@@ -175,7 +177,7 @@ class Watcher:
             others = self._alive(has_services=False)
             await ask_workers(self.source.admin_of, workers, self.board.calls, others, lists_calls=self._viewers > 0)
             self.board.sample(_time_of_day())
-            self._ring()
+            self._wake_pages()
             await self._pause(_CALLS_INTERVAL, trio.sleep_forever)
 
     def _alive(self, *, has_services: bool) -> list[str]:
@@ -211,7 +213,7 @@ async def ask_workers(
 
     async def ask(node_id: str) -> None:
         async with limiter:
-            with _failures(f"{node_id} does not tell its calls"), trio.move_on_after(_TIMEOUT):
+            with _logged_failures(f"{node_id} does not tell its calls"), trio.move_on_after(_TIMEOUT):
                 admin = admin_of(node_id)
                 if node_id in asked:
                     calls.take(node_id, await admin.served(), trio.current_time())
@@ -234,7 +236,8 @@ async def _oldest_calls(admin: Admin) -> list[CallReport]:
 
 
 @contextmanager
-def _failures(what: str) -> Iterator[None]:
+def _logged_failures(what: str) -> Iterator[None]:
+    """Suppress the errors of calls, and log them for debugging."""
     try:
         yield
     except RpcNetError as error:

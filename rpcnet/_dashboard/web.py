@@ -112,12 +112,12 @@ class _Feed(Response):
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._tell, send)
+            nursery.start_soon(self._send_news, send)
             while (await receive())["type"] != "http.disconnect":
                 pass
             nursery.cancel_scope.cancel()
 
-    async def _tell(self, send: Send) -> None:
+    async def _send_news(self, send: Send) -> None:
         reader = Reader(self._watcher.board)
         with self._watcher.viewer():
             while True:
@@ -171,7 +171,8 @@ class _Guard:
             await send(message)
 
         refusal = self._refusal(scope)
-        await (refusal or self._app)(scope, receive, send_guarded)
+        responder = self._app if refusal is None else refusal  # A response is an ASGI application too.
+        await responder(scope, receive, send_guarded)
 
     def _refusal(self, scope: Scope) -> PlainTextResponse | None:
         """Return the response that rejects a request; None if the request is allowed."""
@@ -189,5 +190,7 @@ class _Guard:
 
 
 def _is_address(host: str) -> bool:
-    name = host.rpartition(":")[0] if host.rpartition(":")[2].isdigit() else host
+    """Return whether the header ``Host`` has an IP address or ``localhost``, with or without a port."""
+    before_colon, _, after_colon = host.rpartition(":")
+    name = before_colon if after_colon.isdigit() else host
     return name == "localhost" or is_literal(name.removeprefix("[").removesuffix("]"))

@@ -172,10 +172,8 @@ async def run_inside(blocks: AsyncAround, function: Callable[[], Awaitable[T]]) 
             except Exception as error:
                 raised.append(error)
                 raise
-        # The context manager has suppressed an error or a cancellation, so there is no result.
-        if raised:
-            raise raised[0]
-        # A cancellation must not be raised again outside of the scope that has caught it.
-        raise CallCancelled("a method with @around_calls has cancelled the handler")
+        # The context manager has suppressed an error or a cancellation, so there is no result. An error is raised
+        # again. A cancellation must not be raised again outside of the scope that has caught it.
+        raise raised[0] if raised else CallCancelled("a method with @around_calls has cancelled the handler")
     finally:
         raised.clear()  # The traceback of the error refers to this frame.
