@@ -222,7 +222,7 @@ def read_file(
         InvalidArgument: ``start`` is negative.
     """
     if start < 0:
-        raise InvalidArgument(f"start = {start}: must be 0 at least")
+        raise InvalidArgument(f"start = {start}: must be at least 0")
     return FileBlocks(_read_from(Path(path), start), start, progress)
 
 
@@ -291,7 +291,7 @@ async def save_file(
         OSError: the file cannot be written for another reason.
     """
     if start < 0:
-        raise InvalidArgument(f"start = {start}: must be 0 at least")
+        raise InvalidArgument(f"start = {start}: must be at least 0")
     if sha256 is not None and (len(sha256) != 64 or not set(sha256.lower()) <= set("0123456789abcdef")):
         raise InvalidArgument(f"sha256 = {sha256!r:.80}: must be 64 hex digits")
     output = await run_in_thread(_output_for, Path(path), start, None if sha256 is None else sha256.lower())

@@ -224,10 +224,10 @@ def test_invalid_positions_and_hashes_are_rejected(tmp_path: Path) -> None:
         with pytest.raises(rpcnet.OutOfRange, match="a: has 5120 bytes, and is to be sent from 6000"):
             async with stub.get("a", 6000) as blocks:
                 await anext(blocks)
-        with pytest.raises(rpcnet.InvalidArgument, match="start = -1: must be 0 at least"):
+        with pytest.raises(rpcnet.InvalidArgument, match="start = -1: must be at least 0"):
             rpcnet.read_file("a", start=-1)
         for start, sha256, error, problem in (
-            (-1, None, rpcnet.InvalidArgument, "start = -1: must be 0 at least"),
+            (-1, None, rpcnet.InvalidArgument, "start = -1: must be at least 0"),
             (5, None, rpcnet.OutOfRange, "b: 4 bytes were saved, and the stream starts at 5"),
             (0, "abc", rpcnet.InvalidArgument, "sha256 = 'abc': must be 64 hex digits"),
         ):
