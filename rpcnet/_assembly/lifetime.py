@@ -90,7 +90,7 @@ async def serving(
                 with trio.CancelScope(shield=True):
                     await services.goodbye()
         finally:
-            # A cancellation from outside, while the services end, must not replace the error of the body.
+            # While the services end, no further error or cancellation may replace the error of the body.
             nursery.cancel_scope.shield = True
             services_scope.cancel(reason="the node is leaving")
     if crashes:

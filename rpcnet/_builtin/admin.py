@@ -281,7 +281,6 @@ class AdminService(Admin):
         with self._permitted(even_if_left=True):
             self._leave_soon()
         config = current_call().node.config
-        # After the drain, the node waits for its last answers to be sent, and for its goodbye to spread.
         return config.drain_timeout + 2 * config.leave_timeout
 
     @rpc(idempotent=True)
