@@ -1,9 +1,13 @@
-"""Validate the arguments of cluster operations before anything happens.
+"""Validates the arguments that a test passes to the methods of ``SimulatedCluster``, before anything happens.
+
+Most functions take a parameter ``what``. It is the name of the method, such as ``"set_loss"``, with which the error
+message begins.
 
 The rules of this file:
 
 * An invalid argument raises a ConfigError that names the argument, its value and the rule.
-* Sets are sorted, so that nothing depends on memory addresses. Iterators are read once.
+* A set of hosts is sorted. Its own order depends on memory addresses, and would make two runs with one seed differ.
+* An iterable is read only once, so it may be an iterator.
 """
 
 from __future__ import annotations
@@ -39,20 +43,20 @@ _MAX_16_BITS = 65_535
 
 
 def check_call(value: object, what: str) -> None:
-    """Check an optional function.
+    """Check an optional argument that must be a function of a node's name, such as ``services`` of ``start``.
 
     Raises:
-        ConfigError: it is not callable.
+        ConfigError: the value is neither None nor callable.
     """
     if value is not None and not callable(value):
         raise ConfigError(f"{what} = {value!r}: must be a function of the name of a node")
 
 
 def check_node(node: object, network: MemoryNetwork, what: str) -> None:
-    """Check the handle of a node.
+    """Check that an argument is a ``SimulatedNode`` on this network.
 
     Raises:
-        ConfigError: it is not a handle, or belongs to another run.
+        ConfigError: the argument is not a ``SimulatedNode``, or belongs to another run.
     """
     if not isinstance(node, SimulatedNode):
         raise ConfigError(f"{what}: {node!r}: must be a node of this cluster, as start() returns it")
@@ -63,10 +67,10 @@ def check_node(node: object, network: MemoryNetwork, what: str) -> None:
 def hosts_of(
     hosts: Hosts, nodes: Sequence[SimulatedNode], network: MemoryNetwork, what: str
 ) -> tuple[Host | None, ...]:
-    """Return hosts as a tuple. A set is sorted by the order of the nodes, then by address.
+    """Convert an argument of the type ``Hosts`` to a tuple of nodes, IP addresses, and None for every host.
 
     Raises:
-        ConfigError: one is neither a node of this run nor an address.
+        ConfigError: a host is neither a node of this run nor an address.
     """
     if hosts is None or isinstance(hosts, SimulatedNode | str) or not isinstance(hosts, Iterable):
         return (_host_of(hosts, network, what),)
@@ -82,6 +86,7 @@ def _place(host: Host | None, nodes: Sequence[SimulatedNode]) -> tuple[int, str]
 
 
 def _host_of(host: object, network: MemoryNetwork, what: str) -> Host | None:
+    """Validate one host. Return a node or None unchanged, and an address without its port."""
     if host is None:
         return None
     if isinstance(host, SimulatedNode):
@@ -97,6 +102,7 @@ def _host_of(host: object, network: MemoryNetwork, what: str) -> Host | None:
 
 
 def _ip_of(address: str) -> str:
+    """Return the host part of an address with or without a port; an empty string if the address is invalid."""
     if is_literal(address):
         return address
     try:
@@ -106,7 +112,7 @@ def _ip_of(address: str) -> str:
 
 
 def names_of(name: object, ips: object, what: str) -> list[str]:
-    """Return the IP addresses to assign to a name.
+    """Validate the arguments of ``set_name``, and return the IP addresses to assign to the DNS name.
 
     Raises:
         ConfigError: the name or one of the addresses is invalid.
@@ -119,7 +125,7 @@ def names_of(name: object, ips: object, what: str) -> list[str]:
 
 
 def records_of(name: object, records: object, what: str) -> list[ServiceRecord]:
-    """Return the SRV records to assign to a name.
+    """Validate the arguments of ``set_service``, and return the SRV records to assign to the DNS name.
 
     Raises:
         ConfigError: the name or one of the records is invalid.
@@ -141,8 +147,9 @@ def _check_name(name: object, what: str) -> None:
 
 
 def _is_record(record: object) -> bool:
+    """Return whether a value has the fields of an SRV record: priority, weight, port and target."""
     if not isinstance(record, tuple | list) or len(record) != 4:
         return False
     *numbers, target = record
-    whole = all(isinstance(number, int) and is_between(number, 0, _MAX_16_BITS) for number in numbers)
-    return whole and isinstance(target, str) and bool(target)
+    are_numbers_valid = all(isinstance(number, int) and is_between(number, 0, _MAX_16_BITS) for number in numbers)
+    return are_numbers_valid and isinstance(target, str) and bool(target)

@@ -1,11 +1,18 @@
-"""An asyncio loop without I/O, for the programs and services of a simulation.
+"""An asyncio event loop without I/O, for the asyncio programs and services of a simulation.
+
+A real asyncio loop reads the real clock and blocks in ``select``, so it cannot run in virtual time. ``SimulatedLoop``
+keeps its own callbacks and timers instead, and an ordinary Trio task runs them. Each simulated process that uses
+asyncio gets such a loop through ``open_loop``. A *bridge* (``AsyncioBridge``) lets the two libraries call each other.
 
 The rules of this file:
 
-* One Trio task of the process runs one iteration in each step. So the loop pauses, lags, drifts and dies with it.
-* Nothing depends on addresses in memory: timers with the same time fire in order, and tasks are hashed by number.
-* The loop keeps its tasks, so that the garbage collector neither unwinds them nor decides when their errors count.
-* Only this file uses private names of asyncio's loops and tasks; ``test_asyncio_in_simulations.py`` tests each.
+* The Trio task belongs to the simulated process, and runs one iteration of the loop in each of its steps. So the loop
+  pauses, lags, drifts and dies with its process, without any code for that here.
+* Nothing depends on memory addresses, which differ between two runs with one seed. Timers with the same time fire in
+  the order of their creation, and the hash of a task is its sequence number.
+* The loop holds strong references to its tasks, unlike a real loop. Otherwise the garbage collector would decide when
+  a forgotten task unwinds, and when its exception is reported.
+* Only this file uses private names of asyncio's loops and tasks. ``test_asyncio_in_simulations.py`` tests each name.
 """
 
 # ruff: noqa: SLF001 - see above
@@ -39,12 +46,13 @@ from rpcnet._util.trio_internals import keep_forever
 from ._nodes import Process
 
 Report = Callable[[BaseException, str], None]
-"""Takes an exception that nothing has handled, and where it was raised."""
+"""Reports an exception that nothing has handled. The second argument says where the exception was raised."""
 _UNWINDING_ITERATIONS = 100
+"""How many iterations the remaining tasks get to end, before the loop closes without them."""
 
 
 class _Task(asyncio.Task[Any]):
-    """A task with a reproducible place in sets, such as those of ``TaskGroup`` and ``asyncio.wait``."""
+    """A task whose position in a set is reproducible. ``TaskGroup`` and ``asyncio.wait`` keep their tasks in sets."""
 
     def __init__(self, number: int, coroutine: Any, **options: Any) -> None:
         self._number = number
@@ -55,6 +63,7 @@ class _Task(asyncio.Task[Any]):
 
 
 def _refuse(*_: object, **__: object) -> NoReturn:
+    """Replace a method of the loop that would need real I/O."""
     raise RuntimeError(  # not an OSError, which clients would retry
         "a simulated asyncio loop has no sockets, DNS, pipes or subprocesses: pass a fake to the code that needs them, "
         "or test it with rpcnet.testing.local_cluster"
@@ -62,7 +71,13 @@ def _refuse(*_: object, **__: object) -> NoReturn:
 
 
 class SimulatedLoop(asyncio.BaseEventLoop):
-    """The loop of a process. Trio functions that it starts run in a nursery."""
+    """The asyncio loop of one simulated process.
+
+    Args:
+        process: the process that owns the loop.
+        report: gets the exceptions that nothing has handled.
+        nursery: runs the Trio functions that asyncio code starts.
+    """
 
     create_connection = create_server = create_unix_connection = create_unix_server = _refuse
     create_datagram_endpoint = connect_accepted_socket = getaddrinfo = getnameinfo = add_reader = add_writer = _refuse
@@ -78,15 +93,22 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._clock, self._token = trio.lowlevel.current_clock(), trio.lowlevel.current_trio_token()
         self._numbers, self._idle = count(), trio.lowlevel.ParkingLot()
         self._soon: deque[asyncio.Handle] = deque()
+        """The callbacks that are ready to run."""
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
+        """A heap of (time, sequence number, timer)."""
         self._tasks: dict[asyncio.Task[Any], None] = {}
+        """The unfinished tasks, in the order of their creation."""
         self._to_cancel: set[asyncio.Task[Any]] = set()
+        """The tasks that Trio has cancelled since the last iteration; see ``_Bridge.cancel``."""
         self._failed: list[tuple[asyncio.Task[Any], float]] = []
+        """The tasks whose exception nothing has retrieved yet, each with the time of its failure."""
         self._generators: WeakKeyDictionary[AsyncGenerator[Any, Any], None] = WeakKeyDictionary()
+        """The async generators that have started, as an ordered set."""
         self._limiters: WeakKeyDictionary[object, trio.CapacityLimiter] = WeakKeyDictionary()
+        """For each thread pool that was passed to ``run_in_executor``, a limiter of the same size."""
         super().__init__()
 
-    # --- for the application
+    # --- the interface of an asyncio loop
 
     def time(self) -> float:
         return self._clock.current_time()
@@ -121,6 +143,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return task
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
+        """Run a function in a simulated thread. The executor itself is not used, except for its size."""
         executor = executor or self._default_executor
         limiter = None
         if isinstance(executor, ProcessPoolExecutor):
@@ -130,6 +153,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return self.trio_as_future(partial(trio.to_thread.run_sync, func, *args, limiter=limiter))
 
     def add_signal_handler(self, sig: int, callback: Any, *args: Any) -> None:  # type: ignore[override]
+        """Register a handler for the SIGTERM that ``SimulatedCluster.stop`` sends. No other signal is simulated."""
         if sig == signal.SIGTERM and self._process.is_program:
             self._process.on_sigterm = partial(self.call_soon, callback, *args, context=copy_context())
 
@@ -148,9 +172,11 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             if error and not (is_expected or isinstance(future, _Task) or isinstance(error, asyncio.CancelledError)):
                 self._report(error, "an asyncio callback" if future is None else "an asyncio future, never awaited")
 
-    # --- for the functions of trio-asyncio, which the services of a Trio program may use
+    # --- the interface of a trio-asyncio loop, because the services of a Trio program may use that library
 
     def trio_as_future(self, function: Callable[..., Awaitable[Any]], *args: Any) -> asyncio.Future[Any]:
+        """Start a Trio function, and return a future for its result. Cancelling the future cancels the function."""
+
         def deliver() -> None:
             if future.done() or isinstance(task.failure, asyncio.CancelledError | trio.Cancelled):
                 future.cancel()
@@ -158,7 +184,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                 future.set_exception(task.failure)
             elif task.outcome is not None:
                 future.set_result(task.outcome.unwrap())
-            task.on_done = bool
+            task.on_done = bool  # This does nothing, and drops the task's reference to the future.
             task.forget()
 
         future = self.create_future()
@@ -178,15 +204,24 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     # --- running
 
     async def run(self, outer: trio.Nursery) -> None:
-        """Run until cancelled. What would end a real loop is raised in a nursery, so that tasks can still clean up."""
+        """Run the loop until the calling Trio task is cancelled.
+
+        ``SystemExit`` and ``KeyboardInterrupt`` would end a real loop. Here they are raised in the nursery ``outer``
+        instead, and the loop keeps running, so that its tasks can still clean up.
+        """
         while True:
+            # Drop cancelled timers, so that the loop does not wake up for them.
             while self._timers and self._timers[0][2].cancelled():
                 heapq.heappop(self._timers)
+
+            # Wait until there is work.
             if self._soon or self._to_cancel:
                 await trio.lowlevel.checkpoint()
             else:
                 with trio.move_on_at(self._timers[0][0] if self._timers else math.inf):
                     await self._idle.park()
+
+            # Queue the timers that are due, and run all callbacks.
             while self._timers and self._timers[0][0] <= self.time():
                 self._soon.append(heapq.heappop(self._timers)[2])
             try:
@@ -195,6 +230,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                 outer.start_soon(_unwrap, Error(error))
 
     def _iterate(self) -> None:
+        """Run one iteration: deliver the cancellations from Trio, and then run the callbacks that are ready."""
         with self._as_running_loop():
             for task in filter(self._to_cancel.__contains__, self._tasks) if self._to_cancel else ():
                 task.cancel()
@@ -227,7 +263,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         del self._tasks[task]
-        if task._log_traceback:  # until its exception is retrieved
+        if task._log_traceback:  # asyncio sets this flag on a failed task, until the exception is retrieved.
             self._failed.append((task, self.time()))
 
     # --- the end
@@ -258,7 +294,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             with suppress(SystemExit):
                 self._iterate()
         for task in asyncio.all_tasks(self):
-            keep_forever(task)  # it ignores cancellation
+            keep_forever(task)  # The task ignores cancellation, and would run again if it were garbage collected.
         self.remove_signal_handler(signal.SIGTERM)
         self._process.loops.remove(self)
         self._timers.clear()
@@ -266,8 +302,11 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
 
 class _Bridge(AsyncioBridge):
+    """The bridge between Trio and a ``SimulatedLoop``."""
+
     loop: SimulatedLoop
     is_ending = False
+    """Whether the loop is shutting down. Exceptions are no longer logged or reported then."""
 
     def __init__(self, loop: SimulatedLoop, nursery: trio.Nursery) -> None:
         super().__init__(loop)
@@ -275,15 +314,17 @@ class _Bridge(AsyncioBridge):
 
     def make_current(self) -> None:
         super().make_current()
-        if (trio_asyncio := sys.modules.get("trio_asyncio")) is not None:  # it has replaced `get_running_loop`
+        # trio-asyncio replaces `asyncio.get_running_loop` with a function that reads its own variable.
+        if (trio_asyncio := sys.modules.get("trio_asyncio")) is not None:
             trio_asyncio.current_loop.set(self.loop)
 
     def cancel(self, task: asyncio.Task[Any]) -> None:
-        self.loop._to_cancel.add(task)  # Trio cancels the tasks of a scope in no reproducible order
+        """Cancel a task in the next iteration, because Trio cancels the tasks of a scope in no reproducible order."""
+        self.loop._to_cancel.add(task)
         self.loop._idle.unpark_all()
 
     async def run_program(self, program: Callable[[], Awaitable[object]]) -> None:
-        """Run the main task of a program, which may end by cancelling that task."""
+        """Run the main function of a program. If the program cancels its own main task, that is a normal exit."""
 
         async def main() -> None:
             try:
@@ -319,6 +360,7 @@ async def open_loop(process: Process, report: Report, cleanup_timeout: float) ->
     async def serve(task_status: trio.TaskStatus[AsyncioBridge]) -> None:
         try:
             async with trio.open_nursery() as running:
+                # The loop must keep running when the block is cancelled, because its tasks need it to clean up.
                 running.cancel_scope.shield = True
                 async with trio.open_nursery() as for_asyncio:
                     process.loops.append(loop := SimulatedLoop(process, report, for_asyncio))
@@ -334,7 +376,7 @@ async def open_loop(process: Process, report: Report, cleanup_timeout: float) ->
                     for_asyncio.cancel_scope.cancel()
                 running.cancel_scope.cancel()
         finally:
-            if trio.lowlevel.in_trio_task():  # unless the watchdog has abandoned the run
+            if trio.lowlevel.in_trio_task():  # This is false if the watchdog has abandoned the run.
                 loop.unwind()
 
     async with trio.open_nursery() as outer:

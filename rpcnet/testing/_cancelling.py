@@ -1,11 +1,15 @@
-"""Cancel a user's async function and record how it reacts.
+"""Cancels an async function of the user and records how it reacts, for the ``check_*`` functions.
+
+The function under test may be wrong in any way: it may swallow ``trio.Cancelled``, or never end. The check has to
+notice that, and must not hang itself.
 
 The rules of this file:
 
-* The function's traps are observed: Trio resumes a task with the outcome of its wait, and ``Cancelled`` is one. This
-  shows whether ``Cancelled`` was delivered, and how often.
-* A function that does not end when it is cancelled is ended by force, so that the check ends. If it catches
-  ``Cancelled`` and continues, another error is thrown into it; if it waits behind shields, they are opened.
+* The function runs inside ``_watched``, which stands between the coroutine and Trio's scheduler. Trio resumes a task by
+  sending it the outcome of its wait, and for a cancelled wait that outcome contains ``Cancelled``. So ``_watched`` can
+  count how often ``Cancelled`` was delivered, even if the function catches it.
+* A function that does not end after its cancellation is ended by force. If it keeps catching ``Cancelled``, it gets
+  ``GivenUp`` instead. If it waits in shielded cancel scopes, their shields are removed.
 """
 
 from __future__ import annotations
@@ -22,10 +26,11 @@ from ._conformance.common import require, shown
 from ._killing import open_shields
 
 _TURNS = 10
-"""Scheduler turns for the function to reach its first wait."""
+"""How many iterations of the scheduler the function gets to reach its next wait."""
 _MAX_DELIVERED = 20
-"""Limit on deliveries of ``Cancelled``: one for each wait during cleanup."""
+"""How often ``Cancelled`` may be delivered. A correct function gets it again at each wait of its cleanup."""
 _MAX_OPENED = 20
+"""How often the shields of a function are removed. The function may enter new shielded scopes each time."""
 
 
 class GivenUp(Exception):
@@ -43,13 +48,13 @@ class Cancellation:
     value: object = None
     """The return value."""
     error: BaseException | None = None
-    """The exception that it raised, other than ``Cancelled``."""
+    """The exception that the function raised, other than ``Cancelled``."""
     is_late: bool = False
-    """Whether it had to be ended by force."""
+    """Whether the function had to be ended by force."""
 
     @property
     def is_swallowed(self) -> bool:
-        """Whether it returned although ``Cancelled`` was raised in it."""
+        """Whether the function returned normally although ``Cancelled`` was raised in it."""
         return self.has_returned and self.delivered > 0
 
 
@@ -58,8 +63,8 @@ async def call_and_cancel(function: Callable[[], Awaitable[object]], *, within: 
 
     Args:
         function: the function to call.
-        within: seconds that it may take to end.
-        at_once: whether to cancel before it begins rather than while it waits.
+        within: the seconds that the function may take to end after its cancellation.
+        at_once: whether to cancel the call before it begins, instead of while it waits.
     """
     seen = Cancellation()
     ended = trio.Event()
@@ -116,7 +121,7 @@ async def _as_coroutine(function: Callable[[], Awaitable[object]]) -> object:
 def _watched(
     coroutine: Coroutine[Any, Any, object], scope: trio.CancelScope, seen: Cancellation
 ) -> Generator[Any, Any, object]:
-    """Run a coroutine and count its cancellations from outside, not those from its own scopes."""
+    """Run a coroutine as ``await`` would, and count how often it gets ``Cancelled`` after ``scope`` was cancelled."""
     value: Any = None
     error: BaseException | None = None
     while True:

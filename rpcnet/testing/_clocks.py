@@ -1,16 +1,20 @@
-"""Clocks that run fast or slow for the tasks of one node, on top of the single clock of a run.
+"""Lets the clock of a simulated node run fast or slow (*drift*), although all nodes share one Trio run and its clock.
+
+The clock of the run shows *true* time. The clock of a node shows *local* time, and that is what ``trio.current_time()``
+returns in the node's tasks. For example, a node drifts by +10 % from true time 100 on. At true time 110 its clock shows
+111, and a ``trio.sleep(11)`` that it began at 100 ends.
 
 The rules of this file:
 
-* The clock of the run shows *true* time. If the clock of a node drifts, ``trio.current_time()`` returns *local* time in
-  its tasks. Local time continues from its value when the drift was set, faster or slower by the given fraction. The
-  deadlines of that node are local; Trio's heap of deadlines holds true times and is rebuilt when a drift changes.
-* A task belongs to the node in whose block it runs, and a cancel scope to the node in which it was entered. The true
-  time of a deadline is never before the moment at which the node's clock shows it, despite rounding: a task that wakes
-  up at a deadline sees that it has passed.
-* Nodes may send each other timestamps, which the receiver must treat with caution, as between machines. Deadlines must
-  not cross clocks: a task outside the node that works on the node's objects reads true time.
-* Trio's deadlines are not replaced unless a clock drifts.
+* Local time does not jump when the drift changes. It continues from its current value at the new rate.
+* A node sets its deadlines in local time, but Trio waits in true time. So Trio's heap of deadlines is replaced by one
+  that converts each deadline, and that heap is rebuilt whenever a drift changes.
+* A task belongs to the node whose *root task*, the first task of its simulated process, is its ancestor. A cancel scope
+  belongs to the node in which it was entered.
+* The conversion of a deadline rounds up, so a task that wakes up at its deadline sees that the deadline has passed.
+* Timestamps of different nodes are not comparable, as between real machines. Likewise, a task outside the node reads
+  true time even while it uses the node's objects, so it must not pass deadlines to them.
+* Until the first clock drifts, Trio's heap of deadlines is not replaced and no time is converted.
 """
 
 from __future__ import annotations
@@ -37,8 +41,11 @@ class NodeClock:
     """The clock of a node: local time as a linear function of true time."""
 
     true_base: float = 0.0
+    """The true time at which the rate was last changed."""
     local_base: float = 0.0
+    """The local time at that moment."""
     rate: float = 1.0
+    """Local seconds per true second."""
 
     def local(self, true: float) -> float:
         """Convert true time to local time."""
@@ -49,7 +56,7 @@ class NodeClock:
         if not math.isfinite(local):
             return local
         true = self.true_base + (local - self.local_base) / self.rate
-        while self.local(true) < local:
+        while self.local(true) < local:  # Rounding may have made the result slightly too early.
             true = math.nextafter(true, _INFINITY)
         return true
 
@@ -66,10 +73,14 @@ class NodeClocks:
         clock: Any = trio.lowlevel.current_clock()
         self._true: Callable[[], float] = clock.current_time
         self._read: Any = partial(self._true)
-        """The method of the clock. It is changed in place, because nodes keep it from before the first drift."""
+        """Replaces ``current_time`` of Trio's clock. Nodes keep references to that method, so it cannot be replaced
+        again at the first drift. But a ``partial`` can be redirected in place, which ``_update_deadlines`` does.
+        """
         clock.current_time = self._read
         self._clocks: dict[Task, NodeClock] = {}
+        """The clock of each node, by its root task."""
         self._deadlines: ConvertedDeadlines | None = None
+        """The replacement of Trio's heap of deadlines; None until a clock drifts."""
 
     def true_time(self) -> float:
         """Return the time of the run, in any task."""
@@ -82,7 +93,7 @@ class NodeClocks:
             self._adjust()
 
     def remove(self, root: Task) -> None:
-        """Return a task that has ended its work to the time of the run."""
+        """Let a root task read true time again, because its node has ended."""
         self._clocks.pop(root, None)
         if self._deadlines is not None:
             self._deadlines.map_again()
@@ -99,7 +110,7 @@ class NodeClocks:
         self._deadlines.map_again()
 
     def _current_time(self) -> float:
-        """Replace the clock's method. The run loop, which is not in a task, reads true time."""
+        """Return the local time of the caller. Trio's run loop belongs to no node, and gets true time."""
         now = self._true()
         if trio.lowlevel.in_trio_task():
             clock = self.clock_of(trio.lowlevel.current_task())
@@ -108,9 +119,9 @@ class NodeClocks:
         return now if clock is None else clock.local(now)
 
     def clock_of(self, task: Task) -> NodeClock | None:
-        """Return the clock of the node that a task belongs to."""
+        """Return the clock of the node that a task belongs to; None if the task belongs to no node."""
         clocks = self._clocks
-        return next((clocks[above] for above in ancestry(task) if above in clocks), None)
+        return next((clocks[ancestor] for ancestor in ancestry(task) if ancestor in clocks), None)
 
     def _true_deadline(self, scope: trio.CancelScope, deadline: float) -> float:
         """Convert a deadline with the clock of the node in which its scope was entered."""

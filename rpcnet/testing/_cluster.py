@@ -1,30 +1,39 @@
-"""A simulated cluster: nodes on hosts of their own, and the faults injected into them.
+"""``SimulatedCluster``, the object through which a test starts nodes and injects faults.
 
-The rules of this file:
+The test's own async function is called the *scenario*. Every simulated *host* has its own address, and runs one
+*process* at a time. A process is either a node from ``start``, or a *program* from ``spawn``: an async function of the
+user that opens its own nodes, servers or clients. A ``SimulatedNode`` is the handle of a host in both cases.
+
+The class inherits most of its methods. ``_host_faults.py`` has the operations on hosts, ``_network_faults.py`` those on
+the network, and ``_processes.py`` explains how a process lives and dies.
+
+The rules for nodes:
 
 * Every operation is recorded in the trace, with the time of the run.
 * A host outlives its node: name, address, disk, clock and lag are kept when the node restarts.
 * A host has its address before its node starts, so that faults can hit the node while it joins. If a node fails to
-  start, its host is treated like one whose node has ended.
-* A node that starts while none runs joins through those that began to start before it: of several nodes that start at
-  once, the first founds the cluster.
-* Operations on hosts are in ``_host_faults.py``, those on the network in ``_network_faults.py``. How a process
-  lives and dies is in ``_processes.py``.
-* After the run, operations raise RuntimeError; the recorded state can still be read.
+  start, its host is treated like a host whose node has ended.
+* A new node uses running nodes as its seeds. If no node is running yet, it uses the nodes that began to start before
+  it. So if several nodes start concurrently, the first one founds the cluster.
+* After the run, operations raise RuntimeError. The recorded state can still be read.
 
-``play`` applies a schedule of faults:
+The second half of the file applies a ``FaultSchedule``. ``_Player`` begins and ends each fault at its time, and
+``ActiveFaults`` combines the faults that overlap. The rules for schedules:
 
-* Every fault uses the public operations of the cluster, so the trace shows it. At one moment, ends come before
-  beginnings, and earlier faults of the schedule before later ones.
-* A pause affects a process: if the process ends in the meantime, the next one runs. Lag, clock and links affect hosts.
-* A fault of a node that is down has no effect other than an entry in the trace. A host that is gone stays gone,
+* Faults are applied through the public methods of the cluster, so the trace shows them. If several steps have the same
+  time, faults end before others begin, and otherwise the order of the schedule applies.
+* A pause affects a process: if that process is killed meanwhile, its successor is not paused. Lag, clock drift and
+  faults of links affect the host, so they survive a restart.
+* A fault of a node that is down has no effect other than an entry in the trace. After ``HostGone``, the host stays down
   whatever restarts are scheduled.
-* A restarting node that reaches no seed tries again, as under a supervisor, until all faults are over. While no node
-  runs, one starts before the others, so that they find it.
-* Of several overlapping values for one setting, the strongest applies, including the value from before. When the last
-  fault is over, that earlier value is restored. If the scenario itself has changed a setting in the meantime, its value
+* A restarting node that reaches no seed tries again, as under a supervisor, until all faults are over. While no node is
+  running, one node restarts before the others, so that the others find a seed.
+* If several faults change the same setting, the strongest value applies, and the value from before the faults counts
+  too. For example, a link loses 20 % of its datagrams. Overlapping faults with 50 % and 10 % raise that to 50 % while
+  the first fault lasts, and it is 20 % afterwards. If the scenario itself changes the setting meanwhile, its value
   is kept.
-* Cuts of links are collected, so that a partition takes two lines in the trace instead of one per link.
+* Cuts of links are collected and applied together, so that a partition takes two lines in the trace instead of one line
+  per link.
 """
 
 from __future__ import annotations
@@ -92,12 +101,16 @@ _MAX_START = 10_000
 _MAX_WAIT = 1e9
 _HOST_NAME = re.compile(r"[A-Za-z][\w.-]{0,62}")
 _JITTER = 0.2
+"""The latency of a ``SlowLink`` varies by this fraction."""
 _TAG = "updated"
+"""The tag that the fault ``UpdateTags`` sets."""
 _DIGITS = 9
+"""A drift is rounded to this many digits, so that the value read back from a clock equals the value that was set."""
 
 End: TypeAlias = Callable[[], None]
-"""Ends a fault."""
+"""A function that ends a fault."""
 Step: TypeAlias = Callable[[], Awaitable[None]]
+"""Something that a schedule does at one moment."""
 
 
 class SimulatedCluster(Processes, NetworkFaults):
@@ -132,7 +145,7 @@ class SimulatedCluster(Processes, NetworkFaults):
         seeds: Sequence[str | SeedSource] | None = None,
         snapshot: Callable[[str], str] | None = None,
     ) -> list[SimulatedNode]:
-        """Start nodes that join through those already running, and return their handles. A checkpoint.
+        """Start nodes that join through the running nodes, and return their handles. A checkpoint.
 
         Args:
             count: the number of nodes.
@@ -171,6 +184,7 @@ class SimulatedCluster(Processes, NetworkFaults):
         return started
 
     async def _start(self, make: Callable[[str, str, Sequence[str | SeedSource] | None], Node]) -> SimulatedNode:
+        """Start one node on a new host, and wait until it has joined."""
         name = self._next_name()
         host = self._network.next_host()
         address = format_address(host)
@@ -179,10 +193,12 @@ class SimulatedCluster(Processes, NetworkFaults):
         return await self._add(node)
 
     def _next_name(self) -> str:
+        """Return the next free name of the form n0, n1 and so on."""
         taken = {node.name.lower() for node in self._nodes}
         return next(name for number in count(len(taken)) if (name := f"n{number}") not in taken)
 
     async def _add(self, node: SimulatedNode) -> SimulatedNode:
+        """Add a new host to the cluster, and start its first process."""
         node.environment.clock = partial(self._local_time, node)
         self._nodes.append(node)
         self._recorder.know(node.name, parse_address(node.address))
@@ -208,10 +224,10 @@ class SimulatedCluster(Processes, NetworkFaults):
             ConfigError: the program is not a function, or the name is invalid or taken.
         """
         self._check_goes_on()
-        given: Any = program
-        if inspect.iscoroutine(given):
-            given.close()
-        if not callable(given):
+        argument: Any = program
+        if inspect.iscoroutine(argument):
+            argument.close()  # Avoid the warning that the coroutine was never awaited.
+        if not callable(argument):
             raise ConfigError(f"spawn: {program!r}: must be an async function; write spawn(main, *args)")
         name = self._next_name() if name is None else checked("spawn: name", name, str)
         if not _HOST_NAME.fullmatch(name):
@@ -219,6 +235,7 @@ class SimulatedCluster(Processes, NetworkFaults):
         if any(node.name.lower() == name.lower() for node in self._nodes):
             raise ConfigError(f"spawn: name = {name!r}: another host has this name")
         checked("spawn: asyncio", asyncio, bool)
+
         self._make_virtual()
         address = self._network.next_host()
         self._network.set_name(name, [address[0]])
@@ -230,11 +247,13 @@ class SimulatedCluster(Processes, NetworkFaults):
         )
 
     def _on_bind(self, name: str, address: Address) -> None:
+        """Note that a program has opened a port, so that the trace shows the host's name for that address."""
         self._recorder.know(name, address)
         self._notify()
 
     def _seeds(self, name: str) -> list[str]:
         """Return the seeds of a new node: running nodes, or else nodes that began to start before it."""
+        # A program can only be a seed if it has opened a node.
         others = [
             node
             for node in self._nodes
@@ -246,7 +265,7 @@ class SimulatedCluster(Processes, NetworkFaults):
     async def crash(self, node: SimulatedNode) -> None:
         """Crash a node and its host, without a goodbye; unsent data is lost. A checkpoint.
 
-        None of its code runs while the scenario does, not even a ``finally``. If the scenario itself waits for
+        No code of the node runs while the scenario continues, not even a ``finally``. If the scenario itself waits for
         something through the node, that wait may never end: in a real process, the waiting code would have died too.
         See :meth:`run_on`. A node that is still starting also ends; a node that is down stays down.
         """
@@ -270,17 +289,17 @@ class SimulatedCluster(Processes, NetworkFaults):
 
         Args:
             node: the node to restart.
-            seeds: overrides the seeds that it would use as a new node.
-            wipe: whether to erase its disk first.
+            seeds: overrides the seeds that the node would use as a new node.
+            wipe: whether to erase the node's disk first.
 
         Raises:
-            JoinError: it reached no seed, and is down.
-            trio.BrokenResourceError: it was ended, or bounced again, before it had started.
+            JoinError: the node reached no seed, and is down.
+            trio.BrokenResourceError: the node was ended, or bounced again, before it had started.
         """
         check_node(node, self._network, "bounce")
         if node.program is not None and seeds is not None:
             raise ConfigError(f"bounce: {node.name} runs a program, which chooses its own seeds")
-        while not node.ended.is_set():
+        while not node.ended.is_set():  # Another task may restart the node while this one waits for the crash.
             await self.crash(node)
         made = node.node if node.make is None else node.make(node.address, seeds)
         self._note_fault(node.name, "starts again with an empty disk" if wipe else "starts again")
@@ -296,12 +315,12 @@ class SimulatedCluster(Processes, NetworkFaults):
         """Stop a node gracefully: its block exits and it says goodbye. A checkpoint.
 
         A program gets SIGTERM through ``trio.open_signal_receiver`` or ``loop.add_signal_handler``, or is cancelled if
-        it uses neither. A paused node stops after it resumes; a node that is down stays down.
+        it uses neither of them. A paused node stops after it resumes; a node that is down stays down.
         """
         check_node(node, self._network, "stop")
         self._note_fault(node.name, "leaves")
         if receivers := node.environment.process.signal_receivers:
-            with suppress(trio.WouldBlock):  # pending signals merge
+            with suppress(trio.WouldBlock):  # A signal is already pending, and equal signals merge.
                 receivers[-1].send_nowait(signal.SIGTERM)
         elif (on_sigterm := node.environment.process.on_sigterm) is not None:
             on_sigterm()
@@ -367,12 +386,13 @@ class SimulatedCluster(Processes, NetworkFaults):
     async def converged(self, *, within: float = 30.0) -> None:
         """Wait until every running node sees exactly the running nodes as alive. A checkpoint.
 
-        A program takes part with its first node, among the nodes with the same cluster name. One that has opened no
-        port yet is waited for, but at most once. With ``StaticQuorum`` or ``LeaseQuorum``, nodes then get up to two
-        seconds for the answers that make them writable.
+        A program takes part with its first node, among the nodes with the same cluster name. A program that has opened
+        no port yet might still open a node, so this waits for it, but only in one call. With ``StaticQuorum`` or
+        ``LeaseQuorum``, nodes then get up to two seconds for the answers that make them writable.
 
         Raises:
-            AssertionError: they do not agree within that many virtual seconds; the message shows each differing view.
+            AssertionError: the nodes do not agree within that many virtual seconds; the message shows each differing
+                view.
         """
         self._check_goes_on()
         check_number("converged: within", within, 0.0, _MAX_WAIT)
@@ -387,12 +407,13 @@ class SimulatedCluster(Processes, NetworkFaults):
         silent = self._silent()
         for node in silent:
             node.environment.process.may_open_node = False
+        # If the wait was only for such programs, the cluster has converged.
         views = "\n".join(self._disagreements())
         if views or not silent:
             raise AssertionError(f"not converged within {within} virtual seconds:\n{views}")
 
     async def _await_proofs(self) -> None:
-        """Wait for the round trip in which nodes that have just found their quorum get its answers."""
+        """Wait until the nodes that have just found their quorum have its answers (*proofs*), and become writable."""
         deadline = trio.current_time() + PROOF_PATIENCE
         for node in self._expected():
             if not node.is_paused and trio.current_time() < deadline:
@@ -421,8 +442,9 @@ class SimulatedCluster(Processes, NetworkFaults):
         return True
 
     def _expected(self) -> dict[SimulatedNode, dict[str, str]]:
-        """Return the names that each member should see, by id."""
+        """Return for each member the nodes that it should see as alive, as a mapping from id to name."""
         members = [node for node in self.running if node.program is None or node.environment.process.member]
+        # Programs may form several clusters. All members of one cluster share one dict, which the loop fills.
         has_programs = any(node.program for node in members)
         clusters: dict[str, dict[str, str]] = {}
         expected = {}
@@ -442,14 +464,16 @@ class SimulatedCluster(Processes, NetworkFaults):
 
 @attrs.define(eq=False)
 class _Setting:
-    """A setting that several faults can change, and its value without them."""
+    """A setting that several faults can change at the same time, such as the loss of one link."""
 
     read: Callable[[], Any]
     write: Callable[[Any], object]
     strength: Callable[[Any], Any]
+    """The sort key of values. The value with the highest key applies."""
     before: Any
+    """The value from before the first fault."""
     active: dict[int, Any] = attrs.field(factory=dict)
-    """The value that each active fault wants."""
+    """The value that each active fault wants, by the number of the fault."""
 
     def change(self, number: int, *values: Any) -> None:
         """Set the value that a fault wants, or remove it."""
@@ -457,6 +481,7 @@ class _Setting:
         self.active.pop(number, None)
         self.active.update((number, value) for value in values)
         new = self._strongest()
+        # If the setting no longer has the old value, the scenario itself has changed it, and that change is kept.
         if new != old and self.read() == old:
             self.write(new)
 
@@ -465,7 +490,7 @@ class _Setting:
 
 
 class ActiveFaults:
-    """The active faults of one cluster that last for a while, from all schedules.
+    """The faults of one cluster that have begun and not yet ended, from all schedules that are playing.
 
     Args:
         cluster: the cluster.
@@ -476,13 +501,14 @@ class ActiveFaults:
         self._settings: dict[Hashable, _Setting] = {}
         self._numbers = count()
         self._cuts: dict[bool, dict[SimulatedNode, list[SimulatedNode]]] = {True: {}, False: {}}
+        """The links that :meth:`cut` will cut (under True) and repair (under False): destinations by source."""
 
     def begin(self, fault: Pause | BusyLoop | Lag | ClockDrift, node: SimulatedNode) -> End:
-        """Begin a fault of a node."""
+        """Begin a fault of a node, and return the function that ends it."""
         cluster = self._cluster
         match fault:
             case Pause() | BusyLoop():
-                process = node.task
+                process = node.task  # A restart gives the node another task, which this pause must not affect.
                 return self._begin(
                     ("pause", process),
                     lambda: node.is_paused and node.task is process,
@@ -506,7 +532,10 @@ class ActiveFaults:
         source: SimulatedNode,
         destination: SimulatedNode,
     ) -> End:
-        """Begin a fault of the link from one node to another; a cut takes effect with :meth:`cut`."""
+        """Begin a fault of the link from one node to another, and return the function that ends it.
+
+        The beginning and the end of a ``Block`` or ``Partition`` only take effect at the next call of :meth:`cut`.
+        """
         cluster = self._cluster
         ends = (source, destination)
         begin = partial(self._begin_on_link, source, destination)
@@ -541,7 +570,7 @@ class ActiveFaults:
         value: Any = True,
         strength: Callable[[Any], Any] = lambda value: value,
     ) -> End:
-        """Change one or several fields of the :class:`LinkSettings` of a link."""
+        """Begin a fault that changes a field of :class:`LinkSettings`. With more fields, the value is a tuple."""
         network = source.environment.network
 
         def read() -> Any:
@@ -560,7 +589,7 @@ class ActiveFaults:
         value: Any,
         strength: Callable[[Any], Any] = float,
     ) -> End:
-        """Change a setting, and return a function that restores it; that has no effect the second time."""
+        """Begin a fault that wants a value for the setting with this key, and return the function that ends it."""
         setting = self._settings.get(key)
         if setting is None:
             setting = self._settings[key] = _Setting(read, write, strength, read())
@@ -586,6 +615,7 @@ class ActiveFaults:
 
 
 def _median(latency: AnyLatency) -> float:
+    """Return the strength of a latency. A mixture has no median, and counts as weaker than any ``SlowLink``."""
     return latency.median if isinstance(latency, Latency) else 0.0
 
 
@@ -603,10 +633,13 @@ async def play(cluster: SimulatedCluster, active: ActiveFaults, schedule: FaultS
 
 
 class _Player:
+    """Applies one schedule. A fault is identified by its ``index`` in the schedule, and times count from its start."""
+
     def __init__(
         self, cluster: SimulatedCluster, active: ActiveFaults, schedule: FaultSchedule, nursery: trio.Nursery
     ) -> None:
         self.failure: JoinError | None = None
+        """The error of a node that could not restart even after all faults were over."""
         self._cluster = cluster
         self._active = active
         self._schedule = schedule
@@ -614,11 +647,14 @@ class _Player:
         self._nodes = cluster.nodes
         self._begun = trio.current_time()
         self._steps: list[tuple[float, bool, int, int, Step]] = []
+        """A heap of (time, False for the end of a fault, index of the fault, sequence number, step)."""
         self._n_steps = 0
         self._lasting: dict[int, list[End]] = {}
+        """The functions that end each active fault, by the index of the fault."""
         self._gone: dict[SimulatedNode, None] = {}
         self._lives: dict[SimulatedNode, int] = {}
         self._founding = trio.Lock()
+        """Held by a node that restarts while no other node is running."""
 
     # --- time
 
@@ -735,7 +771,7 @@ class _Player:
             return
         try:
             await self._cluster.run_on(node, node.node.update_tags, {_TAG: f"{fault.at:g}"})
-        except (trio.BrokenResourceError, RuntimeError):  # the latter if its node has left
+        except (trio.BrokenResourceError, RuntimeError):  # A node that has left raises RuntimeError.
             self._note(node, f"is down, so this has no effect: {fault}")
 
     # --- restarting
@@ -756,13 +792,14 @@ class _Player:
             except trio.BrokenResourceError:
                 if self._lives[node] == life:
                     raise
-                return  # another fault ended the node before it had started
+                return  # Another fault has ended the node before it had started.
             else:
                 return
 
     async def _start(self, node: SimulatedNode, *, wipe: bool) -> None:
         async with self._founding:
             if not self._cluster.running:
+                # This node founds the cluster again. Other restarts wait for the lock, and then use it as their seed.
                 await self._cluster.bounce(node, wipe=wipe)
                 return
         await self._cluster.bounce(node, wipe=wipe)

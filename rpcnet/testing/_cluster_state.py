@@ -1,4 +1,8 @@
-"""What all operations of a simulated cluster share: its nodes, its network and its trace."""
+"""The base class of ``SimulatedCluster``, with the state that all of its operations share.
+
+The operations are spread over several files, each with a class that derives from ``ClusterState``: ``_host_faults.py``,
+``_network_faults.py`` and ``_processes.py``. ``_cluster.py`` combines them.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +32,7 @@ class ClusterState:
         self._clocks = NodeClocks()
         self._nodes: list[SimulatedNode] = []
         self._changed = trio.Event()
+        """Set, and replaced by a new event, whenever something happens that ``converged`` may be waiting for."""
         self._is_over = False
         network.clock = self._clocks.true_time
 
@@ -52,17 +57,21 @@ class ClusterState:
         self._network.observer = self._recorder.carry
 
     def _check_goes_on(self) -> None:
+        """Raise RuntimeError if the run is over."""
         if self._is_over:
             raise RuntimeError("the run of this cluster is over")
 
     def _note_fault(self, node: str, what: str) -> None:
+        """Record an operation of the test in the trace; raise RuntimeError if the run is over."""
         self._check_goes_on()
         self._note(node, what)
 
     def _note(self, node: str, what: str, kind: EntryKind = "fault", cause: int = 0) -> None:
+        """Add an entry to the trace. The arguments are the fields of ``TraceEntry``."""
         self._recorder.note(self._clocks.true_time(), node, what, kind, cause)
         self._notify()
 
     def _notify(self) -> None:
+        """Wake the tasks that wait for a change."""
         self._changed.set()
         self._changed = trio.Event()

@@ -1,10 +1,13 @@
-"""Compare two runs with the same seed.
+"""Compares two runs of a scenario with the same seed, for ``run(check_determinism=True)``.
+
+A seed only reproduces a failure if nothing else influences the run. If the two runs differ, the error shows the first
+entry in which their traces diverge.
 
 The rules of this file:
 
 * Two runs are compared entry by entry: events, faults, and the fate of each datagram. The contents of datagrams are not
-  compared, because connection keys must be random.
-* The outcome of a run is part of the comparison: whether it raised, the class of the error, and when it ended.
+  compared, because they are encrypted with keys that must be random.
+* The outcome of a run is part of the comparison: whether the run raised, the class of its error, and when it ended.
 """
 
 from __future__ import annotations
@@ -19,7 +22,9 @@ from rpcnet._simulator.traces.trace import TraceEntry
 
 CHECK_VARIABLE = "RPCNET_CHECK_DETERMINISM"
 _SHOWN_COMMON = 5
+"""How many entries before the first difference are shown."""
 _SHOWN_PARTED = 3
+"""How many entries of each trace are shown from the first difference on."""
 _CAUSES = (
     "what comes from elsewhere than from the seed makes runs differ: clocks and generators other than the simulation's "
     "(time, random, uuid, os.urandom), threads, ids of objects, and what one run leaves behind for the next"
@@ -30,7 +35,7 @@ class NotDeterministic(AssertionError):
     """Two runs of a scenario with the same seed differed: something in it does not depend on the seed alone."""
 
     difference: Difference | None = None
-    """Where they diverge; None if only discarded entries or the outcomes differ."""
+    """Where the traces diverge; None if the runs differ only in their outcomes, or in entries that were discarded."""
 
 
 @attrs.frozen
@@ -64,7 +69,7 @@ def first_difference(first: Sequence[TraceEntry], second: Sequence[TraceEntry]) 
     pairs = zip(first, second, strict=False)
     place = next((at for at, (one, other) in enumerate(pairs) if one != other), min(len(first), len(second)))
     if place == len(first) == len(second):
-        return None
+        return None  # The sequences differ only in their types, as a list and a tuple do.
     return Difference(
         place,
         tuple(first[max(0, place - _SHOWN_COMMON) : place]),
@@ -79,7 +84,7 @@ class FinishedRun:
 
     recorder: Recorder
     error: BaseException | None
-    """The error that it raised, if any."""
+    """The error that the run raised, if any."""
 
 
 def compare(first: FinishedRun, second: FinishedRun) -> NotDeterministic | None:

@@ -1,10 +1,13 @@
-"""Faults of the hosts of a simulated cluster: pauses, lag, wrong clocks and failing disks.
+"""The methods of ``SimulatedCluster`` that disturb a host: pauses, lag, wrong clocks and failing disks.
+
+A simulated host runs one process at a time, and a restart of its node replaces that process. ``_pausing.py`` implements
+pauses and lag, and ``_clocks.py`` implements clock drift.
 
 The rules of this file:
 
-* Faults of a process end with it: a node that crashes while paused restarts as a running one. Faults of a host outlive
-  its nodes: lag, clock and disk.
-* An invalid argument raises a ConfigError; then nothing has changed and nothing is in the trace.
+* A pause ends with its process: a node that crashes while it is paused runs normally after its restart. Lag, a wrong
+  clock and a failing disk belong to the host, so they survive a restart.
+* An invalid argument raises a ConfigError before anything is changed or recorded in the trace.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ _MIN_LAG = 0.001
 _MAX_LAG = 60.0
 _MAX_SLOW = 0.9
 _MAX_FAST = 9.0
+"""With these limits on its drift, a clock runs between a tenth and ten times as fast as it should."""
 _MAX_OFFSET = 1e9
 
 
@@ -43,9 +47,9 @@ class HostFaults(ClusterState):
     def pause(self, node: SimulatedNode) -> None:
         """Pause a node, as SIGSTOP does: its tasks stop, and datagrams sent to it wait in its socket.
 
-        Its clock continues, so all its timers are late when it resumes. Calls that the scenario itself makes through
-        the node continue as far as they can without it. Pausing a node that is down has no effect other than an entry
-        in the trace.
+        The node's clock continues, so all its timers are late when it resumes. Calls that the scenario itself makes
+        through the node continue as far as they can without the node's tasks. Pausing a node that is down has no effect
+        other than an entry in the trace.
         """
         check_node(node, self._network, "pause")
         if node.task is None or node.ended.is_set():
@@ -56,22 +60,23 @@ class HostFaults(ClusterState):
         self._queue.freeze(node.task)
 
     def resume(self, node: SimulatedNode) -> None:
-        """Resume a paused node; has no effect on others."""
+        """Resume a paused node. This has no effect on a node that is not paused."""
         check_node(node, self._network, "resume")
         self._note_fault(node.name, "resumes")
         node.is_paused = False
         self._thaw(node)
 
     def _thaw(self, node: SimulatedNode, reason: str | None = "") -> None:
+        """Remove one reason for which a node's tasks are held back; by default the reason that ``pause`` has set."""
         if node.task is not None:
             self._queue.thaw(node.task, reason)
 
     # --- slowness
 
     def set_lag(self, node: SimulatedNode, seconds: float) -> None:
-        """Make a node lag, as under CPU starvation: each turn of its event loop is late by up to this many seconds.
+        """Make a node lag, as under CPU starvation: each iteration of its event loop is late by up to ``seconds``.
 
-        The lag survives a crash. 0 ends it.
+        The lag survives a crash. Pass 0 to end it.
 
         Raises:
             ConfigError: the number is out of range.
@@ -86,6 +91,7 @@ class HostFaults(ClusterState):
             self._begin_lag(node)
 
     def _begin_lag(self, node: SimulatedNode) -> None:
+        """Apply the lag of a host, if it has one, to its current process."""
         if node.lag and node.task is not None:
             node.lagging = trio.CancelScope()
             self._nursery.start_soon(self._lag, node.lagging, node.task, node.lag, self._environment.rng())
@@ -103,13 +109,13 @@ class HostFaults(ClusterState):
     def set_thread_time(self, latency: AnyLatency | float) -> None:
         """Run synchronous functions inline instead of in threads, each taking this long in virtual time.
 
-        This holds on every host. It affects synchronous handlers and everything passed to ``trio.to_thread``.
+        This applies to every host. It affects synchronous handlers and everything passed to ``trio.to_thread``.
 
         Args:
             latency: a distribution, or seconds.
 
         Raises:
-            ConfigError: it is neither, or out of range.
+            ConfigError: the latency is neither of these, or is out of range.
         """
         latency = as_latency(latency, "set_thread_time")
         self._note_fault("cluster", f"synchronous functions take {latency}")

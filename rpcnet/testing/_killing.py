@@ -1,11 +1,17 @@
-"""Unwind the tasks of simulated processes when the scenario is over: immediately, despite shields.
+"""Makes the tasks of simulated processes end immediately when the scenario is over, even in shielded cancel scopes.
+
+A killed process is only frozen, so its tasks still exist. But ``trio.run`` returns only when all tasks have ended. So
+after the scenario, the tasks of all processes are cancelled. Cleanup code often waits in a shielded scope, for example
+to say goodbye to its peers, and a dead process must not do that. To *open* a shield means to set ``scope.shield`` to
+False, so that the cancellation gets through.
 
 The rules of this file:
 
-* ``trio.run`` only returns when all tasks have ended, so those of dead processes are cancelled in the end. Code between
-  two checkpoints, such as in a ``finally``, then runs, but no await succeeds: existing and new shields are opened.
-* After each step of such a task, the shields that it has created are opened.
-* The asyncio loop of the process stops immediately too. Its tasks unwind afterwards, and nothing waits for them.
+* All shields of the process are opened. Code between two checkpoints, such as in a ``finally``, still runs, but every
+  await raises ``Cancelled``.
+* Cleanup code may enter new shielded scopes, so the shields of a task are opened again after each of its steps.
+* The asyncio loop of the process stops immediately too. So a Trio task that waits for an asyncio task stops waiting,
+  and the asyncio tasks unwind afterwards.
 """
 
 from __future__ import annotations
@@ -22,19 +28,20 @@ from ._pausing import ancestry
 
 def open_shields(task: trio.lowlevel.Task) -> None:
     """Open the shields inside a task's parent nursery, for the task and its descendants."""
-    for each in _tree(task):
-        remove_shields(each, each.parent_nursery)
+    for member in _tree(task):
+        remove_shields(member, member.parent_nursery)
 
 
 class ShieldOpener(trio.abc.Instrument):
-    """Opens all shields in trees of tasks, existing and new."""
+    """A Trio instrument that keeps opening all shields in some trees of tasks, including shields that are set later."""
 
     def __init__(self) -> None:
         self._roots: dict[Task, None] = {}
+        """The topmost task of each tree."""
         self._spared: set[Task] = set()
 
     def add(self, root: Task, spared: Iterable[Task] = ()) -> None:
-        """Open the shields of a task and its descendants from now on, except those of some tasks."""
+        """Open the shields of a task and its descendants from now on. The tasks in ``spared`` keep their shields."""
         self._roots[root] = None
         self._spared.update(spared)
         for task in _tree(root):
@@ -46,8 +53,8 @@ class ShieldOpener(trio.abc.Instrument):
         self._roots.pop(task, None)
 
     def after_task_step(self, task: Task) -> None:
-        """Open the shields around a task."""
-        if task not in self._spared and any(above in self._roots for above in ancestry(task)):
+        """Open the shields around a task, if the task is in one of the trees."""
+        if task not in self._spared and any(ancestor in self._roots for ancestor in ancestry(task)):
             remove_shields(task, task.parent_nursery)
 
     def after_io_wait(self, timeout: float) -> None:
@@ -59,7 +66,8 @@ class ShieldOpener(trio.abc.Instrument):
 
 
 def _tree(root: Task) -> Iterator[Task]:
+    """Yield a task and all its descendants."""
     tasks = [root]
-    for task in tasks:
+    for task in tasks:  # The list grows during the iteration.
         tasks += [child for nursery in task.child_nurseries for child in nursery.child_tasks]
         yield task

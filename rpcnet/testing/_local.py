@@ -1,10 +1,12 @@
-"""Real nodes on the loopback interface, for tests that are written without Trio.
+"""``open_local_cluster`` and ``local_cluster``: real nodes on the loopback interface, instead of a simulation.
+
+``open_local_cluster`` is for async tests, in asyncio or Trio, and runs the nodes in the event loop of the test.
+``local_cluster`` is for plain test functions, and runs the nodes in a thread that ends with its block.
 
 The rules of this file:
 
-* The block is entered when every node sees all others. Calls go through a client that is not a member, so any node can
-  be stopped.
-* The nodes of an async block run in the loop of the test. Those of a blocking one run in a thread, which ends with it.
+* The block is entered only when every node sees all the others.
+* The test calls through a client that is not a member of the cluster, so the test can stop any of the nodes.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ _START_TIMEOUT = 60.0
 
 
 class _Nodes:
-    """The nodes, each in a Trio task of its own."""
+    """The nodes of a local cluster. Each node runs in a Trio task of its own, so that it can be stopped alone."""
 
     def __init__(self, count: int, services: Services, options: dict[str, Any]) -> None:
         if not is_whole_number(count) or count < 1:
@@ -72,7 +74,7 @@ class _Nodes:
             error = sole_error(group)
         else:
             return
-        raise error
+        raise error  # Outside of the `except`, so that the group does not become the error's context.
 
     async def stop(self, index: int) -> None:
         self._stopping[index].set()
@@ -115,7 +117,7 @@ def open_local_cluster(
     """Run real nodes on ``127.0.0.1`` for the duration of an ``async with`` block, in asyncio or in Trio.
 
     Args:
-        count: how many. They are named n0, n1 and so on.
+        count: the number of nodes. They are named n0, n1 and so on.
         services: takes the name of a node, and returns its service objects.
         options: further arguments of every :class:`rpcnet.Node`; the client gets ``security`` too.
 
@@ -133,6 +135,7 @@ def open_local_cluster(
         return opened(lambda node: node)
     from rpcnet._asyncio import guest, managers, views  # noqa: PLC0415 - Trio programs do not import asyncio
 
+    # The nodes need Trio, so the block runs in a Trio guest run, and the test gets asyncio views of the nodes.
     return managers.BridgedBlock(lambda: opened(lambda node: views.View(node, guest.bridge_here())), None, views.shown)
 
 
@@ -193,7 +196,7 @@ def local_cluster(count: int, *, services: Services = lambda _: (), **options: A
 
 @contextmanager
 def _in_thread(nodes: _Nodes) -> Iterator[trio.lowlevel.TrioToken]:
-    """Run the nodes in a thread for the duration of a block."""
+    """Run the nodes in a thread for the duration of a block, and yield the token of that thread's Trio run."""
     started: Future[trio.lowlevel.TrioToken] = Future()
     ended: Future[None] = Future()
     leave = trio.Event()
@@ -211,7 +214,7 @@ def _in_thread(nodes: _Nodes) -> Iterator[trio.lowlevel.TrioToken]:
 
     thread = threading.Thread(target=run, name="rpcnet local cluster", daemon=True)
     thread.start()
-    if started.exception() is not None:
+    if started.exception() is not None:  # This waits until the nodes have started or failed.
         thread.join()
     token = started.result()
     try:
@@ -220,4 +223,4 @@ def _in_thread(nodes: _Nodes) -> Iterator[trio.lowlevel.TrioToken]:
         with suppress(trio.RunFinishedError):
             token.run_sync_soon(leave.set)
         thread.join()
-        ended.result()
+        ended.result()  # Raise the error of a node that has failed.

@@ -1,14 +1,17 @@
-"""Faults of the network of a simulated cluster.
+"""The methods of ``SimulatedCluster`` that disturb the network: partitions, latency, loss and so on, and its DNS.
+
+A *link* is one direction between two hosts. These methods validate their arguments, record the change in the trace, and
+change the settings of links. ``MemoryNetwork`` then applies those settings to each datagram.
 
 The rules of this file:
 
-* Operations take hosts: the handle of a node, or the address of another host such as a server; one, several, or None
-  for every host, including future ones.
-* They apply in one direction, from source to destination, unless the name or ``both_ways`` says otherwise. Traffic from
-  a host to itself is unaffected, except with None.
-* They apply to datagrams sent from now on, until they are changed. Faults of a link combine: a partition drops
-  everything; what passes may be dropped by chance or for its size; the rest is held or delayed.
-* An invalid argument raises a ConfigError; then nothing has changed and nothing is in the trace.
+* An argument of the type ``Hosts`` is a ``SimulatedNode``, the address of another host such as a server, a collection
+  of these, or None. None means every host, including future ones.
+* A method changes only the direction from source to destination, unless its name or ``both_ways`` says otherwise.
+* Traffic from a host to itself is unaffected, even if the host is on both sides. Only None includes such traffic.
+* A change applies to the datagrams that are sent from now on. The faults of a link combine in this order: a partition
+  drops everything; a datagram that passes may be dropped by chance or for its size; the rest are held or delayed.
+* An invalid argument raises a ConfigError before anything is changed or recorded in the trace.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ from ._nodes import SimulatedNode
 __all__ = ["Hosts", "NetworkFaults"]
 
 _Pairs = list[tuple[str | None, str | None]]
+"""Links, each as the IP addresses of its source and its destination. None stands for every host."""
 
 
 class NetworkFaults(ClusterState):
@@ -158,7 +162,7 @@ class NetworkFaults(ClusterState):
         """Drop datagrams from one node to another with a probability.
 
         Raises:
-            ConfigError: it is not a probability.
+            ConfigError: the probability is not between 0 and 1.
         """
         self._change("loss", source, destination, probability, both_ways=both_ways, loss=probability)
 
@@ -168,7 +172,7 @@ class NetworkFaults(ClusterState):
         """Duplicate datagrams from one node to another with a probability; the copy has a latency of its own.
 
         Raises:
-            ConfigError: it is not a probability.
+            ConfigError: the probability is not between 0 and 1.
         """
         self._change("duplication", source, destination, probability, both_ways=both_ways, duplication=probability)
 
@@ -185,7 +189,7 @@ class NetworkFaults(ClusterState):
             both_ways: whether to apply it in the other direction, too.
 
         Raises:
-            ConfigError: it is not a probability, or ``by`` is out of range.
+            ConfigError: the probability is not between 0 and 1, or ``by`` is out of range.
         """
         changes = {"reordering": probability, "reordered_by": by}
         self._change("reordering", source, destination, f"{probability} by {by}", both_ways=both_ways, **changes)
@@ -237,7 +241,7 @@ class NetworkFaults(ClusterState):
         Raises:
             ConfigError: a host or a value is invalid; nothing has changed.
         """
-        LinkSettings(**changes)
+        LinkSettings(**changes)  # This validates the values.
         operation = what if value is None else f"set_{what}"
         ones = self._hosts(source, operation)
         others = self._hosts(destination, operation)
@@ -252,28 +256,28 @@ class NetworkFaults(ClusterState):
     # --- names
 
     def set_name(self, name: str, ips: Sequence[str]) -> None:
-        """Set the IP addresses of a name in DNS from now on; with none, the name is unknown.
+        """Set the IP addresses of a name in DNS from now on. With no addresses, the name is unknown.
 
         Raises:
             ConfigError: the name or an address is invalid.
         """
-        found = names_of(name, ips, "set_name")
-        self._note_fault("network", f"{name} is {found}")
-        self._network.set_name(name, found)
+        addresses = names_of(name, ips, "set_name")
+        self._note_fault("network", f"{name} is {addresses}")
+        self._network.set_name(name, addresses)
 
     def set_service(self, name: str, records: Sequence[tuple[int, int, int, str]]) -> None:
-        """Set the SRV records of a name in DNS from now on; with none, the name is unknown.
+        """Set the SRV records of a name in DNS from now on. With no records, the name is unknown.
 
         Args:
             name: for example ``"_rpcnet._udp.example.org"``.
-            records: priority, weight, port and target of each.
+            records: the priority, weight, port and target of each record.
 
         Raises:
             ConfigError: the name or a record is invalid.
         """
-        found = records_of(name, records, "set_service")
-        self._note_fault("network", f"{name} is {[attrs.astuple(record) for record in found]}")
-        self._network.set_service(name, found)
+        valid_records = records_of(name, records, "set_service")
+        self._note_fault("network", f"{name} is {[attrs.astuple(record) for record in valid_records]}")
+        self._network.set_service(name, valid_records)
 
 
 def _list(hosts: Sequence[Host | None]) -> list[str]:

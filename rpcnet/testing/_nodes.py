@@ -1,4 +1,13 @@
-"""The handle of a simulated node, which survives restarts; its process, which does not; and its jobs."""
+"""The objects that describe one host of a simulated cluster, and what runs on it.
+
+* ``SimulatedNode`` is the handle of a host that the test holds. It stays the same when the host's node restarts.
+* ``Process`` is one life of that node, from a start to its end. Each restart creates a new ``Process``.
+* ``Job`` is a function that the test runs inside a process, with ``SimulatedCluster.run_on``.
+
+A process runs either a node from ``SimulatedCluster.start``, or a *program* from ``spawn``: an async function of the
+user that opens its own nodes, servers or clients. The test's own async function, the *scenario*, has a ``Process`` too.
+The node's *block* is its ``async with Node(...)``. ``_processes.py`` starts and ends processes.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +38,9 @@ from ._killing import ShieldOpener
 
 T = TypeVar("T")
 _LINGER = 3600.0
-"""Longer than any closed connection is kept."""
+"""Seconds; longer than QUIC keeps any closed connection."""
 _DEFAULT_THREADS = 40
-"""As in Trio."""
+"""The size of Trio's default limiter for threads."""
 
 
 def simulated_environment() -> SimulatedEnvironment:
@@ -47,7 +56,7 @@ def simulated_environment() -> SimulatedEnvironment:
 
 
 class NodeToCome:
-    """Stands for the node of a program until it has one."""
+    """The placeholder in ``SimulatedNode.node`` until a program has opened a node. Any use raises a helpful error."""
 
     def __getattr__(self, name: str) -> Any:
         raise AttributeError(f"node.{name}: this program has not opened a node yet; await cluster.converged() first")
@@ -60,35 +69,35 @@ class SimulatedNode:
     name: str
     """The name of the node."""
     address: str
-    """Its address; every node has a host of its own."""
+    """The address of the node; every node has a host of its own."""
     node: Node
-    """The :class:`~rpcnet.Node` of the latest start. For a program, its first one, once that has joined."""
+    """The :class:`~rpcnet.Node` of the latest start. For a program, its first node, once that node has joined."""
     environment: SimulatedEnvironment = attrs.field(factory=simulated_environment)
-    """Its access to the host: network, disk, randomness and time."""
+    """The node's access to its host: network, disk, randomness and time."""
     clock: NodeClock = attrs.field(factory=NodeClock)
-    """The clock of its host."""
+    """The clock of the host."""
     lag: float = 0.0
-    """The maximum delay in seconds of each turn of its event loop."""
+    """The maximum delay in seconds of each iteration of the node's event loop."""
     is_running: bool = False
-    """Whether the node is running, that is, inside its block."""
+    """Whether the node is running, that is, inside its ``async with`` block."""
     is_paused: bool = False
-    """Whether its process is paused."""
+    """Whether the node's process is paused."""
     scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
-    """Cancels its block."""
+    """The cancel scope around the node's block."""
     ended: trio.Event = attrs.field(factory=trio.Event)
-    """Set when its block has ended."""
+    """Set when the node's block has ended. A restart replaces the event."""
     make: Callable[[str, Sequence[str | SeedSource] | None], Node] | None = None
-    """Creates a new ``Node`` for an address and seeds, for a restart."""
+    """Creates a new ``Node`` for a restart, given an address and seeds. None for a program."""
     task: trio.lowlevel.Task | None = None
-    """The task that runs its block."""
+    """The task that runs the node's block. All other tasks of the process are its descendants."""
     tasks: trio.Nursery | None = None
-    """The nursery for its own tasks, inside its block."""
+    """The nursery in which ``run_on`` starts tasks; None while the node is not running."""
     lagging: trio.CancelScope | None = None
-    """Cancels its lag."""
+    """The cancel scope of the task that makes the node lag; None without lag."""
     killing: ShieldOpener | None = None
-    """Makes it end immediately when the run is over."""
+    """Set when the run is over, to the instrument that makes the node's tasks end immediately."""
     program: Callable[[], Awaitable[object]] | None = None
-    """The program, if it comes from ``spawn``."""
+    """The program with its arguments, if the host comes from ``spawn``."""
     is_asyncio: bool = False
     """Whether that program runs in asyncio."""
 
@@ -105,16 +114,16 @@ class SimulatedNode:
 
 @attrs.define(eq=False)
 class Start:
-    """One start of a node, for the task that waits until it has joined."""
+    """The outcome of starting a process, for the task that waits in ``start``, ``spawn`` or ``bounce``."""
 
     over: trio.Event = attrs.field(factory=trio.Event)
-    """Set when the node has joined, or ended before that."""
+    """Set when the start has succeeded, or when the process has ended before that."""
     has_succeeded: bool = False
     error: Exception | None = None
-    """The error that it raised before it joined."""
+    """The error that the node raised before it had joined."""
 
     def succeed(self) -> None:
-        """Report that the node has joined."""
+        """Report that the node has joined, or that the program has begun."""
         self.has_succeeded = True
         self.over.set()
 
@@ -128,35 +137,44 @@ class Process:
     background: trio.Nursery
     """Runs tasks until the process ends."""
     host: SimulatedNode | None = None
-    """None for the scenario."""
+    """The handle of the host; None for the scenario."""
     scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
+    """The cancel scope around all tasks of the process."""
     is_strict: bool = False
-    """Whether it has virtual time and seeded randomness, and every undeclared exception fails the run."""
+    """Whether the standard library gives this process virtual time and seeded randomness (``_virtual.py``), and whether
+    every undeclared exception in the process fails the run. Programs are always strict.
+    """
     seed: str = ""
+    """Determines the results of :meth:`random_bytes`."""
     task: trio.lowlevel.Task | None = None
+    """The first task of the process, from which all others descend."""
     start: Start = attrs.field(factory=Start)
     is_dead: bool = False
-    """Whether it was killed."""
+    """Whether the process was killed. Its tasks are frozen then, and still exist until the run ends."""
     is_unwound: trio.Event = attrs.field(factory=trio.Event)
+    """Set when all tasks of the process have ended."""
     may_open_node: bool = True
     """Whether a program has opened no port yet, so that it may still turn out to be a member."""
     owes_node: bool = False
-    """Whether the previous process of the host had a node, and this one has had none yet."""
+    """Whether the previous process of the host had a node, and this process has not had a node yet."""
     nodes: dict[Node, bool] = attrs.field(factory=dict)
-    """Its nodes, and whether each has joined."""
+    """The open nodes of the process, and whether each node has joined."""
     endpoints: WeakKeyDictionary[Any, None] = attrs.field(factory=WeakKeyDictionary)
+    """The ``Endpoint`` of each node, server and client that the process has opened, as an ordered set."""
     jobs: dict[trio.Event, None] = attrs.field(factory=dict)
-    """What the callers of ``run_on`` wait for."""
+    """The event ``Job.over`` of each running job. The end of the process sets them, so that ``run_on`` returns."""
     exit_callbacks: list[Callable[[], object]] = attrs.field(factory=list)
+    """The functions that were registered with :func:`on_exit`."""
     signal_receivers: list[trio.MemorySendChannel[int]] = attrs.field(factory=list)
-    """Those that take SIGTERM."""
+    """A channel for each open ``trio.open_signal_receiver`` that includes SIGTERM."""
     on_sigterm: Callable[[], object] | None = None
-    """Schedules the signal handler of an asyncio loop."""
+    """Schedules the handler for SIGTERM that an asyncio program has added, if any."""
     loops: list[Any] = attrs.field(factory=list)
-    """Each ``SimulatedLoop`` that it has open."""
+    """Each ``SimulatedLoop`` that the process has open."""
     limiter: trio.CapacityLimiter = attrs.field(factory=lambda: trio.CapacityLimiter(_DEFAULT_THREADS))
-    """Its default for ``trio.to_thread``: a dead process would keep the tokens of a shared one."""
+    """The default limiter for ``trio.to_thread``. A shared limiter would lose the tokens that a dead process holds."""
     _draws: Counter[tuple[float, int]] = attrs.field(factory=Counter)
+    """How often :meth:`random_bytes` was called at the current instant, by (time, size)."""
 
     @property
     def is_program(self) -> bool:
@@ -169,10 +187,10 @@ class Process:
 
     @cached_property
     def expiries(self) -> Expiries:
-        """The timeouts of the calls that it makes through the nodes of other processes."""
+        """The timer for calls that this process makes through another process's node, which may be paused."""
         expiries = Expiries()
         expiries.serve_in(self.background)
-        self.background.start_soon(trio.sleep_forever)  # an empty nursery counts as closed
+        self.background.start_soon(trio.sleep_forever)  # A nursery without tasks would count as closed.
         return expiries
 
     def random_bytes(self, size: int) -> bytes:
@@ -184,13 +202,13 @@ class Process:
         return hashlib.shake_128(f"{self.seed} {key} {self._draws[key]}".encode()).digest(size)
 
     def cancel(self) -> None:
-        """Cancel its tasks; its nodes will say no goodbye."""
+        """Cancel the tasks of the process. Its nodes will not say goodbye."""
         for node in self.nodes:
             node._kill()  # noqa: SLF001 - there is no public way to kill a node
         self.scope.cancel(reason="crashed by the scenario")
 
     def close(self) -> None:
-        """Close its ports and subscriptions, which the scenario may be using."""
+        """Close the ports and event subscriptions of the process, because the scenario may be waiting on them."""
         for endpoint in self.endpoints:
             endpoint.close()
         for node in self.nodes:
@@ -213,17 +231,17 @@ def current_process() -> Process | None:
 
 
 def on_exit(callback: Callable[[], object]) -> None:
-    """Call a plain function when the calling simulated process ends, also by a crash; the latest one first.
+    """Call a plain function when the calling simulated process ends, even by a crash. The latest function runs first.
 
     Fakes use it to do what a kernel or a database does for a dead client: close its connection, or roll back. For the
     scenario itself, the function is called at the end of the run.
 
     Raises:
-        ConfigError: it is not a plain function.
+        ConfigError: the callback is not a plain function.
         RuntimeError: the caller is not in a simulation.
     """
-    given: object = callback
-    if not callable(given) or inspect.iscoroutinefunction(given):
+    argument: object = callback
+    if not callable(argument) or inspect.iscoroutinefunction(argument):
         raise ConfigError(f"on_exit: {callback!r}: must be a plain function")
     if (process := current_process()) is None:
         raise RuntimeError("on_exit only works inside a simulation")
@@ -238,10 +256,13 @@ class Job(Generic[T]):
     args: tuple[Any, ...]
     scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
     over: trio.Event = attrs.field(factory=trio.Event)
+    """Set when the function has ended, or when the process has."""
     results: list[T] = attrs.field(factory=list)
+    """Empty until the function has returned. It is a list because None is a valid result."""
     error: Exception | None = None
 
     async def run(self, environment: SimulatedEnvironment) -> None:
+        """Run the function, in a task of the node."""
         set_environment_here(environment)
         try:
             with self.scope:
@@ -270,7 +291,7 @@ class Job(Generic[T]):
 
 
 def differs(node: SimulatedNode, expected: Mapping[str, str]) -> str:
-    """Describe how a node's view differs from the expected live nodes (names by id); empty if it does not."""
+    """Describe how a node's view differs from ``expected``, which maps ids to names; empty if the view agrees."""
     alive = {member.id: member.name for member in node.node.registry.nodes() if member.state is NodeState.ALIVE}
     if alive.keys() == expected.keys():
         return ""

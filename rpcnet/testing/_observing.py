@@ -1,12 +1,22 @@
-"""Record the calls and the log of simulated processes in the trace.
+"""Records the calls and the log messages of simulated processes in the trace.
+
+Each endpoint, which is the RPC side of a node, server or client, gets a ``CallRecorder``. One call leaves entries at
+its caller and at its server, and they share a number::
+
+    n1  calls Shop.order('tea'), attempt 1 at n0  #7
+    n0  serves Shop.order('tea')                  #7
+    n0  returns 3 from Shop.order('tea')          #7
+    n1  gets the result of Shop.order('tea')      #7
 
 The rules of this file:
 
-* Recording changes nothing: it sends no byte, draws no random number, and runs no code of the application. So values
-  are shown as they are on the wire.
-* All entries of one call have its number. The wire carries none, so a retry or a handler is matched to its call by the
-  caller, the method and the arguments. Concurrent calls that agree in all of these may swap numbers.
-* Built-in services and rpcnet's own log are left out. The events of the trace say the same.
+* Recording must not change the run: it sends no byte, draws no random number, and runs no code of the application. So
+  values are shown as plain CBOR, as they are on the wire, and not as the application's classes.
+* The number of a call is not sent. A retry or a handler is matched to its call by the *key* of the call: the caller,
+  the method and the arguments. Concurrent calls with equal keys may therefore swap their numbers.
+* Calls of built-in services and rpcnet's own log are left out, because the events in the trace already say the same.
+
+``_simulator/traces/`` recognizes these entries by their first word, such as "calls" or "serves".
 """
 
 from __future__ import annotations
@@ -36,7 +46,9 @@ from rpcnet.service import MethodDefinition
 from ._nodes import Process, current_process
 
 _MAX_MATCHED = 4096
+"""How many recent calls are remembered for matching."""
 _MAX_DECODED_BYTES = 512
+"""Only the size of a longer body is shown."""
 _MAX_VALUE = 60
 _MAX_TEXT = 200
 _REPR = reprlib.Repr()
@@ -57,13 +69,14 @@ def described(error: BaseException) -> str:
 
 
 def _shown(body: bytes, *, is_list: bool = False) -> str:
+    """Return a short text for a serialized result, or for serialized arguments if ``is_list`` is true."""
     if len(body) <= _MAX_DECODED_BYTES:
         with suppress(Exception):
             return _decoded(bytes(body), is_list=is_list)
     return f"<{len(body)} bytes>" if body else ""
 
 
-@functools.lru_cache(maxsize=_MAX_MATCHED)  # a search makes the same calls under each schedule
+@functools.lru_cache(maxsize=_MAX_MATCHED)  # A search with Hypothesis makes the same calls under each fault schedule.
 def _decoded(body: bytes, *, is_list: bool) -> str:
     value = cbor2.loads(body)
     return shortened(", ".join(map(_REPR.repr, value if is_list else [value])), _MAX_VALUE)
@@ -71,18 +84,23 @@ def _decoded(body: bytes, *, is_list: bool) -> str:
 
 @attrs.define(eq=False)
 class _Call:
+    """One call, with all its attempts and handlers."""
+
     number: int
     text: str
+    """The method and its arguments, as in ``Shop.order('tea')``."""
     attempts: int = 0
 
 
 class Calls:
-    """What the endpoints of one run know about each other's latest calls."""
+    """The recent calls of all endpoints of one run, through which retries and handlers find their call."""
 
     def __init__(self) -> None:
         self._numbers = count(1)
         self.latest: BoundedDict[Hashable, _Call] = BoundedDict(_MAX_MATCHED)
+        """The latest call under each of three kinds of identifiers; see ``CallRecorder.on_attempt``."""
         self.unserved: BoundedDict[Hashable, dict[_Call, None]] = BoundedDict(_MAX_MATCHED)
+        """The calls that were sent but whose handler has not started, by (key, name of the server), oldest first."""
 
     def new(self, method: str, body: bytes) -> _Call:
         """Give a call its number."""
@@ -91,17 +109,21 @@ class Calls:
 
 @attrs.define(eq=False)
 class CallRecorder:
-    """Records the calls of one endpoint; see ``CallObserver``."""
+    """Records the calls that one endpoint makes and serves. ``CallObserver`` documents the methods."""
 
     _name: str
+    """The name of the endpoint."""
     _calls: Calls
     _note: Callable[[str, int], None]
-    """Records a description with the number of its call."""
+    """Adds an entry to the trace, given its description and the number of its call."""
     _report: Callable[[BaseException, str, int], None]
-    """Takes an exception, the method that raised it, and the number of its call."""
+    """Reports an undeclared exception, given the method that raised it and the number of its call."""
     _process: Process
+    """The process that has opened the endpoint."""
     _expiries: Expiries
+    """The endpoint's own timer for the deadlines of calls."""
     _serving: dict[IncomingCall, _Call] = attrs.field(factory=dict, init=False)
+    """The calls whose handlers are running here."""
 
     def on_attempt(self, attempt: Attempt[Any], *, is_first: bool) -> None:
         if attempt.target.is_builtin:
@@ -124,6 +146,7 @@ class CallRecorder:
         unserved[call] = None
 
         def end(peer: Peer, error: StatusError | None) -> None:
+            """Record the outcome of the attempt, and then pass it on to the client."""
             unserved.pop(call, None)
             if error is not None:  # among equal calls, this is the one that may be retried
                 calls.latest[order if isinstance(error, Returned) else exact] = call
@@ -136,6 +159,7 @@ class CallRecorder:
         attempt.count_end = end
 
     def add_expiry(self, at: float, expire: Callable[[], None]) -> Expiry:
+        # The scenario may call through a node that is paused. Its call must time out nevertheless.
         caller = current_process() or self._process
         return (self._expiries if caller is self._process else caller.expiries).add(at, expire)
 
@@ -145,14 +169,15 @@ class CallRecorder:
         if name.startswith(BUILTIN_PREFIX):
             return
         key = _key(call.session.peer_name, name, call.body)
+        # A caller that knows the server only by its address has left the call under an empty name.
         unserved = calls.unserved.get((key, self._name)) or calls.unserved.get((key, ""), {})
         found = self._serving[call] = next(iter(unserved), None) or calls.latest.get(key) or calls.new(name, call.body)
         unserved.pop(found, None)
         self._note(f"{'runs' if is_own_call(call) else 'serves'} {found.text}", found.number)
 
     def on_error(self, call: IncomingCall, error: BaseException) -> None:
-        if (found := self._serving.get(call)) is not None:
-            self._report(error, found.text.partition("(")[0], found.number)
+        if (served := self._serving.get(call)) is not None:
+            self._report(error, served.text.partition("(")[0], served.number)
 
     def on_end(self, call: IncomingCall, answer: bytes | Exception | None) -> None:
         if (found := self._serving.pop(call, None)) is None:
@@ -166,14 +191,16 @@ class CallRecorder:
 
 
 def _key(caller: str | None, method: str, body: bytes) -> Hashable:
+    """Return what both the caller and the server know about a call. Only the beginning of a long body is compared."""
     return caller, method, len(body), bytes(body[:_MAX_DECODED_BYTES])
 
 
 @contextmanager
 def recorded_log(note: Callable[[Process, str], None]) -> Iterator[None]:
-    """Pass on what simulated processes log inside the block.
+    """Inside the block, call ``note`` with each message that a simulated process logs.
 
-    A handler would miss loggers that do not propagate, and would turn ``logging.basicConfig`` and the last resort off.
+    This replaces the factory of log records. A logging handler would miss loggers that do not propagate. Its presence
+    would also disable ``logging.basicConfig`` and ``logging.lastResort``.
     """
     usual = logging.getLogRecordFactory()
 

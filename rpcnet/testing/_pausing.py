@@ -1,14 +1,17 @@
-"""Pause one node of a simulation, as SIGSTOP pauses a process: its tasks stop while its clock continues.
+"""Pauses one node of a simulation, as SIGSTOP pauses a process: its tasks stop while its clock continues.
+
+All nodes of a simulation share one Trio scheduler. So the scheduler's queue of runnable tasks is replaced by a
+``FreezableQueue``, which holds back the tasks of paused nodes. A node is identified by its *root* task, from which all
+its other tasks descend.
 
 The rules of this file:
 
-* All nodes of a simulation share one scheduler. Its queue of runnable tasks is replaced by one that holds back the
-  tasks of paused nodes. Datagrams, timers and cancellation still make them runnable, but they run only when the node
-  resumes. Then everything is late at once, and the datagrams received meanwhile wait in the socket.
-* A node is the task in which its block runs, and all descendants of that task.
-* A node may be paused for several reasons at once. It resumes when none is left.
-* A lagging node is paused repeatedly. Between two pauses, the tasks that became runnable during the first one run one
-  step each, as in an event loop whose every turn takes that long.
+* Datagrams, timers and cancellation still make the tasks of a paused node runnable, but the tasks run only when the
+  node resumes. The node then finds all its timers overdue, and the datagrams of the meantime waiting in its socket.
+* A node may be paused for several reasons at once: by the test, by its lag, or because it was killed. It resumes when
+  no reason is left.
+* Lag is simulated by pausing a node again and again. Between two pauses, each task that has become runnable runs one
+  step. That resembles an event loop in which every iteration takes as long as the pause.
 """
 
 from __future__ import annotations
@@ -29,16 +32,20 @@ LAG = "lag"
 
 @attrs.define(eq=False)
 class _Stop:
+    """The state of one paused node."""
+
     reasons: dict[str, None] = attrs.field(factory=dict)
     kept_back: list[Task] = attrs.field(factory=list)
+    """The tasks of the node that are runnable."""
 
 
 class FreezableQueue(deque[Task]):
-    """The queue of runnable tasks, which hides those of paused nodes."""
+    """Trio's queue of runnable tasks, except that the tasks of paused nodes wait aside."""
 
     def __init__(self) -> None:
         super().__init__()
         self._stops: dict[Task, _Stop] = {}
+        """The paused nodes, by their root tasks."""
 
     @classmethod
     def install(cls) -> FreezableQueue:
@@ -48,15 +55,16 @@ class FreezableQueue(deque[Task]):
         return queue
 
     def freeze(self, root: Task, reason: str = "") -> None:
-        """Pause a task and its descendants from the next scheduler turn on."""
+        """Pause a task and its descendants, from the next iteration of the scheduler on."""
         self._stops.setdefault(root, _Stop()).reasons[reason] = None
+        # Some tasks of the node may be in the queue already. Appending all tasks again sorts them out.
         waiting = list(self)
         self.clear()
         for task in waiting:
             self.append(task)
 
     def thaw(self, root: Task, reason: str | None = "") -> None:
-        """Remove a reason for a pause, or all if None; resume the tasks if none is left. Does nothing if they run."""
+        """Remove one reason for a pause, or all reasons for None. If no reason is left, the tasks resume."""
         stop = self._stops.get(root)
         if stop is None:
             return
@@ -69,33 +77,34 @@ class FreezableQueue(deque[Task]):
             self.extend(stop.kept_back)
 
     def append(self, task: Task) -> None:
-        """Add a task that has become runnable."""
+        """Add a task that has become runnable, or hold it back if its node is paused. Trio calls this."""
         stops = self._stops
-        above = task
-        while stops and (nursery := above.parent_nursery) is not None:  # as `ancestry`, which is slower
-            if above in stops:
-                stops[above].kept_back.append(task)
+        ancestor = task
+        # This walks up like `ancestry`, which would be too slow for every step of every task.
+        while stops and (nursery := ancestor.parent_nursery) is not None:
+            if ancestor in stops:
+                stops[ancestor].kept_back.append(task)
                 return
-            above = nursery.parent_task
+            ancestor = nursery.parent_task
         super().append(task)
 
 
 async def lag(queue: FreezableQueue, root: Task, seconds: float, rng: Random) -> None:
-    """Delay each turn of a task and its descendants by up to this many seconds, until cancelled."""
+    """Delay each step of a task and its descendants by up to this many seconds, until cancelled."""
     try:
         while True:
             queue.freeze(root, LAG)
             await trio.sleep(rng.uniform(0.0, seconds))
             queue.thaw(root, LAG)
-            await trio.lowlevel.cancel_shielded_checkpoint()
+            await trio.lowlevel.cancel_shielded_checkpoint()  # Let the released tasks run one step.
     finally:
         queue.thaw(root, LAG)
 
 
 def ancestry(task: Task) -> Iterator[Task]:
     """Yield a task and its ancestors."""
-    above: Task | None = task
-    while above is not None:
-        yield above
-        nursery = above.parent_nursery
-        above = None if nursery is None else nursery.parent_task
+    ancestor: Task | None = task
+    while ancestor is not None:
+        yield ancestor
+        nursery = ancestor.parent_nursery
+        ancestor = None if nursery is None else nursery.parent_task

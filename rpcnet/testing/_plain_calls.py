@@ -1,4 +1,8 @@
-"""Call the plain methods of a service object in a test without async code."""
+"""``call_plain``, with which a test without async code calls a plain ``def`` of a service object.
+
+In the main thread, such a method returns an awaitable. In another thread it runs directly, as it does in a node.
+So ``call_plain`` runs the method in a thread of its own, and waits for that thread.
+"""
 
 from __future__ import annotations
 
@@ -46,13 +50,14 @@ def call_plain(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
 
 @contextmanager
 def _one_thread() -> Generator[Callable[..., Any], None, None]:
-    """Yield a function that calls others, always in the same thread and context, and waits for them."""
+    """Yield ``run(function, *args)``, which calls a function, always in the same thread and context, and waits."""
     in_context: Callable[..., Any] = copy_context().run
     with ThreadPoolExecutor(1) as thread:
         yield lambda *call: thread.submit(in_context, *call).result()
 
 
 def _values_of(start: Callable[[], Iterable[R]]) -> Generator[R, None, None]:
+    """Yield the values of a streaming method. Every step of its generator runs in the same thread."""
     with _one_thread() as run:
         iterator = run(lambda: iter(start()))
         end = object()

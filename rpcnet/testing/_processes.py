@@ -1,13 +1,20 @@
-"""The processes of a simulated cluster: how they run, fail and die.
+"""The part of ``SimulatedCluster`` that starts, observes and kills simulated processes.
 
-The rules of this file:
+A simulated *process* is a tree of Trio tasks. It runs either a node from ``start``, or a *program* from ``spawn``: an
+async function of the user. The *scenario* is the test's own async function. A *strict* process gets virtual time and
+seeded randomness from the standard library too. Programs are always strict, and ``run(strict=True)`` makes the scenario
+and all nodes strict.
 
-* A process is a tree of tasks. It runs a node from ``start``, or a program from ``spawn``.
-* A killed process runs no more code while the scenario does: its tree is frozen. It is also cancelled, which only
-  takes its tasks out of the queues of shared locks and channels. It unwinds after the scenario (``_killing.py``).
-* Trio has already chosen the tasks of the current iteration of its loop, so a process dies at its end. A task of
-  the cluster does the rest, because a process may kill itself.
-* A failed ``assert`` in any process fails the run, and so does every undeclared exception in a strict one.
+A real crash runs no ``finally``, but the only way to end a Trio task is to let it unwind. So a process dies in stages:
+
+1. ``_kill`` takes the host off the network and freezes the tasks (``_pausing.py``), so that they run no more code.
+2. ``_finish_killing`` cancels the frozen tasks. They still do not run, but the cancellation takes them out of the
+   queues of locks and channels that they share with other processes. This is a separate task, for two reasons: Trio has
+   already chosen the tasks of its current iteration, which may still take a step, and a process may kill itself.
+3. ``_unwind`` lets the tasks run to their end, but only after the scenario is over (``_killing.py``).
+
+A failed ``assert`` in any process fails the run. In a strict process, so does every exception that its program raises,
+or that a handler raises without declaring it.
 """
 
 from __future__ import annotations
@@ -45,19 +52,21 @@ from ._virtual import virtual_machine
 RETRY_INTERVAL = 1.0
 """Seconds after which a process that has reached no seed starts again, during a schedule."""
 _DEAD = "dead"
+"""The reason for which the tasks of a killed process are frozen."""
 _MAX_INTACT = 10
-"""The dead processes that keep their connections, because the scenario may still be looking at them."""
+"""This many recently killed processes keep their connections, because the scenario may still be looking at them."""
 
 
 @attrs.define(eq=False)
 class Supervision:
-    """What a run and its cluster share."""
+    """The options and the state that ``run`` shares with its cluster."""
 
     seed: int = 0
     is_strict: bool = False
     allowed: tuple[type[BaseException], ...] = ()
+    """The classes of exceptions that do not fail the run; see ``allow_errors``."""
     patches: ExitStack = attrs.field(factory=ExitStack)
-    """Undone after the run."""
+    """Undoes all replacements of global functions after the run."""
     scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
     """Cancels the scenario."""
     failure: BaseException | None = None
@@ -65,7 +74,7 @@ class Supervision:
 
 
 def leaves_of(error: BaseException) -> Iterator[BaseException]:
-    """Yield an exception, or those inside its groups."""
+    """Yield the exceptions inside a group and its nested groups. For any other exception, yield the exception."""
     if isinstance(error, BaseExceptionGroup):
         for inner in error.exceptions:
             yield from leaves_of(inner)
@@ -74,11 +83,13 @@ def leaves_of(error: BaseException) -> Iterator[BaseException]:
 
 
 def _is_assertion(error: BaseException) -> bool:
+    """Return whether an exception comes from a failed ``assert``, or from ``pytest.fail`` or ``pytest.raises``."""
     is_of_pytest = type(error).__name__ == "Failed" and not isinstance(error, Exception)
     return is_of_pytest or isinstance(error, AssertionError)
 
 
 def _describe(event: ClusterEvent) -> str:
+    """Return the text of a membership event for the trace."""
     match event:
         case NodeEvent(node=node):
             return f"{type(event).__name__} {node.name} boot={node.boot_id} inc={node.incarnation} {node.state.value}"
@@ -98,7 +109,7 @@ class Processes(HostFaults):
         self._supervision = Supervision()
         self._scenario = Process("scenario", self._environment, background=nursery)
         self._trees: dict[Process, None] = {}
-        """The processes whose tasks still exist."""
+        """The processes whose tasks still exist, including killed processes; the oldest first."""
         self._recently_dead: list[Process] = []
         self._opener = ShieldOpener()
         self._calls = Calls()
@@ -106,14 +117,15 @@ class Processes(HostFaults):
         self._is_virtual = self._is_ending = False
 
     def _supervise(self, supervision: Supervision) -> None:
-        """Begin to observe the run."""
+        """Install the hooks through which the cluster sees the nodes, calls and log messages of the run."""
         self._supervision = supervision
         self._environment.process = self._scenario
         self._scenario.is_strict, self._scenario.seed = supervision.is_strict, str(supervision.seed)
         run_observer.set(
             RunObserver(self._on_endpoint, self._on_node, lambda: self._calling().background, self._open_loop)
         )
-        parts_in_use.clear()  # what an earlier run has left for the garbage collector would look like a repetition
+        # A large argument that an earlier run has left for the garbage collector would look as if it were sent again.
+        parts_in_use.clear()
         enter = supervision.patches.enter_context
         enter(recorded_log(lambda process, text: self._note_detail(process, process.name, "log", text)))
         enter(default_limiter_from(lambda: None if (found := current_process()) is None else found.limiter))
@@ -121,6 +133,7 @@ class Processes(HostFaults):
             self._make_virtual()
 
     def _make_virtual(self) -> None:
+        """Replace the clocks and the randomness of the standard library, when the first strict process needs them."""
         if not self._is_virtual:
             self._is_virtual = True
             self._supervision.patches.enter_context(virtual_machine(self._supervision.seed))
@@ -128,9 +141,11 @@ class Processes(HostFaults):
     # --- observing
 
     def _calling(self) -> Process:
+        """Return the process that the calling code belongs to."""
         return current_process() or self._scenario
 
     def _on_endpoint(self, endpoint: Any) -> CallRecorder:
+        """Note that the calling process has opened a node, server or client, and return the recorder of its calls."""
         process = self._calling()
         process.endpoints[endpoint] = None
         name = endpoint.name if process is self._scenario else process.name
@@ -139,11 +154,13 @@ class Processes(HostFaults):
         return CallRecorder(endpoint.name, self._calls, note, report, process, endpoint.expiries)
 
     def _on_node(self, node: Node, state: str) -> None:
+        """Note that a node of the calling process is now "joining", "open" or "closed"."""
         process = self._calling()
         if state == "closed":
             process.nodes.pop(node, None)
         else:
             process.nodes[node] = state == "open"
+        # The cluster has not created the nodes of a program, so it learns about them here.
         if process.is_program and process.host is not None and not process.is_dead:
             if state == "open":
                 process.owes_node = False
@@ -153,20 +170,30 @@ class Processes(HostFaults):
             self._notify()
 
     async def _follow(self, process: Process, node: Node) -> None:
-        """Record the events of a node."""
+        """Record the membership events of a node in the trace, until the node closes."""
         async with node.events() as events:
             process.start.succeed()
             with suppress(trio.EndOfChannel):
-                while True:  # iterating has a checkpoint for each event, so the trace would lag behind the registry
+                # `async for` has a checkpoint for each event, so the trace would lag behind the node's registry.
+                while True:
                     event = await events._mailbox.get()  # noqa: SLF001 - see above
                     self._note(process.name, _describe(event), "event", event.cause)
 
     def _note_detail(self, process: Process, name: str, kind: EntryKind, what: str, cause: int = 0) -> None:
+        """Record a step of a call or a log message. Only for a strict process is it in the trace that the test sees."""
         if not self._is_ending:
             self._recorder.detail(self._clocks.true_time(), name, what, kind, cause, is_shown=process.is_strict)
 
     def _report(self, process: Process, name: str, error: BaseException, where: str, cause: int = 0) -> None:
-        """Record an exception, and end the run unless it is allowed."""
+        """Record an exception that was raised in a process, and cancel the scenario if the exception fails the run.
+
+        Args:
+            process: the process in which the exception was raised.
+            name: the name under which the trace shows the process.
+            error: the exception.
+            where: the code that raised it, such as a method or "its program".
+            cause: the number of the call whose handler raised it; otherwise 0.
+        """
         if self._is_ending:
             return
         error = sole_error(error)
@@ -201,6 +228,7 @@ class Processes(HostFaults):
         try:
             await process.start.over.wait()
         except trio.Cancelled:
+            # Nothing else will wait for this start, so do not leave the process behind.
             with trio.CancelScope(shield=True):
                 await self._kill(host, self._network.kill)
             raise
@@ -210,6 +238,7 @@ class Processes(HostFaults):
             raise trio.BrokenResourceError(f"{host.name} ended before it had started")
 
     async def _live(self, host: SimulatedNode, process: Process) -> None:
+        """Be the root task of a process, from its start until it has unwound."""
         root = trio.lowlevel.current_task()
         try:
             if not (process.is_dead or self._is_ending):
@@ -220,11 +249,11 @@ class Processes(HostFaults):
                     await self._run_with_background(host, process)
         except Exception as error:
             if process.is_dead or (self._is_ending and process.is_program):
-                pass  # no program is written for an unwinding in which every await fails
+                pass  # No program is written for an unwinding in which every await fails.
             elif process.start.has_succeeded:
                 raise
             else:
-                process.start.error = error
+                process.start.error = error  # `_bring_up` raises it.
         finally:
             del self._trees[process]
             process.is_unwound.set()
@@ -233,6 +262,7 @@ class Processes(HostFaults):
                 self._mark_ended(host, process)
 
     async def _run_with_background(self, host: SimulatedNode, process: Process) -> None:
+        """Run the node or the program beside the nursery ``process.background``, whose tasks end with it."""
         failure = None
         async with trio.open_nursery() as process.background:
             try:
@@ -244,11 +274,13 @@ class Processes(HostFaults):
                 failure = error
             finally:
                 process.background.cancel_scope.cancel(reason="the process ends")
+                # Without the shield, a cancellation from outside would be raised here, and replace the failure.
                 process.background.cancel_scope.shield = failure is not None
         if failure is not None:
             raise failure
 
     async def _run_node(self, host: SimulatedNode, process: Process) -> None:
+        """Run a node from ``start`` until the process is cancelled."""
         async with host.node as node:
             try:
                 async with trio.open_nursery() as tasks:
@@ -259,6 +291,7 @@ class Processes(HostFaults):
                     host.tasks = None
 
     async def _run_program(self, host: SimulatedNode, process: Process, program: Callable[[], Awaitable[Any]]) -> None:
+        """Run a program from ``spawn``, and report how it has ended."""
         self._mark_running(host, process.background)
         process.start.succeed()
         was_playing = self._n_schedules > 0
@@ -282,6 +315,7 @@ class Processes(HostFaults):
             return
 
     def _open_loop(self, cleanup_timeout: float = CLEANUP_TIMEOUT) -> AbstractAsyncContextManager[Any]:
+        """Return a context manager that runs a simulated asyncio loop in the calling process."""
         from ._asyncio_loop import open_loop  # noqa: PLC0415 - Trio programs do not import asyncio
 
         process = self._calling()
@@ -299,7 +333,7 @@ class Processes(HostFaults):
     # --- dying
 
     async def _kill(self, host: SimulatedNode, unplug: Callable[[str], None]) -> None:
-        """End the process of a host abruptly; ``unplug`` closes the ports of its IP address."""
+        """End the process of a host abruptly. ``unplug``, the network's ``crash`` or ``kill``, closes its ports."""
         process: Process = host.environment.process
         unplug(host.host)
         if not (host.ended.is_set() or process.is_dead):
@@ -310,10 +344,11 @@ class Processes(HostFaults):
         had_jobs = bool(process.jobs)
         await host.ended.wait()
         if had_jobs:
-            await trio.lowlevel.cancel_shielded_checkpoint()  # so that `run_on` has raised when this returns
+            await trio.lowlevel.cancel_shielded_checkpoint()  # Let `run_on` raise in its callers before this returns.
 
     async def _finish_killing(self, host: SimulatedNode, process: Process, unplug: Callable[[str], None]) -> None:
-        unplug(host.host)  # its last step may have opened a port
+        """Cancel a frozen process, and release what the rest of the simulation may be waiting for."""
+        unplug(host.host)  # The last step of the process may have opened another port.
         process.cancel()
         if process.task is not None and process in self._trees:
             open_shields(process.task)
@@ -324,6 +359,7 @@ class Processes(HostFaults):
         self._mark_ended(host, process)
 
     def _mark_ended(self, host: SimulatedNode, process: Process) -> None:
+        """Mark a host as down, and wake all tasks that wait for its process."""
         host.is_running = host.is_paused = False
         host.tasks = None
         self._end_lag(host)
@@ -337,6 +373,7 @@ class Processes(HostFaults):
             try:
                 process.exit_callbacks.pop()()
             except Exception as error:  # noqa: BLE001 - it fails the run
+                # This fails the run even if the process is not strict.
                 self._report(attrs.evolve(process, is_strict=True), process.name, error, "a callback of on_exit")
 
     async def _end_processes(self) -> None:
@@ -345,7 +382,7 @@ class Processes(HostFaults):
             loop.report_failed_tasks()
         self._is_ending = True
         while self._trees:
-            process = next(iter(self._trees))  # the oldest, because others may wait for its locks
+            process = next(iter(self._trees))  # The oldest comes first, because others may be waiting for its locks.
             self._unwind(process)
             await process.is_unwound.wait()
         self._call_exit_callbacks(self._scenario)
@@ -357,6 +394,7 @@ class Processes(HostFaults):
             self._unwind(process)
 
     def _unwind(self, process: Process) -> None:
+        """Let the tasks of a process run to their end, while every await raises ``Cancelled``."""
         host = process.host
         root = process.task
         if host is None or root is None:
@@ -375,7 +413,11 @@ class Processes(HostFaults):
 
 
 def _as_failure(error: BaseException, *, is_asyncio: bool) -> BaseException:
-    """Return the error of a program in a form that does not end the test session, or that names a missing argument."""
+    """Return the exception with which the run fails because a program has raised ``error``.
+
+    ``SystemExit`` is wrapped, because it would end the whole test session. The error of a program that lacks an asyncio
+    loop is wrapped to name the missing argument of ``spawn``.
+    """
     if isinstance(sole := sole_error(error), SystemExit):
         failure = RuntimeError(f"the program exited with {sole.code!r}")
     elif not is_asyncio and _needs_asyncio(sole):

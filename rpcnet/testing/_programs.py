@@ -1,4 +1,8 @@
-"""The host of a program: whatever address the program binds, its ports are on this host."""
+"""The environment of a *program*: an async function of the user that ``SimulatedCluster.spawn`` runs on its own host.
+
+A program is written for a real machine, so it binds addresses such as ``0.0.0.0:0`` or ``127.0.0.1:7946``. An ordinary
+``SimulatedEnvironment`` would create a new host for the first of these. Here, all ports are on the program's one host.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +23,14 @@ class ProgramEnvironment(SimulatedEnvironment):
     Args:
         base: the environment of the run.
         name: the name of the host.
-        address: its IP address, with the port of a node that asks for any.
+        address: the IP address of the host, and the port that a node gets if it binds port 0.
         on_bind: called with the address of each new port.
     """
 
     def __init__(
         self, base: SimulatedEnvironment, name: str, address: Address, on_bind: Callable[[Address], None]
     ) -> None:
-        vars(self).update(vars(base.host()))
+        vars(self).update(vars(base.host()))  # Start as a copy of the environment of a new host.
         self._name = name
         self._address = address
         self._on_bind = on_bind
@@ -36,7 +40,7 @@ class ProgramEnvironment(SimulatedEnvironment):
         """Open a port on this host.
 
         Raises:
-            ConfigError: the address is invalid, in use, or that of another host.
+            ConfigError: the address is invalid, is in use, or belongs to another host.
         """
         (host, port), (ip, usual) = parse_address(address), self._address
         await trio.lowlevel.checkpoint()
@@ -55,7 +59,7 @@ class ProgramEnvironment(SimulatedEnvironment):
         return self.network.bind((ip, port))
 
     async def resolve(self, host: str) -> list[str]:
-        """Return the addresses of a host; loopback means this one. A checkpoint."""
+        """Return the addresses of a host. A loopback address means the program's own host. A checkpoint."""
         return await super().resolve(self._address[0] if is_loopback(host) else host)
 
     def hostname(self) -> str:

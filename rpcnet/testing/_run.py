@@ -1,12 +1,18 @@
-"""Run a scenario in virtual time, with a seeded scheduler and limits; twice to check that it is deterministic.
+"""``rpcnet.testing.run``, which runs a *scenario*, the async function of a test, with a simulated cluster.
+
+It starts a Trio run with a virtual clock and an in-memory network, and returns the *trace*: the record of what has
+happened. The calls nest like this: ``run`` -> ``_run_once`` -> ``trio.run`` -> ``_main`` -> the scenario. Below
+``run``, errors are returned instead of raised, because a check of determinism compares the errors of two runs.
 
 The rules of this file:
 
 * Trio runs the runnable tasks in random order. During a run, the seed determines this order.
-* A scenario that waits for something that never happens is ended after ``limit`` virtual seconds, with an error that
-  says so. A scenario that keeps time from advancing, or does not return to Trio, is ended by the watchdog.
+* A scenario that waits for something that never happens is cancelled after ``limit`` virtual seconds, with an error
+  that says where it was waiting. ``_watchdog.py`` ends a scenario that keeps time from advancing, or that does not
+  return to Trio.
 * Errors are raised without an exception group, with a note on how to reproduce the run and where its trace is.
-* A check of determinism also records messages. This does not change the trace that the scenario and its caller see.
+* To compare two runs, or to save the trace of a failure, datagrams are recorded too. They only appear in the trace that
+  the test sees if the test asks for them.
 """
 
 from __future__ import annotations
@@ -49,6 +55,7 @@ from ._watchdog import MAX_TURNS, STUCK_AFTER, Watchdog
 TRACE_DIR_VARIABLE = "RPCNET_TRACE_DIR"
 _TEST_VARIABLE = "PYTEST_CURRENT_TEST"
 _MAX_NAME = 150
+"""The maximum length of a test's name in the name of a trace file."""
 
 
 @attrs.frozen
@@ -56,11 +63,12 @@ class Repeating:
     """How to reproduce a run."""
 
     scenario: str
+    """The name of the scenario's function."""
     seed: int
     test: str
     """The id of the test in pytest; empty outside pytest."""
     directory: Path | None
-    """The folder for traces of failed runs; None to save none."""
+    """The directory for the traces of failed runs; None to save no traces."""
 
     @classmethod
     def of(cls, scenario: Callable[..., object], seed: int, directory: str | Path | None) -> Repeating:
@@ -87,6 +95,7 @@ class Repeating:
             error.add_note("\n".join(["What happened:", *lines]))
 
     def _save(self, directory: Path, recorder: Recorder, suffix: str) -> str:
+        """Save the complete trace of one run, and return the note that tells the user where it is."""
         name = re.sub(r"[^A-Za-z0-9_.\[\]=-]+", "-", self.test or self.scenario).strip("-")[-_MAX_NAME:]
         path = directory / f"{name}-seed{self.seed}{suffix}.trace.jsonl"
         try:
@@ -131,10 +140,10 @@ def run(
             share this process, so effects of ``PYTHONHASHSEED``, such as the order of a set of strings, go unnoticed.
             None reads the environment variable ``RPCNET_CHECK_DETERMINISM``: any value but 0 checks every run.
         trace_messages: whether the trace includes the fate of each datagram.
-        trace_dir: the folder for the trace of a failed run, messages included. None reads the environment variable
+        trace_dir: the directory for the trace of a failed run, messages included. None reads the environment variable
             ``RPCNET_TRACE_DIR``; if that is not set, no trace is saved.
-        max_trace_entries: how many events and faults the trace keeps, and how many messages; the latest of each.
-        max_turns: the maximum of turns of Trio's scheduler at one virtual instant.
+        max_trace_entries: how many events and faults the trace keeps, and how many messages. The latest are kept.
+        max_turns: the maximum number of iterations of Trio's scheduler at one virtual instant.
         stuck_after: real seconds that the scenario may run without returning to Trio; None for no limit.
         strict: whether the scenario and the nodes from ``start`` are treated like programs from ``spawn``.
         allow_errors: the exceptions that programs, handlers and periodic methods may raise without failing the run.
@@ -142,8 +151,8 @@ def run(
     Raises:
         ConfigError: an argument is out of range, or the scenario is not an async function; a ValueError.
         TimeoutError: the scenario took longer than ``limit`` virtual seconds; the message shows where it was waiting.
-        ScenarioStuck: it kept time from advancing, or did not return to Trio; a TimeoutError.
-        NotDeterministic: it was run twice, and the runs differed; an AssertionError.
+        ScenarioStuck: the scenario kept time from advancing, or did not return to Trio; a TimeoutError.
+        NotDeterministic: the scenario was run twice, and the runs differed; an AssertionError.
         NodeCrashed: a node of the cluster had an internal error.
     """
     __tracebackhide__ = True
@@ -160,14 +169,17 @@ def run(
         try:
             raise error
         finally:
-            del error, first, second
+            del error, first, second  # Avoid a reference cycle through the traceback and this frame.
     return first.recorder.trace
 
 
 def _record(
     scenario: ScenarioFunction, seed: int, bounds: _Bounds, max_entries: int, *, keeps: bool, shows: bool
 ) -> FinishedRun:
-    """Run a scenario with a new recorder, which may keep messages, and show them."""
+    """Run a scenario once, with a new recorder.
+
+    ``keeps`` says whether datagrams are recorded, and ``shows`` whether they are also in the trace that the test sees.
+    """
     recorder = Recorder(seed, max_entries=max_entries, keeps_messages=keeps)
     if shows:
         recorder.show_messages()
@@ -210,7 +222,7 @@ class _Bounds:
 
 def _check(scenario: object, seed: object, max_trace_entries: int) -> None:
     if inspect.iscoroutine(scenario):
-        scenario.close()
+        scenario.close()  # Avoid the warning that the coroutine was never awaited.
     if not callable(scenario):
         raise ConfigError(f"scenario: must be an async function of the cluster, not {scenario!r}")
     check_whole("seed", seed, 0)
@@ -238,10 +250,12 @@ def _run_once(scenario: ScenarioFunction, seed: int, bounds: _Bounds, recorder: 
         error = other
     if error is not None and not bounds.is_strict:
         _hint_at_security(sole_error(error))
+    # A failing process and the watchdog both cancel the scenario, so their errors are the cause of any other.
     return supervision.failure or watchdog.error or error
 
 
 def _hint_at_security(error: BaseException) -> None:
+    """Add a note to an error that probably comes from a node or client that lacks the cluster's secret."""
     if isinstance(error, RpcNetError) and re.search("certificate|without a secret", str(error)):
         error.add_note(
             "A simulated cluster has its own secret. Pass security=cluster.security to the nodes and clients that "
@@ -252,6 +266,7 @@ def _hint_at_security(error: BaseException) -> None:
 async def _live(
     scenario: ScenarioFunction, supervision: Supervision, bounds: _Bounds, recorder: Recorder, watchdog: Watchdog
 ) -> BaseException | None:
+    """Be the main task of the Trio run: set up network and cluster, run the scenario, and return its error, if any."""
     seed = supervision.seed
     threads_of_run.set(watchdog.threads)
     network = MemoryNetwork(Random(seed))
@@ -285,6 +300,7 @@ async def _live(
 async def _error_of(
     scenario: ScenarioFunction, cluster: SimulatedCluster, seed: int, limit: float, watchdog: Watchdog
 ) -> BaseException | None:
+    """Run the scenario for at most ``limit`` virtual seconds, and return its error; None if it has succeeded."""
     __tracebackhide__ = True
     try:
         with trio.move_on_after(limit) as scope:
@@ -294,17 +310,18 @@ async def _error_of(
         raise
     except BaseException as error:
         if isinstance(error, BaseExceptionGroup) and not isinstance(error, Exception):
-            raise
+            raise  # The group contains an interruption, such as one of those above.
         return error
     late = f"the scenario is not done after {limit} virtual seconds (seed {seed})"
     return TimeoutError(f"{late}; it stood here:{watchdog.stood}") if scope.cancelled_caught else None
 
 
 def _called(scenario: ScenarioFunction, cluster: SimulatedCluster) -> Awaitable[object]:
-    made: Any = scenario(cluster)
-    if not inspect.isawaitable(made):
-        raise ConfigError(f"scenario: must be an async function of the cluster; {scenario!r} returned {made!r}")
-    return made
+    """Call the scenario, and return its coroutine."""
+    returned: Any = scenario(cluster)
+    if not inspect.isawaitable(returned):
+        raise ConfigError(f"scenario: must be an async function of the cluster; {scenario!r} returned {returned!r}")
+    return returned
 
 
 def _most_telling(group: ExceptionGroup[Exception], error: BaseException | None) -> BaseException:

@@ -1,12 +1,15 @@
-"""Schedules of faults for a cluster of whole nodes, as data.
+"""``FaultSchedule``: a list of faults with their times, as data. ``SimulatedCluster.play`` applies a schedule.
+
+Because a schedule is data, Hypothesis can generate and shrink it (``strategies.py``), and a test can keep a schedule
+that has found a bug. For example, ``FaultSchedule(3, [Bounce(at=2, node=0), Hold(5, 1, 2, seconds=3)])``.
 
 The rules of this file:
 
 * A schedule is a frozen value that can be written as JSON. Together with the seed of the run, it determines all faults.
-  ``_cluster.py`` applies it.
-* The faults of the membership simulator have the same meaning here. The faults defined below need the whole
-  stack.
-* Nodes are numbered in the order in which they were first started. Times are seconds since the schedule began.
+* A schedule may contain the faults of the membership simulator (``_simulator/membership/scenario.py``), which have the
+  same meaning here. That simulator runs only the membership protocol, so it lacks the faults that are defined below.
+* Nodes are numbered in the order in which they were first started. The field ``at`` of each fault is the time at which
+  the fault begins, in seconds since the start of the schedule.
 * Faults may overlap freely. A fault ends when its time is over, unless it ends a node permanently.
 """
 
@@ -168,6 +171,7 @@ def end_of(fault: ClusterFault) -> float:
 
 
 def _all_of(faults: Iterable[ClusterFault]) -> tuple[ClusterFault, ...]:
+    """Convert the argument ``faults`` to a tuple."""
     if not isinstance(faults, Iterable):
         raise ConfigError(f"faults = {faults!r}: must be a sequence of faults")
     return tuple(faults)
@@ -178,18 +182,18 @@ class FaultSchedule:
     """The faults of a cluster and their times; apply it with :meth:`SimulatedCluster.play`."""
 
     nodes: int
-    """The number of nodes that it refers to; the cluster must have at least as many."""
+    """The number of nodes that the schedule refers to; the cluster must have at least as many."""
     faults: tuple[ClusterFault, ...] = attrs.field(default=(), converter=_all_of)
     """The faults, in any order."""
 
     def __attrs_post_init__(self) -> None:
         """Check the faults against the number of nodes."""
         check_whole("nodes", self.nodes, 1, MAX_NODES)
-        for place, fault in enumerate(self.faults):
+        for index, fault in enumerate(self.faults):
             if not isinstance(fault, _KINDS):
                 names = ", ".join(kind.__name__ for kind in _KINDS)
-                raise ConfigError(f"faults[{place}] = {fault!r}: must be one of {names}")
-            check_fault(f"faults[{place}]: {type(fault).__name__}", fault, self.nodes)
+                raise ConfigError(f"faults[{index}] = {fault!r}: must be one of {names}")
+            check_fault(f"faults[{index}]: {type(fault).__name__}", fault, self.nodes)
 
     @property
     def end(self) -> float:
@@ -211,6 +215,7 @@ class FaultSchedule:
 
 
 _KINDS: tuple[type[Any], ...] = get_args(ClusterFault)
+# Resolve the annotations for JSON now. Later, `rpcnet.testing` changes the `__module__` in which they are looked up.
 for _kind in (*_KINDS, FaultSchedule):
-    attrs.resolve_types(_kind)  # here, where the names are defined, whatever public path the classes get
+    attrs.resolve_types(_kind)
 del _kind

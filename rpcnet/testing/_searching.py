@@ -1,11 +1,15 @@
-"""Adapt a search by Hypothesis to examples that each cost a whole simulation.
+"""Makes Hypothesis practical for tests in which each example costs a whole simulation. The pytest plugin uses this.
+
+Hypothesis expects cheap examples. After the first failure, it runs hundreds more to *shrink* the failing example.
 
 The rules of this file:
 
-* There is no deadline, the first failure ends the search, and the phase ``explain`` is off: it traces every line, and
-  then names those of rpcnet.
-* Many of the numbers that Hypothesis tries give the same schedule. If a test draws only schedules, each runs once.
-* After some runs of shrinking, only schedules with fewer faults still run. Rounder times are not worth more minutes.
+* Examples have no deadline, and the first failure ends the search for further bugs.
+* The phase ``explain`` is off. It traces every line, and then blames lines of rpcnet instead of the user's code.
+* Many of the random choices that Hypothesis tries result in the same ``FaultSchedule``. If a test draws nothing but
+  schedules, each schedule is simulated only once.
+* After ``MAX_SHRINKING_RUNS`` runs of shrinking, only schedules with fewer faults are still simulated. The others count
+  as passed, because rounder times in the report are not worth more minutes of waiting.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ _MAX_REMEMBERED = 10_000
 
 
 class Search:
-    """The examples of one test with ``@given``, whose settings this changes."""
+    """Runs the examples of one test with ``@given``. Creating this object changes the settings of the test."""
 
     def __init__(self, test: Any) -> None:
         attributes = vars(getattr(test, "__func__", test))
@@ -37,15 +41,21 @@ class Search:
         self._passed: BoundedDict[str, None] = BoundedDict(_MAX_REMEMBERED)
         self._failed: dict[str, None] = {}
         self._failure: tuple[str, int, BaseException] | None = None
-        """The latest example that failed, its number of faults, and its error."""
+        """The latest example that failed, its number of faults, and its error. None until shrinking begins."""
         self._shrinking_runs = 0
 
     def run(self, once: Callable[[], None], drawn: Sequence[Any]) -> None:
-        """Run an example, given its arguments, unless its outcome is known or not needed."""
+        """Run an example, unless its outcome is already known or is not needed.
+
+        Args:
+            once: simulates the example, and raises if the test fails.
+            drawn: the arguments that Hypothesis has drawn for the example.
+        """
         __tracebackhide__ = True
         if not drawn or not all(isinstance(each, FaultSchedule) for each in drawn) or current_build_context().is_final:
             once()
             return
+
         key = repr(drawn)
         size = sum(len(schedule.faults) for schedule in drawn)
         if key in self._passed:
@@ -58,6 +68,7 @@ class Search:
             if self._shrinking_runs > MAX_SHRINKING_RUNS and size >= smallest and key not in self._failed:
                 self._passed[key] = None
                 return
+
         try:
             once()
         except BaseException as error:

@@ -1,11 +1,18 @@
-"""Give unchanged programs the clocks, the randomness, the signals and the secret of their simulated host.
+"""Replaces functions of the standard library, so that unchanged programs become reproducible in a simulation.
+
+rpcnet itself gets time and randomness from its simulated environment. But the user's code and its libraries call
+``time.time()``, ``os.urandom()`` or ``socket.gethostname()``. ``virtual_machine`` makes these functions answer for the
+simulated host. It also lets programs receive a simulated SIGTERM, and gives ``Security.default`` the cluster's secret.
+
+Only *strict* processes get the replacements. These are the *programs* from ``SimulatedCluster.spawn``, and with
+``run(strict=True)`` also the test itself and its nodes. Signals and the host name are replaced for programs alone.
 
 The rules of this file:
 
-* A replaced function asks which process calls it, and is real outside of strict ones. Only the generator of the module
-  ``random`` is shared by all.
-* time-machine replaces the wall clock inside the interpreter, which also reaches ``datetime.now()`` and an earlier
-  ``from time import time``. Without that package, only the attributes of the module ``time`` are replaced.
+* A replaced function looks up which simulated process is calling. For any other caller, it calls the real function. The
+  exception is the global generator of the module ``random``, which is seeded once and shared by all callers.
+* The package time-machine replaces the wall clock inside the interpreter, which also affects ``datetime.now()`` and an
+  earlier ``from time import time``. Without that package, only the attributes of the module ``time`` are replaced.
 * Everything is restored when the run ends, however it ends.
 """
 
@@ -37,19 +44,21 @@ def simulated_security(*, cluster: str | None = None) -> Security:
 
 
 def strict_process() -> Process | None:
-    """Return the calling process if it has virtual time and seeded randomness."""
+    """Return the calling process if it is strict, and otherwise None."""
     process = current_process()
     return process if process is not None and process.is_strict else None
 
 
 def _program() -> Process | None:
+    """Return the calling process if it runs a program, and otherwise None."""
     process = current_process()
     return process if process is not None and process.is_program else None
 
 
 @contextmanager
 def virtual_machine(seed: int) -> Iterator[None]:
-    """Replace the functions inside the block."""
+    """Replace the clocks, the randomness, the signals, the host name and the default security inside the block."""
+    # Each fake gets the calling process, followed by the arguments of the real function.
     fakes: list[tuple[object, str, Callable[..., Any]]] = [
         (os, "urandom", Process.random_bytes),
         (random, "_urandom", Process.random_bytes),
@@ -91,11 +100,13 @@ def _time_ns(process: Process) -> int:
 
 @contextmanager
 def _wall_clock() -> Iterator[None]:
+    """Give strict processes the wall clock of their host inside the block."""
     try:
         import time_machine  # noqa: PLC0415 - an extra
     except ImportError:
         pass
     else:
+        # time-machine travels to the present, so that callers outside of strict processes still see the real time.
         now = time.time_ns()
         with time_machine.travel(now / _NANOSECONDS) as traveller:
             usual = traveller.time_ns
@@ -112,6 +123,7 @@ def _wall_clock() -> Iterator[None]:
 
 @contextmanager
 def _signal_receiver(process: Process, *signals: int) -> Iterator[trio.MemoryReceiveChannel[int]]:
+    """Replace ``trio.open_signal_receiver``. Only SIGTERM ever arrives, from ``SimulatedCluster.stop``."""
     if not signals:
         raise TypeError("No signals were provided")
     send, receive = trio.open_memory_channel[int](1)

@@ -1,19 +1,24 @@
-"""End scenarios that hang.
+"""Ends a simulation that hangs, with an error that says where. ``_run.py`` uses one ``Watchdog`` for each run.
+
+The *scenario* is the async function of the test. A *turn* is one iteration of Trio's scheduler. Virtual time only
+advances when all tasks wait. A scenario can hang in three ways:
+
+1. **It waits forever.** Virtual time then jumps to the limit of the run, and ``_run.py`` cancels the scenario. The
+   watchdog only records where the scenario was waiting, for the error message.
+2. **Its tasks never all wait,** so virtual time stands still. The watchdog counts the turns at each virtual instant.
+   Above a limit, it counts the steps of each task for a while. Then it cancels the scenario, with an error that names
+   the busiest tasks and their positions.
+3. **Its code does not return to Trio.** A thread checks periodically whether the scheduler has made a turn. If there
+   was none, the thread writes the stack to stderr and sends SIGINT to the main thread. Trio raises KeyboardInterrupt in
+   the stuck code, and ``_run.py`` converts that into the error. This repeats while the code stays stuck. If the
+   scenario runs in another thread than the main thread, only the stack is written.
 
 The rules of this file:
 
-* A scenario that waits forever is cancelled by the run, since virtual time jumps to the limit. The places where it was
-  waiting are kept for the error.
-* **Turns without time.** Tasks that are always runnable keep the clock from advancing. The turns of the scheduler are
-  counted per virtual instant. Above a limit, the steps of each task are counted for a while; then the scenario is
-  cancelled, with an error that names the busiest tasks and their positions.
-* **Shields.** If a scenario does not react to cancellation for a while, its shields are opened. If that does not end it
-  either, it is abandoned: the clock raises an error, which ends Trio's own loop.
-* **Code that does not return to Trio.** A thread checks periodically whether the scheduler has made a turn. If several
-  checks in a row find none (so that a suspended machine does not count), the thread writes the stack to stderr and
-  sends SIGINT to the main thread. Trio raises KeyboardInterrupt in the stuck code, and the run converts it into the
-  error. This repeats while nothing changes. If the scenario runs in another thread, only the stack is written.
-* Scenarios under a debugger are not interrupted.
+* If a cancelled scenario does not end for a while, the shields of its cancel scopes are removed. If that does not end
+  the scenario either, the run is *abandoned*: the clock raises an error, which ends Trio's own loop.
+* The thread acts only after several checks in a row have found no turn, so that a suspended machine does not count.
+* A scenario under a debugger is not interrupted.
 * Nothing here changes the order in which tasks run.
 """
 
@@ -45,12 +50,14 @@ _INSTANT = 1e-3
 """Virtual seconds that count as one instant, so that tiny sleeps do not evade the check."""
 _LOOKED_TURNS = 1000
 _MORE_TURNS = 5_000
-"""Turns that cancelled tasks get to end, and as many again without shields."""
+"""The turns that a cancelled scenario gets to end. It gets as many again after its shields are removed."""
 _MORE_TIME = 100.0
 """Virtual seconds that a cancelled scenario gets to end, and as many again without shields."""
 _LOOKS = 4
 _NAMED_TASKS = 5
+"""The maximum number of tasks in an error message."""
 _FRAMES = 4
+"""The maximum number of frames that are shown for each task."""
 _DEBUGGERS = ("bdb", "pdb", "pydevd", "_pydevd", "debugpy", "IPython.core.debugger")
 
 
@@ -71,15 +78,17 @@ class Watchdog(trio.abc.Instrument):
         self, clock: MockClock, *, max_turns: int = MAX_TURNS, stuck_after: float | None = STUCK_AFTER
     ) -> None:
         self.error: ScenarioStuck | None = None
-        """The error that it found, if any."""
+        """The error that describes the hang; None if there was no hang."""
         self.threads = SimulatedThreads()
-        """The simulated threads. During the turn of one, it is watched instead of the event loop."""
+        """The simulated threads. While one of them runs, its stack is examined instead of the event loop's."""
         self.stood = ""
-        """Where the scenario was waiting at its limit, one line per place; empty if it did not reach the limit."""
+        """Where the scenario was waiting at its time limit, one line per frame; empty if it did not reach the limit."""
         self._scope: trio.CancelScope | None = None
+        """Cancels the scenario."""
         self._task: trio.lowlevel.Task | None = None
         self._outer = 0
         self._limit = math.inf
+        """The virtual time at which the watchdog takes its next measure against a scenario that has not ended."""
         self._clock = clock
         self._max_turns = max_turns
         self._turns = self._since_turn = 0
@@ -97,10 +106,10 @@ class Watchdog(trio.abc.Instrument):
         self._scope, self._task, self._limit = scope, trio.lowlevel.current_task(), scope.deadline
         self._outer = len(self._task.child_nurseries)
 
-    # --- turns without time
+    # --- a scenario that waits forever, or keeps time from advancing
 
     def before_io_wait(self, timeout: float) -> None:
-        """Count a turn of the scheduler."""
+        """Count a turn of the scheduler, and check the limits. Trio calls this once in each turn."""
         self._turns += 1
         if self._is_over:
             return
@@ -108,6 +117,7 @@ class Watchdog(trio.abc.Instrument):
         if now >= self._limit:
             self._outlive(now)
         elif now - self._instant > _INSTANT:
+            # Time has advanced, so the count starts again.
             self._instant = now
             self._since_turn = self._turns
             if self._look is not None:
@@ -204,7 +214,7 @@ class Watchdog(trio.abc.Instrument):
                 self._bark(self._frame(), seconds)
 
     def _frame(self) -> FrameType | None:
-        """Return the current frame of the watched thread. Keeping it would keep the scenario's objects alive."""
+        """Return the current frame of the running thread. Do not store it: that would keep its variables alive."""
         thread = self.threads.running or self._watched.ident or 0
         return sys._current_frames().get(thread)  # noqa: SLF001 - documented, for debuggers
 
@@ -215,6 +225,7 @@ class Watchdog(trio.abc.Instrument):
         if sys.__stderr__ is not None:
             sys.__stderr__.write(text)
             sys.__stderr__.flush()
+        # Python runs signal handlers only in the main thread. Without a handler, SIGINT is ignored or ends the process.
         if self._watched is threading.main_thread() and callable(signal.getsignal(signal.SIGINT)):
             if sys.platform == "win32":
                 signal.raise_signal(signal.SIGINT)
@@ -264,12 +275,13 @@ def _places(task: trio.lowlevel.Task) -> Iterator[str]:
 
 
 def _below_trio(stack: list[traceback.FrameSummary]) -> list[traceback.FrameSummary]:
-    """Remove the frames of Trio's run loop from a stack."""
-    loops = [place for place, frame in enumerate(stack, 1) if frame.name == "unrolled_run"]
-    return stack[loops[-1] :] if loops else stack
+    """Return the part of a stack that belongs to the running task: the frames after Trio's run loop."""
+    depths_of_run_loops = [depth for depth, frame in enumerate(stack, 1) if frame.name == "unrolled_run"]
+    return stack[depths_of_run_loops[-1] :] if depths_of_run_loops else stack
 
 
 def _is_debugged(frame: FrameType | None) -> bool:
+    """Return whether a debugger has a frame on this stack."""
     while frame is not None:
         if str(frame.f_globals.get("__name__", "")).startswith(_DEBUGGERS):
             return True

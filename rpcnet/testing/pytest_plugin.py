@@ -27,20 +27,21 @@ __all__ = ["ClusterToCome", "run_test"]
 
 _NO_FAILURES = (pytest.skip.Exception, pytest.xfail.Exception, pytest.exit.Exception)
 _OUTCOMES = (*_NO_FAILURES, pytest.fail.Exception)
+"""The exceptions with which a test tells pytest its outcome."""
 
 
 class ClusterToCome:
     """A placeholder for the cluster, seen by other fixtures; the test itself gets the real cluster.
 
     Args:
-        folders: creates the default folder for traces of failed tests.
+        folders: creates the default directory for traces of failed tests.
     """
 
     def __init__(self, folders: pytest.TempPathFactory) -> None:
         self._folders = folders
 
     def trace_folder(self) -> Path | None:
-        """Return the folder for traces of failed tests; None if an environment variable sets it."""
+        """Return the directory for traces of failed tests; None if an environment variable sets the directory."""
         return None if os.environ.get(TRACE_DIR_VARIABLE) else self._folders.getbasetemp() / "rpcnet-traces"
 
     def __repr__(self) -> str:
@@ -61,23 +62,24 @@ def run_test(
         test: the test function.
         arguments: the values of its fixtures; placeholders are replaced by the cluster.
         seed: the seed of the run.
-        asked: the options from its marker.
+        asked: the options from the test's marker ``rpcnet``.
     """
     __tracebackhide__ = True
-    to_come = {name: value for name, value in arguments.items() if isinstance(value, ClusterToCome)}
-    folder = next((value.trace_folder() for value in to_come.values()), None)
-    said: list[BaseException] = []
+    placeholders = {name: value for name, value in arguments.items() if isinstance(value, ClusterToCome)}
+    folder = next((value.trace_folder() for value in placeholders.values()), None)
+    # A skip or an expected failure must not pass through `run`, which would explain it like a failure.
+    outcomes: list[BaseException] = []
 
     async def scenario(cluster: SimulatedCluster) -> None:
         __tracebackhide__ = True
-        said.clear()
+        outcomes.clear()
         try:
             if asked.get("nodes"):
                 await cluster.start(asked["nodes"])
                 await cluster.converged()
-            await test(**{**arguments, **dict.fromkeys(to_come, cluster)})
+            await test(**{**arguments, **dict.fromkeys(placeholders, cluster)})
         except _NO_FAILURES as outcome:
-            said.append(outcome)
+            outcomes.append(outcome)
 
     scenario.__qualname__ = getattr(test, "__qualname__", scenario.__qualname__)
     try:
@@ -88,15 +90,15 @@ def run_test(
         if outcome is None:
             raise
         raise outcome from None
-    if said:
-        raise said[0]
+    if outcomes:
+        raise outcomes[0]
 
 
 def _outcome_in(group: BaseExceptionGroup) -> BaseException | None:
     """Return the exception that pytest must see without a group: Ctrl-C, or a single outcome such as a skip."""
     leaves = list(leaves_of(group))
-    stops = [leaf for leaf in leaves if isinstance(leaf, KeyboardInterrupt)]
-    words = [leaf for leaf in leaves if isinstance(leaf, _OUTCOMES)]
-    if stops:
-        return stops[0]
-    return words[0] if len(words) == len(leaves) == 1 else None
+    interrupts = [leaf for leaf in leaves if isinstance(leaf, KeyboardInterrupt)]
+    outcomes = [leaf for leaf in leaves if isinstance(leaf, _OUTCOMES)]
+    if interrupts:
+        return interrupts[0]
+    return outcomes[0] if len(outcomes) == len(leaves) == 1 else None

@@ -6,16 +6,20 @@ of the simplest kinds, at early and round times, on nodes with low numbers::
     @given(schedule=fault_schedules(nodes=3, seconds=20))
     async def test_the_cache_survives(simulated_cluster: SimulatedCluster, schedule: FaultSchedule) -> None: ...
 
+Hypothesis *shrinks* a failing example by making the numbers that it has drawn smaller. This file arranges the numbers
+so that smaller numbers mean a simpler schedule. A schedule has ``max_faults`` *slots*. Each slot is a fixed set of
+drawn numbers (``_Slot``), which becomes one fault or none.
+
 The rules of this file:
 
-* Every fault is built from the same few numbers, whatever its kind. The number for the kind also decides whether there
-  is a fault at all. So each number can shrink without changing the meaning of the others, and a fault can be removed
-  without moving another. Hypothesis shrinks such data well.
-* A fault begins some time after the one before it, so that related faults move together.
-* Smaller is simpler: kinds are in the order of ``SIMPLEST_FIRST``. A time consists of whole seconds and a fraction,
-  with rounder fractions first, so that times become round before they become early.
+* Every fault is built from the same few numbers, whatever its kind. The number for the kind also decides whether the
+  slot has a fault at all. So each number can shrink without changing the meaning of the others, and a fault can be
+  removed without moving another fault.
+* The time of a fault is drawn relative to the previous slot, so that related faults move together.
+* A smaller number means an earlier kind in ``SIMPLEST_FIRST``. A time consists of whole seconds and a fraction, and a
+  smaller number means a rounder fraction, so that times become round before they become early.
 * Faults that begin at the same moment are ordered by kind, then by nodes.
-* All faults end in time, and some nodes are never permanently gone.
+* All faults end within ``seconds``, and at least ``survivors`` nodes are never permanently gone.
 """
 
 from __future__ import annotations
@@ -70,36 +74,44 @@ __all__ = ["SIMPLEST_FIRST", "fault_schedules"]
 Draw: TypeAlias = Callable[[st.SearchStrategy[Any]], Any]
 
 _SHORTEST = 0.1
+"""The minimum duration of a fault, in seconds."""
 _MOST_FAULTS = 1000
 _SPREAD = 1.5
 """The sum of the longest gaps, as a multiple of the available seconds."""
 _PROBABILITIES = (1.0, 0.5, 0.3, 0.1)
 _LATENCIES = (3.0, 8.0, 4.0, 0.3)
-"""Most exceed usual timeouts, so that a request arrives after its caller has given up."""
+"""Most of these exceed usual timeouts, so that a request arrives after its caller has given up."""
 _LAGS = (1.0, 0.3, 0.1, 0.03)
 _RATES = (0.1, -0.1, 0.01, -0.01)
 _TURNS = ((1.5, 0.5), (0.3, 0.1), (0.1, 0.1), (0.05, 0.01))
 _LATE_BY = (0.05, 0.01, 0.1, 0.3)
 _AMOUNTS = 4
 _MAX_SHUFFLED = 30
+"""The number that selects the order of the nodes in a partition is below the factorial of this."""
 _WEIGHTS: dict[type[ClusterFault], int] = {Pause: 8, Bounce: 9, Partition: 9, SlowLink: 12}
-"""Among all kinds, these are drawn more often, because most bugs of applications need one of them."""
+"""These kinds are drawn more often than the others, whose weight is 1. Most bugs of applications need one of them."""
 _ROUNDEST_FIRST = sorted(
     range(1000), key=lambda thousandths: (thousandths % 100 != 0, thousandths % 10 != 0, thousandths)
 )
+"""All fractions of a second, in thousandths: 0, 100, 200 ... 900, then 10, 20 ... 990, then the rest."""
 
 
 @attrs.frozen
 class _Numbers:
-    """The numbers from which a fault is built."""
+    """The numbers from which a fault is built. Each kind of fault uses only some of them."""
 
     nodes: int
+    """The size of the cluster."""
     at: float
     first: int
+    """The node that has the fault, or the source of a link. For a partition, it selects the size of the first group."""
     second: int
+    """Selects the destination of a link, or the size of the third group of a partition."""
     seconds: float
     amount: int
+    """Selects the strength of the fault; below ``_AMOUNTS``."""
     shuffle: int
+    """Selects which nodes are in which group of a partition."""
 
     @property
     def order(self) -> tuple[int, ...]:
@@ -147,7 +159,9 @@ _MADE: dict[type[ClusterFault], Callable[[_Numbers], ClusterFault]] = {
 SIMPLEST_FIRST: tuple[type[ClusterFault], ...] = tuple(_MADE)
 """Every kind of fault, in the order in which shrinking tries them."""
 _GONE = (HostGone, ProcessKilled, Leave)
+"""The kinds that end a node permanently."""
 _OF_LINKS = (Partition, Block, Hold, Loss, SlowLink, Duplication, Reordering)
+"""The kinds that need at least two nodes."""
 
 
 def fault_schedules(
@@ -185,6 +199,7 @@ def fault_schedules(
     if not chosen:
         raise ConfigError(f"fault_schedules: kinds = {kinds!r}: must be one kind at least")
     if kinds is None:
+        # Repeat each kind by its weight.
         chosen = [kind for kind in chosen for _ in range(_WEIGHTS.get(kind, 1))]
     return _schedules(tuple(chosen), nodes, seconds, max_faults, survivors)
 
@@ -204,12 +219,16 @@ def _is_possible(kind: type[ClusterFault], nodes: int, survivors: int) -> bool:
 
 @attrs.frozen
 class _Slot:
-    """The drawn numbers of a fault."""
+    """What Hypothesis draws for one possible fault."""
 
     gap: float
+    """Seconds since the previous slot."""
     kind: int
+    """An index into the allowed kinds; negative if the slot has no fault."""
     where: int
+    """``_Numbers.first`` and ``_Numbers.second``, combined in one number."""
     length: float
+    """The duration in seconds, before it is cut to the remaining time."""
     amount: int
     shuffle: int
 
@@ -232,7 +251,7 @@ def _schedules(  # noqa: PLR0917 - called by Hypothesis
         fault = _MADE[kinds[made_of.kind]](_Numbers(nodes, at, first, second, length, made_of.amount, made_of.shuffle))
         if isinstance(fault, _GONE):
             if len(gone | {fault.node}) > nodes - survivors:
-                continue
+                continue  # Too few nodes would survive.
             gone.add(fault.node)
         faults.append((at, made_of.kind, made_of.where, fault))
     return FaultSchedule(nodes, [fault for *_, fault in sorted(faults, key=lambda item: item[:3])])
@@ -240,7 +259,7 @@ def _schedules(  # noqa: PLR0917 - called by Hypothesis
 
 @st.composite
 def _slots(draw: Draw, kinds: int, nodes: int, seconds: float, longest_gap: float) -> _Slot:
-    """Draw the numbers of a fault; half of them mean no fault."""
+    """Draw one slot, given the number of kinds. Half of all slots have no fault."""
     return _Slot(
         gap=draw(_times(longest_gap)),
         kind=draw(st.integers(0, 2 * kinds - 1)) - kinds,

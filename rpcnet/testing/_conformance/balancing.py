@@ -1,10 +1,13 @@
-"""The conformance check of load-balancing strategies.
+"""``check_balancing``, with which users test a load-balancing strategy of their own.
+
+The check asks the strategy for thousands of decisions, and tests the rules of :class:`LoadBalancingStrategy` and
+:class:`WorkerView`. The input of one decision is a ``_Situation``: the workers to choose from, their loads and so on.
 
 The rules of this file:
 
-* It tests the rules of :class:`LoadBalancingStrategy` and :class:`WorkerView` with thousands of decisions.
-* Every group of rules uses a fresh strategy. Workers and loads are derived from a seed, so a check gives the same
-  result each time, unless the strategy depends on something outside the view.
+* Every group of rules uses a fresh strategy, so that the groups do not affect each other.
+* Workers and loads are derived from a seed. So a check gives the same result each time, unless the strategy depends on
+  something outside its view.
 """
 
 from __future__ import annotations
@@ -27,13 +30,16 @@ from rpcnet.events import NodeInfo, NodeState
 from .common import broken, must_not_raise, promptly, require, shown
 
 Make = Callable[[], LoadBalancingStrategy]
+"""Creates a fresh strategy."""
 
+# The test data is drawn from these values, which include extreme and malformed ones.
 _TAGS = ("zone", "capacity", "weight", "version")
 _TAG_VALUES = ("", "0", "-1", "1", "2.5", "1000000", "many", "ä")
 _ROUND_TRIPS = (None, 0.0, 1e-9, 0.001, 0.25, 30.0, 1e9)
 _ACTIVE = (0, 1, 2, 7, 1000, 10**9)
 _KEYS = (None, "", "user:42", "\ud800", "ä" * 1000)
 _STALLS = (0.0, 0.25, 16.0)
+
 _DECIDES = "a strategy returns one of workers.nodes, whatever their load; there is at least one"
 _FAIR_ROUNDS = 50
 _FAIR_PART = 4
@@ -77,15 +83,16 @@ def check_balancing(
 
 
 def _maker(strategy: Any) -> Make:
+    """Return a function that creates fresh strategies, given a class, a factory function or a strategy to copy."""
     if isinstance(strategy, type) or not hasattr(strategy, "select"):
         if not callable(strategy):
             raise ConfigError(
                 f"check_balancing: {strategy!r}: must have a method select(), or create an object that has one"
             )
         with must_not_raise("making a strategy", "it can be made without arguments; give a function otherwise"):
-            made = strategy()
-        if not callable(getattr(made, "select", None)):
-            raise ConfigError(f"check_balancing: {made!r}: must have a method select()")
+            sample = strategy()
+        if not callable(getattr(sample, "select", None)):
+            raise ConfigError(f"check_balancing: {sample!r}: must have a method select()")
         return strategy  # type: ignore[no-any-return]
     try:
         kept = copy.deepcopy(strategy)
@@ -139,9 +146,13 @@ class _Crowd:
 
     nodes: tuple[NodeInfo, ...]
     active: Mapping[str, int] = attrs.field(factory=dict)
+    """The number of active calls, by the id of the worker."""
     round_trips: Mapping[str, float | None] = attrs.field(factory=dict)
+    """The round-trip time in seconds, by the id of the worker."""
     key: str | None = None
+    """The key of the call."""
     own_tags: Mapping[str, str] = attrs.field(factory=dict)
+    """The tags of the client."""
 
     def view(self, active: Mapping[str, int], rng: Random) -> WorkerView:
         """Return the view to pass to a strategy."""
@@ -150,6 +161,7 @@ class _Crowd:
 
 
 def _worker(number: int, **more: Any) -> NodeInfo:
+    """Return a worker whose id, name and address are derived from a number. ``more`` sets other fields."""
     host = f"10.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}"
     return NodeInfo(
         id=f"{number:032x}",
@@ -164,6 +176,7 @@ def _worker(number: int, **more: Any) -> NodeInfo:
 
 
 def _any_worker(rng: Random, number: int, tags: Sequence[str]) -> NodeInfo:
+    """Return a worker with random tags, state, boot id and stall."""
     chosen = {tag: rng.choice(_TAG_VALUES) for tag in tags if rng.random() < 0.8}
     state = rng.choice((NodeState.ALIVE, NodeState.ALIVE, NodeState.SUSPECT))
     return _worker(number, boot_id=rng.randint(1, 3), state=state, tags=chosen, stall=rng.choice(_STALLS))
@@ -172,6 +185,7 @@ def _any_worker(rng: Random, number: int, tags: Sequence[str]) -> NodeInfo:
 def _any_crowd(rng: Random, nodes: Sequence[NodeInfo]) -> _Crowd:
     """Return workers with arbitrary loads and round trips; the loads include some workers that have left."""
     active = {node.id: rng.choice(_ACTIVE) for node in nodes if rng.random() < 0.5}
+    # A client may still have active calls on workers that have left.
     active.update({f"{number:032x}": 3 for number in range(10**6, 10**6 + rng.randint(0, 3))})
     kind = rng.choice((_ROUND_TRIPS, (None,), (0.0,), (0.01, 0.2)))
     round_trips = {node.id: rng.choice(kind) for node in nodes}
@@ -199,6 +213,7 @@ def _churn(rng: Random, tags: Sequence[str], times: int) -> Iterator[_Crowd]:
 
 
 def _check_determinism(make: Make, tags: Sequence[str], seed: int) -> None:
+    """Check that two fresh strategies make the same decisions if they get the same input."""
     runs = []
     for _ in range(2):
         rng = Random(seed)
@@ -227,7 +242,7 @@ def _check_memory(make: Make, remembers: int, seed: int) -> None:
 
 
 def _reachable(strategy: object) -> int:
-    """Return the number of objects that a strategy and its classes hold."""
+    """Count the objects that can be reached from a strategy and from the attributes of its classes."""
     waiting: list[object] = [strategy]
     for cls in type(strategy).__mro__:
         if cls is not object:

@@ -1,9 +1,15 @@
-"""Read the example calls that a user passes to ``check_service``.
+"""Parses and validates the argument ``examples`` of ``check_service``.
 
-The rules of this file:
+An example is a pair of a tuple of arguments and the expected result. A stream is written as a list of its items::
 
-* An example is a pair of arguments and result. A stream is written as a list of its items.
-* An example that does not match its method is rejected before anything runs, with its number.
+    {
+        "add": [((1, 2), 3)],  # add(1, 2) returns 3
+        "count": [((2,), [0, 1])],  # count(2) streams 0 and 1
+        "print": [((9,), OutOfPaper(3))],  # print(9) raises this error
+        "roll": [((), ...)],  # roll() may return anything
+    }
+
+An example that does not match its method is rejected before anything runs, and the error names the example's number.
 """
 
 from __future__ import annotations
@@ -19,7 +25,7 @@ from rpcnet.errors import ConfigError
 from .common import shown
 
 Examples = Mapping[str, Sequence[tuple[tuple[Any, ...], Any]]]
-"""Pairs of arguments and result, by method."""
+"""Pairs of arguments and result, by the name of the method."""
 
 
 @attrs.frozen(eq=False)
@@ -30,15 +36,15 @@ class CallExample:
     """The label of this call in error messages."""
     method: MethodDefinition
     arguments: tuple[Any, ...]
-    """The arguments that are values, in order."""
+    """The arguments in order, without the argument that is a stream."""
     requests: tuple[Any, ...] | None
     """The items of the argument that is a stream; None if there is none."""
     result: Any
-    """The result, a list of results, an error, or ``...``."""
+    """The result as the user has written it: a value, a list of streamed values, an error, or ``...``."""
 
     @property
     def error(self) -> BaseException | None:
-        """The expected error, if any."""
+        """The expected error, if any. For a stream, the error is the last item of the list."""
         last = self.result
         if self.method.shape.streams_results and isinstance(last, (list, tuple)) and last:
             last = last[-1]
@@ -46,7 +52,7 @@ class CallExample:
 
     @property
     def results(self) -> list[Any] | None:
-        """The expected results, a list of one unless the method streams results; None if any result is accepted."""
+        """The expected values, without an error; None if any result is accepted. A single result is a list of one."""
         if self.result is ...:
             return None
         results = list(self.result) if isinstance(self.result, (list, tuple)) else [self.result]
@@ -59,7 +65,7 @@ def read_examples(definition: ServiceDefinition, examples: Examples) -> dict[str
     """Return a user's examples by method.
 
     Raises:
-        ConfigError: one does not match its method; the message says which.
+        ConfigError: an example does not match its method; the message says which example.
     """
     found: dict[str, list[CallExample]] = {}
     for name, pairs in examples.items():
@@ -71,6 +77,7 @@ def read_examples(definition: ServiceDefinition, examples: Examples) -> dict[str
 
 
 def _read(method: MethodDefinition, number: int, pair: Any) -> CallExample:
+    """Validate one example, and separate its streamed argument from the other arguments."""
     where = f"check_service: example {number} of {method.full_name}"
     if not isinstance(pair, tuple) or len(pair) != 2 or not isinstance(pair[0], tuple):
         raise ConfigError(f"{where}: must be a pair of a tuple of arguments and a result, not {shown(pair)}")
@@ -85,7 +92,7 @@ def _read(method: MethodDefinition, number: int, pair: Any) -> CallExample:
     required = sum(parameter.is_required for parameter in method.parameters)
     if not required <= len(arguments) <= len(method.parameters):
         raise ConfigError(f"{where}: has {len(pair[0])} arguments, which the method does not take")
-    is_several = isinstance(result, (list, tuple, BaseException)) or result is ...
-    if method.shape.streams_results and not is_several:
+    may_be_stream = isinstance(result, (list, tuple, BaseException)) or result is ...
+    if method.shape.streams_results and not may_be_stream:
         raise ConfigError(f"{where}: the result is a stream, so it must be a list, not {shown(result)}")
     return CallExample(f"{method.full_name}(), example {number}", method, arguments, requests, result)

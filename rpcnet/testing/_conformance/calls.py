@@ -1,11 +1,16 @@
-"""Run example calls between two nodes of a simulated cluster, and directly on a service object in this process.
+"""The second half of ``check_service``: runs the user's example calls, and compares their outcomes.
+
+Each example is called in two ways: *directly* on a service object, and *remotely* through a stub, between two nodes of
+a simulated cluster. Users often test a service by direct calls alone, so both ways must have the same outcome.
 
 The rules of this file:
 
-* A call over the network and the same call on the object must have the same outcome. Server and object are created the
-  same way and get the same calls in the same order.
-* Every call gets copies of the arguments, so that changes to them are detected and do not affect the next call.
-* After all comparisons, each call is made once more and cancelled midway: the server must notice.
+* The server and the direct calls have a service object each. Both objects are created in the same way and get the same
+  calls in the same order, so that they stay in the same state.
+* Every call gets copies of the arguments, so that a change to an argument is detected and does not affect other calls.
+* After all comparisons, each example is called again and cancelled midway. The server must then end the handler.
+
+The functions named ``_..._difference`` return a description of the difference, or an empty string if there is none.
 """
 
 from __future__ import annotations
@@ -46,7 +51,7 @@ _SAME = "a call over the network ends like the same call on the service object"
 
 @attrs.frozen(eq=False)
 class Calls:
-    """The calls to make, and how."""
+    """The arguments of ``check_service`` that determine which calls are made, and how."""
 
     service: type
     definition: ServiceDefinition
@@ -54,6 +59,7 @@ class Calls:
     """Creates a service object."""
     examples: Mapping[str, Sequence[CallExample]]
     tags: Mapping[str, str]
+    """The tags of the calling node."""
     compares_direct: bool
     """Whether to call a service object directly, too."""
     repeats_idempotent: bool
@@ -62,13 +68,18 @@ class Calls:
 
 @attrs.define(eq=False)
 class _Outcome:
+    """How one call has ended."""
+
     results: list[Any] = attrs.field(factory=list)
+    """The returned value as a list of one, or the streamed values."""
     error: Exception | None = None
     is_late: bool = False
+    """Whether the call did not end in time."""
     arguments: tuple[Any, ...] = ()
     """The arguments passed, in their state after the call."""
 
     def __str__(self) -> str:
+        """Return a phrase that can follow "did" in an error message, such as "give 3" or "raise KeyError"."""
         if self.is_late:
             return f"not end within {_WITHIN:g} virtual seconds"
         given = f"give {shown(self.results[0] if len(self.results) == 1 else self.results)}"
@@ -89,7 +100,8 @@ def run_calls(calls: Calls, seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         served = _make(calls)
         local = _make(calls)
-        contract_of(definition_of(served)).reflected.clear()  # an earlier check may have changed a default
+        # Drop the cached description, because an earlier check may have changed the default of a parameter.
+        contract_of(definition_of(served)).reflected.clear()
         [server] = await cluster.start(services=lambda _: [served])
         [client] = await cluster.start(tags=lambda _: calls.tags)
         await cluster.converged()
@@ -115,6 +127,7 @@ def run_calls(calls: Calls, seed: int) -> None:
 
 
 def _make(calls: Calls) -> object:
+    """Create a service object."""
     try:
         made = calls.make()
     except Exception as error:
@@ -133,6 +146,7 @@ async def _check_told(calls: Calls, described: Mapping[str, Any], client: Simula
 
 
 async def _check_example(calls: Calls, example: CallExample, stub: object, local: object | None) -> None:
+    """Call an example directly on ``local``, unless that is None, and remotely; compare the outcomes."""
     method = example.method
     twice = method.idempotent and calls.repeats_idempotent
     direct: _Outcome | None = None
@@ -189,7 +203,7 @@ async def _call(target: object, example: CallExample) -> _Outcome:
                         outcome.results.append(result)
             else:
                 outcome.results.append(await function(*passed))
-        except Exception as error:  # noqa: BLE001 - compared
+        except Exception as error:  # noqa: BLE001 - the error is part of the outcome
             outcome.error = error
     outcome.is_late = scope.cancelled_caught
     return outcome
@@ -241,7 +255,7 @@ def _results_difference(method: MethodDefinition, one: Sequence[Any], other: Seq
 
 
 def _error_difference(one: BaseException | None, other: BaseException | None) -> str:
-    """Return how two errors differ; an empty message matches any."""
+    """Return how two errors differ for a caller. If the first error has no message, any message matches."""
     if one is None or other is None:
         return "" if one is other else f"{shown(one)} and {shown(other)}"
     if isinstance(one, ApplicationError) and isinstance(other, ApplicationError):

@@ -1,11 +1,13 @@
-"""Shared helpers of the conformance checks: report a broken rule, and call user code safely.
+"""Helpers that all ``check_*`` functions share: they report a broken rule, and call the user's code safely.
 
 The rules of this file:
 
-* A check passes silently or raises one AssertionError, which says where, what was observed, and the rule.
-* An exception from user code becomes the cause of that error.
-* Code that must not block is interrupted if it does, so that the check ends. This needs a signal, so it works only in
-  the main thread and only if no other alarm is set.
+* A check passes silently or raises one AssertionError. Its message has three parts, which are parameters of most
+  functions here: ``where`` names the call that was checked, ``what`` is the observation, and ``rule`` says what must
+  hold. For example: "rng(): gave two nodes the same numbers; the rule: every node has a generator of its own".
+* An exception from the user's code becomes the cause of that AssertionError.
+* If code blocks although it must not, it is interrupted, so that the check does not hang. This needs SIGALRM, so it
+  works only in the main thread and only if no other alarm is set.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ def require(holds: object, where: str, what: str, rule: str) -> None:
 
 
 def shown(value: object) -> str:
-    """Return the text of a value, or of an error with its class, cut to a few lines."""
+    """Return the repr of a value, or the class and message of an error, cut to a few lines."""
     if isinstance(value, BaseException):
         text = f"{type(value).__name__}: {value}" if str(value) else type(value).__name__
     else:
@@ -68,27 +70,27 @@ async def must_raise(
 ) -> Exception:
     """Require that an async call raises an error of this kind, and return it."""
     try:
-        found = await call()
+        result = await call()
     except kind as error:
         return error
     except Exception as error:
         raise broken(where, f"raised {shown(error)}", rule) from error
-    raise broken(where, f"returned {shown(found)}", rule)
+    raise broken(where, f"returned {shown(result)}", rule)
 
 
 def checked_call(method: Any, is_right: Callable[[Any], object], rule: str, *arguments: object) -> Any:
-    """Call a method that never waits and never raises, and return its result if that is right."""
+    """Call a method that must neither block nor raise, and return its result. ``is_right`` checks the result."""
     name = (method.func if isinstance(method, partial) else method).__name__
     always = "it never waits and never raises"
     with must_not_raise(f"{name}()", always), promptly(f"{name}()", always):
-        found = method(*arguments)
-    require(is_right(found), f"{name}({', '.join(map(repr, arguments)):.40})", f"returned {shown(found)}", rule)
-    return found
+        result = method(*arguments)
+    require(is_right(result), f"{name}({', '.join(map(repr, arguments)):.40})", f"returned {shown(result)}", rule)
+    return result
 
 
 @contextmanager
 def promptly(where: str, rule: str) -> Iterator[None]:
-    """Interrupt code that does not return, and raise the error for a broken rule. For synchronous functions only."""
+    """Interrupt a synchronous block if it does not end within ``PATIENCE``, and report a broken rule."""
     if sys.platform == "win32" or not _can_interrupt():
         yield
         return
@@ -96,7 +98,7 @@ def promptly(where: str, rule: str) -> Iterator[None]:
     def interrupt(_number: int, _frame: FrameType | None) -> None:
         raise _Stuck
 
-    before = signal.signal(signal.SIGALRM, interrupt)
+    previous_handler = signal.signal(signal.SIGALRM, interrupt)
     signal.setitimer(signal.ITIMER_REAL, PATIENCE)
     try:
         yield
@@ -104,10 +106,11 @@ def promptly(where: str, rule: str) -> Iterator[None]:
         raise broken(where, f"did not return within {PATIENCE:g} seconds", rule) from None
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
+        signal.signal(signal.SIGALRM, previous_handler)
 
 
 def _can_interrupt() -> bool:
+    """Return whether SIGALRM is available here, and no other code, such as pytest-timeout, has set an alarm."""
     if sys.platform == "win32" or threading.current_thread() is not threading.main_thread():
         return False
     return signal.getitimer(signal.ITIMER_REAL)[0] == 0.0

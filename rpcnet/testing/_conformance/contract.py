@@ -1,9 +1,13 @@
-"""The part of the check of services that needs no handlers: values, descriptions, and compatibility with deployments.
+"""The first half of ``check_service``: everything about a service that can be checked without calling a handler.
 
-The rules of this file:
+The *contract* of a service is the signatures of its methods. Its *description* is that contract as plain data, which
+nodes exchange. This file checks three things:
 
-* Values go through the codec that clients and servers use; no network is needed.
-* Two contracts are compatible if ``_core/schemas/compatibility.py`` reports no difference; nodes use the same test.
+* Values of all annotations survive a round trip: they are serialized and deserialized with the codec that clients and
+  servers use, and must be equal afterwards. No network is needed for that.
+* The description of each method is stable, and is enough to call the method.
+* The contract is compatible with the deployed version. The test for that is ``_core/schemas/compatibility.py``, which
+  nodes use too.
 """
 
 from __future__ import annotations
@@ -30,6 +34,7 @@ if TYPE_CHECKING:
 _TRAVELS = "what an annotation says can be sent, and arrives as it was sent"
 
 _Send = Callable[[Any], Any]
+"""Serializes a value and deserializes it again, and returns what the receiver would get."""
 
 
 def codecs_of(definition: ServiceDefinition) -> Mapping[str, MethodCodec]:
@@ -108,22 +113,26 @@ def _check_example_values(codec: MethodCodec, example: CallExample) -> None:
 
 
 def _check_each(where: str, strategy: Any, annotation: Any, send: _Send, count: int) -> None:
+    """Check ``count`` values from a Hypothesis strategy."""
     for_all(where, strategy, lambda value: _check_travel(where, annotation, value, send), count)
 
 
 def _check_arguments(codec: MethodCodec, where: str, values: tuple[Any, ...]) -> None:
-    read = _sent(where, values, lambda values: codec.decode_arguments(bytes(codec.encode_arguments(values, {}))))
-    for parameter, one, other in zip(codec.definition.parameters, values, read, strict=False):
-        found = difference(parameter.annotation, one, other)
-        require(not found, f"{where}: parameter {parameter.name!r}", found, _TRAVELS)
+    """Check that a tuple of arguments arrives as it was sent."""
+    received = _sent(where, values, lambda values: codec.decode_arguments(bytes(codec.encode_arguments(values, {}))))
+    for parameter, sent_value, received_value in zip(codec.definition.parameters, values, received, strict=False):
+        mismatch = difference(parameter.annotation, sent_value, received_value)
+        require(not mismatch, f"{where}: parameter {parameter.name!r}", mismatch, _TRAVELS)
 
 
 def _check_travel(where: str, annotation: Any, value: Any, send: _Send) -> None:
-    found = difference(annotation, value, _sent(where, value, send))
-    require(not found, where, found, _TRAVELS)
+    """Check that one value arrives as it was sent."""
+    mismatch = difference(annotation, value, _sent(where, value, send))
+    require(not mismatch, where, mismatch, _TRAVELS)
 
 
 def _sent(where: str, value: Any, send: _Send) -> Any:
+    """Return a value after its round trip; report a broken rule if it cannot be sent."""
     try:
         return send(value)
     except Exception as error:
@@ -179,7 +188,7 @@ def _check_deployed(described: Mapping[str, Any], deployed: Mapping[str, Any]) -
     """Check that a service and its deployed version can call each other.
 
     Raises:
-        AssertionError: they are incompatible.
+        AssertionError: the two versions are incompatible.
         ConfigError: ``deployed`` is not a description of this service.
     """
     name = described["name"]

@@ -1,10 +1,12 @@
-"""The conformance check of environments, and their use.
+"""``use_environment`` and ``check_environment``, with which users install and test an ``Environment`` of their own.
+
+An environment is everything that a node gets from outside: ports, DNS, files, randomness, the wall clock and threads.
+A failed check raises an AssertionError that names the call, the observation and the rule; see ``common.py``.
 
 The rules of this file:
 
-* The check tests the rules of :class:`Environment`: everything that a node gets from outside. It looks up only names
-  that do not exist, so no real host is involved.
-* Files are written only at the given path.
+* The check looks up only names that do not exist, so no real host is involved.
+* The check writes files only at the path that the user gives.
 """
 
 from __future__ import annotations
@@ -107,6 +109,8 @@ async def check_environment(
 
 
 def _check_values(environment: Environment) -> None:
+    """Check the synchronous methods: randomness, the wall clock, the host name and the outward address."""
+
     def is_token(size: int, value: object) -> bool:
         return isinstance(value, bytes) and len(value) == size
 
@@ -130,6 +134,7 @@ def _check_values(environment: Environment) -> None:
 
 
 async def _check_names(environment: Environment, within: float) -> None:
+    """Check the methods that use DNS."""
     for literal in ("127.0.0.1", "::1"):
         rule = "an IP address is returned as it is, in a list"
         await _must_return([literal], f"resolve({literal!r})", partial(environment.resolve, literal), rule)
@@ -140,7 +145,7 @@ async def _check_names(environment: Environment, within: float) -> None:
         error = await must_raise((OSError, ConfigError), where, partial(look_up, _NOWHERE), "it raises OSError")
         if isinstance(error, OSError):
             await must_end(f"{method}()", partial(look_up, _UNKNOWN), within)
-        elif "has to be installed" not in str(error):  # an extra
+        elif "has to be installed" not in str(error):  # A ConfigError is only allowed for a missing optional package.
             raise broken(where, f"raised {shown(error)}", "it raises OSError") from error
 
 
@@ -160,6 +165,7 @@ async def _check_threads(environment: Environment, within: float) -> None:
 
 
 async def _check_files(environment: Environment, path: str, within: float) -> None:
+    """Check writing and reading of files, and that a cancelled write leaves a complete file."""
     read = partial(environment.read_file, path)
     missing = f"{path}-that-is-missing"
     for data in (b"one" * 1000, b"", b"three"):
@@ -170,14 +176,14 @@ async def _check_files(environment: Environment, path: str, within: float) -> No
     read_missing = partial(environment.read_head, missing, 10)
     await must_raise(OSError, "read_head() of a missing file", read_missing, "it raises OSError")
     with suppress(OSError):  # a node's own disk may be separate from the one that read_head() reads
-        found = await environment.read_head(path, 2)
-        require(found == b"th", "read_head()", f"returned {shown(found)} of b'three'", "it returns the first bytes")
+        head = await environment.read_head(path, 2)
+        require(head == b"th", "read_head()", f"returned {shown(head)} of b'three'", "it returns the first bytes")
     await must_end("read_head()", partial(environment.read_head, path, 2), within)
     await must_end("read_file()", read, within)
     await must_end("write_file()", partial(environment.write_file, path, b"four"), within)
-    left = await read()
-    what = f"left {shown(left)} of b'three' and b'four'"
-    require(left in (b"three", b"four"), "write_file(), cancelled", what, "the file is the old one or the new one")
+    content = await read()
+    what = f"left {shown(content)} of b'three' and b'four'"
+    require(content in (b"three", b"four"), "write_file(), cancelled", what, "the file is the old one or the new one")
 
 
 async def _must_return(wanted: object, where: str, call: Callable[[], Awaitable[object]], rule: str) -> None:

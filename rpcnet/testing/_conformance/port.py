@@ -1,11 +1,14 @@
-"""The conformance check of datagram ports.
+"""``check_datagram_port``, with which users test a replacement for rpcnet's UDP socket.
+
+The check sends datagrams between several of the user's ports. It tests the rules of :class:`DatagramPort`, and what a
+node's loop of reading and writing relies on. A failed check raises an AssertionError that names the call, the
+observation and the rule; see ``common.py``.
 
 The rules of this file:
 
-* It tests the rules of :class:`DatagramPort`, and what a node's packet pump relies on. Each function below tests one
-  group of rules, on its own ports.
-* Every call goes through :class:`_Port`, which checks the types of results, and that nothing raises or blocks.
-* No datagram may be lost between the ports: the check needs a path without faults.
+* Each ``_check_*`` function tests one group of rules, with fresh ports that it gets from a ``_Bench``.
+* Calls go through :class:`_Port`, which checks the types of results, and that nothing raises or blocks.
+* The path between the ports must not lose datagrams, because a missing datagram counts as a fault of the port.
 """
 
 from __future__ import annotations
@@ -35,10 +38,14 @@ _TOO_LARGE = 70_000
 _QUIET = 0.2
 """Seconds of silence after which no more datagrams are expected."""
 _FLOOD = 12_000
+"""A number of full datagrams that no receive buffer should hold."""
 _CHUNK = 100
+"""How many datagrams of the flood are sent in one call."""
 _MAX_REFUSED = 1024
+"""How many addresses of closed ports a port may remember for ``refused()``."""
 _MANY_CLOSED = _MAX_REFUSED + 76
 _MAX_WAKES = 1000
+"""How often in a row ``wait_readable()`` may return although nothing has arrived."""
 _GONE = "a closed port takes and gives nothing, and only wait_readable() raises"
 _ARRIVES = "a datagram arrives whole, once and with the address of its sender, on a path without faults"
 
@@ -76,12 +83,12 @@ async def check_datagram_port(
             await check(bench)
         finally:
             for port in bench.opened:
-                with suppress(Exception):  # errors are reported where close() is checked
+                with suppress(Exception):  # `_check_closing` reports the errors of close().
                     port.close()
 
 
 class _Port:
-    """Wraps a user's port and checks every call."""
+    """Wraps a user's port and checks every call. ``text`` is the port's address as a string, ``address`` as a pair."""
 
     def __init__(self, inner: DatagramPort) -> None:
         self.inner = inner
@@ -122,6 +129,7 @@ class _Port:
 
 
 def _is_received(value: Any) -> bool:
+    """Return whether a value is a valid result of ``receive()``."""
     is_pair = isinstance(value, tuple) and len(value) == 2
     return value is None or (is_pair and isinstance(value[0], bytes) and _is_address(value[1]))
 
@@ -135,28 +143,35 @@ def _are_addresses(value: Any) -> bool:
 
 
 def _is_counted(value: Any) -> bool:
+    """Return whether a value is a valid result of ``statistics()``."""
     return isinstance(value, PortStatistics) and all(type(count) is int and count >= 0 for count in _numbers(value))
 
 
 def _numbers(statistics: PortStatistics) -> tuple[int, ...]:
+    """Return the counters of the statistics, in the order of their fields."""
     return attrs.astuple(statistics, filter=lambda field, _: field.name != "segmentation_offload")
 
 
 @attrs.define(eq=False)
 class _Bench:
-    """Opens ports, and reads them as a node does."""
+    """The test bench of one check: it opens ports, and reads them as a node does."""
 
     _bind: Bind
     address: str
+    """The address that ports bind by default."""
     within: float
+    """The seconds after which a datagram counts as lost."""
     opened: list[DatagramPort] = attrs.field(factory=list)
+    """The ports to close after the check."""
 
     async def bind(self, address: str) -> DatagramPort:
+        """Open a port without any checks."""
         port = await self._bind(address)
         self.opened.append(port)
         return port
 
     async def port(self, address: str = "") -> _Port:
+        """Open a port that must be available, and wrap it."""
         with must_not_raise(f"bind({address or self.address!r})", "a free address is given"):
             port = await self.bind(address or self.address)
         return _Port(port)
@@ -165,7 +180,7 @@ class _Bench:
         return await self.port(), await self.port()
 
     async def read(self, port: _Port, count: int | None = None) -> list[tuple[bytes, Address]]:
-        """Read until this many datagrams have arrived, or no more arrive."""
+        """Read until ``count`` datagrams have arrived, or until no more arrive."""
         got: list[tuple[bytes, Address]] = []
         idle = 0
         while count is None or len(got) < count:
@@ -183,7 +198,7 @@ class _Bench:
         return got
 
     async def carry(self, source: _Port, destination: _Port, *sent: bytes, why: str = "") -> None:
-        """Send datagrams, and require that exactly these arrive."""
+        """Send datagrams, and require that exactly these arrive. ``why`` adds the circumstances to error messages."""
         taken = source.send([(data, destination.address) for data in sent])
         require(taken == len(sent), "send()", f"took {taken} of {len(sent)} datagrams{why}", "it takes what fits")
         wanted = Counter((data, source.address) for data in sent)
@@ -197,6 +212,7 @@ class _Bench:
 
 
 def _listed(datagrams: Counter[tuple[bytes, Address]] | Sequence[tuple[bytes, Address]]) -> str:
+    """Describe the first few datagrams, for an error message."""
     texts = [f"{len(data)} bytes from {format_address(source)}" for data, source in datagrams]
     return ", ".join([*texts[:3], *(["..."] if len(texts) > 3 else [])]) or "nothing"
 
@@ -220,6 +236,7 @@ async def _check_cancelling(bench: _Bench) -> None:
 
 
 async def _check_loss(bench: _Bench) -> None:
+    """Check that cancelling ``wait_readable()`` does not lose a datagram."""
     a, b = await bench.ports()
     a.send([(b"kept", b.address)])
     await b.wait_readable()
@@ -230,6 +247,7 @@ async def _check_loss(bench: _Bench) -> None:
 
 
 async def _check_arrival(bench: _Bench) -> None:
+    """Check that datagrams of various sizes arrive whole, once, and with the address of their sender."""
     a, b = await bench.ports()
     c = await bench.port()
     sent = [bytes([index]) * size for index, size in enumerate((1, 2, 3, 100, 500, 1199, SAFE_DATAGRAM_BYTES))]
@@ -239,12 +257,13 @@ async def _check_arrival(bench: _Bench) -> None:
         await bench.expect_nothing(port)
     require(a.send([]) == 0, "send() of no datagrams", "did not return 0", "it returns how many were taken")
     a.send([(b"", b.address), (b"behind an empty one", b.address)])
-    got = [data for data, _ in await bench.read(b)]  # a port may deliver the empty one or drop it
+    got = [data for data, _ in await bench.read(b)]  # A port may deliver the empty datagram or drop it.
     what = "did not give what was sent after an empty datagram"
     require(b"behind an empty one" in got, "receive()", what, "an empty datagram is not the end")
 
 
 async def _check_sizes(bench: _Bench) -> None:
+    """Check that the largest allowed datagram arrives, and that a larger one does not affect its neighbours."""
     a, b = await bench.ports()
     size = a.max_datagram_bytes(b.address[0])
     await bench.carry(a, b, (bytes(range(251)) * size)[:size], why=", as large as max_datagram_bytes() says")
@@ -256,6 +275,7 @@ async def _check_sizes(bench: _Bench) -> None:
 
 
 async def _check_waiting(bench: _Bench) -> None:
+    """Check that ``wait_readable()`` waits while the port is empty, and returns while any datagram is unread."""
     a, b = await bench.ports()
     await bench.expect_nothing(b)
     a.send([(text, b.address) for text in (b"one", b"two", b"three")])
@@ -280,6 +300,7 @@ async def _must_be_checkpoint(port: _Port, when: str) -> None:
 
 
 async def _check_closing(bench: _Bench) -> None:
+    """Check that closing a port wakes its reader, can be repeated, and does not affect other ports."""
     a, b = await bench.ports()
 
     async def close() -> None:
@@ -289,6 +310,7 @@ async def _check_closing(bench: _Bench) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(close)
         error = await _error_of_reader(bench, b)
+    # The first round checks the error from above. It then closes again, and gets the error for the second round.
     for when in ("while another task calls close()", "of a closed port"):
         what = f"raised {shown(error)}" if error else "did not raise"
         is_right = isinstance(error, trio.ClosedResourceError)
@@ -306,6 +328,7 @@ async def _check_closing(bench: _Bench) -> None:
 
 
 async def _error_of_reader(bench: _Bench, port: _Port) -> Exception | None:
+    """Wait on a port until that raises, and return the error; None if it does not raise."""
     try:
         with trio.move_on_after(bench.within):
             for _ in range(_MAX_WAKES):
@@ -316,6 +339,7 @@ async def _error_of_reader(bench: _Bench, port: _Port) -> Exception | None:
 
 
 async def _check_binding(bench: _Bench) -> None:
+    """Check the errors of ``bind``, and that the address of a closed port can be bound again."""
     a, old = await bench.ports()
     for address, why in ((old.text, "it is taken"), ("nowhere", "it is not an address")):
         where = f"bind({address!r}), and {why}"
@@ -335,6 +359,7 @@ async def _check_binding(bench: _Bench) -> None:
 
 
 async def _check_overflow(bench: _Bench) -> None:
+    """Check that a port that nobody reads drops datagrams, and works again afterwards."""
     a, b = await bench.ports()
     chunk = [(bytes(SAFE_DATAGRAM_BYTES), b.address)] * _CHUNK
     taken = sum(a.send(chunk) for _ in range(_FLOOD // _CHUNK))
@@ -360,6 +385,7 @@ async def _check_statistics(bench: _Bench) -> None:
     require(early == 0, "statistics()", what, "datagrams count as received when the reader has them")
     await bench.read(b, 3)
     a.send([(bytes(_TOO_LARGE), b.address)])
+    # The counters are: datagrams received, bytes received, datagrams sent, bytes sent, datagrams refused.
     for which, port, wanted in (("sender", a, (0, 0, 3, 60, 1)), ("receiver", b, (3, 60, 0, 0, 0))):
         reported = _numbers(port.statistics())[: len(wanted)]
         what = f"has {reported} for the {which}, where {wanted} is right"
@@ -368,6 +394,7 @@ async def _check_statistics(bench: _Bench) -> None:
 
 
 async def _check_refusals(bench: _Bench) -> None:
+    """Check ``refused()``, which reports closed ports to which datagrams were sent, and that its memory is bounded."""
     closed = [await bench.port() for _ in range(_MANY_CLOSED)]
     for port in closed:
         port.close()

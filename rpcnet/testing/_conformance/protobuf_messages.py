@@ -1,4 +1,7 @@
-"""Generate protobuf messages from their descriptors. ``values.py`` imports it when an annotation names such a class."""
+"""Hypothesis strategies for protobuf messages, derived from their descriptors, for ``check_service``.
+
+This module needs protobuf, so ``values.py`` imports it only when an annotation names a message class.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ from hypothesis import strategies as st
 from rpcnet._types.protobuf_descriptors import is_repeated, is_required
 
 _MAX_SIZE = 3
+"""The maximum number of items in a repeated field or a map."""
 _SCALARS: dict[int, st.SearchStrategy[Any]] = {
     FieldDescriptor.CPPTYPE_BOOL: st.booleans(),
     FieldDescriptor.CPPTYPE_STRING: st.text(),
@@ -29,16 +33,18 @@ _VALID_FIELDS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
     "google.protobuf.Any": {},
     "google.protobuf.FieldMask": {},
 }
-"""The fields to generate for the well-known types in which most values would be invalid."""
+"""Most random values of these well-known types would be invalid, so only the fields listed here are generated."""
 
 
 @functools.lru_cache(maxsize=1024)
 def messages(descriptor: Any, depth: int) -> st.SearchStrategy[Any]:
-    """Return a strategy for messages. Below ``depth`` levels, they only have their required fields."""
+    """Return a strategy for messages. Messages that are nested deeper than ``depth`` have only required fields."""
+    # The strategy is deferred, because a message may contain itself.
     return st.deferred(lambda: _fields(descriptor, depth).map(functools.partial(_build, descriptor)))
 
 
 def _fields(descriptor: Any, depth: int) -> st.SearchStrategy[dict[str, Any]]:
+    """Return a strategy for the keyword arguments of a message class."""
     if descriptor.full_name in _VALID_FIELDS:
         return st.fixed_dictionaries(_VALID_FIELDS[descriptor.full_name])
     required = {}
@@ -56,6 +62,7 @@ def _build(descriptor: Any, fields: dict[str, Any]) -> Any:
 
 
 def _field(field: Any, depth: int) -> st.SearchStrategy[Any]:
+    """Return a strategy for the content of a field: a map, a list, or a single value."""
     inner = field.message_type
     if inner is not None and inner.GetOptions().map_entry:
         keys = _value(inner.fields_by_name["key"], depth)
@@ -67,6 +74,7 @@ def _field(field: Any, depth: int) -> st.SearchStrategy[Any]:
 
 
 def _value(field: Any, depth: int) -> st.SearchStrategy[Any]:
+    """Return a strategy for a single value of a field's type."""
     if field.message_type is not None:
         return messages(field.message_type, max(depth - 1, 0))
     if field.enum_type is not None:

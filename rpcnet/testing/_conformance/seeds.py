@@ -1,9 +1,10 @@
-"""The conformance check of seed sources.
+"""``check_seed_source``, with which users test a :class:`rpcnet.SeedSource` of their own.
 
-The rules of this file:
+A seed source tells a node the addresses through which it can join its cluster. The check uses the source as a node
+does: it asks repeatedly, and cancels. A failed check raises an AssertionError; see ``common.py`` for its message.
 
-* It tests the rules of :class:`rpcnet.SeedSource`, and uses a source as a node does: it asks repeatedly, and cancels.
-* A source may fail, but only in a way that a node survives. If it is expected to answer, it must.
+A source may fail, but only with an ordinary ``Exception``, which a node survives. The user says with ``fails`` whether
+the source is configured to fail or to answer, and the source must then do that every time.
 """
 
 from __future__ import annotations
@@ -24,9 +25,11 @@ from .common import broken, must_not_raise, require, shown
 
 _WHERE = "addresses()"
 _TIMES = 3
+"""How often the source is asked before it is cancelled."""
 _MAX_HELD = 1.0
 """Real seconds for which a source may block the event loop. Exceeding this on every attempt is not a coincidence."""
 _now = time.monotonic
+"""The real clock; tests replace it."""
 
 
 async def check_seed_source(source: SeedSource, *, fails: bool = False, within: float = 15.0) -> None:
@@ -49,13 +52,13 @@ async def check_seed_source(source: SeedSource, *, fails: bool = False, within: 
     if isinstance(source, type) or not callable(getattr(source, "addresses", None)):
         raise ConfigError(f"check_seed_source: {source!r}: must be an object with an async method addresses()")
     _check_name(source)
-    held = [await _ask(source, fails, within) for _ in range(_TIMES)]
-    what = f"held the event loop for {min(held):.1f} s each time, in which the node does nothing else"
-    require(min(held) <= _MAX_HELD, _WHERE, what, "it waits in Trio, or in a thread of trio.to_thread")
+    blocked_seconds = [await _ask(source, fails, within) for _ in range(_TIMES)]
+    what = f"held the event loop for {min(blocked_seconds):.1f} s each time, in which the node does nothing else"
+    require(min(blocked_seconds) <= _MAX_HELD, _WHERE, what, "it waits in Trio, or in a thread of trio.to_thread")
     for at_once in (True, False):
-        seen = await call_and_cancel(source.addresses, within=within, at_once=at_once)
-        _check_cancelled(seen, within, fails=fails)
-    await _ask(source, fails, within)
+        cancellation = await call_and_cancel(source.addresses, within=within, at_once=at_once)
+        _check_cancelled(cancellation, within, fails=fails)
+    await _ask(source, fails, within)  # The source must still work after it was cancelled.
 
 
 def _check_name(source: SeedSource) -> None:
@@ -130,7 +133,7 @@ def _check_cancelled(seen: Cancellation, within: float, *, fails: bool) -> None:
 
 
 class _Stopwatch(trio.abc.Instrument):
-    """Measures how long tasks run without returning to the event loop."""
+    """Measures the longest real time for which a task runs without returning to the event loop."""
 
     def __init__(self) -> None:
         self.longest = 0.0

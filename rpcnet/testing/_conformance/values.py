@@ -1,12 +1,18 @@
-"""Generate values for annotations, and compare values before and after they were sent.
+"""Generates test values for type annotations, and compares a value that was sent with the value that has arrived.
+
+``check_service`` uses both to test that the values of a contract survive serialization. ``describe`` classifies an
+annotation by its ``Form``, such as a list, a union or a class. ``Maker`` builds a Hypothesis strategy for each form,
+and ``difference`` compares two values by their form.
 
 The rules of this file:
 
-* Hypothesis generates the values. It is an extra, so it is imported only where it is needed. The values depend only on
-  the annotations, so a check gives the same result each time.
-* Instances are created by calling the class with values for its fields. Values that the class rejects are skipped.
-* Values are equal if their annotation says so: every transmitted field must match, and the class's own ``==`` must
-  hold. A list equals a tuple where the annotation is a Sequence.
+* Hypothesis is an optional dependency, so it is imported only where it is needed.
+* The values depend only on the annotations, so a check gives the same result each time.
+* Types may contain themselves, so every strategy has a ``depth``: how many more levels of classes it may nest. At depth
+  0, containers are empty, optional fields are omitted, and a union chooses its least nested members.
+* An instance is created by calling its class with values for its fields. Values that the class rejects are skipped.
+* Two values are compared as their annotation suggests. For a class, every transmitted field must match, and the class's
+  own ``==`` must hold too. A list equals a tuple where the annotation is a Sequence.
 """
 
 from __future__ import annotations
@@ -51,11 +57,13 @@ if TYPE_CHECKING:
 _DEPTH = 3
 """How deeply generated classes are nested, where they may contain themselves."""
 _MAX_SIZE = 3
+"""The maximum length of generated containers."""
 _INTEGER = 1 << 70
+"""The limit of generated integers, which is beyond 64 bits."""
 
 
 def for_all(where: str, strategy: SearchStrategy[Any], check: Callable[[Any], None], count: int) -> None:
-    """Check a number of values; the error is that of the simplest value that fails.
+    """Call ``check`` with ``count`` generated values. If it fails, raise its error for the simplest failing value.
 
     Raises:
         AssertionError: the check failed, or no value can be generated.
@@ -83,10 +91,10 @@ def for_all(where: str, strategy: SearchStrategy[Any], check: Callable[[Any], No
 
 
 class Maker:
-    """Creates strategies from annotations.
+    """Creates Hypothesis strategies from annotations.
 
     Args:
-        own: strategies that replace the default for some annotations.
+        overrides: the user's strategies, which replace the default for some annotations.
 
     Raises:
         ConfigError: Hypothesis is not installed.
@@ -123,7 +131,7 @@ class Maker:
         return self._st.tuples(*map(self.of, annotations))
 
     def fields(self, cls: Any, depth: int = _DEPTH, arguments: tuple[Any, ...] = ()) -> Any:
-        """Return a strategy for instances of a class; some omit fields that have defaults."""
+        """Return a strategy for instances of a class. Some instances omit the fields that have defaults."""
         required = dict[Any, Any]()
         others = dict[Any, Any]()
         for field in fields_of(Annotation(Form.CLASS, cls, arguments)).values():
@@ -136,7 +144,7 @@ class Maker:
         return self._st.fixed_dictionaries(required, optional=others).map(functools.partial(_build, cls))
 
     def _constrained(self, annotation: Any, depth: int) -> Any:
-        """Return a strategy for the values that satisfy constraints, and that the validators leave unchanged."""
+        """Return a strategy for an ``Annotated`` type: values that its constraints accept and leave unchanged."""
         st = self._st
         constraints = constraints_of(annotation)
         kind = describe(annotation).type
@@ -196,6 +204,7 @@ class Maker:
     def _array(self, cls: type, wanted: ArrayType) -> Any:
         """Return a strategy for arrays; the bits of their elements are random."""
         st = self._st
+        # numpy's types for times need a unit.
         elements = [
             f"{name}[s]" if name.endswith(("time64", "delta64")) else name for name in wanted.elements or ELEMENTS
         ]
@@ -215,6 +224,7 @@ class Maker:
         return st.builds(build, st.sampled_from(elements), shapes, st.integers(0, 0xFFFF))
 
     def _container(self, form: Form, described: Annotation, depth: int) -> Any:
+        """Return a strategy for a list, a set, a dict, or a tuple of any length (``Form.RUN``)."""
         st = self._st
         made = {Form.LIST: list, Form.RUN: tuple, Form.DICT: dict}.get(form, described.type)
         if described.type in COLLECTIONS:
@@ -225,7 +235,7 @@ class Maker:
             return st.builds(made)
         inner = [self.of(argument, depth) for argument in described.arguments]
         if form in (Form.DICT, Form.SET) and describe(described.arguments[0]).form is Form.ANY:
-            inner[0] = st.text() | st.integers()
+            inner[0] = st.text() | st.integers()  # Keys and members of sets must be hashable.
         if form is Form.DICT:
             return st.dictionaries(*inner, max_size=_MAX_SIZE)
         if form is Form.SET:
@@ -233,6 +243,7 @@ class Maker:
         return st.lists(inner[0], max_size=_MAX_SIZE).map(made)
 
     def _single(self, kind: type) -> Any:
+        """Return a strategy for a type that contains no other values."""
         st = self._st
         offsets = st.integers(-23, 23).map(lambda hours: dt.timezone(dt.timedelta(hours=hours)))
         made: dict[type, Callable[[], Any]] = {
@@ -264,11 +275,14 @@ class Maker:
         if kind.__name__ == "ZoneInfo":
             return st.timezone_keys(allow_prefix=False).filter(lambda key: key != "localtime").map(kind)
         if not hasattr(kind, "_constraints"):
+            # What remains without pydantic's constraints is created from its wire type, as a path is.
             return (st.text("ab./") if text.wire is str else st.binary()).map(kind)
+        # One of pydantic's classes for URLs.
         (scheme, *_) = kind._constraints.allowed_schemes or ["https"]  # noqa: SLF001 - pydantic has no public name for it
         return st.integers(0, 99).map(lambda number: kind(f"{scheme}://example.com/{number}"))
 
     def _plain_data(self) -> Any:
+        """Return a strategy for the annotation ``Any``: scalars, and lists and dicts of them."""
         st = self._st
         single = st.one_of([self._single(kind) for kind in (type(None), bool, int, float, str, bytes)])
         return st.recursive(
@@ -286,15 +300,20 @@ class Maker:
 
 
 def _accepts(constraint: Constraint, value: Any) -> bool:
+    """Return whether a constraint accepts a value without changing it."""
     try:
-        found = constraint.apply(value)
-        return found is value or bool(found == value)
+        validated = constraint.apply(value)
+        return validated is value or bool(validated == value)
     except Exception:  # noqa: BLE001 - raised by the user's validator
         return False
 
 
 def _height(annotation: Any, above: Mapping[Any, None]) -> float:
-    """Return how deeply classes and tuples are nested in the smallest value of an annotation."""
+    """Return how deeply classes and tuples are nested in the smallest value of an annotation.
+
+    ``above`` has the classes and tuples that enclose the annotation. The result is infinite for a type that must
+    contain itself.
+    """
     described = describe(annotation)
     match described.form:
         case Form.CLASS if described.type in above:
@@ -313,6 +332,7 @@ def _height(annotation: Any, above: Mapping[Any, None]) -> float:
 
 
 def _build(cls: Any, values: dict[str, Any]) -> Any:
+    """Create an instance of a class. If the class rejects the values, tell Hypothesis to try other values."""
     from hypothesis import reject  # noqa: PLC0415 - an extra
 
     model = read_model(cls)
@@ -327,6 +347,7 @@ def _build(cls: Any, values: dict[str, Any]) -> Any:
 
 
 def _decoded(cls: type, sent: Any) -> Any:
+    """Create an instance of a custom type from its value on the wire, or tell Hypothesis to try another value."""
     from hypothesis import reject  # noqa: PLC0415 - an extra
 
     try:
@@ -339,7 +360,10 @@ def _decoded(cls: type, sent: Any) -> Any:
 
 
 def difference(annotation: Any, sent: Any, read: Any, place: str = "") -> str:
-    """Return where and how a received value differs from the one sent; empty if it does not."""
+    """Return where and how the received value, ``read``, differs from the sent value; empty if they are equal.
+
+    ``place`` is the path from the whole value to this part of it, such as ``.items[2]``.
+    """
     described = describe(annotation)
     arguments = described.arguments
     match described.form:
@@ -356,24 +380,30 @@ def difference(annotation: Any, sent: Any, read: Any, place: str = "") -> str:
         case Form.DICT if _are(sent, read, Mapping):
             if sent.keys() != read.keys():
                 return _told(place, sent, read)
-            found = (difference(arguments[1], sent[key], read[key], f"{place}[{key!r}]") for key in sent)
-            return next(filter(None, found), "")
+            mismatches = (difference(arguments[1], sent[key], read[key], f"{place}[{key!r}]") for key in sent)
+            return next(filter(None, mismatches), "")
         case Form.UNION:
             return _union_difference(arguments, sent, read, place)
         case Form.ANY | Form.PLAIN if _are_numbers(sent, read):
             return "" if sent == read or sent != sent else _told(place, sent, read)  # noqa: PLR0124 - NaN
         case Form.ARRAY if _are(sent, read, described.type):
-            one = pack_array(sent)
-            other = pack_array(read)
-            return "" if one == other and bytes(one.data) == bytes(other.data) else _told(place, sent, read)
+            sent_array = pack_array(sent)
+            read_array = pack_array(read)
+            return (
+                ""
+                if sent_array == read_array and bytes(sent_array.data) == bytes(read_array.data)
+                else _told(place, sent, read)
+            )
     return "" if sent == read and isinstance(sent, type(read)) else _told(place, sent, read)
 
 
 def _told(place: str, sent: object, read: object) -> str:
+    """Return the description of a difference."""
     return f"{place.lstrip('.') or 'the value'} was {shown(sent)} and arrived as {shown(read)}"
 
 
 def _are(sent: object, read: object, *kinds: type) -> bool:
+    """Return whether both values are instances of these classes."""
     return isinstance(sent, kinds) and isinstance(read, kinds)
 
 
@@ -382,16 +412,18 @@ def _are_numbers(sent: object, read: object) -> bool:
 
 
 def _each_difference(annotations: Sequence[Any], sent: Sequence[Any], read: Sequence[Any], place: str) -> str:
+    """Compare two sequences item by item, given an annotation for each item."""
     if len(sent) != len(read) or len(sent) != len(annotations):
         return _told(place, sent, read)
-    for index, (annotation, one, other) in enumerate(zip(annotations, sent, read, strict=True)):
-        found = difference(annotation, one, other, f"{place}[{index}]")
-        if found:
-            return found
+    for index, (annotation, sent_item, read_item) in enumerate(zip(annotations, sent, read, strict=True)):
+        mismatch = difference(annotation, sent_item, read_item, f"{place}[{index}]")
+        if mismatch:
+            return mismatch
     return ""
 
 
 def _class_difference(described: Annotation, sent: Any, read: Any, place: str) -> str:
+    """Compare two instances field by field, and then with the class's own ``==`` if it has one."""
     if type(sent) is not type(read):
         return _told(place, sent, read)
     for name, field in fields_of(described).items():
@@ -424,11 +456,13 @@ def _names(cls: type) -> list[str]:
 
 
 def _union_difference(members: Sequence[Any], sent: Any, read: Any, place: str) -> str:
-    if type(sent) in shared_types(members):
+    """Compare two values as the member of a union to which the sent value belongs."""
+    if type(sent) in shared_types(members):  # Several members have this type, so the member is unknown.
         return "" if sent == read else _told(place, sent, read)
     for member in members:
         if type(sent) in runtime_types(member):
             return difference(member, sent, read, place)
+    # The value may be an instance of a subclass of a member.
     for member in members:
         if describe(member).form in (Form.CLASS, Form.CUSTOM) and isinstance(sent, describe(member).type):
             return difference(member, sent, read, place)
