@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from collections.abc import Set as AbstractSet
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 from rpcnet._net.addresses import is_literal, parse_address
 from rpcnet._net.ports import ServiceRecord
@@ -74,15 +74,17 @@ def hosts_of(
     """
     if hosts is None or isinstance(hosts, SimulatedNode | str) or not isinstance(hosts, Iterable):
         return (_host_of(hosts, network, what),)
-    found = [_host_of(host, network, what) for host in hosts]
+    valid_hosts = [_host_of(host, network, what) for host in hosts]
     if isinstance(hosts, AbstractSet):
-        found.sort(key=lambda host: _place(host, nodes))
-    return tuple(found)
+        valid_hosts.sort(key=lambda host: _sort_key(host, nodes))
+    return tuple(valid_hosts)
 
 
-def _place(host: Host | None, nodes: Sequence[SimulatedNode]) -> tuple[int, str]:
-    place = next((place for place, node in enumerate(nodes) if node is host), len(nodes))
-    return place, host.address if isinstance(host, SimulatedNode) else str(host)
+def _sort_key(host: Host | None, nodes: Sequence[SimulatedNode]) -> tuple[int, str]:
+    """Sort nodes in the order in which they were started, and other hosts after them, by address."""
+    position = next((index for index, node in enumerate(nodes) if node is host), len(nodes))
+    address = host.address if isinstance(host, SimulatedNode) else str(host)
+    return position, address
 
 
 def _host_of(host: object, network: MemoryNetwork, what: str) -> Host | None:
@@ -118,10 +120,11 @@ def names_of(name: object, ips: object, what: str) -> list[str]:
         ConfigError: the name or one of the addresses is invalid.
     """
     _check_name(name, what)
-    found: list[Any] = [None] if isinstance(ips, str) or not isinstance(ips, Iterable) else list(ips)
-    if not all(isinstance(ip, str) and is_literal(ip) for ip in found):
-        raise ConfigError(f"{what}({name!r}): ips = {ips!r}: must be a sequence of IP addresses")
-    return found
+    if isinstance(ips, Iterable) and not isinstance(ips, str):
+        addresses: list[Any] = list(ips)
+        if all(isinstance(ip, str) and is_literal(ip) for ip in addresses):
+            return addresses
+    raise ConfigError(f"{what}({name!r}): ips = {ips!r}: must be a sequence of IP addresses")
 
 
 def records_of(name: object, records: object, what: str) -> list[ServiceRecord]:
@@ -131,14 +134,15 @@ def records_of(name: object, records: object, what: str) -> list[ServiceRecord]:
         ConfigError: the name or one of the records is invalid.
     """
     _check_name(name, what)
-    found: list[Any] = list(records) if isinstance(records, Iterable) and not isinstance(records, str) else [records]
-    for record in found:
+    is_collection = isinstance(records, Iterable) and not isinstance(records, str)
+    candidates: list[Any] = list(cast("Iterable[Any]", records)) if is_collection else [records]
+    for record in candidates:
         if not _is_record(record):
             raise ConfigError(
                 f"{what}({name!r}): {record!r}: must be priority, weight and port, which are numbers "
                 f"from 0 to {_MAX_16_BITS}, and the name of a target"
             )
-    return [ServiceRecord(*record) for record in found]
+    return [ServiceRecord(*record) for record in candidates]
 
 
 def _check_name(name: object, what: str) -> None:

@@ -90,8 +90,12 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self.bridge = _Bridge(self, nursery)
         self._process = process
         self._report = report
-        self._clock, self._token = trio.lowlevel.current_clock(), trio.lowlevel.current_trio_token()
-        self._numbers, self._idle = count(), trio.lowlevel.ParkingLot()
+        self._clock = trio.lowlevel.current_clock()
+        self._token = trio.lowlevel.current_trio_token()
+        self._numbers = count()
+        """Sequence numbers for timers and tasks."""
+        self._idle = trio.lowlevel.ParkingLot()
+        """Where :meth:`run` waits while the loop has nothing to do."""
         self._soon: deque[asyncio.Handle] = deque()
         """The callbacks that are ready to run."""
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
@@ -117,7 +121,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return self in self._process.loops
 
     def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
-        self._soon.append(handle := asyncio.Handle(callback, args, self, context))
+        handle = asyncio.Handle(callback, args, self, context)
+        self._soon.append(handle)
         self._idle.unpark_all()
         return handle
 
@@ -128,8 +133,9 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return timer
 
     def call_soon_threadsafe(self, callback: Any, *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
-        let_thread_wait()
-        self._soon.append(handle := asyncio.Handle(callback, args, self, context))
+        let_thread_wait()  # The calling thread may now block until the callback has run.
+        handle = asyncio.Handle(callback, args, self, context)
+        self._soon.append(handle)
         self._token.run_sync_soon(self._idle.unpark_all)
         return handle
 
@@ -158,19 +164,25 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             self._process.on_sigterm = partial(self.call_soon, callback, *args, context=copy_context())
 
     def remove_signal_handler(self, sig: int) -> bool:
-        if was_set := sig == signal.SIGTERM and self._process.on_sigterm is not None:
+        was_set = sig == signal.SIGTERM and self._process.on_sigterm is not None
+        if was_set:
             self._process.on_sigterm = None
         return was_set
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
-        if not self.bridge.is_ending:
-            super().default_exception_handler(context)
-            error = context.get("exception")
-            future = context.get("future")
-            # A `_Task` is reported at the end, and libraries leave expected errors in plain futures.
-            is_expected = type(future) is asyncio.Future and not isinstance(error, AssertionError)
-            if error and not (is_expected or isinstance(future, _Task) or isinstance(error, asyncio.CancelledError)):
-                self._report(error, "an asyncio callback" if future is None else "an asyncio future, never awaited")
+        """Log an unhandled exception as asyncio does, and also report it to the simulation."""
+        if self.bridge.is_ending:
+            return
+        super().default_exception_handler(context)
+        error = context.get("exception")
+        future = context.get("future")
+        if not error or isinstance(error, asyncio.CancelledError):
+            return
+        if isinstance(future, _Task):
+            return  # `report_failed_tasks` reports it when the loop ends.
+        if type(future) is asyncio.Future and not isinstance(error, AssertionError):
+            return  # Libraries leave expected errors in plain futures.
+        self._report(error, "an asyncio callback" if future is None else "an asyncio future, never awaited")
 
     # --- the interface of a trio-asyncio loop, because the services of a Trio program may use that library
 
@@ -218,7 +230,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             if self._soon or self._to_cancel:
                 await trio.lowlevel.checkpoint()
             else:
-                with trio.move_on_at(self._timers[0][0] if self._timers else math.inf):
+                next_timer_at = self._timers[0][0] if self._timers else math.inf
+                with trio.move_on_at(next_timer_at):
                     await self._idle.park()
 
             # Queue the timers that are due, and run all callbacks.
@@ -232,30 +245,36 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def _iterate(self) -> None:
         """Run one iteration: deliver the cancellations from Trio, and then run the callbacks that are ready."""
         with self._as_running_loop():
-            for task in filter(self._to_cancel.__contains__, self._tasks) if self._to_cancel else ():
-                task.cancel()
-            self._to_cancel.clear()
-            for _ in range(len(self._soon)):
-                if not (handle := self._soon.popleft()).cancelled():
+            if self._to_cancel:
+                for task in self._tasks:  # This order is reproducible, unlike the order of the set.
+                    if task in self._to_cancel:
+                        task.cancel()
+                self._to_cancel.clear()
+            for _ in range(len(self._soon)):  # Callbacks that are added meanwhile wait for the next iteration.
+                handle = self._soon.popleft()
+                if not handle.cancelled():
                     handle._run()
-        self._failed = [each for each in self._failed if each[0]._log_traceback]
+        self._failed = [(task, failed_at) for task, failed_at in self._failed if task._log_traceback]
 
     @contextmanager
     def _as_running_loop(self) -> Iterator[None]:
-        hooks = sys.get_asyncgen_hooks()
-        library = sniffio.thread_local.name
-        outer, as_completed = sys.modules["_asyncio"]._get_running_loop(), asyncio.as_completed
+        """Make the code inside the block see this loop, and not Trio, as the running event loop."""
+        outer_hooks = sys.get_asyncgen_hooks()
+        outer_library = sniffio.thread_local.name
+        outer_loop = sys.modules["_asyncio"]._get_running_loop()
+        outer_as_completed = asyncio.as_completed
         self.bridge.make_current()
-        sys.set_asyncgen_hooks(self._generators.setdefault, self._close_generator)
+        sys.set_asyncgen_hooks(firstiter=self._generators.setdefault, finalizer=self._close_generator)
         asyncio._set_running_loop(self)
         sniffio.thread_local.name = "asyncio"
         asyncio.as_completed = _as_completed
         try:
             yield
         finally:
-            sniffio.thread_local.name, asyncio.as_completed = library, as_completed
-            asyncio._set_running_loop(outer)
-            sys.set_asyncgen_hooks(*hooks)
+            sniffio.thread_local.name = outer_library
+            asyncio.as_completed = outer_as_completed
+            asyncio._set_running_loop(outer_loop)
+            sys.set_asyncgen_hooks(*outer_hooks)
 
     def _close_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
         if not self.is_closed():
@@ -279,15 +298,19 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     async def end_tasks(self) -> None:
         """Cancel the other tasks and close async generators, as ``asyncio.run`` does. Called from asyncio."""
-        if tasks := [task for task in self._tasks if task is not asyncio.current_task() and task.cancel()]:
-            await asyncio.wait(tasks)
-        if closing := [self.create_task(_close(each)) for each in list(self._generators)]:
+        current = asyncio.current_task()
+        cancelled = [task for task in self._tasks if task is not current and task.cancel()]
+        if cancelled:
+            await asyncio.wait(cancelled)
+        closing = [self.create_task(_close(generator)) for generator in list(self._generators)]
+        if closing:
             await asyncio.wait(closing)
 
     def unwind(self) -> None:
         """Cancel every await of the remaining tasks, without letting time pass, and close the loop."""
         for _ in range(_UNWINDING_ITERATIONS):
-            if not (tasks := dict.fromkeys([*self._tasks, *asyncio.all_tasks(self)])) and not self._soon:
+            tasks = dict.fromkeys([*self._tasks, *asyncio.all_tasks(self)])
+            if not tasks and not self._soon:
                 break
             for task in tasks:
                 task.cancel()
@@ -340,8 +363,9 @@ class _Bridge(AsyncioBridge):
 
 
 def _as_completed(fs: Iterable[Any], **options: Any) -> Any:
-    """Start coroutines in the given order, where asyncio takes them from a set."""
-    return asyncio.tasks.as_completed([asyncio.ensure_future(each) for each in dict.fromkeys(fs)], **options)
+    """Replace ``asyncio.as_completed``, which starts coroutines in the order of a set, to start them as given."""
+    futures = [asyncio.ensure_future(awaitable) for awaitable in dict.fromkeys(fs)]
+    return asyncio.tasks.as_completed(futures, **options)
 
 
 async def _unwrap(error: Error) -> None:
@@ -354,8 +378,11 @@ async def _close(generator: AsyncGenerator[Any, Any]) -> None:
 
 @asynccontextmanager
 async def open_loop(process: Process, report: Report, cleanup_timeout: float) -> AsyncGenerator[AsyncioBridge, None]:
-    """Run a loop for the duration of a block. Tasks that are left in it are cancelled, and have some time to end."""
-    is_left = trio.Event()
+    """Run a simulated loop for the duration of a block, and yield its bridge.
+
+    Tasks that are still running when the block ends are cancelled, and get ``cleanup_timeout`` seconds to end.
+    """
+    block_ended = trio.Event()
 
     async def serve(task_status: trio.TaskStatus[AsyncioBridge]) -> None:
         try:
@@ -363,11 +390,12 @@ async def open_loop(process: Process, report: Report, cleanup_timeout: float) ->
                 # The loop must keep running when the block is cancelled, because its tasks need it to clean up.
                 running.cancel_scope.shield = True
                 async with trio.open_nursery() as for_asyncio:
-                    process.loops.append(loop := SimulatedLoop(process, report, for_asyncio))
+                    loop = SimulatedLoop(process, report, for_asyncio)
+                    process.loops.append(loop)
                     running.start_soon(loop.run, outer, name="asyncio loop")
                     task_status.started(loop.bridge)
                     try:
-                        await is_left.wait()
+                        await block_ended.wait()
                         with trio.move_on_after(cleanup_timeout):
                             await run_in_host(loop.bridge, loop.end_tasks)
                         loop.report_failed_tasks()
@@ -385,4 +413,4 @@ async def open_loop(process: Process, report: Report, cleanup_timeout: float) ->
                 bridge = await outer.start(serve)
             yield bridge
         finally:
-            is_left.set()
+            block_ended.set()

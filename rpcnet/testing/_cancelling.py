@@ -66,7 +66,7 @@ async def call_and_cancel(function: Callable[[], Awaitable[object]], *, within: 
         within: the seconds that the function may take to end after its cancellation.
         at_once: whether to cancel the call before it begins, instead of while it waits.
     """
-    seen = Cancellation()
+    cancellation = Cancellation()
     ended = trio.Event()
 
     async def call(*, task_status: trio.TaskStatus[tuple[trio.CancelScope, trio.lowlevel.Task]]) -> None:
@@ -76,12 +76,12 @@ async def call_and_cancel(function: Callable[[], Awaitable[object]], *, within: 
             with scope:
                 if at_once:
                     scope.cancel(reason="a conformance check cancels it before it begins")
-                seen.value = await _watched(_as_coroutine(function), scope, seen)
-                seen.has_returned = True
+                cancellation.value = await _watched(_as_coroutine(function), scope, cancellation)
+                cancellation.has_returned = True
         except (trio.Cancelled, KeyboardInterrupt):
             raise
         except BaseException as error:  # noqa: BLE001 - reported to the caller
-            seen.error = error
+            cancellation.error = error
         finally:
             ended.set()
 
@@ -93,23 +93,24 @@ async def call_and_cancel(function: Callable[[], Awaitable[object]], *, within: 
         with trio.move_on_after(within):
             await ended.wait()
         if not ended.is_set():
-            seen.is_late = True
-            await _end(task, ended)
-    if isinstance(seen.error, GivenUp):
-        seen.is_late = True
-        seen.error = None
-    return seen
+            cancellation.is_late = True
+            await _end_by_force(task, ended)
+    if isinstance(cancellation.error, GivenUp):
+        cancellation.is_late = True
+        cancellation.error = None
+    return cancellation
 
 
 async def must_end(
     where: str, function: Callable[[], Awaitable[object]], within: float, *, at_once: bool = True
 ) -> None:
     """Require that a function raises ``trio.Cancelled`` when it is cancelled; see :func:`call_and_cancel`."""
-    seen = await call_and_cancel(function, within=within, at_once=at_once)
+    cancellation = await call_and_cancel(function, within=within, at_once=at_once)
     where = f"{where}, cancelled"
-    require(not seen.is_late, where, f"did not end within {within:g} s", "cancelling ends it")
-    require(seen.error is None, where, f"raised {shown(seen.error)}", "it raises trio.Cancelled")
-    has_returned = seen.has_returned if at_once else seen.is_swallowed
+    require(not cancellation.is_late, where, f"did not end within {within:g} s", "cancelling ends it")
+    require(cancellation.error is None, where, f"raised {shown(cancellation.error)}", "it raises trio.Cancelled")
+    # A function that was cancelled while running may have finished before the cancellation, which is correct.
+    has_returned = cancellation.has_returned if at_once else cancellation.is_swallowed
     require(not has_returned, where, "returned", "it is a checkpoint, and raises trio.Cancelled")
 
 
@@ -119,7 +120,7 @@ async def _as_coroutine(function: Callable[[], Awaitable[object]]) -> object:
 
 @types.coroutine
 def _watched(
-    coroutine: Coroutine[Any, Any, object], scope: trio.CancelScope, seen: Cancellation
+    coroutine: Coroutine[Any, Any, object], scope: trio.CancelScope, cancellation: Cancellation
 ) -> Generator[Any, Any, object]:
     """Run a coroutine as ``await`` would, and count how often it gets ``Cancelled`` after ``scope`` was cancelled."""
     value: Any = None
@@ -136,12 +137,14 @@ def _watched(
         except BaseException as thrown:  # noqa: BLE001 - thrown into the coroutine
             error = thrown
         if isinstance(value, outcome.Error) and isinstance(value.error, trio.Cancelled):
-            seen.delivered += scope.cancel_called
-            if seen.delivered > _MAX_DELIVERED:
+            if scope.cancel_called:  # Otherwise one of the function's own timeouts has expired.
+                cancellation.delivered += 1
+            if cancellation.delivered > _MAX_DELIVERED:
                 value = outcome.Error(GivenUp("caught Cancelled and went on"))
 
 
-async def _end(task: trio.lowlevel.Task, ended: trio.Event) -> None:
+async def _end_by_force(task: trio.lowlevel.Task, ended: trio.Event) -> None:
+    """Remove the shields of a cancelled task repeatedly, until the task has ended."""
     for _ in range(_MAX_OPENED):
         open_shields(task)
         for _ in range(_TURNS):

@@ -62,7 +62,8 @@ class NodeClock:
 
     def change(self, true: float, rate: float) -> None:
         """Change the rate from a given true time on."""
-        self.true_base, self.local_base = true, self.local(true)
+        self.local_base = self.local(true)
+        self.true_base = true
         self.rate = rate
 
 
@@ -90,7 +91,7 @@ class NodeClocks:
         """Give a task and all its descendants a clock of their own."""
         self._clocks[root] = clock
         if clock.rate != 1.0 or clock.local_base != clock.true_base:
-            self._adjust()
+            self._update_deadlines()
 
     def remove(self, root: Task) -> None:
         """Let a root task read true time again, because its node has ended."""
@@ -101,9 +102,10 @@ class NodeClocks:
     def set_rate(self, clock: NodeClock, rate: float) -> None:
         """Change the rate of a clock from now on."""
         clock.change(self._true(), rate)
-        self._adjust()
+        self._update_deadlines()
 
-    def _adjust(self) -> None:
+    def _update_deadlines(self) -> None:
+        """Convert all deadlines again after a clock has changed. The first call also switches to local times."""
         if self._deadlines is None:
             self._deadlines = ConvertedDeadlines(self._true_deadline)
             self._read.__setstate__((self._current_time, (), None, None))
@@ -114,8 +116,10 @@ class NodeClocks:
         now = self._true()
         if trio.lowlevel.in_trio_task():
             clock = self.clock_of(trio.lowlevel.current_task())
+        elif (turn := current_turn()) is not None:
+            clock = self.clock_of(turn.task)  # A simulated thread has the clock of the task that waits for it.
         else:
-            clock = None if (turn := current_turn()) is None else self.clock_of(turn.task)
+            clock = None
         return now if clock is None else clock.local(now)
 
     def clock_of(self, task: Task) -> NodeClock | None:
@@ -124,9 +128,14 @@ class NodeClocks:
         return next((clocks[ancestor] for ancestor in ancestry(task) if ancestor in clocks), None)
 
     def _true_deadline(self, scope: trio.CancelScope, deadline: float) -> float:
-        """Convert a deadline with the clock of the node in which its scope was entered."""
-        task = task_inside(scope)  # in a node's scope, all tasks belong to the node
-        root = None if task is None else next((above for above in ancestry(task) if above in self._clocks), None)
-        if root is None or root.parent_nursery is None or encloses(scope, root.parent_nursery):
+        """Convert a deadline to true time, with the clock of the node in which its scope was entered."""
+        # A scope does not know its node. But if it was entered in a node, all tasks inside it belong to that node.
+        task = task_inside(scope)
+        if task is None:
             return deadline
+        root = next((ancestor for ancestor in ancestry(task) if ancestor in self._clocks), None)
+        if root is None or root.parent_nursery is None:
+            return deadline
+        if encloses(scope, root.parent_nursery):
+            return deadline  # The scope surrounds the whole node, so it was entered outside.
         return self._clocks[root].true(deadline)

@@ -45,7 +45,7 @@ import signal
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import combinations, count
+from itertools import combinations, count, product
 from typing import Any, TypeAlias, TypeVar, cast
 
 import attrs
@@ -100,6 +100,7 @@ T = TypeVar("T")
 _MAX_START = 10_000
 _MAX_WAIT = 1e9
 _HOST_NAME = re.compile(r"[A-Za-z][\w.-]{0,62}")
+_MAX_SEEDS = 3
 _JITTER = 0.2
 """The latency of a ``SlowLink`` varies by this fraction."""
 _TAG = "updated"
@@ -166,12 +167,13 @@ class SimulatedCluster(Processes, NetworkFaults):
         for what, value in (("services", services), ("tags", tags), ("snapshot", snapshot)):
             check_call(value, f"start: {what}")
 
-        def make(name: str, bind: str, again: Sequence[str | SeedSource] | None) -> Node:
-            chosen = seeds if again is None else again
+        def make(name: str, bind: str, restart_seeds: Sequence[str | SeedSource] | None) -> Node:
+            """Create the ``Node`` for the first start or for a restart; ``bounce`` may pass other seeds."""
+            explicit_seeds = seeds if restart_seeds is None else restart_seeds
             return Node(
                 name,
                 bind=bind,
-                seeds=self._seeds(name) if chosen is None else chosen,
+                seeds=self._seeds(name) if explicit_seeds is None else explicit_seeds,
                 services=services(name) if services else (),
                 tags=tags(name) if tags else {},
                 config=config,
@@ -259,8 +261,10 @@ class SimulatedCluster(Processes, NetworkFaults):
             for node in self._nodes
             if node.name != name and (node.program is None or node.environment.process.nodes)
         ]
-        running = [node.address for node in others if node.is_running]
-        return (running or [node.address for node in others if not node.ended.is_set()])[:3]
+        seeds = [node.address for node in others if node.is_running]
+        if not seeds:
+            seeds = [node.address for node in others if not node.ended.is_set()]
+        return seeds[:_MAX_SEEDS]
 
     async def crash(self, node: SimulatedNode) -> None:
         """Crash a node and its host, without a goodbye; unsent data is lost. A checkpoint.
@@ -301,13 +305,14 @@ class SimulatedCluster(Processes, NetworkFaults):
             raise ConfigError(f"bounce: {node.name} runs a program, which chooses its own seeds")
         while not node.ended.is_set():  # Another task may restart the node while this one waits for the crash.
             await self.crash(node)
-        made = node.node if node.make is None else node.make(node.address, seeds)
+        next_node = node.node if node.make is None else node.make(node.address, seeds)
         self._note_fault(node.name, "starts again with an empty disk" if wipe else "starts again")
         if wipe:
             node.disk.files.clear()
-        node.node = made
+        node.node = next_node
         node.task = None
-        node.scope, node.ended = trio.CancelScope(), trio.Event()
+        node.scope = trio.CancelScope()
+        node.ended = trio.Event()
         await self._bring_up(node)
         await self._await_proofs()
 
@@ -397,19 +402,21 @@ class SimulatedCluster(Processes, NetworkFaults):
         self._check_goes_on()
         check_number("converged: within", within, 0.0, _MAX_WAIT)
         with trio.move_on_after(within) as waiting:
-            seen_last: list[SimulatedNode] = []
-            while self._silent() or self._joining() or not self._agree(seen_last):
+            last_dissenter: list[SimulatedNode] = []
+            while self._programs_without_port() or self._joining() or not self._agree(last_dissenter):
                 await self._changed.wait()
             await trio.lowlevel.checkpoint()
         if not waiting.cancelled_caught:
             await self._await_proofs()
             return
-        silent = self._silent()
-        for node in silent:
+
+        # The time is up. A program that still has no port is probably not a member, so stop expecting a node from it.
+        non_members = self._programs_without_port()
+        for node in non_members:
             node.environment.process.may_open_node = False
         # If the wait was only for such programs, the cluster has converged.
         views = "\n".join(self._disagreements())
-        if views or not silent:
+        if views or not non_members:
             raise AssertionError(f"not converged within {within} virtual seconds:\n{views}")
 
     async def _await_proofs(self) -> None:
@@ -419,25 +426,31 @@ class SimulatedCluster(Processes, NetworkFaults):
             if not node.is_paused and trio.current_time() < deadline:
                 await await_proof(node.node._assembly.bus)  # noqa: SLF001 - not public
 
-    def _silent(self) -> list[SimulatedNode]:
+    def _programs_without_port(self) -> list[SimulatedNode]:
+        """Return the running programs that have opened no port yet, and so may still turn out to be members."""
         return [node for node in self.running if node.program and node.environment.process.may_open_node]
 
     def _joining(self) -> list[SimulatedNode]:
-        """Return the programs whose node is still to come: it is joining, or they had one before a restart."""
-        return [
-            node
-            for node in self.running
-            if node.program
-            and (process := node.environment.process).member is None
-            and (process.nodes or process.owes_node)
-        ]
+        """Return the programs whose node is still to come: it is joining, or the program had one before a restart."""
+        joining = []
+        for node in self.running:
+            process = node.environment.process
+            if node.program and process.member is None and (process.nodes or process.owes_node):
+                joining.append(node)
+        return joining
 
-    def _agree(self, seen_last: list[SimulatedNode]) -> bool:
-        """Return whether all agree. Nodes that differed last time are checked first: most often they still differ."""
+    def _agree(self, last_dissenter: list[SimulatedNode]) -> bool:
+        """Return whether every member sees exactly the nodes that it should see.
+
+        Args:
+            last_dissenter: holds the node whose view differed in the previous call, and is updated in place. That node
+                is checked first, because most often its view still differs.
+        """
         expected = self._expected()
-        for node in (*[node for node in seen_last if node in expected], *expected):
+        checked_first = [node for node in last_dissenter if node in expected]
+        for node in (*checked_first, *expected):
             if differs(node, expected[node]):
-                seen_last[:] = [node]
+                last_dissenter[:] = [node]
                 return False
         return True
 
@@ -452,14 +465,22 @@ class SimulatedCluster(Processes, NetworkFaults):
             security = node.node._assembly._security if has_programs else None  # noqa: SLF001 - not public
             expected[node] = clusters.setdefault(security.cluster if security else "", {})
             expected[node][node.node.id] = node.name
-            for other, has_joined in node.environment.process.nodes.items() if node.program else ():
-                if has_joined and (security := other._assembly._security):  # noqa: SLF001 - as above
-                    clusters.setdefault(security.cluster, {})[other.id] = other.name
+            if not node.program:
+                continue
+            # A program may have opened further nodes. Their views are not checked, but the others must see them.
+            for opened, has_joined in node.environment.process.nodes.items():
+                security = opened._assembly._security  # noqa: SLF001 - as above
+                if has_joined and security:
+                    clusters.setdefault(security.cluster, {})[opened.id] = opened.name
         return expected
 
     def _disagreements(self) -> list[str]:
-        joining = [f"{node.name} has not joined" for node in self._joining()]
-        return [*joining, *filter(None, (differs(*pair) for pair in self._expected().items()))]
+        """Return a line for each node that keeps the cluster from converging."""
+        lines = [f"{node.name} has not joined" for node in self._joining()]
+        for node, expected in self._expected().items():
+            if difference := differs(node, expected):
+                lines.append(difference)
+        return lines
 
 
 @attrs.define(eq=False)
@@ -475,11 +496,19 @@ class _Setting:
     active: dict[int, Any] = attrs.field(factory=dict)
     """The value that each active fault wants, by the number of the fault."""
 
-    def change(self, number: int, *values: Any) -> None:
-        """Set the value that a fault wants, or remove it."""
+    def add(self, number: int, value: Any) -> None:
+        """Note the value that a new fault wants."""
+        old = self._strongest()
+        self.active[number] = value
+        self._apply(old)
+
+    def remove(self, number: int) -> None:
+        """Note that a fault has ended. This does nothing the second time."""
         old = self._strongest()
         self.active.pop(number, None)
-        self.active.update((number, value) for value in values)
+        self._apply(old)
+
+    def _apply(self, old: Any) -> None:
         new = self._strongest()
         # If the setting no longer has the old value, the scenario itself has changed it, and that change is kept.
         if new != old and self.read() == old:
@@ -566,7 +595,7 @@ class ActiveFaults:
         destination: SimulatedNode,
         field: str,
         write: Callable[[Any], object],
-        *others: str,
+        *more_fields: str,
         value: Any = True,
         strength: Callable[[Any], Any] = lambda value: value,
     ) -> End:
@@ -575,8 +604,8 @@ class ActiveFaults:
 
         def read() -> Any:
             settings = network.settings(source.host, destination.host)
-            values = tuple(getattr(settings, name) for name in (field, *others))
-            return values if others else values[0]
+            values = tuple(getattr(settings, name) for name in (field, *more_fields))
+            return values if more_fields else values[0]
 
         return self._begin((field, source, destination), read, write, value=value, strength=strength)
 
@@ -594,23 +623,23 @@ class ActiveFaults:
         if setting is None:
             setting = self._settings[key] = _Setting(read, write, strength, read())
         number = next(self._numbers)
-        setting.change(number, value)
+        setting.add(number, value)
 
         def end() -> None:
-            setting.change(number)
+            setting.remove(number)
             if not setting.active and self._settings.get(key) is setting:
                 del self._settings[key]
 
         return end
 
     def cut(self) -> None:
-        """Apply the collected cuts and repairs of links, with one entry in the trace for all with the same ends."""
-        for is_cut, verb in ((True, self._cluster.partition_oneway), (False, self._cluster.repair_oneway)):
-            sources: dict[tuple[SimulatedNode, ...], list[SimulatedNode]] = {}
+        """Apply the collected cuts and repairs. Sources with the same destinations share one entry in the trace."""
+        for is_cut, operation in ((True, self._cluster.partition_oneway), (False, self._cluster.repair_oneway)):
+            sources_by_destinations: dict[tuple[SimulatedNode, ...], list[SimulatedNode]] = {}
             for source, destinations in self._cuts[is_cut].items():
-                sources.setdefault(tuple(destinations), []).append(source)
-            for together, group in sources.items():
-                verb(group, together)
+                sources_by_destinations.setdefault(tuple(destinations), []).append(source)
+            for shared_destinations, sources in sources_by_destinations.items():
+                operation(sources, shared_destinations)
             self._cuts[is_cut].clear()
 
 
@@ -652,7 +681,9 @@ class _Player:
         self._lasting: dict[int, list[End]] = {}
         """The functions that end each active fault, by the index of the fault."""
         self._gone: dict[SimulatedNode, None] = {}
-        self._lives: dict[SimulatedNode, int] = {}
+        """The nodes that had a ``HostGone``, and must not restart."""
+        self._times_ended: dict[SimulatedNode, int] = {}
+        """How often this schedule has ended each node."""
         self._founding = trio.Lock()
         """Held by a node that restarts while no other node is running."""
 
@@ -660,8 +691,8 @@ class _Player:
 
     async def run(self) -> None:
         """Run each step at its time, until the last fault is over."""
-        for place, fault in enumerate(self._schedule.faults):
-            self._plan(fault.at, place, partial(self._begin, place, fault))
+        for index, fault in enumerate(self._schedule.faults):
+            self._plan(fault.at, index, partial(self._begin, index, fault))
         try:
             while self._steps:
                 at, _, _, _, step = heapq.heappop(self._steps)
@@ -670,65 +701,72 @@ class _Player:
                 self._active.cut()
             await trio.sleep_until(self._begun + self._schedule.end)
         finally:
-            for place in list(self._lasting):
-                self._end_now(place)
+            for index in list(self._lasting):
+                self._end_now(index)
             self._active.cut()
 
-    def _plan(self, at: float, place: int, step: Step, *, is_end: bool = False) -> None:
+    def _plan(self, at: float, index: int, step: Step, *, is_end: bool = False) -> None:
+        """Schedule a step of a fault."""
         self._n_steps += 1
-        heapq.heappush(self._steps, (at, not is_end, place, self._n_steps, step))
+        heapq.heappush(self._steps, (at, not is_end, index, self._n_steps, step))
 
-    def _last(self, place: int, until: float, ends: list[End]) -> None:
-        """Keep faults active until a given time."""
-        self._lasting.setdefault(place, []).extend(ends)
-        self._plan(until, place, partial(self._end, place), is_end=True)
+    def _plan_end(self, index: int, at: float, ends: list[End]) -> None:
+        """Schedule the end of a fault that has just begun."""
+        self._lasting.setdefault(index, []).extend(ends)
+        self._plan(at, index, partial(self._end, index), is_end=True)
 
-    async def _end(self, place: int) -> None:
-        self._end_now(place)
+    async def _end(self, index: int) -> None:
+        self._end_now(index)
 
-    def _end_now(self, place: int) -> None:
-        for end in self._lasting.pop(place, ()):
+    def _end_now(self, index: int) -> None:
+        for end in self._lasting.pop(index, ()):
             end()
 
     # --- faults
 
-    async def _begin(self, place: int, fault: ClusterFault) -> None:
+    async def _begin(self, index: int, fault: ClusterFault) -> None:
         nodes = self._nodes
         match fault:
             case HostGone() | ProcessKilled() | Leave() | Bounce() | UpdateTags():
                 await self._change_node(nodes[fault.node], fault)
             case Restart():
-                self._restart(place, fault)
+                self._restart(index, fault)
             case BusyLoop():
-                await self._block_loop(place, fault, fault.at)
+                await self._block_loop(index, fault, fault.at)
             case Pause() | Lag() | ClockDrift():
                 if not self._is_down(nodes[fault.node], fault):
-                    self._last(place, end_of(fault), [self._active.begin(fault, nodes[fault.node])])
+                    self._plan_end(index, end_of(fault), [self._active.begin(fault, nodes[fault.node])])
             case Partition():
-                parts = [[nodes[number] for number in side] for side in fault.sides]
-                links = [(a, b) for one, other in combinations(parts, 2) for a in one for b in other]
-                cuts = [self._active.begin_on_link(fault, *way) for a, b in links for way in ((a, b), (b, a))]
-                self._last(place, end_of(fault), cuts)
+                self._plan_end(index, end_of(fault), self._begin_partition(fault))
             case _:
                 end = self._active.begin_on_link(fault, nodes[fault.source], nodes[fault.destination])
-                self._last(place, end_of(fault), [end])
+                self._plan_end(index, end_of(fault), [end])
 
-    async def _block_loop(self, place: int, fault: BusyLoop, at: float) -> None:
-        """Block an event loop for a while, and again after a rest."""
+    def _begin_partition(self, fault: Partition) -> list[End]:
+        """Cut every link between nodes on different sides, in both directions."""
+        ends = []
+        for left_side, right_side in combinations(fault.sides, 2):
+            for left, right in product(left_side, right_side):
+                ends.append(self._active.begin_on_link(fault, self._nodes[left], self._nodes[right]))
+                ends.append(self._active.begin_on_link(fault, self._nodes[right], self._nodes[left]))
+        return ends
+
+    async def _block_loop(self, index: int, fault: BusyLoop, at: float) -> None:
+        """Pause a node for ``fault.hold`` seconds, and schedule the next such pause."""
         node = self._nodes[fault.node]
         if at < end_of(fault) and not self._is_down(node, fault):
             until = min(at + fault.hold, end_of(fault))
-            self._last(place, until, [self._active.begin(fault, node)])
-            again = until + fault.rest
-            self._plan(again, place, partial(self._block_loop, place, fault, again))
+            self._plan_end(index, until, [self._active.begin(fault, node)])
+            next_at = until + fault.rest
+            self._plan(next_at, index, partial(self._block_loop, index, fault, next_at))
 
-    def _restart(self, place: int, fault: Restart) -> None:
-        """Restart all nodes at even intervals, so that the last one starts when the window closes."""
-        n = self._schedule.nodes
-        interval = max(0.0, fault.within - fault.down) / max(1, n - 1)
-        for number in range(n):
+    def _restart(self, index: int, fault: Restart) -> None:
+        """Restart all nodes at even intervals, so that the last node starts after ``fault.within`` seconds."""
+        n_nodes = self._schedule.nodes
+        interval = max(0.0, fault.within - fault.down) / max(1, n_nodes - 1)
+        for number in range(n_nodes):
             at = fault.at + number * interval
-            self._plan(at, place, partial(self._restart_one, self._nodes[number], fault, at))
+            self._plan(at, index, partial(self._restart_one, self._nodes[number], fault, at))
 
     async def _restart_one(self, node: SimulatedNode, fault: Restart, at: float) -> None:
         if not self._is_down(node, fault):
@@ -761,9 +799,10 @@ class _Player:
             self._note(node, f"is down, so this has no effect: {fault}")
         return node.ended.is_set()
 
-    async def _end_node(self, node: SimulatedNode, verb: Callable[[SimulatedNode], Awaitable[None]]) -> None:
-        self._lives[node] = self._lives.get(node, 0) + 1
-        await verb(node)
+    async def _end_node(self, node: SimulatedNode, operation: Callable[[SimulatedNode], Awaitable[None]]) -> None:
+        """End a node with the cluster's method ``crash``, ``kill`` or ``stop``."""
+        self._times_ended[node] = self._times_ended.get(node, 0) + 1
+        await operation(node)
 
     async def _update_tags(self, node: SimulatedNode, fault: UpdateTags) -> None:
         if node.program is not None and node.environment.process.member is None:
@@ -777,20 +816,21 @@ class _Player:
     # --- restarting
 
     async def _start_again(self, node: SimulatedNode, at: float, *, wipe: bool = False) -> None:
-        life = self._lives[node]
+        """Restart a node at the given time. If it reaches no seed, retry until the schedule is over."""
+        times_ended = self._times_ended[node]
         await trio.sleep_until(self._begun + at)
         while node not in self._gone:
-            begun = trio.current_time()
+            attempt_began = trio.current_time()
             try:
                 await self._start(node, wipe=wipe)
             except JoinError as error:
-                if begun >= self._begun + self._schedule.end:
-                    self.failure = error
+                if attempt_began >= self._begun + self._schedule.end:
+                    self.failure = error  # No fault can explain this failure.
                     return
                 self._note(node, "reaches no seed and ends")
                 await trio.sleep(RETRY_INTERVAL)
             except trio.BrokenResourceError:
-                if self._lives[node] == life:
+                if self._times_ended[node] == times_ended:
                     raise
                 return  # Another fault has ended the node before it had started.
             else:

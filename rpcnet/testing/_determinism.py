@@ -66,8 +66,11 @@ def first_difference(first: Sequence[TraceEntry], second: Sequence[TraceEntry]) 
     """Return where two traces diverge; None if they are equal."""
     if first == second:
         return None
-    pairs = zip(first, second, strict=False)
-    place = next((at for at, (one, other) in enumerate(pairs) if one != other), min(len(first), len(second)))
+    place = 0
+    for first_entry, second_entry in zip(first, second, strict=False):
+        if first_entry != second_entry:
+            break
+        place += 1
     if place == len(first) == len(second):
         return None  # The sequences differ only in their types, as a list and a tuple do.
     return Difference(
@@ -89,20 +92,20 @@ class FinishedRun:
 
 def compare(first: FinishedRun, second: FinishedRun) -> NotDeterministic | None:
     """Return the error that describes how two runs differ; None if they are equal."""
-    ends = [type(run.error).__name__ if run.error is not None else "nothing" for run in (first, second)]
+    error_names = [type(run.error).__name__ if run.error is not None else "nothing" for run in (first, second)]
     has_same_end = type(first.error) is type(second.error)
     if has_same_end and (first is second or first.recorder.is_like(second.recorder)):
         return None
-    found = first_difference(first.recorder.compared, second.recorder.compared)
-    text = str(found) if found is not None else "what is left of their traces is equal"
-    moments = [run.recorder.ended_at for run in (first, second)]
-    if moments[0] != moments[1] and None not in moments:
-        text += f"\nthe first run ended at {moments[0]:.10g} virtual seconds, the second at {moments[1]:.10g}"
+    difference = first_difference(first.recorder.compared, second.recorder.compared)
+    text = str(difference) if difference is not None else "what is left of their traces is equal"
+    end_times = [run.recorder.ended_at for run in (first, second)]
+    if end_times[0] != end_times[1] and None not in end_times:
+        text += f"\nthe first run ended at {end_times[0]:.10g} virtual seconds, the second at {end_times[1]:.10g}"
     if not has_same_end:
-        text += f"\nthe first run failed with {ends[0]}, the second with {ends[1]}"
+        text += f"\nthe first run failed with {error_names[0]}, the second with {error_names[1]}"
     error = NotDeterministic(f"two runs of the scenario with the same seed are not the same\n{text}\n{_CAUSES}")
-    error.difference = found
-    error.__cause__ = second.error if first.error is None else None
+    error.difference = difference
+    error.__cause__ = second.error if first.error is None else None  # The caller raises the first run's error itself.
     return error
 
 

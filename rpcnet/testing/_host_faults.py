@@ -160,7 +160,12 @@ class HostFaults(ClusterState):
             broken: reads and writes fail.
         """
         check_node(node, self._network, "set_disk")
-        state = "broken" if broken else "full" if full else "in order"
+        if broken:
+            state = "broken"
+        elif full:
+            state = "full"
+        else:
+            state = "in order"
         self._note_fault(node.name, f"disk is {state}")
         node.disk.is_full = full
         node.disk.is_broken = broken

@@ -81,7 +81,8 @@ class _Nodes:
         await self._stopped[index].wait()
 
     async def _run(self, index: int, *, task_status: trio.TaskStatus[None]) -> None:
-        seeds, services = self.addresses[:1], self.services[index]
+        seeds = self.addresses[:1]  # The first node founds the cluster, and the others join through it.
+        services = self.services[index]
         async with rpcnet.Node(f"n{index}", seeds=seeds, services=services, **self.options) as node:
             self.nodes.append(node)
             self.addresses.append(node.address)
@@ -210,7 +211,10 @@ def _in_thread(nodes: _Nodes) -> Iterator[trio.lowlevel.TrioToken]:
         try:
             ended.set_result(run_serving(serve, nodes.services))
         except BaseException as error:  # noqa: BLE001 - raised in the thread of the test
-            (ended if started.done() else started).set_exception(error)
+            if started.done():
+                ended.set_exception(error)
+            else:
+                started.set_exception(error)
 
     thread = threading.Thread(target=run, name="rpcnet local cluster", daemon=True)
     thread.start()

@@ -69,10 +69,11 @@ class NetworkFaults(ClusterState):
         self._change("repair", source, destination, is_blocked=False)
 
     def _separate(self, what: str, one: Hosts, other: Hosts, *, is_blocked: bool) -> None:
-        ones = self._hosts(one, what)
-        others = self._hosts(other, what)
-        self._note_fault("network", f"{what} {_list(ones)} | {_list(others)}")
-        for pair in _pairs(ones, others, both_ways=True):
+        """Cut or repair the links between two groups of hosts, and record that in the trace."""
+        first_group = self._hosts(one, what)
+        second_group = self._hosts(other, what)
+        self._note_fault("network", f"{what} {_names(first_group)} | {_names(second_group)}")
+        for pair in _pairs(first_group, second_group, both_ways=True):
             self._network.change(*pair, is_blocked=is_blocked)
 
     # --- holding back
@@ -153,10 +154,15 @@ class NetworkFaults(ClusterState):
             ConfigError: a number is out of range.
         """
         value = "unlimited" if bits_per_second is None else f"{bits_per_second} bit/s, with a queue of {queue} s"
-        ones, others = (cast("Hosts", self._hosts(each, "set_bandwidth")) for each in (source, destination))
-        for ends in [(ones, others), (others, ones)] if both_ways else [(ones, others)]:
+        sources = cast("Hosts", self._hosts(source, "set_bandwidth"))
+        destinations = cast("Hosts", self._hosts(destination, "set_bandwidth"))
+        directions = [(sources, destinations)]
+        if both_ways:
+            directions.append((destinations, sources))
+        for senders, receivers in directions:
+            # Each direction has a line of its own, so `_change` cannot set both directions in one call.
             line = None if bits_per_second is None else Bottleneck(bits_per_second, queue)
-            self._change("bandwidth", *ends, value, bottleneck=line)
+            self._change("bandwidth", senders, receivers, value, bottleneck=line)
 
     def set_loss(self, source: Hosts, destination: Hosts, probability: float, *, both_ways: bool = False) -> None:
         """Drop datagrams from one node to another with a probability.
@@ -243,11 +249,14 @@ class NetworkFaults(ClusterState):
         """
         LinkSettings(**changes)  # This validates the values.
         operation = what if value is None else f"set_{what}"
-        ones = self._hosts(source, operation)
-        others = self._hosts(destination, operation)
-        ends = f"{', '.join(_list(ones))} {'<->' if both_ways else '->'} {', '.join(_list(others))}"
-        self._note_fault("network", f"{what} {ends}" + ("" if value is None else f" is {value}"))
-        for pair in _pairs(ones, others, both_ways=both_ways):
+        sources = self._hosts(source, operation)
+        destinations = self._hosts(destination, operation)
+        arrow = "<->" if both_ways else "->"
+        description = f"{what} {', '.join(_names(sources))} {arrow} {', '.join(_names(destinations))}"
+        if value is not None:
+            description += f" is {value}"
+        self._note_fault("network", description)
+        for pair in _pairs(sources, destinations, both_ways=both_ways):
             self._network.change(*pair, **changes)
 
     def _hosts(self, hosts: Hosts, what: str) -> tuple[Host | None, ...]:
@@ -280,21 +289,29 @@ class NetworkFaults(ClusterState):
         self._network.set_service(name, valid_records)
 
 
-def _list(hosts: Sequence[Host | None]) -> list[str]:
-    return ["all" if host is None else host if isinstance(host, str) else host.name for host in hosts]
+def _names(hosts: Sequence[Host | None]) -> list[str]:
+    """Return the names under which hosts appear in the trace."""
+    return [_name(host) for host in hosts]
+
+
+def _name(host: Host | None) -> str:
+    if host is None:
+        return "all"
+    return host if isinstance(host, str) else host.name
 
 
 def _ip(host: Host | None) -> str | None:
     return host.host if isinstance(host, SimulatedNode) else host
 
 
-def _pairs(ones: Sequence[Host | None], others: Sequence[Host | None], *, both_ways: bool = False) -> _Pairs:
+def _pairs(sources: Sequence[Host | None], destinations: Sequence[Host | None], *, both_ways: bool = False) -> _Pairs:
+    """Return the link from each source to each destination, except from a host to itself."""
     pairs: _Pairs = []
-    for one in map(_ip, ones):
-        for other in map(_ip, others):
-            if one is not None and one == other:
+    for source in map(_ip, sources):
+        for destination in map(_ip, destinations):
+            if source is not None and source == destination:
                 continue
-            pairs.append((one, other))
-            if both_ways and (one, other) != (None, None):
-                pairs.append((other, one))
+            pairs.append((source, destination))
+            if both_ways and (source, destination) != (None, None):
+                pairs.append((destination, source))
     return pairs

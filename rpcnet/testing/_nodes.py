@@ -182,8 +182,10 @@ class Process:
 
     @property
     def member(self) -> Node | None:
-        """Its first node, if that has joined."""
-        return next((node if has_joined else None for node, has_joined in self.nodes.items()), None)
+        """The first node of the process; None if there is no node, or if that node has not joined yet."""
+        for node, has_joined in self.nodes.items():
+            return node if has_joined else None
+        return None
 
     @cached_property
     def expiries(self) -> Expiries:
@@ -194,10 +196,18 @@ class Process:
         return expiries
 
     def random_bytes(self, size: int) -> bytes:
-        """Return seeded bytes. They depend on the time, so a library that draws only once shifts no later ones."""
-        key = self.environment.network.clock(), size
-        if self._draws and next(iter(self._draws))[0] != key[0]:
-            self._draws.clear()
+        """Return seeded bytes, in place of ``os.urandom``.
+
+        The bytes are a hash of the seed, the time, the size and a counter, instead of the next output of a generator.
+        Some libraries draw random bytes only at their first use. With a generator, that draw would shift all later
+        values, and the first run in an interpreter would differ from the second.
+        """
+        now = self.environment.network.clock()
+        key = (now, size)
+        if self._draws:
+            counted_at, _ = next(iter(self._draws))
+            if counted_at != now:
+                self._draws.clear()
         self._draws[key] += 1
         return hashlib.shake_128(f"{self.seed} {key} {self._draws[key]}".encode()).digest(size)
 
@@ -217,7 +227,8 @@ class Process:
     def drop_connections(self) -> None:
         """Free the connections of a dead process, which are half of its memory."""
         for endpoint in self.endpoints:
-            quic, now = endpoint._quic, self.environment.clock()  # noqa: SLF001 - as above
+            quic = endpoint._quic  # noqa: SLF001 - as above
+            now = self.environment.clock()
             quic.close(now, CLOSE_GOING_AWAY, "the process is dead")
             quic.on_timer(now + _LINGER)
 

@@ -128,13 +128,21 @@ class CallRecorder:
     def on_attempt(self, attempt: Attempt[Any], *, is_first: bool) -> None:
         if attempt.target.is_builtin:
             return
-        calls, method, count_end = self._calls, attempt.target.full_name, attempt.count_end
+        calls = self._calls
+        method = attempt.target.full_name
+        count_end = attempt.count_end
+
+        # Find the call that a retry belongs to, by the most precise identifier that is known.
         key = _key(self._name, method, attempt.body)
-        exact, order = (key, attempt.deadline), (attempt.request or attempt).order
-        earlier = (
-            None if is_first else calls.latest.pop(order, None) or calls.latest.get(exact) or calls.latest.get(key)
-        )
-        call = calls.latest[key] = calls.latest[exact] = earlier or calls.new(method, attempt.body)
+        key_and_deadline = (key, attempt.deadline)
+        order = (attempt.request or attempt).order  # This identifies a call that has waited in the caller's queue.
+        earlier = None
+        if not is_first:
+            earlier = calls.latest.pop(order, None) or calls.latest.get(key_and_deadline) or calls.latest.get(key)
+        call = earlier or calls.new(method, attempt.body)
+        calls.latest[key] = call
+        calls.latest[key_and_deadline] = call
+
         if attempt.peer is None or count_end is None:
             calls.latest[order] = call
             self._note(f"finds no free worker for {call.text}", call.number)
@@ -142,17 +150,25 @@ class CallRecorder:
         call.attempts += 1
         where = attempt.peer.name or attempt.peer.address
         self._note(f"calls {call.text}, attempt {call.attempts} at {where}", call.number)
-        unserved = calls.unserved[key, attempt.peer.name] = calls.unserved.get((key, attempt.peer.name), {})
+
+        # Leave the call where the server's recorder will look for it, in `on_start`.
+        unserved = calls.unserved.get((key, attempt.peer.name), {})
+        calls.unserved[key, attempt.peer.name] = unserved
         unserved[call] = None
 
         def end(peer: Peer, error: StatusError | None) -> None:
             """Record the outcome of the attempt, and then pass it on to the client."""
             unserved.pop(call, None)
-            if error is not None:  # among equal calls, this is the one that may be retried
-                calls.latest[order if isinstance(error, Returned) else exact] = call
-            text = f"gets the result of {call.text}" if error is None else f"fails {call.text}: {described(error)}"
-            if isinstance(error, Returned):
-                call.attempts, text = call.attempts - 1, f"gets no slot for {call.text}"
+            if error is None:
+                text = f"gets the result of {call.text}"
+            elif isinstance(error, Returned):
+                # The server had no free slot, so the call goes back into its queue. That does not count as an attempt.
+                calls.latest[order] = call
+                call.attempts -= 1
+                text = f"gets no slot for {call.text}"
+            else:
+                calls.latest[key_and_deadline] = call  # Among equal calls, the next retry belongs to the failed call.
+                text = f"fails {call.text}: {described(error)}"
             self._note(text, call.number)
             count_end(peer, error)
 
@@ -161,7 +177,8 @@ class CallRecorder:
     def add_expiry(self, at: float, expire: Callable[[], None]) -> Expiry:
         # The scenario may call through a node that is paused. Its call must time out nevertheless.
         caller = current_process() or self._process
-        return (self._expiries if caller is self._process else caller.expiries).add(at, expire)
+        expiries = self._expiries if caller is self._process else caller.expiries
+        return expiries.add(at, expire)
 
     def on_start(self, call: IncomingCall, method: MethodDefinition) -> None:
         name = method.full_name
@@ -171,23 +188,25 @@ class CallRecorder:
         key = _key(call.session.peer_name, name, call.body)
         # A caller that knows the server only by its address has left the call under an empty name.
         unserved = calls.unserved.get((key, self._name)) or calls.unserved.get((key, ""), {})
-        found = self._serving[call] = next(iter(unserved), None) or calls.latest.get(key) or calls.new(name, call.body)
-        unserved.pop(found, None)
-        self._note(f"{'runs' if is_own_call(call) else 'serves'} {found.text}", found.number)
+        served = next(iter(unserved), None) or calls.latest.get(key) or calls.new(name, call.body)
+        self._serving[call] = served
+        unserved.pop(served, None)
+        verb = "runs" if is_own_call(call) else "serves"  # A periodic method has no caller.
+        self._note(f"{verb} {served.text}", served.number)
 
     def on_error(self, call: IncomingCall, error: BaseException) -> None:
         if (served := self._serving.get(call)) is not None:
             self._report(error, served.text.partition("(")[0], served.number)
 
     def on_end(self, call: IncomingCall, answer: bytes | Exception | None) -> None:
-        if (found := self._serving.pop(call, None)) is None:
+        if (served := self._serving.pop(call, None)) is None:
             return
         if answer is None:
-            self._note(f"cancels {found.text}", found.number)
+            self._note(f"cancels {served.text}", served.number)
         elif isinstance(answer, Exception):
-            self._note(f"answers {found.text} with {described(answer)}", found.number)
+            self._note(f"answers {served.text} with {described(answer)}", served.number)
         else:
-            self._note(f"returns {_shown(answer) or None} from {found.text}", found.number)
+            self._note(f"returns {_shown(answer) or None} from {served.text}", served.number)
 
 
 def _key(caller: str | None, method: str, body: bytes) -> Hashable:
@@ -202,12 +221,13 @@ def recorded_log(note: Callable[[Process, str], None]) -> Iterator[None]:
     This replaces the factory of log records. A logging handler would miss loggers that do not propagate. Its presence
     would also disable ``logging.basicConfig`` and ``logging.lastResort``.
     """
-    usual = logging.getLogRecordFactory()
+    usual_factory = logging.getLogRecordFactory()
 
     def make(*args: Any, **kwargs: Any) -> logging.LogRecord:
-        record = usual(*args, **kwargs)
-        if str(record.name).partition(".")[0] != "rpcnet" and (process := current_process()) is not None:
-            with suppress(Exception):  # logging reports a wrong format itself
+        record = usual_factory(*args, **kwargs)
+        is_from_rpcnet = str(record.name).partition(".")[0] == "rpcnet"
+        if not is_from_rpcnet and (process := current_process()) is not None:
+            with suppress(Exception):  # If the format of the message is wrong, logging reports that itself.
                 error = record.exc_info[1] if record.exc_info else None
                 reason = "" if error is None else f" ({described(error)})"
                 note(process, f"{record.levelname} {shortened(record.getMessage())}{reason}")
@@ -217,4 +237,4 @@ def recorded_log(note: Callable[[Process, str], None]) -> Iterator[None]:
     try:
         yield
     finally:
-        logging.setLogRecordFactory(usual)
+        logging.setLogRecordFactory(usual_factory)

@@ -65,4 +65,5 @@ def _values_of(start: Callable[[], Iterable[R]]) -> Generator[R, None, None]:
             while (value := run(next, iterator, end)) is not end:
                 yield value
         finally:
-            run(getattr(iterator, "close", bool))
+            if hasattr(iterator, "close"):
+                run(iterator.close)

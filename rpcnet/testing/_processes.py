@@ -113,14 +113,21 @@ class Processes(HostFaults):
         self._recently_dead: list[Process] = []
         self._opener = ShieldOpener()
         self._calls = Calls()
-        self._n_processes = self._n_schedules = 0
-        self._is_virtual = self._is_ending = False
+        self._n_processes = 0
+        """How many processes were ever started."""
+        self._n_schedules = 0
+        """How many fault schedules are playing now."""
+        self._is_virtual = False
+        """Whether the clocks and the randomness of the standard library have been replaced."""
+        self._is_ending = False
+        """Whether the scenario is over. What processes do while they unwind is not recorded."""
 
     def _supervise(self, supervision: Supervision) -> None:
         """Install the hooks through which the cluster sees the nodes, calls and log messages of the run."""
         self._supervision = supervision
         self._environment.process = self._scenario
-        self._scenario.is_strict, self._scenario.seed = supervision.is_strict, str(supervision.seed)
+        self._scenario.is_strict = supervision.is_strict
+        self._scenario.seed = str(supervision.seed)
         run_observer.set(
             RunObserver(self._on_endpoint, self._on_node, lambda: self._calling().background, self._open_loop)
         )
@@ -128,7 +135,7 @@ class Processes(HostFaults):
         parts_in_use.clear()
         enter = supervision.patches.enter_context
         enter(recorded_log(lambda process, text: self._note_detail(process, process.name, "log", text)))
-        enter(default_limiter_from(lambda: None if (found := current_process()) is None else found.limiter))
+        enter(default_limiter_from(_limiter_of_current_process))
         if supervision.is_strict:
             self._make_virtual()
 
@@ -166,7 +173,8 @@ class Processes(HostFaults):
                 process.owes_node = False
                 process.background.start_soon(self._follow, process, node)
             if (member := process.member) is not None:
-                process.host.node, process.host.address = member, member.address
+                process.host.node = member
+                process.host.address = member.address
             self._notify()
 
     async def _follow(self, process: Process, node: Node) -> None:
@@ -301,14 +309,17 @@ class Processes(HostFaults):
             except BaseException as error:
                 leaves = [leaf for leaf in leaves_of(error) if not isinstance(leaf, trio.Cancelled)]
                 if not leaves or any(isinstance(leaf, KeyboardInterrupt | GeneratorExit) for leaf in leaves):
-                    raise
-                if (was_playing or self._n_schedules) and all(isinstance(leaf, JoinError) for leaf in leaves):
+                    raise  # The program was interrupted from outside, and has not failed.
+                may_have_met_faults = was_playing or self._n_schedules > 0
+                if may_have_met_faults and all(isinstance(leaf, JoinError) for leaf in leaves):
+                    # A fault schedule may have cut off the seeds. Start the program again, as a supervisor would.
                     self._note(host.name, "reaches no seed and tries again")
                     self._call_exit_callbacks(process)
                     await trio.sleep(RETRY_INTERVAL)
                     was_playing = self._n_schedules > 0
                     continue
-                if not all(isinstance(leaf, SystemExit) and not leaf.code for leaf in leaves):
+                is_clean_exit = all(isinstance(leaf, SystemExit) and not leaf.code for leaf in leaves)
+                if not is_clean_exit:
                     self._report(process, host.name, _as_failure(error, is_asyncio=host.is_asyncio), "its program")
             if not self._is_ending:
                 self._note(host.name, "exits")
@@ -403,13 +414,22 @@ class Processes(HostFaults):
         if not process.is_dead:
             self._network.crash(host.host)
             self._end_lag(host)
-            if not process.is_program:  # the node's block and its services only wait for others, and report errors
-                inner = [each for each in root.child_nurseries if each not in (process.background, host.tasks)]
-                spared = [root, *(task for nursery in inner for task in nursery.child_tasks)]
+            if not process.is_program:
+                # The node's block and the tasks of its services keep their shields. They only wait for other tasks,
+                # which are cancelled, and they report errors.
+                node_nurseries = [
+                    nursery for nursery in root.child_nurseries if nursery not in (process.background, host.tasks)
+                ]
+                spared = [root, *(task for nursery in node_nurseries for task in nursery.child_tasks)]
         process.cancel()
         host.killing = self._opener
         self._opener.add(root, spared)
         self._queue.thaw(root, None)
+
+
+def _limiter_of_current_process() -> trio.CapacityLimiter | None:
+    process = current_process()
+    return None if process is None else process.limiter
 
 
 def _as_failure(error: BaseException, *, is_asyncio: bool) -> BaseException:
@@ -429,5 +449,8 @@ def _as_failure(error: BaseException, *, is_asyncio: bool) -> BaseException:
 
 
 def _needs_asyncio(error: BaseException) -> bool:
+    """Return whether an error comes from using asyncio in a program that runs in Trio."""
+    if hasattr(error, "__notes__"):
+        return False  # The error of a service already has a note with its own hint.
     is_of_extension = type(error) is RuntimeError and str(error).startswith("rpcnet.ext.asyncio ")
-    return (is_of_extension or lacks_asyncio(error)) and not hasattr(error, "__notes__")  # a service has its own hint
+    return is_of_extension or lacks_asyncio(error)

@@ -42,15 +42,18 @@ class ProgramEnvironment(SimulatedEnvironment):
         Raises:
             ConfigError: the address is invalid, is in use, or belongs to another host.
         """
-        (host, port), (ip, usual) = parse_address(address), self._address
+        host, port = parse_address(address)
+        ip, node_port = self._address
         await trio.lowlevel.checkpoint()
         if not (host in (ip, self._name) or is_loopback(host) or is_wildcard(host)):
             raise ConfigError(
                 f"bind address {address!r}: is not one of the simulated host {self._name}, which has {ip}"
             )
-        is_client = is_wildcard(host) and all(self.process.nodes.values())  # no node is joining
-        if not (port or is_client or self.network.is_bound(self._address)):
-            port = usual
+        # A node or server that binds port 0 gets the well-known port, so that other programs can reach it by name.
+        is_node_joining = not all(self.process.nodes.values())
+        is_client = is_wildcard(host) and not is_node_joining
+        if not port and not is_client and not self.network.is_bound(self._address):
+            port = node_port
         if not port:
             port = _EPHEMERAL_PORTS[self._n_ephemeral % len(_EPHEMERAL_PORTS)]
             self._n_ephemeral += 1

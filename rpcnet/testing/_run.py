@@ -59,8 +59,8 @@ _MAX_NAME = 150
 
 
 @attrs.frozen
-class Repeating:
-    """How to reproduce a run."""
+class Reproduction:
+    """What a user needs in order to reproduce a failed run."""
 
     scenario: str
     """The name of the scenario's function."""
@@ -71,12 +71,12 @@ class Repeating:
     """The directory for the traces of failed runs; None to save no traces."""
 
     @classmethod
-    def of(cls, scenario: Callable[..., object], seed: int, directory: str | Path | None) -> Repeating:
-        """Return how to reproduce a run; environment variables supply missing values."""
-        chosen = directory or read_variable(TRACE_DIR_VARIABLE)
-        test = os.environ.get(_TEST_VARIABLE, "").rpartition(" (")[0]
+    def of(cls, scenario: Callable[..., object], seed: int, directory: str | Path | None) -> Reproduction:
+        """Collect the values for a run; environment variables supply the test and the default directory."""
+        trace_dir = directory or read_variable(TRACE_DIR_VARIABLE)
+        test = os.environ.get(_TEST_VARIABLE, "").rpartition(" (")[0]  # pytest appends the phase, as in " (call)".
         name = getattr(scenario, "__qualname__", type(scenario).__qualname__)
-        return cls(name, seed, test, Path(chosen) if chosen else None)
+        return cls(name, seed, test, Path(trace_dir) if trace_dir else None)
 
     @property
     def saves(self) -> bool:
@@ -157,14 +157,14 @@ def run(
     """
     __tracebackhide__ = True
     _check(scenario, seed, max_trace_entries)
-    repeating = Repeating.of(scenario, seed, trace_dir)
-    checks = is_check_wanted() if check_determinism is None else check_determinism
-    bounds = _Bounds(starts_at, limit, max_turns, stuck_after, strict, allow_errors)
-    keeps = checks or repeating.saves
-    once = partial(_record, scenario, seed, bounds, max_trace_entries, keeps=keeps, shows=trace_messages)
+    reproduction = Reproduction.of(scenario, seed, trace_dir)
+    runs_twice = is_check_wanted() if check_determinism is None else check_determinism
+    options = _Options(starts_at, limit, max_turns, stuck_after, strict, allow_errors)
+    keeps = runs_twice or reproduction.saves
+    once = partial(_record, scenario, seed, options, max_trace_entries, keeps=keeps, shows=trace_messages)
     first = once()
-    second = once() if checks else first
-    error = _explained(first, second, repeating)
+    second = once() if runs_twice else first
+    error = _explained(first, second, reproduction)
     if error is not None:
         try:
             raise error
@@ -174,7 +174,7 @@ def run(
 
 
 def _record(
-    scenario: ScenarioFunction, seed: int, bounds: _Bounds, max_entries: int, *, keeps: bool, shows: bool
+    scenario: ScenarioFunction, seed: int, options: _Options, max_entries: int, *, keeps: bool, shows: bool
 ) -> FinishedRun:
     """Run a scenario once, with a new recorder.
 
@@ -183,23 +183,30 @@ def _record(
     recorder = Recorder(seed, max_entries=max_entries, keeps_messages=keeps)
     if shows:
         recorder.show_messages()
-    return FinishedRun(recorder, _run_once(scenario, seed, bounds, recorder))
+    return FinishedRun(recorder, _run_once(scenario, seed, options, recorder))
 
 
-def _explained(first: FinishedRun, second: FinishedRun, repeating: Repeating) -> BaseException | None:
-    """Return the error of two runs, or the difference between them, with notes on how to reproduce it."""
+def _explained(first: FinishedRun, second: FinishedRun, reproduction: Reproduction) -> BaseException | None:
+    """Return the error that ``run`` raises, with notes on how to reproduce it; None if the test has passed.
+
+    That is the error of the first run, or else the difference between the runs. If the scenario ran only once,
+    ``second`` is ``first``.
+    """
     error = first.error
-    parted = compare(first, second)
-    if parted is not None and error is not None:
-        error.add_note(f"This error may not come again: {parted}")
-    error = error or parted
+    difference = compare(first, second)
+    if difference is not None and error is not None:
+        error.add_note(f"This error may not come again: {difference}")
+    error = error or difference
     if error is not None:
-        repeating.explain(error, *((first.recorder,) if parted is None else (first.recorder, second.recorder)))
+        recorders = [first.recorder] if difference is None else [first.recorder, second.recorder]
+        reproduction.explain(error, *recorders)
     return error
 
 
 @attrs.frozen
-class _Bounds:
+class _Options:
+    """The validated arguments of :func:`run` that apply to each single run."""
+
     starts_at: float
     limit: float
     max_turns: int
@@ -208,8 +215,10 @@ class _Bounds:
     allowed: Any
 
     def __attrs_post_init__(self) -> None:
-        kinds = self.allowed if isinstance(self.allowed, tuple) else [None]
-        if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
+        are_classes = isinstance(self.allowed, tuple) and all(
+            isinstance(kind, type) and issubclass(kind, BaseException) for kind in self.allowed
+        )
+        if not are_classes:
             raise ConfigError(f"allow_errors = {self.allowed!r}: must be a tuple of exception classes")
         if not 0.0 <= self.starts_at <= _MAX_STARTS_AT:
             raise ConfigError(f"starts_at = {self.starts_at!r}: must be seconds between 0 and {_MAX_STARTS_AT:g}")
@@ -229,12 +238,12 @@ def _check(scenario: object, seed: object, max_trace_entries: int) -> None:
     check_number("max_trace_entries", max_trace_entries, 1)
 
 
-def _run_once(scenario: ScenarioFunction, seed: int, bounds: _Bounds, recorder: Recorder) -> BaseException | None:
-    """Run a scenario and return the error that it raised, if any."""
+def _run_once(scenario: ScenarioFunction, seed: int, options: _Options, recorder: Recorder) -> BaseException | None:
+    """Run a scenario in a new Trio run, and return the error with which it has failed, if any."""
     clock = MockClock(autojump_threshold=0)
-    watchdog = Watchdog(clock, max_turns=bounds.max_turns, stuck_after=bounds.stuck_after)
-    supervision = Supervision(seed, bounds.is_strict, bounds.allowed)
-    live = partial(_live, scenario, supervision, bounds, recorder, watchdog)
+    watchdog = Watchdog(clock, max_turns=options.max_turns, stuck_after=options.stuck_after)
+    supervision = Supervision(seed, options.is_strict, options.allowed)
+    main = partial(_main, scenario, supervision, options, recorder, watchdog)
     try:
         with (
             watchdog,
@@ -243,12 +252,12 @@ def _run_once(scenario: ScenarioFunction, seed: int, bounds: _Bounds, recorder: 
             watchdog.threads.installed(),
             supervision.patches,
         ):
-            error = trio.run(live, clock=clock, instruments=[watchdog])
-    except BaseException as other:
-        if watchdog.error is None and not isinstance(other, Exception):
-            raise
-        error = other
-    if error is not None and not bounds.is_strict:
+            error = trio.run(main, clock=clock, instruments=[watchdog])
+    except BaseException as raised:
+        if watchdog.error is None and not isinstance(raised, Exception):
+            raise  # For example, a real Ctrl-C. The watchdog interrupts stuck code in the same way.
+        error = raised
+    if error is not None and not options.is_strict:
         _hint_at_security(sole_error(error))
     # A failing process and the watchdog both cancel the scenario, so their errors are the cause of any other.
     return supervision.failure or watchdog.error or error
@@ -263,8 +272,8 @@ def _hint_at_security(error: BaseException) -> None:
         )
 
 
-async def _live(
-    scenario: ScenarioFunction, supervision: Supervision, bounds: _Bounds, recorder: Recorder, watchdog: Watchdog
+async def _main(
+    scenario: ScenarioFunction, supervision: Supervision, options: _Options, recorder: Recorder, watchdog: Watchdog
 ) -> BaseException | None:
     """Be the main task of the Trio run: set up network and cluster, run the scenario, and return its error, if any."""
     seed = supervision.seed
@@ -273,7 +282,7 @@ async def _live(
     if recorder.keeps_messages:
         network.observer = recorder.carry
     environment = SimulatedEnvironment(network, seed)
-    environment.starts_at = bounds.starts_at
+    environment.starts_at = options.starts_at
     set_environment(environment)
     set_portal_runner(environment.run_with_portal)
     error: BaseException | None = None
@@ -284,11 +293,12 @@ async def _live(
             cluster._supervise(supervision)  # noqa: SLF001 - not for scenarios
             try:
                 with supervision.scope:
-                    error = await _error_of(scenario, cluster, seed, bounds.limit, watchdog)
+                    error = await _error_of(scenario, cluster, seed, options.limit, watchdog)
                 recorder.ended_at = network.clock()
                 await cluster.end()
-            except BaseException as other:
-                if not isinstance(other, GeneratorExit):  # then the watchdog has abandoned the run
+            except BaseException as interruption:
+                # GeneratorExit means that the watchdog has abandoned the run, so no task can unwind any more.
+                if not isinstance(interruption, GeneratorExit):
                     cluster._abort()  # noqa: SLF001 - as above
                 raise
             nursery.cancel_scope.cancel(reason="the scenario is over")
@@ -312,8 +322,10 @@ async def _error_of(
         if isinstance(error, BaseExceptionGroup) and not isinstance(error, Exception):
             raise  # The group contains an interruption, such as one of those above.
         return error
+    if not scope.cancelled_caught:
+        return None
     late = f"the scenario is not done after {limit} virtual seconds (seed {seed})"
-    return TimeoutError(f"{late}; it stood here:{watchdog.stood}") if scope.cancelled_caught else None
+    return TimeoutError(f"{late}; it stood here:{watchdog.stood}")
 
 
 def _called(scenario: ScenarioFunction, cluster: SimulatedCluster) -> Awaitable[object]:
@@ -324,11 +336,16 @@ def _called(scenario: ScenarioFunction, cluster: SimulatedCluster) -> Awaitable[
     return returned
 
 
-def _most_telling(group: ExceptionGroup[Exception], error: BaseException | None) -> BaseException:
-    """Return the most useful error of a run: a crashed node first. The others are added to it as notes."""
-    found: BaseException = next((each for each in group.exceptions if isinstance(each, NodeCrashed)), group)
-    others = [error, *(group.exceptions if found is not group else ())]
-    for other in others:
-        if other is not None and other is not found:
-            found.add_note("And this:\n" + "".join(traceback.format_exception(other)).rstrip())
-    return found
+def _most_telling(group: ExceptionGroup[Exception], scenario_error: BaseException | None) -> BaseException:
+    """Choose the error to raise when tasks of the cluster have failed, and add all other errors to it as notes.
+
+    That error is a ``NodeCrashed`` if the group contains one, and otherwise the whole group.
+    """
+    chosen: BaseException = next((error for error in group.exceptions if isinstance(error, NodeCrashed)), group)
+    other_errors = [scenario_error]
+    if chosen is not group:
+        other_errors += group.exceptions
+    for error in other_errors:
+        if error is not None and error is not chosen:
+            chosen.add_note("And this:\n" + "".join(traceback.format_exception(error)).rstrip())
+    return chosen

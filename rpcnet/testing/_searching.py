@@ -35,9 +35,10 @@ class Search:
     def __init__(self, test: Any) -> None:
         attributes = vars(getattr(test, "__func__", test))
         name = "_hypothesis_internal_use_settings"
-        if (given := attributes.get(name)) is not None:
-            phases = [phase for phase in given.phases if phase is not Phase.explain]
-            attributes[name] = settings(given, deadline=None, phases=phases, report_multiple_bugs=False)
+        if (old_settings := attributes.get(name)) is not None:
+            phases = [phase for phase in old_settings.phases if phase is not Phase.explain]
+            attributes[name] = settings(old_settings, deadline=None, phases=phases, report_multiple_bugs=False)
+        # An example is identified by the repr of its schedules.
         self._passed: BoundedDict[str, None] = BoundedDict(_MAX_REMEMBERED)
         self._failed: dict[str, None] = {}
         self._failure: tuple[str, int, BaseException] | None = None
@@ -52,27 +53,32 @@ class Search:
             drawn: the arguments that Hypothesis has drawn for the example.
         """
         __tracebackhide__ = True
-        if not drawn or not all(isinstance(each, FaultSchedule) for each in drawn) or current_build_context().is_final:
+        has_only_schedules = bool(drawn) and all(isinstance(argument, FaultSchedule) for argument in drawn)
+        # The final run repeats the smallest failure for the report, so it must really happen.
+        if not has_only_schedules or current_build_context().is_final:
             once()
             return
 
         key = repr(drawn)
-        size = sum(len(schedule.faults) for schedule in drawn)
+        n_faults = sum(len(schedule.faults) for schedule in drawn)
         if key in self._passed:
             return
         if self._failure is not None:
-            latest, smallest, error = self._failure
-            if key == latest:
+            failed_key, fewest_faults, error = self._failure
+            if key == failed_key:
                 raise error
             self._shrinking_runs += 1
-            if self._shrinking_runs > MAX_SHRINKING_RUNS and size >= smallest and key not in self._failed:
+            is_worth_running = self._shrinking_runs <= MAX_SHRINKING_RUNS or n_faults < fewest_faults
+            # An example that has failed before must not pass now, or Hypothesis would call the test flaky.
+            if not is_worth_running and key not in self._failed:
                 self._passed[key] = None
                 return
 
         try:
             once()
         except BaseException as error:
-            if not isinstance(error, HypothesisException):  # as from `assume`
-                self._failure, self._failed[key] = (key, size, error), None
+            if not isinstance(error, HypothesisException):  # `assume` raises such an exception, which is no failure.
+                self._failure = (key, n_faults, error)
+                self._failed[key] = None
             raise
         self._passed[key] = None

@@ -79,16 +79,18 @@ def virtual_machine(seed: int) -> Iterator[None]:
 
 @contextmanager
 def _seeded_generators(seed: int) -> Iterator[None]:
-    real = random.Random.seed
+    """Seed the global generator of ``random``, and every ``Random()`` that a strict process creates without a seed."""
+    real_seed = random.Random.seed
     state = random.getstate()
 
-    def seed_one(self: random.Random, a: Any = None, version: int = 2) -> None:
-        process = strict_process() if a is None else None
-        real(self, a if process is None else process.random_bytes(24), version)
+    def seed_from_process(self: random.Random, a: Any = None, version: int = 2) -> None:
+        if a is None and (process := strict_process()) is not None:
+            a = process.random_bytes(24)
+        real_seed(self, a, version)
 
     random.seed(seed)
     try:
-        with assigned(random.Random, "seed", seed_one):
+        with assigned(random.Random, "seed", seed_from_process):
             yield
     finally:
         random.setstate(state)
@@ -109,9 +111,14 @@ def _wall_clock() -> Iterator[None]:
         # time-machine travels to the present, so that callers outside of strict processes still see the real time.
         now = time.time_ns()
         with time_machine.travel(now / _NANOSECONDS) as traveller:
-            usual = traveller.time_ns
-            usual()  # it only ticks from its first use on
-            vars(traveller)["time_ns"] = lambda: usual() if (found := strict_process()) is None else _time_ns(found)
+            real_time_ns = traveller.time_ns
+            real_time_ns()  # The traveller's clock only ticks from its first use on.
+
+            def time_ns() -> int:
+                process = strict_process()
+                return real_time_ns() if process is None else _time_ns(process)
+
+            vars(traveller)["time_ns"] = time_ns
             yield
         return
     with (

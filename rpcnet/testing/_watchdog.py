@@ -48,12 +48,14 @@ STUCK_AFTER = 60.0
 
 _INSTANT = 1e-3
 """Virtual seconds that count as one instant, so that tiny sleeps do not evade the check."""
-_LOOKED_TURNS = 1000
+_SAMPLED_TURNS = 1000
+"""The turns during which the steps of each task are counted, to find the busiest tasks."""
 _MORE_TURNS = 5_000
 """The turns that a cancelled scenario gets to end. It gets as many again after its shields are removed."""
 _MORE_TIME = 100.0
-"""Virtual seconds that a cancelled scenario gets to end, and as many again without shields."""
-_LOOKS = 4
+"""The virtual seconds that a cancelled scenario gets to end. It gets as many again after its shields are removed."""
+_CHECKS = 4
+"""How many checks the thread makes within ``stuck_after`` seconds."""
 _NAMED_TASKS = 5
 """The maximum number of tasks in an error message."""
 _FRAMES = 4
@@ -86,15 +88,20 @@ class Watchdog(trio.abc.Instrument):
         self._scope: trio.CancelScope | None = None
         """Cancels the scenario."""
         self._task: trio.lowlevel.Task | None = None
-        self._outer = 0
+        """The task that runs the scenario."""
+        self._n_outer_nurseries = 0
+        """How many nurseries that task had open before the scenario began. They contain the cluster's tasks."""
         self._limit = math.inf
         """The virtual time at which the watchdog takes its next measure against a scenario that has not ended."""
         self._clock = clock
         self._max_turns = max_turns
-        self._turns = self._since_turn = 0
+        self._turns = 0
         self._instant = 0.0
-        self._look: _Look | None = None
-        self._are_shields_open = self._is_over = False
+        """The virtual time at which the clock was last seen to advance."""
+        self._turns_before_instant = 0
+        self._step_counter: _StepCounter | None = None
+        self._are_shields_open = False
+        self._is_abandoned = False
         self._done = threading.Event()
         self._thread: threading.Thread | None = None
         if stuck_after is not None:
@@ -103,69 +110,77 @@ class Watchdog(trio.abc.Instrument):
 
     def bind(self, scope: trio.CancelScope) -> None:
         """Set the scope that cancels the scenario; called from the task that runs it."""
-        self._scope, self._task, self._limit = scope, trio.lowlevel.current_task(), scope.deadline
-        self._outer = len(self._task.child_nurseries)
+        self._scope = scope
+        self._task = trio.lowlevel.current_task()
+        self._limit = scope.deadline
+        self._n_outer_nurseries = len(self._task.child_nurseries)
 
     # --- a scenario that waits forever, or keeps time from advancing
 
     def before_io_wait(self, timeout: float) -> None:
         """Count a turn of the scheduler, and check the limits. Trio calls this once in each turn."""
         self._turns += 1
-        if self._is_over:
+        if self._is_abandoned:
             return
         now = self._clock.current_time()
+        turns_at_instant = self._turns - self._turns_before_instant
         if now >= self._limit:
-            self._outlive(now)
+            self._on_time_limit(now)
         elif now - self._instant > _INSTANT:
             # Time has advanced, so the count starts again.
             self._instant = now
-            self._since_turn = self._turns
-            if self._look is not None:
-                self._look.end()
-                self._look = None
-        elif self._turns - self._since_turn > self._max_turns:
-            self._spin(self._turns - self._since_turn - self._max_turns)
+            self._turns_before_instant = self._turns
+            if self._step_counter is not None:
+                self._step_counter.end()
+                self._step_counter = None
+        elif turns_at_instant > self._max_turns:
+            self._on_too_many_turns(turns_at_instant)
 
-    def _spin(self, over: int) -> None:
-        if self._look is None:
-            self._look = _Look()
-        if over == _LOOKED_TURNS:
-            turns = f"{self._turns - self._since_turn} turns of the scheduler at {self._instant:g} virtual seconds"
-            self.error = ScenarioStuck(f"{turns}: time does not pass{self._found(self._look)}")
+    def _on_too_many_turns(self, turns_at_instant: int) -> None:
+        """Escalate while time stands still: count steps, cancel the scenario, open its shields, abandon the run."""
+        if self._step_counter is None:
+            self._step_counter = _StepCounter()
+        excess = turns_at_instant - self._max_turns
+        if excess == _SAMPLED_TURNS:
+            turns = f"{turns_at_instant} turns of the scheduler at {self._instant:g} virtual seconds"
+            self.error = ScenarioStuck(f"{turns}: time does not pass{self._describe_busy_tasks(self._step_counter)}")
             if self._scope is not None:
                 self._scope.cancel(reason="virtual time does not pass")
-        elif over == _LOOKED_TURNS + _MORE_TURNS:
+        elif excess == _SAMPLED_TURNS + _MORE_TURNS:
             self._open_shields()
-        elif over == _LOOKED_TURNS + 2 * _MORE_TURNS:
-            self._end()
+        elif excess == _SAMPLED_TURNS + 2 * _MORE_TURNS:
+            self._abandon_run()
 
-    def _found(self, look: _Look) -> str:
-        if not look.steps:
-            return f", since nothing is due; the scenario stands here:{self._standing()}"
-        return "\n".join([f". Of the last {_LOOKED_TURNS} turns ran", *look.found()])
+    def _describe_busy_tasks(self, counter: _StepCounter) -> str:
+        """Return the end of the error message: the tasks that have run, or where the scenario waits if none has."""
+        if not counter.steps:
+            return f", since nothing is due; the scenario stands here:{self._describe_waits()}"
+        return "\n".join([f". Of the last {_SAMPLED_TURNS} turns ran", *counter.describe_busiest()])
 
-    def _standing(self) -> str:
+    def _describe_waits(self) -> str:
         """Return where the scenario and the tasks in its own nurseries are waiting."""
         if self._task is None:
             return " nowhere"
-        lines = [f"  {place}" for place in _places(self._task)]
-        below = list(_children(self._task.child_nurseries[self._outer :]))
-        for task in below[:_NAMED_TASKS]:
-            lines += [f"  {task.name}", *(f"      {place}" for place in _places(task))]
-        if len(below) > _NAMED_TASKS:
-            lines.append(f"  and {len(below) - _NAMED_TASKS} tasks more")
+        lines = [f"  {position}" for position in _positions(self._task)]
+        descendants = list(_children(self._task.child_nurseries[self._n_outer_nurseries :]))
+        for task in descendants[:_NAMED_TASKS]:
+            lines.append(f"  {task.name}")
+            lines += [f"      {position}" for position in _positions(task)]
+        if len(descendants) > _NAMED_TASKS:
+            lines.append(f"  and {len(descendants) - _NAMED_TASKS} tasks more")
         return "".join(f"\n{line}" for line in lines)
 
-    def _outlive(self, now: float) -> None:
-        """Record where the scenario is waiting at the limit of the run, and later that it has not ended."""
+    def _on_time_limit(self, now: float) -> None:
+        """Escalate while the scenario outlives its limit: record where it waits, open its shields, abandon the run."""
         if not self.stood:
-            self.stood = self._standing()
+            # The scenario's own deadline is about to cancel it.
+            self.stood = self._describe_waits()
             self._limit = now + _MORE_TIME
             return
         late = f"the scenario is not done at {now:g} virtual seconds, although it was cancelled long before"
-        self.error = self.error or ScenarioStuck(f"{late}; it stands here:{self._standing()}")
+        self.error = self.error or ScenarioStuck(f"{late}; it stands here:{self._describe_waits()}")
         if self._are_shields_open:
-            self._end()
+            self._abandon_run()
         else:
             self._limit = now + _MORE_TIME
             self._open_shields()
@@ -175,9 +190,9 @@ class Watchdog(trio.abc.Instrument):
         if self._task is not None:
             open_shields(self._task)
 
-    def _end(self) -> None:
-        """End Trio's loop, which reads the clock in each turn."""
-        self._is_over = True
+    def _abandon_run(self) -> None:
+        """Make the clock raise an error. That ends Trio's loop, which reads the clock in each turn."""
+        self._is_abandoned = True
         vars(self._clock)["current_time"] = self._raise
 
     def _raise(self) -> float:
@@ -201,24 +216,26 @@ class Watchdog(trio.abc.Instrument):
             self._thread.join()
 
     def _watch(self, seconds: float) -> None:
-        before = -1
-        looks = 0
-        while not self._done.wait(seconds / _LOOKS):
-            if self._turns != before or _is_debugged(self._frame()):
-                before = self._turns
-                looks = 0
+        """Be the watching thread: interrupt the scenario whenever the scheduler makes no turn for this many seconds."""
+        turns_seen = -1
+        checks_without_turn = 0
+        while not self._done.wait(seconds / _CHECKS):
+            if self._turns != turns_seen or _is_debugged(self._frame()):
+                turns_seen = self._turns
+                checks_without_turn = 0
                 continue
-            looks += 1
-            if looks == _LOOKS:
-                looks = 0
-                self._bark(self._frame(), seconds)
+            checks_without_turn += 1
+            if checks_without_turn == _CHECKS:
+                checks_without_turn = 0
+                self._interrupt(self._frame(), seconds)
 
     def _frame(self) -> FrameType | None:
         """Return the current frame of the running thread. Do not store it: that would keep its variables alive."""
         thread = self.threads.running or self._watched.ident or 0
         return sys._current_frames().get(thread)  # noqa: SLF001 - documented, for debuggers
 
-    def _bark(self, frame: FrameType | None, seconds: float) -> None:
+    def _interrupt(self, frame: FrameType | None, seconds: float) -> None:
+        """Record and print where the scenario is stuck, and interrupt it with SIGINT if that is possible."""
         stack = "".join(traceback.format_list(_below_trio(traceback.extract_stack(frame))))
         text = f"the scenario has not returned to Trio for {seconds:g} s of real time; it stands here:\n{stack}"
         self.error = self.error or ScenarioStuck(text)
@@ -233,7 +250,7 @@ class Watchdog(trio.abc.Instrument):
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
 
 
-class _Look(trio.abc.Instrument):
+class _StepCounter(trio.abc.Instrument):
     """Counts the steps of each task from now on."""
 
     def __init__(self) -> None:
@@ -247,12 +264,12 @@ class _Look(trio.abc.Instrument):
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         self.steps[task] += 1
 
-    def found(self) -> list[str]:
-        """Return the busiest tasks and their positions."""
+    def describe_busiest(self) -> list[str]:
+        """Return lines that name the busiest tasks, with their numbers of steps and their positions."""
         lines = []
         for task, steps in sorted(self.steps.items(), key=lambda item: (-item[1], item[0].name))[:_NAMED_TASKS]:
             lines.append(f"  in {steps}: {task.name}")
-            lines += [f"      {place}" for place in _places(task)]
+            lines += [f"      {position}" for position in _positions(task)]
         return lines
 
 
@@ -264,14 +281,14 @@ def _children(nurseries: Iterable[trio.Nursery]) -> Iterator[trio.lowlevel.Task]
             yield from _children(task.child_nurseries)
 
 
-def _places(task: trio.lowlevel.Task) -> Iterator[str]:
-    """Return the innermost frames of a task, innermost last, without those inside Trio."""
-    places = [
+def _positions(task: trio.lowlevel.Task) -> Iterator[str]:
+    """Yield file, line and function for the innermost frames of a task, innermost last. Trio's frames are left out."""
+    positions = [
         f"{frame.f_code.co_filename}:{line} in {frame.f_code.co_name}"
         for frame, line in task.iter_await_frames()
         if not frame.f_globals.get("__name__", "").startswith("trio.")
     ]
-    yield from places[-_FRAMES:]
+    yield from positions[-_FRAMES:]
 
 
 def _below_trio(stack: list[traceback.FrameSummary]) -> list[traceback.FrameSummary]:

@@ -77,15 +77,18 @@ _SHORTEST = 0.1
 """The minimum duration of a fault, in seconds."""
 _MOST_FAULTS = 1000
 _SPREAD = 1.5
-"""The sum of the longest gaps, as a multiple of the available seconds."""
+"""If every gap between two slots has its maximum length, the gaps add up to this multiple of the available seconds."""
+
+# The *amount* of a fault is an index into one of these tables.
+_AMOUNTS = 4
 _PROBABILITIES = (1.0, 0.5, 0.3, 0.1)
 _LATENCIES = (3.0, 8.0, 4.0, 0.3)
 """Most of these exceed usual timeouts, so that a request arrives after its caller has given up."""
 _LAGS = (1.0, 0.3, 0.1, 0.03)
 _RATES = (0.1, -0.1, 0.01, -0.01)
-_TURNS = ((1.5, 0.5), (0.3, 0.1), (0.1, 0.1), (0.05, 0.01))
+_HOLD_AND_REST = ((1.5, 0.5), (0.3, 0.1), (0.1, 0.1), (0.05, 0.01))
 _LATE_BY = (0.05, 0.01, 0.1, 0.3)
-_AMOUNTS = 4
+
 _MAX_SHUFFLED = 30
 """The number that selects the order of the nodes in a partition is below the factorial of this."""
 _WEIGHTS: dict[type[ClusterFault], int] = {Pause: 8, Bounce: 9, Partition: 9, SlowLink: 12}
@@ -115,48 +118,52 @@ class _Numbers:
 
     @property
     def order(self) -> tuple[int, ...]:
-        """The nodes of all groups but the last; empty if they are in the order of their numbers."""
-        left = list(range(self.nodes))
-        rest = self.shuffle
+        """``Partition.order``: the nodes of all groups but the last; empty if they are simply 0, 1, 2 and so on."""
+        # `shuffle` is read in the factorial number system: each digit picks one of the remaining nodes.
+        remaining = list(range(self.nodes))
+        digits = self.shuffle
         order = []
         for _ in range(self.nodes - self.groups[-1]):
-            rest, place = divmod(rest, len(left))
-            order.append(left.pop(place))
+            digits, index = divmod(digits, len(remaining))
+            order.append(remaining.pop(index))
         return () if order == list(range(len(order))) else tuple(order)
 
     @property
     def link(self) -> tuple[int, int]:
-        """Two different nodes."""
-        return self.first, (self.first + 1 + self.second % (self.nodes - 1)) % self.nodes
+        """The source and the destination of a link, which are different nodes."""
+        distance = 1 + self.second % (self.nodes - 1)
+        return self.first, (self.first + distance) % self.nodes
 
     @property
     def groups(self) -> tuple[int, ...]:
-        """The sizes of two or three groups."""
-        one = 1 + self.first % (self.nodes - 1)
-        third = self.second % (self.nodes - one)
-        return (one, self.nodes - one - third, third) if third else (one, self.nodes - one)
+        """The sizes of the two or three groups of a partition. No group is empty."""
+        first_size = 1 + self.first % (self.nodes - 1)
+        third_size = self.second % (self.nodes - first_size)
+        second_size = self.nodes - first_size - third_size
+        return (first_size, second_size, third_size) if third_size else (first_size, second_size)
 
 
-_MADE: dict[type[ClusterFault], Callable[[_Numbers], ClusterFault]] = {
-    UpdateTags: lambda of: UpdateTags(of.at, of.first),
-    Pause: lambda of: Pause(of.at, of.first, of.seconds),
-    Leave: lambda of: Leave(of.at, of.first),
-    ProcessKilled: lambda of: ProcessKilled(of.at, of.first),
-    HostGone: lambda of: HostGone(of.at, of.first),
-    Bounce: lambda of: Bounce(of.at, of.first, of.seconds, wipe=of.amount % 2 == 1),
-    Partition: lambda of: Partition(of.at, of.groups, of.seconds, of.order),
-    Block: lambda of: Block(of.at, *of.link, of.seconds),
-    Hold: lambda of: Hold(of.at, *of.link, of.seconds),
-    Loss: lambda of: Loss(of.at, *of.link, _PROBABILITIES[of.amount], of.seconds),
-    SlowLink: lambda of: SlowLink(of.at, *of.link, _LATENCIES[of.amount], of.seconds),
-    Duplication: lambda of: Duplication(of.at, *of.link, _PROBABILITIES[of.amount], of.seconds),
-    Reordering: lambda of: Reordering(of.at, *of.link, _PROBABILITIES[of.amount], of.seconds, by=_LATE_BY[of.amount]),
-    BusyLoop: lambda of: BusyLoop(of.at, of.first, of.seconds, *_TURNS[of.amount]),
-    Lag: lambda of: Lag(of.at, of.first, _LAGS[of.amount], of.seconds),
-    ClockDrift: lambda of: ClockDrift(of.at, of.first, _RATES[of.amount], of.seconds),
-    Restart: lambda of: Restart(of.at, of.seconds, of.seconds * of.amount / _AMOUNTS),
+_BUILDERS: dict[type[ClusterFault], Callable[[_Numbers], ClusterFault]] = {
+    UpdateTags: lambda n: UpdateTags(n.at, n.first),
+    Pause: lambda n: Pause(n.at, n.first, n.seconds),
+    Leave: lambda n: Leave(n.at, n.first),
+    ProcessKilled: lambda n: ProcessKilled(n.at, n.first),
+    HostGone: lambda n: HostGone(n.at, n.first),
+    Bounce: lambda n: Bounce(n.at, n.first, n.seconds, wipe=n.amount % 2 == 1),
+    Partition: lambda n: Partition(n.at, n.groups, n.seconds, n.order),
+    Block: lambda n: Block(n.at, *n.link, n.seconds),
+    Hold: lambda n: Hold(n.at, *n.link, n.seconds),
+    Loss: lambda n: Loss(n.at, *n.link, _PROBABILITIES[n.amount], n.seconds),
+    SlowLink: lambda n: SlowLink(n.at, *n.link, _LATENCIES[n.amount], n.seconds),
+    Duplication: lambda n: Duplication(n.at, *n.link, _PROBABILITIES[n.amount], n.seconds),
+    Reordering: lambda n: Reordering(n.at, *n.link, _PROBABILITIES[n.amount], n.seconds, by=_LATE_BY[n.amount]),
+    BusyLoop: lambda n: BusyLoop(n.at, n.first, n.seconds, *_HOLD_AND_REST[n.amount]),
+    Lag: lambda n: Lag(n.at, n.first, _LAGS[n.amount], n.seconds),
+    ClockDrift: lambda n: ClockDrift(n.at, n.first, _RATES[n.amount], n.seconds),
+    Restart: lambda n: Restart(n.at, n.seconds, n.seconds * n.amount / _AMOUNTS),
 }
-SIMPLEST_FIRST: tuple[type[ClusterFault], ...] = tuple(_MADE)
+"""For each kind of fault, the function that builds such a fault from the drawn numbers."""
+SIMPLEST_FIRST: tuple[type[ClusterFault], ...] = tuple(_BUILDERS)
 """Every kind of fault, in the order in which shrinking tries them."""
 _GONE = (HostGone, ProcessKilled, Leave)
 """The kinds that end a node permanently."""
@@ -192,9 +199,12 @@ def fault_schedules(
     ):
         check_whole(f"fault_schedules: {what}", value, least, most)
     check_number("fault_schedules: seconds", seconds, 2 * _SHORTEST, MAX_SECONDS)
-    chosen = [kind for kind in SIMPLEST_FIRST if _is_possible(kind, nodes, survivors)] if kinds is None else _all(kinds)
+    if kinds is None:
+        chosen = [kind for kind in SIMPLEST_FIRST if _is_possible(kind, nodes, survivors)]
+    else:
+        chosen = _as_list(kinds)
     for kind in chosen:
-        if kind not in _MADE or not _is_possible(kind, nodes, survivors):
+        if kind not in _BUILDERS or not _is_possible(kind, nodes, survivors):
             raise ConfigError(f"kinds: {kind!r} is not a fault, or needs more than {nodes} nodes, or fewer survivors")
     if not chosen:
         raise ConfigError(f"fault_schedules: kinds = {kinds!r}: must be one kind at least")
@@ -204,7 +214,7 @@ def fault_schedules(
     return _schedules(tuple(chosen), nodes, seconds, max_faults, survivors)
 
 
-def _all(kinds: object) -> list[type[ClusterFault]]:
+def _as_list(kinds: object) -> list[type[ClusterFault]]:
     if not isinstance(kinds, Iterable):
         raise ConfigError(f"fault_schedules: kinds = {kinds!r}: must be a sequence of kinds of faults")
     return list(kinds)
@@ -237,24 +247,31 @@ class _Slot:
 def _schedules(  # noqa: PLR0917 - called by Hypothesis
     draw: Draw, kinds: tuple[type[ClusterFault], ...], nodes: int, seconds: float, max_faults: int, survivors: int
 ) -> FaultSchedule:
-    slot = _slots(len(kinds), nodes, seconds, min(seconds, math.ceil(_SPREAD * seconds / max(1, max_faults))))
-    faults: list[tuple[float, int, int, ClusterFault]] = []
+    """Draw a schedule. The arguments are those of :func:`fault_schedules`."""
+    longest_gap = min(seconds, math.ceil(_SPREAD * seconds / max(1, max_faults)))
+    slot_strategy = _slots(len(kinds), nodes, seconds, longest_gap)
+    slots: list[_Slot] = [draw(slot_strategy) for _ in range(max_faults)]
+
+    faults_with_keys: list[tuple[tuple[float, int, int], ClusterFault]] = []
     gone: set[int] = set()
     at = 0.0
-    for made_of in [draw(slot) for _ in range(max_faults)]:
-        at = round(at + made_of.gap, 3)
-        left = round(seconds - at, 3)
-        if made_of.kind < 0 or left < _SHORTEST:
+    for slot in slots:
+        at = round(at + slot.gap, 3)
+        seconds_left = round(seconds - at, 3)
+        if slot.kind < 0 or seconds_left < _SHORTEST:
             continue
-        second, first = divmod(made_of.where, nodes)
-        length = min(max(made_of.length, _SHORTEST), left)
-        fault = _MADE[kinds[made_of.kind]](_Numbers(nodes, at, first, second, length, made_of.amount, made_of.shuffle))
+        second, first = divmod(slot.where, nodes)
+        length = min(max(slot.length, _SHORTEST), seconds_left)
+        build = _BUILDERS[kinds[slot.kind]]
+        fault = build(_Numbers(nodes, at, first, second, length, slot.amount, slot.shuffle))
         if isinstance(fault, _GONE):
             if len(gone | {fault.node}) > nodes - survivors:
                 continue  # Too few nodes would survive.
             gone.add(fault.node)
-        faults.append((at, made_of.kind, made_of.where, fault))
-    return FaultSchedule(nodes, [fault for *_, fault in sorted(faults, key=lambda item: item[:3])])
+        sort_key = (at, slot.kind, slot.where)
+        faults_with_keys.append((sort_key, fault))
+    faults_with_keys.sort(key=lambda pair: pair[0])
+    return FaultSchedule(nodes, [fault for _, fault in faults_with_keys])
 
 
 @st.composite

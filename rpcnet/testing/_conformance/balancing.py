@@ -41,9 +41,12 @@ _KEYS = (None, "", "user:42", "\ud800", "ä" * 1000)
 _STALLS = (0.0, 0.25, 16.0)
 
 _DECIDES = "a strategy returns one of workers.nodes, whatever their load; there is at least one"
-_FAIR_ROUNDS = 50
+_FAIR_DECISIONS = 400
+"""How many decisions the check of fairness requests for each set of candidates."""
 _FAIR_PART = 4
-_SEED = 20
+"""A fair strategy gives each worker at least an equal share divided by this."""
+_SEED_OFFSET = 20
+"""Makes the generator that the strategy gets differ from the generator of the test data."""
 
 
 def check_balancing(
@@ -72,10 +75,10 @@ def check_balancing(
         AssertionError: a rule is broken; the message says where, what was observed, and the rule.
     """
     make = _maker(strategy)
-    _Deciding(make, "one worker", seed).ask_all(_crowds(Random(seed), tags, (1,) * 50))
-    _Deciding(make, "two workers", seed).ask_all(_crowds(Random(seed), tags, (2,) * 50))
-    _Deciding(make, "a thousand workers", seed).ask_all(_crowds(Random(seed), tags, (1000,) * 2))
-    _Deciding(make, "workers that come and go", seed).ask_all(_churn(Random(seed), tags, 500))
+    _Examiner(make, "one worker", seed).ask_all(_situations(Random(seed), tags, (1,) * 50))
+    _Examiner(make, "two workers", seed).ask_all(_situations(Random(seed), tags, (2,) * 50))
+    _Examiner(make, "a thousand workers", seed).ask_all(_situations(Random(seed), tags, (1000,) * 2))
+    _Examiner(make, "workers that come and go", seed).ask_all(_churn(Random(seed), tags, 500))
     _check_determinism(make, tags, seed)
     _check_memory(make, remembers, seed)
     if is_fair:
@@ -95,13 +98,13 @@ def _maker(strategy: Any) -> Make:
             raise ConfigError(f"check_balancing: {sample!r}: must have a method select()")
         return strategy  # type: ignore[no-any-return]
     try:
-        kept = copy.deepcopy(strategy)
+        original = copy.deepcopy(strategy)
     except Exception as error:
         raise ConfigError(f"check_balancing: {strategy!r} cannot be copied; give a function that makes one") from error
-    return lambda: copy.deepcopy(kept)
+    return lambda: copy.deepcopy(original)
 
 
-class _Deciding:
+class _Examiner:
     """Asks one strategy for decisions and checks every answer.
 
     Args:
@@ -113,16 +116,16 @@ class _Deciding:
     def __init__(self, make: Make, when: str, seed: int) -> None:
         self.strategy = make()
         self._where = f"select(), with {when}"
-        self._rng = Random(seed + _SEED)
+        self._rng = Random(seed + _SEED_OFFSET)
 
-    def ask_all(self, crowds: Iterator[_Crowd]) -> list[str]:
-        return [self.ask(crowd) for crowd in crowds]
+    def ask_all(self, situations: Iterator[_Situation]) -> list[str]:
+        return [self.ask(situation) for situation in situations]
 
-    def ask(self, crowd: _Crowd) -> str:
+    def ask(self, situation: _Situation) -> str:
         """Ask for one decision and return the id of the chosen worker."""
         where = self._where
-        given = dict(crowd.active)
-        view = crowd.view(given, self._rng)
+        given = dict(situation.active)  # The strategy gets a copy, so that a change can be detected.
+        view = situation.view(given, self._rng)
         with must_not_raise(where, _DECIDES), promptly(where, "a decision never waits"):
             chosen: Any = self.strategy.select(view)
         if inspect.isawaitable(chosen):
@@ -130,19 +133,19 @@ class _Deciding:
                 chosen.close()
             raise broken(where, "returned an awaitable", "select() is a plain function, and never waits")
         require(isinstance(chosen, NodeInfo), where, f"returned {shown(chosen)}", _DECIDES)
-        if chosen not in crowd.nodes:
-            what = f"returned {chosen.name}, which is not among the {len(crowd.nodes)} it was given"
-            if any(node.id == chosen.id for node in crowd.nodes):
+        if chosen not in situation.nodes:
+            what = f"returned {chosen.name}, which is not among the {len(situation.nodes)} it was given"
+            if any(node.id == chosen.id for node in situation.nodes):
                 what = f"returned {chosen.name} in an earlier state, not as it was given"
             raise broken(where, what, _DECIDES)
         rule = "it does not modify the view, which belongs to the client"
-        require(given == crowd.active, where, "changed workers.active", rule)
+        require(given == situation.active, where, "changed workers.active", rule)
         return str(chosen.id)
 
 
 @attrs.frozen(eq=False)
-class _Crowd:
-    """Candidates, and what the client knows about them."""
+class _Situation:
+    """The input of one decision: the candidates, and what the client knows about them."""
 
     nodes: tuple[NodeInfo, ...]
     active: Mapping[str, int] = attrs.field(factory=dict)
@@ -182,24 +185,25 @@ def _any_worker(rng: Random, number: int, tags: Sequence[str]) -> NodeInfo:
     return _worker(number, boot_id=rng.randint(1, 3), state=state, tags=chosen, stall=rng.choice(_STALLS))
 
 
-def _any_crowd(rng: Random, nodes: Sequence[NodeInfo]) -> _Crowd:
-    """Return workers with arbitrary loads and round trips; the loads include some workers that have left."""
+def _any_situation(rng: Random, nodes: Sequence[NodeInfo]) -> _Situation:
+    """Give workers random loads and round-trip times."""
     active = {node.id: rng.choice(_ACTIVE) for node in nodes if rng.random() < 0.5}
     # A client may still have active calls on workers that have left.
     active.update({f"{number:032x}": 3 for number in range(10**6, 10**6 + rng.randint(0, 3))})
-    kind = rng.choice((_ROUND_TRIPS, (None,), (0.0,), (0.01, 0.2)))
-    round_trips = {node.id: rng.choice(kind) for node in nodes}
-    return _Crowd(tuple(nodes), active, round_trips, rng.choice(_KEYS), rng.choice(nodes).tags)
+    possible_times = rng.choice((_ROUND_TRIPS, (None,), (0.0,), (0.01, 0.2)))
+    round_trips = {node.id: rng.choice(possible_times) for node in nodes}
+    return _Situation(tuple(nodes), active, round_trips, rng.choice(_KEYS), rng.choice(nodes).tags)
 
 
-def _crowds(rng: Random, tags: Sequence[str], sizes: Sequence[int]) -> Iterator[_Crowd]:
+def _situations(rng: Random, tags: Sequence[str], sizes: Sequence[int]) -> Iterator[_Situation]:
+    """Yield a random situation for each of these numbers of workers."""
     for size in sizes:
         first = rng.randint(0, 3)
-        yield _any_crowd(rng, [_any_worker(rng, number, tags) for number in range(first, first + size)])
+        yield _any_situation(rng, [_any_worker(rng, number, tags) for number in range(first, first + size)])
 
 
-def _churn(rng: Random, tags: Sequence[str], times: int) -> Iterator[_Crowd]:
-    """Yield up to a dozen workers at a time, which leave, restart, change their tags and change places."""
+def _churn(rng: Random, tags: Sequence[str], times: int) -> Iterator[_Situation]:
+    """Yield situations with up to a dozen workers, which leave, restart, change their tags and change their order."""
     present = {number: _any_worker(rng, number, tags) for number in range(6)}
     for _ in range(times):
         number = rng.randrange(12)
@@ -209,7 +213,7 @@ def _churn(rng: Random, tags: Sequence[str], times: int) -> Iterator[_Crowd]:
             present[number] = _any_worker(rng, number, tags)
         nodes = list(present.values())
         rng.shuffle(nodes)
-        yield _any_crowd(rng, nodes)
+        yield _any_situation(rng, nodes)
 
 
 def _check_determinism(make: Make, tags: Sequence[str], seed: int) -> None:
@@ -217,9 +221,11 @@ def _check_determinism(make: Make, tags: Sequence[str], seed: int) -> None:
     runs = []
     for _ in range(2):
         rng = Random(seed)
-        deciding = _Deciding(make, "the same workers and the same rng", seed)
-        still = _any_crowd(rng, [_any_worker(rng, number, tags) for number in range(8)])
-        runs.append([deciding.ask(still) for _ in range(100)] + deciding.ask_all(_churn(rng, tags, 100)))
+        examiner = _Examiner(make, "the same workers and the same rng", seed)
+        unchanging = _any_situation(rng, [_any_worker(rng, number, tags) for number in range(8)])
+        decisions = [examiner.ask(unchanging) for _ in range(100)]
+        decisions += examiner.ask_all(_churn(rng, tags, 100))
+        runs.append(decisions)
     first = next((index for index, pair in enumerate(zip(*runs, strict=True)) if pair[0] != pair[1]), None)
     what = f"decision {first} of two fresh strategies was not the same"
     rule = "a decision depends only on the view, workers.rng and earlier decisions"
@@ -227,14 +233,18 @@ def _check_determinism(make: Make, tags: Sequence[str], seed: int) -> None:
 
 
 def _check_memory(make: Make, remembers: int, seed: int) -> None:
-    """Compare the size of a strategy after twice and after four times as many workers as it may remember."""
-    deciding = _Deciding(make, "always new workers", seed)
+    """Check that the memory of a strategy stops growing.
+
+    The size of the strategy is measured when it has seen twice as many workers as it may remember, and again when it
+    has seen four times as many.
+    """
+    examiner = _Examiner(make, "always new workers", seed)
     sizes = []
     numbers = iter(range(10**9))
     for _ in range(2):
-        for _ in range(2 * remembers // 3 + 1):
-            deciding.ask(_Crowd(tuple(_worker(next(numbers)) for _ in range(3))))
-        sizes.append(_reachable(deciding.strategy))
+        for _ in range(2 * remembers // 3 + 1):  # Each decision is between three new workers.
+            examiner.ask(_Situation(tuple(_worker(next(numbers)) for _ in range(3))))
+        sizes.append(_reachable(examiner.strategy))
     grown = sizes[1] - sizes[0]
     what = f"its memory grew from {sizes[0]} to {sizes[1]} objects while {2 * remembers} workers came and went"
     rule = f"the memory of a strategy is limited to {remembers} workers, unless `remembers` says otherwise"
@@ -251,36 +261,39 @@ def _reachable(strategy: object) -> int:
             ]
     seen: dict[int, object] = {}
     while waiting:
-        found = waiting.pop()
-        if id(found) in seen or isinstance(found, (type, types.ModuleType)):
+        current = waiting.pop()
+        if id(current) in seen or isinstance(current, (type, types.ModuleType)):
             continue
-        seen[id(found)] = found
-        if isinstance(found, types.FunctionType):
-            waiting += [*(found.__closure__ or ()), *(found.__defaults__ or ()), vars(found)]
+        seen[id(current)] = current
+        if isinstance(current, types.FunctionType):
+            # Leave out the function's globals, through which the whole program could be reached.
+            waiting += [*(current.__closure__ or ()), *(current.__defaults__ or ()), vars(current)]
         else:
-            waiting += gc.get_referents(found)
-        if isinstance(found, dict):
-            waiting += found  # the keys: the collector does not track strings
+            waiting += gc.get_referents(current)
+        if isinstance(current, dict):
+            waiting += current  # Add the keys, because `get_referents` leaves out keys that are strings.
     return len(seen)
 
 
 def _check_fairness(make: Make, seed: int) -> None:
-    crowd = [_worker(number) for number in range(8)]
-    _check_shares(make, "eight idle workers", seed, [_Crowd(tuple(crowd))])
-    sets = [_Crowd((crowd[0], crowd[1])), _Crowd((crowd[0], crowd[2]))]
+    """Check that no worker starves. A single round-robin counter fails this when sets of candidates alternate."""
+    workers = [_worker(number) for number in range(8)]
+    _check_shares(make, "eight idle workers", seed, [_Situation(tuple(workers))])
+    sets = [_Situation((workers[0], workers[1])), _Situation((workers[0], workers[2]))]
     _check_shares(make, "two sets of candidates that take turns", seed, sets)
-    _check_shares(make, "three sets of candidates that take turns", seed, [_Crowd(tuple(crowd[:3])), *sets])
+    _check_shares(make, "three sets of candidates that take turns", seed, [_Situation(tuple(workers[:3])), *sets])
 
 
-def _check_shares(make: Make, when: str, seed: int, crowds: Sequence[_Crowd]) -> None:
-    deciding = _Deciding(make, when, seed)
-    counts: list[Counter[str]] = [Counter() for _ in crowds]
-    for _ in range(_FAIR_ROUNDS * 8):
-        for crowd, count in zip(crowds, counts, strict=True):
-            count[deciding.ask(crowd)] += 1
-    for crowd, count in zip(crowds, counts, strict=True):
-        share = _FAIR_ROUNDS * 8 / len(crowd.nodes)
-        for node in crowd.nodes:
-            what = f"{node.name} got {count[node.id]} of {_FAIR_ROUNDS * 8} calls, {len(crowd.nodes)} shared them"
+def _check_shares(make: Make, when: str, seed: int, situations: Sequence[_Situation]) -> None:
+    """Present the situations in turn, many times, and check that each worker of each situation gets its share."""
+    examiner = _Examiner(make, when, seed)
+    counts: list[Counter[str]] = [Counter() for _ in situations]
+    for _ in range(_FAIR_DECISIONS):
+        for situation, count in zip(situations, counts, strict=True):
+            count[examiner.ask(situation)] += 1
+    for situation, count in zip(situations, counts, strict=True):
+        equal_share = _FAIR_DECISIONS / len(situation.nodes)
+        for node in situation.nodes:
+            what = f"{node.name} got {count[node.id]} of {_FAIR_DECISIONS} calls, {len(situation.nodes)} shared them"
             rule = f"no worker starves: each gets at least 1/{_FAIR_PART} of an equal share, in each set of candidates"
-            require(count[node.id] * _FAIR_PART >= share, f"select(), with {when}", what, rule)
+            require(count[node.id] * _FAIR_PART >= equal_share, f"select(), with {when}", what, rule)

@@ -55,8 +55,9 @@ class CallExample:
         """The expected values, without an error; None if any result is accepted. A single result is a list of one."""
         if self.result is ...:
             return None
-        results = list(self.result) if isinstance(self.result, (list, tuple)) else [self.result]
-        if not self.method.shape.streams_results:
+        if self.method.shape.streams_results and isinstance(self.result, (list, tuple)):
+            results = list(self.result)
+        else:
             results = [self.result]
         return [result for result in results if not isinstance(result, BaseException)]
 
@@ -67,13 +68,13 @@ def read_examples(definition: ServiceDefinition, examples: Examples) -> dict[str
     Raises:
         ConfigError: an example does not match its method; the message says which example.
     """
-    found: dict[str, list[CallExample]] = {}
+    by_method: dict[str, list[CallExample]] = {}
     for name, pairs in examples.items():
         method = definition.methods.get(name)
         if method is None:
             raise ConfigError(f"check_service: examples: {definition.name} has no method {name!r}")
-        found[name] = [_read(method, number, pair) for number, pair in enumerate(pairs, 1)]
-    return found
+        by_method[name] = [_read(method, number, pair) for number, pair in enumerate(pairs, 1)]
+    return by_method
 
 
 def _read(method: MethodDefinition, number: int, pair: Any) -> CallExample:

@@ -105,40 +105,48 @@ def run_calls(calls: Calls, seed: int) -> None:
         [server] = await cluster.start(services=lambda _: [served])
         [client] = await cluster.start(tags=lambda _: calls.tags)
         await cluster.converged()
-        await _check_told(calls, described, client, server)
+        await _check_reflection(calls, described, client, server)
         stub = client.node.stub(calls.service, node=server.name, wait_for_worker=_WITHIN)
-        kinds = definition_of(served).methods
-        async with nullcontext() if (lifetime := lifetime_of(local)) is None else lifetime:
+        methods = definition_of(served).methods
+
+        # A service may be a context manager. The server enters its own object, and this enters the other one.
+        lifetime = lifetime_of(local)
+        async with nullcontext() if lifetime is None else lifetime:
             for name, examples in calls.examples.items():
-                is_compared = calls.compares_direct and kinds[name].kind is not Kind.ASYNCIO
+                is_called_directly = calls.compares_direct and methods[name].kind is not Kind.ASYNCIO
                 for example in examples:
-                    await _check_example(calls, example, stub, local if is_compared else None)
+                    await _check_example(calls, example, stub, local if is_called_directly else None)
+
         for name, examples in calls.examples.items():
-            for example in examples if kinds[name].kind is not Kind.THREAD else ():
-                await _check_leaving(example, stub, server)
+            if methods[name].kind is Kind.THREAD:
+                continue  # A thread cannot be interrupted.
+            for example in examples:
+                await _check_cancellation(example, stub, server)
 
     run(scenario, seed=seed)
-    again = describe_service(calls.definition)["methods"]
-    changed = [name for name, old in described["methods"].items() if again[name] != old]
+    described_afterwards = describe_service(calls.definition)["methods"]
     rule = "a description stays the same while handlers run: none of them changes the default of a parameter"
-    require(
-        not changed, f"{calls.definition.name}.{'.'.join(changed[:1])}", "has another description after the calls", rule
-    )
+    for name, before in described["methods"].items():
+        if described_afterwards[name] != before:
+            raise broken(f"{calls.definition.name}.{name}", "has another description after the calls", rule)
 
 
 def _make(calls: Calls) -> object:
     """Create a service object."""
     try:
-        made = calls.make()
+        instance = calls.make()
     except Exception as error:
         name = calls.definition.name
         raise ConfigError(f"check_service: no {name} can be made: {shown(error)}; give `make`") from error
-    if definition_of(made).name != calls.definition.name:
-        raise ConfigError(f"check_service: make: {made!r} is not a {calls.definition.name}")
-    return made
+    if definition_of(instance).name != calls.definition.name:
+        raise ConfigError(f"check_service: make: {instance!r} is not a {calls.definition.name}")
+    return instance
 
 
-async def _check_told(calls: Calls, described: Mapping[str, Any], client: SimulatedNode, server: SimulatedNode) -> None:
+async def _check_reflection(
+    calls: Calls, described: Mapping[str, Any], client: SimulatedNode, server: SimulatedNode
+) -> None:
+    """Check that the server describes the service as the client does."""
     name = calls.definition.name
     answer = await client.node.stub(Reflection, node=server.name).describe(name)
     rule = "servers and clients have the same contract: `make` creates an object with the same methods"
@@ -154,19 +162,19 @@ async def _check_example(calls: Calls, example: CallExample, stub: object, local
         direct = await _call(local, example)
         _check_direct(codecs_of(calls.definition)[method.name], example, direct)
         if twice:
-            await _call(local, example)
-    wired = await _call(stub, example)
-    require(not wired.is_late, example.where, f"did {wired}", "a call ends")
+            await _call(local, example)  # The server gets the call twice, too.
+    remote = await _call(stub, example)
+    require(not remote.is_late, example.where, f"did {remote}", "a call ends")
     if direct is not None:
-        found = _outcome_difference(method, direct, wired)
-        require(not found, example.where, f"is to {direct} called directly, and did {wired}: {found}", _SAME)
-    _check_expected(example, wired)
+        mismatch = _outcome_difference(method, direct, remote)
+        require(not mismatch, example.where, f"is to {direct} called directly, and did {remote}: {mismatch}", _SAME)
+    _check_expected(example, remote)
     if twice:
         again = await _call(stub, example)
-        found = _outcome_difference(method, wired, again)
-        what = f"did {wired} and, called again, {again}: {found}"
+        mismatch = _outcome_difference(method, remote, again)
+        what = f"did {remote} and, called again, {again}: {mismatch}"
         rule = "an idempotent call that is repeated ends as the first; see `repeats_idempotent`"
-        require(not found, example.where, what, rule)
+        require(not mismatch, example.where, what, rule)
 
 
 class _Items(AsyncIterator[Any]):
@@ -182,8 +190,8 @@ class _Items(AsyncIterator[Any]):
         return self._items.pop(0)
 
 
-def _passed(example: CallExample) -> tuple[list[Any], tuple[Any, ...]]:
-    """Return the arguments of one call, and those among them that are values."""
+def _copy_arguments(example: CallExample) -> tuple[list[Any], tuple[Any, ...]]:
+    """Return fresh copies of the arguments twice: as they are passed to the method, and without the stream."""
     values = copy.deepcopy(example.arguments)
     passed: list[Any] = list(values)
     if example.requests is not None:
@@ -192,7 +200,8 @@ def _passed(example: CallExample) -> tuple[list[Any], tuple[Any, ...]]:
 
 
 async def _call(target: object, example: CallExample) -> _Outcome:
-    passed, values = _passed(example)
+    """Call an example on a service object or a stub, and return how the call has ended."""
+    passed, values = _copy_arguments(example)
     outcome = _Outcome(arguments=values)
     function = by_position(getattr(target, example.method.name), example.method)
     with trio.move_on_after(_WITHIN) as scope:
@@ -210,14 +219,15 @@ async def _call(target: object, example: CallExample) -> _Outcome:
 
 
 def _check_direct(codec: MethodCodec, example: CallExample, direct: _Outcome) -> None:
-    """Check the outcome of a direct call: whether a server could send it."""
-    method, error = example.method, direct.error
+    """Check that a direct call has left its arguments unchanged, and that a server could send its outcome."""
+    method = example.method
+    error = direct.error
     where = f"{example.where}, called directly"
     require(not direct.is_late, where, f"did {direct}", "a call ends")
-    for parameter, one, other in zip(method.parameters, example.arguments, direct.arguments, strict=False):
-        found = difference(parameter.annotation, one, other)
+    for parameter, before, after in zip(method.parameters, example.arguments, direct.arguments, strict=False):
+        mismatch = difference(parameter.annotation, before, after)
         rule = "a handler does not change its arguments: over the wire the caller would not see it"
-        require(not found, f"{where}: parameter {parameter.name!r}", f"was changed: {found}", rule)
+        require(not mismatch, f"{where}: parameter {parameter.name!r}", f"was changed: {mismatch}", rule)
     for result in direct.results:
         try:
             codec.encode_result(result)
@@ -228,13 +238,14 @@ def _check_direct(codec: MethodCodec, example: CallExample, direct: _Outcome) ->
         is_declared = isinstance(error, method.raises)
         what = f"raised {shown(error)}, which raises=[...] does not declare"
         rule = "callers receive declared errors as they are, and others only as a status"
-        require(is_declared or _is_like(example.error, error.status), where, what, rule)
+        require(is_declared or _is_bare_status(example.error, error.status), where, what, rule)
     elif error is not None and not isinstance(error, StatusError) and not isinstance(example.error, Internal):
         rule = "a handler raises status errors and declared errors; callers get anything else as Internal"
         raise broken(where, f"raised {shown(error)}", rule) from error
 
 
-def _is_like(expected: BaseException | None, status: object) -> bool:
+def _is_bare_status(expected: BaseException | None, status: object) -> bool:
+    """Return whether an example expects this status alone, which is all that a caller gets of an undeclared error."""
     return (
         isinstance(expected, StatusError) and not isinstance(expected, ApplicationError) and expected.status == status
     )
@@ -249,20 +260,23 @@ def _outcome_difference(method: MethodDefinition, one: _Outcome, other: _Outcome
 def _results_difference(method: MethodDefinition, one: Sequence[Any], other: Sequence[Any]) -> str:
     if len(one) != len(other):
         return f"{len(one)} results and {len(other)}"
-    pairs = enumerate(zip(one, other, strict=True))
-    found = (difference(method.result, first, second, f"result {index + 1}") for index, (first, second) in pairs)
-    return next(filter(None, found), "")
+    for number, (first, second) in enumerate(zip(one, other, strict=True), 1):
+        if mismatch := difference(method.result, first, second, f"result {number}"):
+            return mismatch
+    return ""
 
 
 def _error_difference(one: BaseException | None, other: BaseException | None) -> str:
     """Return how two errors differ for a caller. If the first error has no message, any message matches."""
     if one is None or other is None:
-        return "" if one is other else f"{shown(one)} and {shown(other)}"
-    if isinstance(one, ApplicationError) and isinstance(other, ApplicationError):
-        return "" if one == other else f"{shown(one)} and {shown(other)}"
-    first = one.status if isinstance(one, StatusError) else Internal.status
-    second = other.status if isinstance(other, StatusError) else Internal.status
-    is_same = first == second and (first == Internal.status or _message(one) in ("", _message(other)))
+        is_same = one is other
+    elif isinstance(one, ApplicationError) and isinstance(other, ApplicationError):
+        is_same = one == other
+    else:
+        # A caller gets any other exception as `Internal`, so the messages of that status are not compared.
+        first = one.status if isinstance(one, StatusError) else Internal.status
+        second = other.status if isinstance(other, StatusError) else Internal.status
+        is_same = first == second and (first == Internal.status or _message(one) in ("", _message(other)))
     return "" if is_same else f"{shown(one)} and {shown(other)}"
 
 
@@ -270,17 +284,18 @@ def _message(error: BaseException) -> str:
     return error.message if isinstance(error, StatusError) else ""
 
 
-def _check_expected(example: CallExample, wired: _Outcome) -> None:
+def _check_expected(example: CallExample, remote: _Outcome) -> None:
+    """Check that a remote call has had the outcome that its example states."""
     if example.result is ...:
         return
     expected = _Outcome(example.results or [])
     error = example.error
     expected.error = error if isinstance(error, Exception) else None
-    found = _outcome_difference(example.method, expected, wired)
-    require(not found, example.where, f"did {wired}: {found}", f"it is to {expected}, as the example says")
+    mismatch = _outcome_difference(example.method, expected, remote)
+    require(not mismatch, example.where, f"did {remote}: {mismatch}", f"it is to {expected}, as the example says")
 
 
-async def _check_leaving(example: CallExample, stub: object, server: SimulatedNode) -> None:
+async def _check_cancellation(example: CallExample, stub: object, server: SimulatedNode) -> None:
     """Cancel a call at several moments, and require that the server stops serving it."""
     for moment in _MOMENTS:
         async with trio.open_nursery() as nursery:
@@ -298,7 +313,7 @@ async def _check_leaving(example: CallExample, stub: object, server: SimulatedNo
 
 async def _begin(stub: object, example: CallExample) -> None:
     """Make a call and keep it open; read one result if it streams."""
-    passed, _ = _passed(example)
+    passed, _ = _copy_arguments(example)
     function = getattr(stub, example.method.name)
     try:
         if example.method.shape.streams_results:

@@ -97,7 +97,8 @@ def _check_values(codec: MethodCodec, maker: Maker, count: int) -> None:
 
 def _check_example_values(codec: MethodCodec, example: CallExample) -> None:
     """Check that the values of an example arrive as they were sent."""
-    method, where = codec.definition, example.where
+    method = codec.definition
+    where = example.where
     _check_arguments(codec, where, example.arguments)
     for item in example.requests or ():
         _check_travel(f"{where}: an item of {method.requests_name!r}", method.requests, item, _request_sender(codec))
@@ -150,10 +151,10 @@ def _request_sender(codec: MethodCodec) -> _Send:
 def _error_sender(codec: MethodCodec) -> _Send:
     def send(error: Any) -> Any:
         encoded = codec.encode_error(error)
-        read = None if encoded is None else codec.decode_application_error(*encoded)
-        if read is None:
+        received = None if encoded is None else codec.decode_application_error(*encoded)
+        if received is None:
             raise ValueError("its fields cannot be read, so the caller gets its status alone")
-        return read
+        return received
 
     return send
 
@@ -168,17 +169,21 @@ def _check_description(method: MethodDefinition, described: Mapping[str, Any]) -
     copied = json.loads(json.dumps(described))
     require(copied == described, where, "is not the same after JSON", "it is plain data")
     require(schema_hash(copied) == schema_hash(described), where, "has another hash after JSON", "it is plain data")
-    found = differences(described, copied)
-    require(not found, where, f"conflicts with itself: {'; '.join(found)}", "a client matches a server of its class")
-    read = definition_of(described_service(copied)).methods[method.name]
+    conflicts = differences(described, copied)
+    rule = "a client matches a server of its class"
+    require(not conflicts, where, f"conflicts with itself: {'; '.join(conflicts)}", rule)
+
+    # Build a service class from the description, as a caller without the original class does, and compare the two.
+    rebuilt = definition_of(described_service(copied)).methods[method.name]
     rule = "the description alone is enough to call the method"
     for field in ("shape", "idempotent", "service_name", "requests_name", "requests_index"):
-        one = getattr(method, field)
-        other = getattr(read, field)
-        require(one == other, where, f"has {field} = {other!r} instead of {one!r}", rule)
-    one, other = ([(each.name, each.is_required) for each in found.parameters] for found in (method, read))
-    require(one == other, where, f"has the parameters {other} instead of {one}", rule)
-    names = [error.__name__ for error in read.raises]
+        expected = getattr(method, field)
+        actual = getattr(rebuilt, field)
+        require(expected == actual, where, f"has {field} = {actual!r} instead of {expected!r}", rule)
+    expected = [(parameter.name, parameter.is_required) for parameter in method.parameters]
+    actual = [(parameter.name, parameter.is_required) for parameter in rebuilt.parameters]
+    require(expected == actual, where, f"has the parameters {actual} instead of {expected}", rule)
+    names = [error.__name__ for error in rebuilt.raises]
     lost = [error.__name__ for error in method.raises if error.__name__ not in names]
     rule = "names of declared errors and their fields are plain ASCII words, so that any caller can have their class"
     require(not lost, where, f"cannot name the error {', '.join(lost)}", rule)
@@ -204,7 +209,7 @@ def _check_deployed(described: Mapping[str, Any], deployed: Mapping[str, Any]) -
             (new, old, "new clients can call the service in use"),
         ):
             try:
-                found = differences(client, server)
+                conflicts = differences(client, server)
             except ValueError as error:
                 raise ConfigError(f"check_service: deployed: {where}: {error}") from None
-            require(not found, where, "; ".join(found), rule)
+            require(not conflicts, where, "; ".join(conflicts), rule)

@@ -38,7 +38,8 @@ _NOWHERE = f"{'a' * 64}.invalid"
 """An invalid name (RFC 1035, 2.3.4: a label has at most 63 octets)."""
 _UNKNOWN = "rpcnet.invalid"
 """A valid name that is guaranteed not to exist (RFC 6761, 6.4), for lookups that have to wait for an answer."""
-_SINCE = 1e9  # 2001
+_EARLIEST_TIME = 1e9
+"""A wall clock must show a later time than this moment in 2001, in seconds since 1970."""
 
 
 @contextmanager
@@ -64,14 +65,14 @@ def use_environment(environment: Environment) -> Iterator[None]:
         what = "is a class" if isinstance(environment, type) else f"has no method {missing[0]}()"
         raise ConfigError(f"use_environment: {environment!r} {what}; it must have the methods of Environment")
     before = current_environment()
-    _live_in(environment)
+    _install(environment)
     try:
         yield
     finally:
-        _live_in(before)
+        _install(before)
 
 
-def _live_in(environment: Environment) -> None:
+def _install(environment: Environment) -> None:
     set_environment_here(environment)
     set_thread_runner(environment.run_in_thread)
 
@@ -118,15 +119,18 @@ def _check_values(environment: Environment) -> None:
         return ip is None or (isinstance(ip, str) and is_literal(ip) and (":" in ip) == is_ipv6)
 
     rule = "it returns a random.Random"
-    one, other = (checked_call(environment.rng, lambda made: isinstance(made, Random), rule) for _ in range(2))
-    is_fresh = one is not other and one.getrandbits(64) != other.getrandbits(64)
+    first = checked_call(environment.rng, lambda rng: isinstance(rng, Random), rule)
+    second = checked_call(environment.rng, lambda rng: isinstance(rng, Random), rule)
+    is_fresh = first is not second and first.getrandbits(64) != second.getrandbits(64)
     require(is_fresh, "rng()", "gave two nodes the same numbers", "every node has a generator of its own")
     for size in (0, 1, 32):
         checked_call(environment.token_bytes, partial(is_token, size), "it returns that many bytes", size)
     tokens = {environment.token_bytes(32) for _ in range(8)}
     require(len(tokens) == 8, "token_bytes()", "returned the same bytes twice", "they are unpredictable")
     rule = "it returns seconds since 1970"
-    checked_call(environment.wall_clock, lambda now: isinstance(now, (int, float)) and _SINCE < now < math.inf, rule)
+    checked_call(
+        environment.wall_clock, lambda now: isinstance(now, (int, float)) and _EARLIEST_TIME < now < math.inf, rule
+    )
     checked_call(environment.hostname, lambda name: isinstance(name, str) and name, "it returns a name")
     for is_ipv6 in (False, True):
         outward_address = partial(environment.outward_address, is_ipv6=is_ipv6)
@@ -191,7 +195,7 @@ async def _must_return(wanted: object, where: str, call: Callable[[], Awaitable[
     with must_not_raise(where, rule):
         try:
             with assert_checkpoints():
-                found: Any = await call()
+                result: Any = await call()
         except AssertionError:
             raise broken(where, "ran no checkpoint", "it is a checkpoint") from None
-    require(found == wanted, where, f"returned {shown(found)} instead of {shown(wanted)}", rule)
+    require(result == wanted, where, f"returned {shown(result)} instead of {shown(wanted)}", rule)

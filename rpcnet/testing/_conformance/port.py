@@ -74,10 +74,20 @@ async def check_datagram_port(
     bind: Any = getattr(environment, "bind", environment)
     if isinstance(environment, type) or not callable(bind):
         raise ConfigError(f"check_datagram_port: {environment!r}: must be an environment or an async function")
-    for check in (
-        *(_check_addresses, _check_cancelling, _check_arrival, _check_sizes, _check_waiting, _check_loss),
-        *(_check_closing, _check_binding, _check_statistics, _check_refusals, _check_overflow),
-    ):
+    checks = (
+        _check_addresses,
+        _check_cancelling,
+        _check_arrival,
+        _check_sizes,
+        _check_waiting,
+        _check_loss,
+        _check_closing,
+        _check_binding,
+        _check_statistics,
+        _check_refusals,
+        _check_overflow,
+    )
+    for check in checks:
         bench = _Bench(bind, address, within)
         try:
             await check(bench)
@@ -182,19 +192,19 @@ class _Bench:
     async def read(self, port: _Port, count: int | None = None) -> list[tuple[bytes, Address]]:
         """Read until ``count`` datagrams have arrived, or until no more arrive."""
         got: list[tuple[bytes, Address]] = []
-        idle = 0
+        empty_wakeups = 0
         while count is None or len(got) < count:
             with trio.move_on_after(_QUIET if count is None else self.within) as scope:
                 await port.wait_readable()
             if scope.cancelled_caught:
                 break
-            idle += 1
+            empty_wakeups += 1
             while (datagram := port.receive()) is not None:
                 got.append(datagram)
-                idle = 0
+                empty_wakeups = 0
                 require(len(got) <= 2 * _FLOOD, "receive()", f"gave {len(got)} datagrams", "each is given once")
-            what = f"returned {idle} times although nothing had come"
-            require(idle < _MAX_WAKES, "wait_readable()", what, "it waits until receive() may have something")
+            what = f"returned {empty_wakeups} times although nothing had come"
+            require(empty_wakeups < _MAX_WAKES, "wait_readable()", what, "it waits until receive() may have something")
         return got
 
     async def carry(self, source: _Port, destination: _Port, *sent: bytes, why: str = "") -> None:
@@ -214,18 +224,20 @@ class _Bench:
 def _listed(datagrams: Counter[tuple[bytes, Address]] | Sequence[tuple[bytes, Address]]) -> str:
     """Describe the first few datagrams, for an error message."""
     texts = [f"{len(data)} bytes from {format_address(source)}" for data, source in datagrams]
-    return ", ".join([*texts[:3], *(["..."] if len(texts) > 3 else [])]) or "nothing"
+    if len(texts) > 3:
+        texts[3:] = ["..."]
+    return ", ".join(texts) or "nothing"
 
 
 # --- the rules
 
 
 async def _check_addresses(bench: _Bench) -> None:
-    one, other = await bench.ports()
+    a, b = await bench.ports()
     rule = "with port number 0 every port has an address of its own"
-    require(one.address != other.address, "bind()", f"gave two ports the address {one.text}", rule)
-    again = one.inner.local_address
-    require(again == one.text, "local_address", f"was {one.text} and is {again}", "it does not change")
+    require(a.address != b.address, "bind()", f"gave two ports the address {a.text}", rule)
+    again = a.inner.local_address
+    require(again == a.text, "local_address", f"was {a.text} and is {again}", "it does not change")
 
 
 async def _check_cancelling(bench: _Bench) -> None:

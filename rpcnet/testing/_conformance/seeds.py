@@ -72,12 +72,12 @@ async def _ask(source: SeedSource, fails: bool, within: float) -> float:  # noqa
     """Ask once, check the answer, and return the longest time for which the event loop was blocked."""
     awaitable: Any = _call(source)
     stopwatch = _Stopwatch()
-    said: object = None
+    answer: object = None
     error: BaseException | None = None
     with trio.move_on_after(within) as scope:
         trio.lowlevel.add_instrument(stopwatch)
         try:
-            said = await awaitable
+            answer = await awaitable
         except (trio.Cancelled, KeyboardInterrupt):
             raise
         except BaseException as raised:  # noqa: BLE001 - checked below
@@ -89,8 +89,8 @@ async def _ask(source: SeedSource, fails: bool, within: float) -> float:  # noqa
     if error is not None:
         _check_error(error, fails=fails)
     else:
-        require(not fails, _WHERE, f"answered {shown(said)}", "with `fails=True`, it must raise an Exception")
-        _check_answer(said)
+        require(not fails, _WHERE, f"answered {shown(answer)}", "with `fails=True`, it must raise an Exception")
+        _check_answer(answer)
     return stopwatch.longest
 
 
@@ -110,25 +110,28 @@ def _check_error(error: BaseException, *, fails: bool) -> None:
         raise broken(_WHERE, f"raised {shown(error)}", rule) from error
 
 
-def _check_answer(said: object) -> None:
+def _check_answer(answer: object) -> None:
     rule = "it returns a sequence of addresses, 'host:port'"
-    is_sequence = isinstance(said, Sequence) and not isinstance(said, (str, bytes))
-    require(is_sequence, _WHERE, f"returned {shown(said)}", rule)
-    for address in said:  # type: ignore[attr-defined] # a sequence, see above
+    is_sequence = isinstance(answer, Sequence) and not isinstance(answer, (str, bytes))
+    require(is_sequence, _WHERE, f"returned {shown(answer)}", rule)
+    for address in answer:  # type: ignore[attr-defined] # a sequence, see above
         try:
             check_setting(_WHERE, address, is_dialled=True)
         except ConfigError as error:
             raise broken(_WHERE, f"returned {shown(address)}", f"{rule}: {error}") from None
 
 
-def _check_cancelled(seen: Cancellation, within: float, *, fails: bool) -> None:
+def _check_cancelled(cancellation: Cancellation, within: float, *, fails: bool) -> None:
     where = f"{_WHERE}, cancelled"
-    require(not seen.is_late, where, f"did not end within {within:g} s", "cancelling ends it: a node must not hang")
+    require(
+        not cancellation.is_late, where, f"did not end within {within:g} s", "cancelling ends it: a node must not hang"
+    )
     rule = "trio.Cancelled is not caught, or is raised again"
-    require(not seen.is_swallowed, where, f"returned {shown(seen.value)}", rule)
-    if seen.error is not None:
-        what = f"raised {shown(seen.error)}"
-        is_expected = fails and isinstance(seen.error, Exception) and not seen.delivered
+    require(not cancellation.is_swallowed, where, f"returned {shown(cancellation.value)}", rule)
+    if cancellation.error is not None:
+        what = f"raised {shown(cancellation.error)}"
+        # A source that is configured to fail may do so before the cancellation reaches it.
+        is_expected = fails and isinstance(cancellation.error, Exception) and not cancellation.delivered
         require(is_expected, where, what, rule)
 
 

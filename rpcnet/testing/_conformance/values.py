@@ -100,31 +100,32 @@ class Maker:
         ConfigError: Hypothesis is not installed.
     """
 
-    def __init__(self, own: Mapping[Any, SearchStrategy[Any]]) -> None:
+    def __init__(self, overrides: Mapping[Any, SearchStrategy[Any]]) -> None:
         try:
             from hypothesis import strategies  # noqa: PLC0415 - an extra
         except ImportError as error:
             text = "check_service: generating values needs Hypothesis: pip install hypothesis, or pass generated=0"
             raise ConfigError(text) from error
 
-        self._own = own
+        self._overrides = overrides
         self._st: Any = strategies
-        self._made: dict[Any, Any] = {}
+        self._cache: dict[Any, Any] = {}
 
     def of(self, annotation: Any, depth: int = _DEPTH) -> Any:
         """Return a strategy for values of an annotation."""
-        own = self._find_own(annotation)
-        if own is not None:
-            return own
+        override = self._override_for(annotation)
+        if override is not None:
+            return override
         if constraints_of(annotation):
             return self._constrained(annotation, depth)
         described = describe(annotation)
         key = (described.form, described.type, described.arguments, depth)
-        if key not in self._made:
-            # An alias that contains itself finds this, and so nests less deeply each time.
-            self._made[key] = self._st.deferred(lambda: self.of(annotation, depth - 1))
-            self._made[key] = self._make(described, depth)
-        return self._made[key]
+        if key not in self._cache:
+            # If a type alias contains itself, `_make` comes back here with the same key. It then finds this
+            # placeholder, which has a smaller depth, so that the recursion ends.
+            self._cache[key] = self._st.deferred(lambda: self.of(annotation, depth - 1))
+            self._cache[key] = self._make(described, depth)
+        return self._cache[key]
 
     def together(self, annotations: Sequence[Any]) -> Any:
         """Return a strategy for tuples with one value of each annotation."""
@@ -133,15 +134,19 @@ class Maker:
     def fields(self, cls: Any, depth: int = _DEPTH, arguments: tuple[Any, ...] = ()) -> Any:
         """Return a strategy for instances of a class. Some instances omit the fields that have defaults."""
         required = dict[Any, Any]()
-        others = dict[Any, Any]()
+        optional = dict[Any, Any]()
         for field in fields_of(Annotation(Form.CLASS, cls, arguments)).values():
-            if field.delegate is not None and (own := self._find_own(field.declared)) is not None:
-                (others if field.is_optional else required)[field.argument] = own
+            # A field with a delegate is converted by the class's own library, for which random data is rarely valid.
+            is_delegated = field.delegate is not None
+            override = self._override_for(field.declared) if is_delegated else None
+            if override is not None:
+                group = optional if field.is_optional else required
+                group[field.argument] = override
             elif not field.is_optional:
                 required[field.argument] = self.of(field.annotation, depth - 1)
-            elif depth > 0 and field.argument is not None and field.delegate is None:  # random data is rarely valid
-                others[field.argument] = self.of(field.annotation, depth - 1)
-        return self._st.fixed_dictionaries(required, optional=others).map(functools.partial(_build, cls))
+            elif depth > 0 and field.argument is not None and not is_delegated:
+                optional[field.argument] = self.of(field.annotation, depth - 1)
+        return self._st.fixed_dictionaries(required, optional=optional).map(functools.partial(_build, cls))
 
     def _constrained(self, annotation: Any, depth: int) -> Any:
         """Return a strategy for an ``Annotated`` type: values that its constraints accept and leave unchanged."""
@@ -149,24 +154,28 @@ class Maker:
         constraints = constraints_of(annotation)
         kind = describe(annotation).type
         options = [self.of(annotation.__origin__, depth)]
-        for one in (one for constraint in constraints for one in constraint.metadata):
-            bounds = [bound for name in ("gt", "ge", "lt", "le") if (bound := getattr(one, name, None)) is not None]
-            if bounds and kind in (int, float, decimal.Decimal):  # random numbers are rarely in a narrow range
+        # Random values rarely satisfy a narrow range, a pattern or a length, so add values that are aimed at them.
+        for marker in (marker for constraint in constraints for marker in constraint.metadata):
+            bounds = [bound for name in ("gt", "ge", "lt", "le") if (bound := getattr(marker, name, None)) is not None]
+            if bounds and kind in (int, float, decimal.Decimal):
                 options.append(st.sampled_from([kind(bound) + step for bound in bounds for step in (-1, 0, 1)]))
-            if kind is str and (pattern := getattr(one, "pattern", None)) is not None:
+            if kind is str and (pattern := getattr(marker, "pattern", None)) is not None:
                 options.append(st.from_regex(pattern, fullmatch=True))
-            if kind is str and (least := getattr(one, "min_length", None)):
-                options.append(st.text(min_size=least, max_size=least))
-        return st.one_of(options).filter(lambda value: all(_accepts(one, value) for one in constraints))
+            if kind is str and (min_length := getattr(marker, "min_length", None)):
+                options.append(st.text(min_size=min_length, max_size=min_length))
+        return st.one_of(options).filter(lambda value: all(_accepts(constraint, value) for constraint in constraints))
 
-    def _find_own(self, annotation: Any) -> Any:
+    def _override_for(self, annotation: Any) -> Any:
+        """Return the user's strategy for an annotation; None if there is none."""
         try:
-            return self._own.get(annotation)
-        except TypeError:  # not hashable
+            return self._overrides.get(annotation)
+        except TypeError:  # The annotation is not hashable.
             return None
 
     def _make(self, described: Annotation, depth: int) -> Any:
-        st, arguments = self._st, described.arguments
+        """Return a new strategy for an annotation, according to its form."""
+        st = self._st
+        arguments = described.arguments
         match described.form:
             case Form.ANY:
                 return self._plain_data()
@@ -188,8 +197,9 @@ class Maker:
                 return st.tuples(*(self.of(argument, depth) for argument in arguments))
             case Form.UNION:
                 heights = {member: _height(member, {}) for member in union_members(described.type)}
-                chosen = [each for each in heights if depth > 0 or heights[each] == min(heights.values())]
-                return st.one_of([self.of(member, depth) for member in chosen])
+                lowest = min(heights.values())
+                members = [member for member, height in heights.items() if depth > 0 or height == lowest]
+                return st.one_of([self.of(member, depth) for member in members])
             case form:
                 return self._container(form, described, depth)
 
@@ -208,17 +218,20 @@ class Maker:
         elements = [
             f"{name}[s]" if name.endswith(("time64", "delta64")) else name for name in wanted.elements or ELEMENTS
         ]
-        sizes = [st.integers(0, _MAX_SIZE) if size is None else st.just(size) for size in wanted.shape or ()]
-        shapes = (
-            st.lists(st.integers(0, _MAX_SIZE), min_size=1, max_size=3) if wanted.shape is None else st.tuples(*sizes)
-        )
+        any_size = st.integers(0, _MAX_SIZE)
+        if wanted.shape is None:
+            shapes = st.lists(any_size, min_size=1, max_size=3)
+        else:
+            shapes = st.tuples(*(any_size if size is None else st.just(size) for size in wanted.shape))
 
         def build(element: str, shape: Sequence[int], seed: int) -> Any:
             if element not in ELEMENTS:
                 texts = Random(seed).choices(["", "a", "two words"], k=math.prod(shape))
                 return sys.modules["numpy"].array(texts, element).reshape(shape)
-            width = int(ELEMENTS[element.partition("[")[0]][1]) * (2 if element.startswith("complex") else 1)
-            data = Random(seed).randbytes(width * math.prod(shape))
+            element_bytes = int(ELEMENTS[element.partition("[")[0]][1])
+            if element.startswith("complex"):
+                element_bytes *= 2  # A complex number has two parts of that size.
+            data = Random(seed).randbytes(element_bytes * math.prod(shape))
             return make_array(cls, TypedArray(element, data, tuple(shape)))
 
         return st.builds(build, st.sampled_from(elements), shapes, st.integers(0, 0xFFFF))
@@ -226,27 +239,27 @@ class Maker:
     def _container(self, form: Form, described: Annotation, depth: int) -> Any:
         """Return a strategy for a list, a set, a dict, or a tuple of any length (``Form.RUN``)."""
         st = self._st
-        made = {Form.LIST: list, Form.RUN: tuple, Form.DICT: dict}.get(form, described.type)
+        builtin = {Form.LIST: list, Form.RUN: tuple, Form.DICT: dict}.get(form, described.type)
         if described.type in COLLECTIONS:
-            return self._container(form, Annotation(form, made, described.arguments), depth).map(
-                collection_maker(described)
-            )
+            # Generate the built-in container, and convert it to the annotated class, such as a deque.
+            plain = self._container(form, Annotation(form, builtin, described.arguments), depth)
+            return plain.map(collection_maker(described))
         if depth <= 0:
-            return st.builds(made)
+            return st.builds(builtin)
         inner = [self.of(argument, depth) for argument in described.arguments]
         if form in (Form.DICT, Form.SET) and describe(described.arguments[0]).form is Form.ANY:
             inner[0] = st.text() | st.integers()  # Keys and members of sets must be hashable.
         if form is Form.DICT:
             return st.dictionaries(*inner, max_size=_MAX_SIZE)
         if form is Form.SET:
-            return (st.sets if made is set else st.frozensets)(inner[0], max_size=_MAX_SIZE)
-        return st.lists(inner[0], max_size=_MAX_SIZE).map(made)
+            return (st.sets if builtin is set else st.frozensets)(inner[0], max_size=_MAX_SIZE)
+        return st.lists(inner[0], max_size=_MAX_SIZE).map(builtin)
 
     def _single(self, kind: type) -> Any:
         """Return a strategy for a type that contains no other values."""
         st = self._st
         offsets = st.integers(-23, 23).map(lambda hours: dt.timezone(dt.timedelta(hours=hours)))
-        made: dict[type, Callable[[], Any]] = {
+        factories: dict[type, Callable[[], Any]] = {
             type(None): st.none,
             bool: st.booleans,
             int: lambda: st.integers(-_INTEGER, _INTEGER),
@@ -260,7 +273,7 @@ class Maker:
             decimal.Decimal: lambda: st.decimals(allow_nan=False),
             uuid.UUID: st.uuids,
         }
-        return made[kind]() if kind in made else self._text_class(kind)
+        return factories[kind]() if kind in factories else self._text_class(kind)
 
     def _text_class(self, kind: Any) -> Any:
         """Return a strategy for a class that is sent as a string."""
@@ -337,13 +350,14 @@ def _build(cls: Any, values: dict[str, Any]) -> Any:
 
     model = read_model(cls)
     try:
-        made = cls(**values)
+        instance = cls(**values)
         is_delegated = any(field.delegate for field in fields_of(describe(cls)).values())
-        if model is not None and model.is_validated and not is_delegated:  # msgspec's constructors check nothing
-            model.build(copied(model.content(made), {}))
+        if model is not None and model.is_validated and not is_delegated:
+            # The constructors of msgspec check nothing, so validate the values as a receiver would.
+            model.build(copied(model.content(instance), {}))
     except Exception:  # noqa: BLE001 - raised by the user's validator
         return reject()
-    return made
+    return instance
 
 
 def _decoded(cls: type, sent: Any) -> Any:
@@ -430,14 +444,14 @@ def _class_difference(described: Annotation, sent: Any, read: Any, place: str) -
         if isinstance(sent, dict):  # a TypedDict, whose keys may be missing
             if name not in sent:
                 continue
-            one = sent[name]
-            other = read.get(name)
+            sent_field = sent[name]
+            read_field = read.get(name)
         else:
-            one = getattr(sent, name)
-            other = getattr(read, name)
-        found = difference(field.annotation, one, other, f"{place}.{name}")
-        if found:
-            return found
+            sent_field = getattr(sent, name)
+            read_field = getattr(read, name)
+        mismatch = difference(field.annotation, sent_field, read_field, f"{place}.{name}")
+        if mismatch:
+            return mismatch
     if "__eq__" in _names(described.type) and _is_unequal(sent, read):
         return f"{_told(place, sent, read)}, which is not equal: it has state that is not sent"
     return ""
