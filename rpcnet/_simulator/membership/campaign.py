@@ -1,10 +1,15 @@
-"""Run scenarios with many seeds on all cores, and compare the results with the requirements.
+"""Runs scenarios of the membership simulator with many seeds on all cores, and checks their requirements.
+
+``rpcnet sim`` prints the result as a table. One run of a scenario yields *samples* of several *measures*, such as the
+seconds until all nodes know of a failure. A *requirement* limits a statistic of the samples from all runs, such as
+their 95th percentile. ``figures.py`` lists the measures.
 
 The rules of this file:
 
-* A run depends only on its scenario and its seed, so runs may happen in any order and process; the samples are pooled
-  in the order of the seeds.
-* A broken invariant in one run does not stop the others. It is reported, and the scenario has failed.
+* A run depends only on its scenario and its seed, so runs may happen in any order and in any process. Their samples are
+  pooled in the order of the seeds.
+* A broken invariant (``invariants.py``) in one run does not stop the other runs. It is reported, and the scenario has
+  failed.
 """
 
 from __future__ import annotations
@@ -25,6 +30,7 @@ from .scenario import Requirement, Scenario
 from .scenarios import COMPARISONS, Comparison
 
 _LARGE = 500
+"""After a run with at least this many nodes, its memory is freed immediately."""
 
 
 @attrs.frozen
@@ -37,11 +43,12 @@ class Breach:
 
 @attrs.frozen
 class Row:
-    """One requirement and the measured value."""
+    """One requirement and the measured value: a row of the table."""
 
     scenario: str
     measure: str
     required: str
+    """The limit as text, such as ``"<= 12"``."""
     measured: float
     is_met: bool
 
@@ -58,7 +65,7 @@ class Report:
     core_seconds: float
     """The total CPU time of the runs, in seconds of one core."""
     recorded: SimulationResult | None = None
-    """The first run, with how the nodes saw each other, if that was requested and no invariant was broken."""
+    """The result of the first run, for a plot; None unless it was requested and that run broke no invariant."""
 
     def value(self, name: str) -> float:
         """Return a statistic of a measure over all runs; NaN without samples."""
@@ -83,7 +90,7 @@ class Report:
 
 
 def compare(reports: Sequence[Report], comparisons: Iterable[Comparison] = COMPARISONS) -> list[Row]:
-    """Return the requirements between scenarios, if both were run."""
+    """Return a row for each requirement that compares two scenarios, if both scenarios were run."""
     by_name = {report.scenario.name: report for report in reports}
     rows = []
     for one in comparisons:
@@ -102,7 +109,7 @@ def _run_one(scenario: Scenario, seed: int, *, is_recorded: bool) -> SimulationR
         return Breach(seed, str(error))
     finally:
         if scenario.nodes >= _LARGE:
-            gc.collect()  # otherwise two worlds stay in memory during the next run
+            gc.collect()  # Otherwise the objects of this run would stay in memory during the next run.
 
 
 def run_all(
@@ -113,7 +120,7 @@ def run_all(
     records_first: bool = False,
     on_report: Callable[[Report], None] = lambda _: None,
 ) -> list[Report]:
-    """Run scenarios with seeds. Synchronous.
+    """Run each scenario with each seed, and return a report for each scenario, in their order. Synchronous.
 
     Args:
         scenarios: the scenarios, with unique names.
@@ -145,6 +152,7 @@ def _run_in_processes(
     reports: dict[str, Report] = {}
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(jobs, mp_context=context) as pool:
+        # Start the long runs first, so that no core is left alone with a long run at the end.
         largest_first = sorted(scenarios, key=lambda scenario: -scenario.nodes * scenario.seconds)
         runs = [(scenario, seed) for scenario in largest_first for seed in seeds]
         futures = {pool.submit(_run_one, *run, is_recorded=records_first and run[1] == seeds[0]): run for run in runs}
@@ -159,6 +167,7 @@ def _run_in_processes(
 
 
 def _report(scenario: Scenario, seeds: Sequence[int], runs: Sequence[SimulationResult | Breach]) -> Report:
+    """Pool the results of all runs of one scenario."""
     samples: dict[str, list[float]] = {}
     results = [run for run in runs if isinstance(run, SimulationResult)]
     for result in results:

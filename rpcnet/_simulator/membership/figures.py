@@ -1,10 +1,12 @@
-"""The measures of a run, and the statistics that are computed from them.
+"""The names of what the membership simulator measures, and the statistics that it computes.
 
-The measures by name. Each yields samples, which are pooled over all runs before a statistic is computed:
+A run yields any number of *samples* for each *measure* in the table below; ``measures.py`` computes them. The samples
+of all runs are pooled before a *statistic* is computed. A *figure* names a measure and a statistic: ``all_know.p95``.
 
 ===================== =================================================================================================
-``all_know``          per host gone, process killed and goodbye: seconds until every live node knows it for good
-``known``             the same, one sample per live node
+``all_know``          per node that crashes, is killed or leaves: seconds until every live node knows it, and no longer
+                      changes its mind
+``known``             the same, but with one sample for each live node
 ``false_deaths``      per run: how many times a node was wrongly declared failed
 ``failed_leavers``    per run: how many nodes that said goodbye were listed as failed by any other
 ``suspicions``        per run: suspicions per node and minute, each counted once, however many nodes heard of it
@@ -13,7 +15,7 @@ The measures by name. Each yields samples, which are pooled over all runs before
 ``stream_bytes``      per run: the part of these bytes that was sent over streams
 ``spread``            per change of tags and live node: seconds until the node lists the change
 ``separate``          per partition: seconds until every node lists all nodes of the other sides as failed
-``minority``          per partition: seconds until every node outside the largest side reports that it is
+``minority``          per partition: seconds until every node outside the largest side reports being in a minority
 ``healed``            per partition: seconds from its end until every live node lists every other one as alive
 ``complete``          per restart of all, and for nodes that start joining: seconds from the last start until every
                       node lists every other one as alive, with its new boot id
@@ -60,8 +62,8 @@ STATISTICS: Mapping[str, Callable[[Sequence[float]], float]] = {
 def statistic(name: str, samples: Mapping[str, Sequence[float]]) -> float:
     """Return a statistic by a name like ``"all_know.p95"``; NaN without samples."""
     measured, _, kind = name.partition(".")
-    found = samples.get(measured, ())
-    return STATISTICS[kind](found) if found else math.nan
+    values = samples.get(measured, ())
+    return STATISTICS[kind](values) if values else math.nan
 
 
 def is_figure(name: str) -> bool:

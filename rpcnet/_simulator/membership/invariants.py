@@ -1,15 +1,21 @@
-"""Invariants that are checked at every step of every simulated run.
+"""The invariants of the membership protocol, which are checked at every step of every simulated run.
 
-The rules of this file:
+An *update* is a piece of gossip about one node, its *subject*. The *position* of a node's record is its (boot id,
+incarnation, metadata version): a restart increases the boot id, a refutation of a suspicion the incarnation, and a
+change of tags the metadata version.
 
-* The checks access private parts of the state machines, which no other code may do. Each takes constant time, so that
-  they stay enabled in large runs.
-* A broken invariant ends the run with :class:`InvariantBroken`; the message names the invariant, the node and the time.
-* Only the owner increases its (boot id, incarnation) and metadata version: every record that a state machine receives
-  is compared with the owner's own record.
-* No update is sent more often than the transmit limit, or twice in one datagram; at most one per subject is queued.
-* For each listener and subject, joined comes first, failed and left only after it, and positions never go back.
-* No member waits longer than ``2N - 1`` periods for a probe.
+The invariants:
+
+* Only a node itself increases its position. So no node may receive a record that is ahead of the subject's own record.
+* No update is sent more often than the transmit limit allows, or twice in one datagram. A node queues at most one
+  update per subject.
+* The events that a node reports about one subject are in order. ``NodeJoined`` comes before all others, and the
+  position of the subject never goes back.
+* In a cluster of N nodes, no member waits longer than ``2N - 1`` periods for a probe from another member.
+
+A broken invariant ends the run with :class:`InvariantBroken`, whose message names the invariant, the node and the time.
+The checks read private parts of the state machines, which no other code may do. Each check takes constant time, so that
+the checks can stay enabled in large runs.
 """
 
 # ruff: noqa: SLF001 - the checks use private attributes, see above
@@ -38,8 +44,11 @@ from rpcnet.events import (
 )
 
 Position = tuple[int, int, int]
+"""Boot id, incarnation and metadata version."""
 _ROUNDING = 1.02
+"""The tolerance of the bound on the time between probes, as a factor."""
 _REFRESH_LIMIT = 6
+"""How often one refresh may be sent."""
 _MAX_COUNTED = 4096
 
 
@@ -57,7 +66,7 @@ def check_size(payload: bytes) -> None:
 
 
 def watch(swim: SwimMachine, owner_of: Callable[[str], MemberRecord]) -> None:
-    """Check the input and output of a node's membership state machine from now on.
+    """Check the input and output of a node's membership state machine from now on, by wrapping some of its methods.
 
     Args:
         swim: the state machine.
@@ -69,6 +78,7 @@ def watch(swim: SwimMachine, owner_of: Callable[[str], MemberRecord]) -> None:
 
 
 def _watch_roster(roster: Roster, owner_of: Callable[[str], MemberRecord]) -> None:
+    """Check that no received record is ahead of its subject's own record."""
     apply = roster.apply
 
     def checked(
@@ -125,7 +135,7 @@ def _watch_refreshes(queue: RefreshQueue) -> None:
     def checked_take(budget_bytes: int, now: float) -> list[bytes]:
         taken = take(budget_bytes, now)
         for sent in taken:
-            refresh = sent[AGE_BYTES:]
+            refresh = sent[AGE_BYTES:]  # The age differs each time.
             counts[refresh] = counts.get(refresh, 0) + 1
             if counts[refresh] > _REFRESH_LIMIT:
                 raise InvariantBroken(f"a refresh was sent more than {_REFRESH_LIMIT} times at {now}")
@@ -156,7 +166,8 @@ class Order:
     """Checks the order of a node's events about each other node.
 
     Args:
-        known: the positions of the nodes that this one knows from the start; shared, never changed.
+        known: the positions of the nodes that this node knows from the start. All nodes share this dict, and it is
+            never changed.
     """
 
     __slots__ = ("_known", "_latest")
@@ -164,8 +175,10 @@ class Order:
     def __init__(self, known: dict[str, Position]) -> None:
         self._known = known
         self._latest: dict[str, Position | None] = {}
+        """The position in the latest event about each node; None if that event has removed the node."""
 
     def check(self, event: NodeEvent) -> None:
+        """Check the next event of this node."""
         node = event.node
         before = self._latest[node.id] if node.id in self._latest else self._known.get(node.id)
         position = (node.boot_id, node.incarnation, node.meta_version)
@@ -185,10 +198,10 @@ class Order:
 
 
 class ProbeGaps:
-    """Checks how long each other node waits for a probe from one node.
+    """Checks, for one node, how long each other node has to wait for its next probe. Nodes are identified by number.
 
     Args:
-        n_nodes: the number of node numbers.
+        n_nodes: the size of the cluster.
         period: seconds between two probes.
         now: the time.
     """
@@ -197,7 +210,9 @@ class ProbeGaps:
 
     def __init__(self, n_nodes: int, period: float, now: float) -> None:
         self._last = array("d", [now]) * n_nodes
+        """The time at which the wait of each node began."""
         self.bound = (2 * n_nodes - 1) * period * _ROUNDING
+        """The longest allowed wait, in seconds."""
 
     def excuse(self, now: float) -> None:
         """Restart all waits, after a pause of the node itself."""
@@ -208,6 +223,7 @@ class ProbeGaps:
         self._last[number] = now
 
     def check(self, number: int, now: float) -> None:
+        """Note that a node is probed now, and check that it has not waited too long."""
         if now - self._last[number] > self.bound:
             raise InvariantBroken(f"node {number} waited {now - self._last[number]:.1f} s for a probe, at {now}")
         self._last[number] = now

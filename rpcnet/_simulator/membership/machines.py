@@ -1,12 +1,17 @@
-"""Connect the state machines of one node, as the event bus between tasks does in a real node.
+"""The three state machines of one simulated node: membership (SWIM), failure detection and partition detection.
+
+In a real node, each state machine runs in a task, and the tasks exchange events over a bus. ``Machines`` connects the
+same state machines without tasks. Its methods take an input and the time, and return *outcomes*: effects such as a
+datagram to send, and events. ``world.py`` performs the effects, and passes each event back to :meth:`Machines.route`.
 
 The rules of this file:
 
 * The table in ``docs/architecture.md`` lists the sender and the receivers of each event. Here an event is delivered
-  immediately, in order; events are never merged or lost.
-* A real node measures its own stalls with ten ticks per second. Here only the late ones are simulated, followed by some
-  minutes of punctual ones, so that the measured values can decay.
-* This is the only file of the simulator that calls the methods of the state machines.
+  immediately and in order, and events are never merged or lost.
+* A real node notices its own stalls through a *tick*, a timer that fires ten times per second and measures how late it
+  is. Simulating all ticks would be expensive, so a node normally has none. A stall causes one late tick, followed by
+  some minutes of punctual ticks, so that the measured values can decay.
+* This is the only file of the simulator that connects the state machines.
 """
 
 from __future__ import annotations
@@ -41,10 +46,11 @@ Outcome = Effect | ClusterEvent
 Listener = Callable[..., Sequence[Outcome]]
 
 _TICKS_AFTER_STALL = 300.0
+"""For how many seconds punctual ticks are simulated after a stall."""
 
 
 def _sync_scale(swim: SwimMachine) -> int:
-    """Return the factor by which the interval between exchanges grows in a large cluster."""
+    """Return the factor by which the interval of anti-entropy grows: 1 up to 32 nodes, and 1 more per doubling."""
     return max(1, (len(swim.records()) - 1).bit_length() - 4)
 
 
@@ -97,6 +103,8 @@ class Machines:
         self._routes: dict[type[ClusterEvent], tuple[Listener, ...]] = {}
         self._tick_at = self._ticks_until = math.inf
         self._measures_ticks = False
+        """Whether ticks report their lateness. Otherwise they count as punctual."""
+        # The time at which each state machine wants its next timer, as `next_timer` has last found it.
         self._swim_at = self._detector_at = self._partition_at = math.inf
         if nodes:
             self._randomize_sync_phase(now)
@@ -113,7 +121,11 @@ class Machines:
         return self.swim.handle_datagram(payload, source, now)
 
     def deliver(self, strings: Sequence[bytes], source: str, now: float) -> list[Outcome]:
-        """Handle the strings of a datagram's user section; only standings and proofs are simulated."""
+        """Handle the messages for other features that a membership datagram carries in its user section.
+
+        Only the messages of partition detection are simulated. With *standings*, nodes compare whose list of voters is
+        newer. With *proofs*, a node confirms that it reaches its quorum.
+        """
         messages = [decode_standing(text) for text in strings if text[:1] in STANDING_KINDS]
         events = [event for message in messages for event in self.partition.hear(message, now)]
         answers: list[Outcome] = []
@@ -138,6 +150,7 @@ class Machines:
         return outcomes
 
     def _listeners(self, event: ClusterEvent) -> list[Listener]:
+        """Return the methods of the state machines that receive this class of events."""
         route = membership_routes(self.swim).get(type(event))
         found: list[Listener] = [] if route is None else [route]
         if isinstance(event, DETECTOR_EVENTS):
@@ -178,13 +191,13 @@ class Machines:
         return outcomes
 
     def measure_ticks(self, now: float) -> None:
-        """Measure from now on how late each tick is."""
+        """Simulate every tick from now on, and measure how late it is. This is for a node that is short of CPU time."""
         self._tick_at = now + self.config.detector.tick_interval
         self._ticks_until = math.inf
         self._measures_ticks = True
 
     def stalled(self, seconds: float, now: float, handler: str | None) -> list[Outcome]:
-        """Handle a pause of the node; ``handler`` blocked its event loop, if given."""
+        """Handle the end of a pause of this length. ``handler`` names the RPC handler that blocked the loop, if any."""
         self._tick_at = now + self.config.detector.tick_interval
         self._ticks_until = now + _TICKS_AFTER_STALL
         outcomes: list[Outcome] = []

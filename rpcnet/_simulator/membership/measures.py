@@ -1,4 +1,9 @@
-"""Compute the samples for the measures of ``figures.py`` from a finished run."""
+"""Computes what the membership simulator measures, from the records of a finished run.
+
+``figures.py`` defines the *measures*, such as ``all_know``. A run yields a list of *samples* for each measure. Most are
+the seconds from a fault until the nodes have reacted to it, and are infinite if that never happened. They come from
+``world.log``, which has every change of the state in which one node, the *observer*, sees another, the *subject*.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +34,9 @@ def measure(scenario: Scenario, world: World, versions: Mapping[int, int], start
 
     Args:
         scenario: the scenario that was run.
-        world: its final state.
-        versions: the resulting metadata version of each change of tags, by its index among the faults.
-        start: the traffic before the measurement began.
+        world: the final state of the run.
+        versions: for each ``UpdateTags``, by its index among the faults, the metadata version that it has produced.
+        start: the counters of traffic at the time when the measurement began.
     """
     samples: Samples = {name: [] for name in MEASURES}
     _measure_traffic(scenario, world, start, samples)
@@ -46,15 +51,16 @@ def measure(scenario: Scenario, world: World, versions: Mapping[int, int], start
 
 
 def _measure_traffic(scenario: Scenario, world: World, start: Traffic, samples: Samples) -> None:
-    now = world.network.traffic
-    divisor = scenario.nodes * (scenario.seconds - scenario.settle)
-    streamed = now.stream_bytes - start.stream_bytes
-    samples["datagrams"].append((now.datagrams - start.datagrams) / divisor)
-    samples["stream_bytes"].append(streamed / divisor)
-    samples["bytes"].append((now.bytes - start.bytes + streamed) / divisor)
+    end = world.network.traffic
+    node_seconds = scenario.nodes * (scenario.seconds - scenario.settle)
+    streamed = end.stream_bytes - start.stream_bytes
+    samples["datagrams"].append((end.datagrams - start.datagrams) / node_seconds)
+    samples["stream_bytes"].append(streamed / node_seconds)
+    samples["bytes"].append((end.bytes - start.bytes + streamed) / node_seconds)
 
 
 def _measure_fault(fault: Fault, world: World, version: float, samples: Samples) -> None:
+    """Add the samples of one fault. ``version`` only matters for ``UpdateTags``."""
     match fault:
         case HostGone() | ProcessKilled() | Leave():
             _measure_end(fault, world, samples)
@@ -75,6 +81,7 @@ def _measure_fault(fault: Fault, world: World, version: float, samples: Samples)
 
 
 def _witnesses(world: World, subject: int) -> list[int]:
+    """Return the numbers of the nodes that are running at the end, except the subject."""
     return [host.number for host in world.live() if host.number != subject]
 
 
@@ -85,16 +92,19 @@ def _measure_end(fault: HostGone | ProcessKilled | Leave, world: World, samples:
     samples["known"] += known
     samples["all_know"].append(max(known, default=math.inf))
     if isinstance(fault, Leave):
-        failed = any(c.subject == fault.node and c.state == state_log.FAILED for c in world.log.changes())
+        failed = any(
+            change.subject == fault.node and change.state == state_log.FAILED for change in world.log.changes()
+        )
         samples["failed_leavers"].append(float(failed))
 
 
 def _arrivals(fault: UpdateTags, version: float, world: World) -> list[float]:
-    first: dict[int, float] = {}
-    for at, observer, subject, seen in world.updates:
-        if subject == fault.node and seen >= version:
-            first.setdefault(observer, at)
-    return [first.get(number, math.inf) - fault.at for number in _witnesses(world, fault.node)]
+    """Return for each other node the seconds until it had this version of the changed tags, or a later version."""
+    arrived_at: dict[int, float] = {}
+    for at, observer, subject, seen_version in world.updates:
+        if subject == fault.node and seen_version >= version:
+            arrived_at.setdefault(observer, at)
+    return [arrived_at.get(number, math.inf) - fault.at for number in _witnesses(world, fault.node)]
 
 
 def _since(moment: float | None, start: float) -> float:
@@ -144,6 +154,7 @@ def _until_minority(fault: Partition, side: Sequence[int], world: World) -> floa
 
 
 def _is_link_reported(fault: Block, world: World) -> bool:
+    """Return whether one of the two nodes of a blocked link has reported that link as degraded."""
     ends = {fault.source, fault.destination}
     return any(
         isinstance(note.event, LinkDegraded)

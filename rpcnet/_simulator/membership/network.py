@@ -1,12 +1,17 @@
-"""The simulated network: latency, loss, partitions, and a count of all bytes.
+"""The network of the membership simulator: it decides delays, losses and partitions, and counts all bytes.
+
+This is only a model. It carries no data: ``world.py`` asks it how long a transmission takes, and schedules the arrival
+itself. Real nodes send probes and gossip as datagrams, and exchange larger data over QUIC *streams*. QUIC does not run
+here, so the time and the bytes of a stream are estimated.
 
 The rules of this file:
 
-* A datagram is counted when it is sent, lost or not, including the overhead of encryption (36 bytes) and of IPv4 with
-  UDP (28).
-* A stream is never lossy, only late: each lost packet costs a probe timeout, which doubles. Its bytes include packet
-  headers, the resulting acknowledgements, and the handshake if a new connection is needed; connections are closed after
-  a minute without use.
+* A datagram is counted when it is sent, even if it is lost. The count includes the overhead of encryption (36 bytes)
+  and of IPv4 with UDP (28 bytes).
+* A stream never loses data, because QUIC retransmits. Instead, each round with a lost packet costs a timeout, with
+  exponential backoff.
+* The bytes of a stream include packet headers, acknowledgements, and the handshake if a new connection is needed. A
+  connection is closed after a minute without use.
 """
 
 from __future__ import annotations
@@ -21,12 +26,17 @@ from .scenario import Latency
 DATAGRAM_OVERHEAD = 36 + 28
 _PACKET_BYTES = 1200
 _PACKET_OVERHEAD = 28 + 12 + 16 + 4
+"""The estimated bytes of IPv4 with UDP, of a QUIC header, of the authentication tag, and of the header of a frame."""
 _ACKNOWLEDGEMENT_BYTES = 28 + 12 + 16 + 6
-_HANDSHAKE_BYTES = 4000  # measured on the whole stack, with certificates of elliptic curves, both directions
+"""The size of a packet that only acknowledges others."""
+_HANDSHAKE_BYTES = 4000
+"""Both directions together, as measured with real nodes and elliptic-curve certificates."""
 _IDLE_TIMEOUT = 60.0
 _FIRST_WINDOW = 10
+"""The initial congestion window, in packets."""
 _FIRST_TIMEOUT = 0.1
 _LONGEST_TIMEOUT = 3.2
+"""The range of the timeout before a retransmission, in seconds."""
 
 
 @attrs.define
@@ -59,9 +69,13 @@ class Network:
         self.duplication = duplication
         self.traffic = Traffic()
         self._sides: dict[int, int] = {}
+        """During a partition, the side of each host."""
         self._blocked: set[tuple[int, int]] = set()
+        """The links that are blocked in one direction, as (source, destination)."""
         self._connections: dict[tuple[int, int], float] = {}
+        """When the connection between each pair of hosts was last used. The lower number comes first."""
         self.is_cut = False
+        """Whether there is any partition or block. If not, callers can skip :meth:`reaches`."""
 
     # --- cuts
 
@@ -86,6 +100,7 @@ class Network:
         self.is_cut = bool(self._blocked)
 
     def repair(self) -> None:
+        """End the partition and all blocks."""
         self._blocked = set()
         self.unite()
 
@@ -120,7 +135,7 @@ class Network:
         if is_open:
             return 0.0
         self.traffic.stream_bytes += _HANDSHAKE_BYTES
-        return self._transfer(3) + self._transfer(3)
+        return self._transfer(3) + self._transfer(3)  # The handshake is a few packets in each direction.
 
     def transfer(self, size: int) -> float:
         """Return how long ``size`` bytes take over an open stream, and count them."""
@@ -133,6 +148,7 @@ class Network:
         seconds = rounds * self.delay()
         if not self.loss:
             return seconds
+        # Send the lost packets again, until none is lost.
         timeout = _FIRST_TIMEOUT
         lost = packets
         while lost:

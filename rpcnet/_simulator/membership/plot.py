@@ -1,11 +1,15 @@
-"""Draw the state in which nodes see each other over time.
+"""Draws a run of the membership simulator as SVG: in which state the nodes have seen each other over time.
+
+The input is the run's ``StateLog``. There, an *observer* is a node that sees another node, the *subject*, as alive,
+suspect, failed, left or unknown.
 
 The rules of this file:
 
 * Time runs to the right. A vertical line marks each moment at which a fault begins or ends.
-* If only one node changed its state, there is a row per observer, coloured by the state in which it sees that node.
-  Otherwise there is a row per node that changed its state; the colours show in which state the others see it, as
-  fractions of the row's height.
+* Normally there is a row for each subject whose state has changed. The colours of the row are stacked, and the height
+  of each colour shows which fraction of the observers see the subject in that state.
+* If only one subject has changed its state, there is a row for each observer instead, in the colour of the state in
+  which that observer sees the subject.
 * Nodes whose state never changed have no row; the heading shows their number.
 """
 
@@ -22,13 +26,17 @@ from .running import SimulationResult
 from .scenario import Scenario
 from .state_log import StateLog
 
+# The width of the picture and its margins, in pixels.
 _WIDTH = 1100
 _LEFT = 70
 _TOP = 64
 _BOTTOM = 46
+
 _COLUMNS = 500
+"""The number of time slices into which a row is divided."""
 _MAX_ROWS = 120
 _MAX_LABELS = 4
+"""How many of the vertical lines get a label."""
 _STATES = {
     state_log.ALIVE: ("alive", "#8fc49b"),
     state_log.SUSPECT: ("suspect", "#f2b134"),
@@ -38,16 +46,19 @@ _STATES = {
 }
 """The name and colour of each state."""
 _STACK = (state_log.FAILED, state_log.SUSPECT, state_log.LEFT, state_log.UNKNOWN, state_log.ALIVE)
+"""The order of the colours in a row, from the top."""
 
 Counts = tuple[int, ...]
+"""A number of observers for each state. The index is the code of the state in ``state_log``."""
 
 
 @attrs.define
 class _Row:
-    """How many observers see one node in each state, over time; or the state that one observer sees."""
+    """One row of the picture."""
 
     subject: int
     changes: list[tuple[float, Counts]] = attrs.field(factory=list)
+    """The time of each change, and the counts from then on."""
 
 
 def _rows(log: StateLog) -> list[_Row]:
@@ -78,7 +89,10 @@ def _rows(log: StateLog) -> list[_Row]:
 
 
 def _sampled(row: _Row, seconds: float) -> list[tuple[float, float, Counts]]:
-    """Return time spans with the worst counts within each column of the picture; equal neighbours are merged."""
+    """Reduce a row to the resolution of the picture, and return its spans as (start, end, counts).
+
+    Each time slice shows its worst counts, so that a short suspicion stays visible. Equal neighbours are merged.
+    """
     spans: list[tuple[float, float, Counts]] = []
     step = seconds / _COLUMNS
     place = 0
@@ -99,16 +113,16 @@ def _sampled(row: _Row, seconds: float) -> list[tuple[float, float, Counts]]:
 
 
 def _chosen(rows: list[_Row]) -> list[_Row]:
-    """Return the rows to draw: those with changes, in order; if there are too many, those with the most changes."""
+    """Return the rows that have changes, or all rows if none has. Of too many rows, the busiest are kept."""
     changed = [row for row in rows if len(row.changes) > 1] or rows
     busiest = sorted(changed, key=lambda row: (-len(row.changes), row.subject))[:_MAX_ROWS]
     return sorted(busiest, key=lambda row: row.subject)
 
 
 def _by_observer(log: StateLog, subject: int) -> list[_Row]:
-    """Return a row per observer of one subject; each sees one state at a time."""
-    first = state_log.ALIVE if log.converged else state_log.UNKNOWN
-    rows = [_Row(observer, [(0.0, _only(first))]) for observer in range(log.n_nodes)]
+    """Return a row for each observer of one subject."""
+    initial = state_log.ALIVE if log.converged else state_log.UNKNOWN
+    rows = [_Row(observer, [(0.0, _only(initial))]) for observer in range(log.n_nodes)]
     for change in log.changes():
         if change.forgets or change.subject == subject:
             state = state_log.UNKNOWN if change.forgets else change.state
@@ -139,14 +153,15 @@ def plot(result: SimulationResult) -> str:
     bottom = _TOP + row_height * len(rows)
     scale = Scale(0.0, result.scenario.seconds, _LEFT, _WIDTH - 20)
     parts = [*_heading(result, about)]
-    for place, row in enumerate(rows):
-        parts += _draw_row(row, _TOP + place * row_height, row_height, scale)
+    for index, row in enumerate(rows):
+        parts += _draw_row(row, _TOP + index * row_height, row_height, scale)
     parts += _moments(result.scenario, bottom, scale)
     parts += axis(scale, bottom)
     return document(_WIDTH, bottom + _BOTTOM, parts)
 
 
 def _heading(result: SimulationResult, about: str) -> Iterable[str]:
+    """Yield the title, the subtitle and the legend."""
     title = result.scenario.title or result.scenario.name
     yield text(_LEFT, 20, f"{title} (seed {result.seed})", size=15)
     yield text(_LEFT, 44, about)
@@ -175,6 +190,7 @@ def _draw_row(row: _Row, y: float, height: float, scale: Scale) -> Iterable[str]
 
 
 def _moments(scenario: Scenario, bottom: float, scale: Scale) -> Iterable[str]:
+    """Yield a vertical line for the beginning and the end of each fault, with labels for the first few."""
     moments = []
     for fault in scenario.faults:
         name = type(fault).__name__

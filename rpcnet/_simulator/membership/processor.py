@@ -1,11 +1,15 @@
-"""An overloaded machine, on which every node gets only a small share of a processor.
+"""Models an overloaded machine for the membership simulator: every node gets only a small share of a processor.
+
+Normally a simulated node handles each datagram and timer in no time. During ``World.overload``, that work goes through
+``Processor`` instead, which delays it. This shows whether the protocol mistakes slow nodes for failed ones.
 
 The rules of this file:
 
-* The event loop of a node runs in turns. A turn handles all timers that are due, and datagrams from the socket up to a
-  limit. It takes the processor time for this work, divided by the node's share.
-* How much of the processor a node gets varies from turn to turn, as it does beside other programs.
-* Datagrams wait in the socket until a turn reads them. When its buffer is full, further ones are lost.
+* The event loop of a node runs in *turns*. A turn handles all timers that are due, and a limited number of datagrams.
+  It lasts as long as the CPU time of this work, divided by the node's share of the processor.
+* That duration varies randomly from turn to turn, as it does beside other programs.
+* Datagrams wait in the node's *inbox*, which stands for its socket, until a turn reads them. If the inbox is full,
+  further datagrams are lost.
 """
 
 from __future__ import annotations
@@ -16,11 +20,15 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Generic, Protocol, TypeVar
 
+# The CPU time, in seconds, of an empty turn, of one datagram, and of one request or response on a stream.
 _TURN = 0.001
 _DATAGRAM = 0.0003
-_EXCHANGE = 0.005  # a request or an answer on a stream, with its part of the handshake
+_EXCHANGE = 0.005  # This includes a share of the handshake.
+
 _MOST_DATAGRAMS = 64
-_BUFFER = 500  # datagrams; the socket of a real node asks for a larger buffer than the default
+"""The maximum number of items from the inbox in one turn."""
+_BUFFER = 500
+"""The capacity of an inbox, in datagrams. The socket of a real node asks for a larger buffer than the default."""
 
 
 class Process(Protocol):
@@ -56,7 +64,9 @@ class Processor(Generic[P]):
         self._shares = shares
         self._rng = rng
         self._inboxes: dict[P, deque[tuple[float, Callable[[], None]]]] = {}
+        """The work that waits for each node, as pairs of CPU time and action."""
         self._busy: dict[P, None] = {}
+        """The nodes that are in a turn."""
 
     def receive(self, host: P, handle: Callable[[], None]) -> None:
         """Put a datagram into the socket of a node, if there is room."""
@@ -64,7 +74,7 @@ class Processor(Generic[P]):
             self._add(host, _DATAGRAM, handle)
 
     def add(self, host: P, action: Callable[[], None]) -> None:
-        """Let a node do something in one of its next turns; streams repeat what a socket has lost."""
+        """Let a node do something in one of its next turns. This is never lost, because streams retransmit."""
         self._add(host, _EXCHANGE, action)
 
     def _add(self, host: P, seconds: float, action: Callable[[], None]) -> None:
@@ -72,7 +82,7 @@ class Processor(Generic[P]):
         self.wake(host)
 
     def wake(self, host: P) -> None:
-        """Start a turn of a node, unless it is in one."""
+        """Start a turn of a node, unless the node is already in a turn."""
         if host in self._busy:
             return
         self._busy[host] = None
@@ -82,7 +92,10 @@ class Processor(Generic[P]):
         self._after(seconds, lambda: self._end_turn(host, len(waiting)))
 
     def _end_turn(self, host: P, count: int) -> None:
-        """Do the work of a turn: first the overdue timers, which is the worst order, then the datagrams."""
+        """Do the work of a turn when its time is over: the overdue timers, and then ``count`` items from the inbox.
+
+        This is the worst order, because a probe times out although its answer is already waiting.
+        """
         del self._busy[host]
         inbox = self._inboxes.get(host, deque())
         handlers = [inbox.popleft() for _ in range(min(count, len(inbox)))]
@@ -95,7 +108,7 @@ class Processor(Generic[P]):
             self.wake(host)
 
     def end(self) -> list[tuple[P, Callable[[], None]]]:
-        """Return what each node still has to do."""
+        """End the overload, and return the actions that are still waiting, each with its node."""
         waiting = [(host, action) for host, inbox in self._inboxes.items() for _, action in inbox]
         self._inboxes.clear()
         return waiting

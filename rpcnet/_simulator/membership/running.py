@@ -1,4 +1,8 @@
-"""Run a scenario with one seed."""
+"""``simulate``, which runs one ``Scenario`` of the membership simulator with one seed.
+
+It creates a ``World`` of nodes, lets it settle, schedules the faults of the scenario, runs it to the end, and computes
+the measurements. The ``_plan*`` functions do not apply a fault; they schedule its steps with ``World.at``.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +35,7 @@ from .state_log import StateLog
 from .world import World
 
 _JOIN_INTERVAL = 0.05
+"""Nodes that start by joining all start within this many seconds."""
 
 
 @attrs.frozen
@@ -92,19 +97,21 @@ def simulate(
         )
         if scenario.start == "joining":
             _start_joining(world)
+
+        # Nothing that happens while the cluster settles is measured.
         world.run_to(scenario.settle)
         world.suspicions.clear()
         start = attrs.evolve(world.network.traffic)
         versions: dict[int, int] = {}
-        for place, fault in enumerate(scenario.faults):
-            _plan(world, place, fault, versions)
+        for index, fault in enumerate(scenario.faults):
+            _plan(world, index, fault, versions)
         world.run_to(scenario.seconds)
         world.check_probes()
         samples = measure(scenario, world, versions, start)
     return SimulationResult(
         scenario,
         seed,
-        {name: tuple(found) for name, found in samples.items()},
+        {name: tuple(values) for name, values in samples.items()},
         world.trace_hash,
         world.log if keeps_beliefs else None,
         time.process_time() - began,
@@ -113,7 +120,7 @@ def simulate(
 
 @contextmanager
 def _without_collector() -> Iterator[None]:
-    """Disable the garbage collector: there are millions of objects, and discarded ones have no cycles."""
+    """Disable the garbage collector. It would scan millions of objects in vain, because the garbage has no cycles."""
     was_on = gc.isenabled()
     gc.disable()
     try:
@@ -124,6 +131,7 @@ def _without_collector() -> Iterator[None]:
 
 
 def _start_joining(world: World) -> None:
+    """Schedule the start of all nodes. Node 0 founds the cluster."""
     for number in range(world.n_nodes):
         seeds = world.seeds_of(number) if number else ()
         world.at(number * _JOIN_INTERVAL / world.n_nodes, partial(world.start, number, seeds=seeds))
@@ -163,6 +171,8 @@ def _order(world: World, fault: Leave | UpdateTags, do: Callable[[int], None]) -
 
 
 def _plan_busy_loop(world: World, fault: BusyLoop) -> None:
+    """Schedule the first of a series of pauses. Each pause schedules the next."""
+
     def hold() -> None:
         world.pause(fault.node, fault.hold, handler="busy")
         following = world.now + fault.hold + fault.rest
@@ -174,10 +184,10 @@ def _plan_busy_loop(world: World, fault: BusyLoop) -> None:
 
 
 def _plan_restart(world: World, fault: Restart) -> None:
-    """Restart all nodes at even intervals, so that the last one is up again when the window closes."""
-    n = world.n_nodes
-    step = max(0.0, fault.within - fault.down) / max(1, n - 1)
-    for number in range(n):
+    """Restart all nodes at even intervals, so that the last node is up again after ``fault.within`` seconds."""
+    n_nodes = world.n_nodes
+    step = max(0.0, fault.within - fault.down) / max(1, n_nodes - 1)
+    for number in range(n_nodes):
         at = fault.at + number * step
         world.at(at, partial(world.kill, number))
         world.at(at + fault.down, partial(world.start, number, seeds=world.seeds_of(number)))

@@ -1,11 +1,17 @@
-"""A scenario as data: the nodes, their network, the faults and the requirements.
+"""``Scenario``, the input of the membership simulator: the nodes, their network, the faults and the requirements.
+
+``running.py`` runs a scenario, and ``scenarios.py`` has examples. The classes of faults are also used in the fault
+schedules of ``rpcnet.testing``.
 
 The rules of this file:
 
 * A scenario is a frozen value; together with a seed, it determines a run completely. It can be written as JSON
   (``scenario_json.py``).
-* Nodes are identified by number, from 0. Times are seconds since the start of the run.
-* A requirement consists of a measure, a statistic over all runs and a limit; ``figures.py`` lists the measures.
+* Nodes are identified by number, from 0. The field ``at`` of a fault is the time at which the fault begins, in seconds
+  since the start of the run.
+* A requirement limits a statistic of something that is measured, over runs with many seeds. For example,
+  ``Requirement("all_know.p95", at_most=12)`` says that in 95 % of the cases all nodes know of a failure within 12
+  seconds. ``figures.py`` lists the measures and the statistics.
 """
 
 from __future__ import annotations
@@ -44,6 +50,7 @@ __all__ = [
 MAX_NODES = 20_000
 MAX_SECONDS = 1_000_000.0
 _SHORTEST_TURN = 0.01
+"""The minimum of ``hold + rest`` for a ``BusyLoop``, in seconds."""
 
 Profile = Literal["local", "lan", "wan"]
 
@@ -110,7 +117,7 @@ class Partition:
     @property
     def sides(self) -> tuple[tuple[int, ...], ...]:
         """The numbers of the nodes in each group."""
-        nodes = iter(dict.fromkeys([*self.order, *range(sum(self.groups))]))
+        nodes = iter(dict.fromkeys([*self.order, *range(sum(self.groups))]))  # The dict drops repeated numbers.
         return tuple(tuple(islice(nodes, size)) for size in self.groups)
 
 
@@ -153,7 +160,7 @@ class Requirement:
     at_least: float = -math.inf
 
     def __attrs_post_init__(self) -> None:
-        """Check that the figure exists, and that there is a limit."""
+        """Check that the measure and the statistic exist, and that there is a limit."""
         if not is_figure(self.measure):
             raise ConfigError(
                 f"measure = {self.measure!r}: must be one of {', '.join(MEASURES)}, "
@@ -166,7 +173,7 @@ class Requirement:
             )
 
     def is_met(self, value: float) -> bool:
-        """Return whether a measured value is within the limits; a missing value is not."""
+        """Return whether a measured value is within the limits. NaN, which stands for no samples, is not."""
         return self.at_least <= value <= self.at_most
 
     def __str__(self) -> str:
@@ -184,25 +191,26 @@ _RANGES = {
     "probability": (0.0, 1.0),
     "rate": (-0.5, 0.5),
 }
-"""The ranges of the fields of faults."""
+"""The lowest and the highest value for the numeric fields of all faults, by the name of the field."""
 
 
 def _check_order(where: str, order: Any, nodes: int) -> None:
+    """Check ``Partition.order``."""
     is_list = isinstance(order, tuple | list) and all(type(node) is int and 0 <= node < nodes for node in order)
     if not is_list or len(set(order)) < len(order):
         raise ConfigError(f"{where} = {order!r}: must be different numbers of nodes, 0 to {nodes - 1}")
 
 
 def check_fault(what: str, fault: Any, nodes: int) -> None:
-    """Check the fields of a fault of any kind, also those of :mod:`rpcnet.testing`.
+    """Check a fault of any class, including the classes of :mod:`rpcnet.testing`. A field's name selects its check.
 
     Args:
-        what: its place, for messages.
+        what: the name of the fault in error messages.
         fault: the fault.
         nodes: the number of nodes.
 
     Raises:
-        ConfigError: one is invalid.
+        ConfigError: a field is invalid.
     """
     for field in attrs.fields(type(fault)):
         value = getattr(fault, field.name)
@@ -272,13 +280,14 @@ class Scenario:
         check_number("latency.median", self.latency.median, 0.0, 60.0)
         check_number("latency.spread", self.latency.spread, 0.0, 10.0 if self.latency.shape == "lognormal" else 1.0)
         check_number("zones", self.zones, 1, self.nodes)
-        for place, fault in enumerate(self.faults):
-            what = f"faults[{place}]: {type(fault).__name__}"
+        for index, fault in enumerate(self.faults):
+            what = f"faults[{index}]: {type(fault).__name__}"
             check_fault(what, fault, self.nodes)
             check_number(f"{what}.at", fault.at, self.settle, self.seconds)
         self._check_partitions()
 
     def _check_partitions(self) -> None:
+        """Check that partitions do not overlap, because the simulated network has only one partition at a time."""
         cuts = sorted((fault.at, fault.at + fault.seconds) for fault in self.faults if isinstance(fault, Partition))
         for (_, end), (start, _) in pairwise(cuts):
             if start < end:
@@ -289,7 +298,7 @@ def resized(scenario: Scenario, nodes: int) -> Scenario:
     """Return a scenario with another number of nodes; the nodes of faults and the sizes of groups are scaled.
 
     Raises:
-        ConfigError: there are too few nodes for it, or too many.
+        ConfigError: the number is too small for the scenario, or too large.
     """
     check_number("nodes", nodes, 1, MAX_NODES)
     faults = tuple(_moved(fault, scenario.nodes, nodes) for fault in scenario.faults)
@@ -312,6 +321,7 @@ def _moved(fault: Fault, old: int, new: int) -> Fault:
     return fault if isinstance(fault, Restart) else attrs.evolve(fault, node=fault.node * new // old)
 
 
+# Resolve the annotations for JSON now. Later, `rpcnet.testing` changes the `__module__` in which they are looked up.
 for _kind in (*get_args(Fault), Latency, Requirement, Scenario):
-    attrs.resolve_types(_kind)  # here, where the names are defined, whatever public path the classes get
+    attrs.resolve_types(_kind)
 del _kind

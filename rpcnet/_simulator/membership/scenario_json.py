@@ -1,7 +1,11 @@
-"""Read and write scenarios, and other values that contain faults, as JSON.
+"""Reads and writes a ``Scenario``, or a ``FaultSchedule`` of ``rpcnet.testing``, as JSON.
 
-A scenario file holds one object with the fields of :class:`Scenario`. A fault is an object
-with its class under ``"kind"``, as in ``{"kind": "HostGone", "at": 5, "node": 3}``. Omitted fields have their defaults.
+A file holds one object with the fields of the class. Omitted fields have their defaults. A fault is an object with the
+name of its class under ``"kind"``, as in ``{"kind": "HostGone", "at": 5, "node": 3}``.
+
+The annotations of the attrs classes drive the conversion. In this file, a parameter ``kind`` is such an annotation, and
+a union always means the classes of faults. Users write these files by hand, so reading does not stop at the first
+mistake: it collects all ``problems``, each with its ``place``, a path such as ``faults[0].at``.
 """
 
 from __future__ import annotations
@@ -80,6 +84,7 @@ def _types_of(cls: type) -> dict[str, Any]:
 
 
 def _written(value: Any, kind: Any) -> Any:
+    """Convert a value with this annotation to plain data for JSON."""
     if get_origin(kind) is tuple:
         return [_written(item, get_args(kind)[0]) for item in value]
     if isinstance(kind, UnionType):
@@ -94,6 +99,7 @@ def _written(value: Any, kind: Any) -> Any:
 
 
 def _default(field: attrs.Attribute[Any]) -> object:
+    """Return the default value of a field; ``attrs.NOTHING`` if it has none."""
     factory = getattr(field.default, "factory", None)
     return field.default if factory is None else factory()
 
@@ -102,7 +108,10 @@ def _default(field: attrs.Attribute[Any]) -> object:
 
 
 def _read(data: Any, kind: Any, place: str, problems: list[str]) -> Any:
-    """Return a value of a type. If the data is invalid, add the reasons to ``problems``; the result is then useless."""
+    """Convert plain data to a value with this annotation.
+
+    If the data is invalid, the reasons are added to ``problems``, and the result must not be used.
+    """
     try:
         if get_origin(kind) is tuple:
             _expect(data, list, "a list")
@@ -118,32 +127,35 @@ def _read(data: Any, kind: Any, place: str, problems: list[str]) -> Any:
 
 
 def _read_fault(data: Any, faults: UnionType, place: str, problems: list[str]) -> Any:
+    """Read an object whose key ``"kind"`` names one of the classes of a union."""
     _expect(data, dict, "an object")
     name = data.get("kind")
     kind = next((kind for kind in get_args(faults) if kind.__name__ == name), None)
     if kind is None:
-        said = f"{short(name)} is not the kind of a fault" if "kind" in data else "it has no kind"
-        raise ConfigError(f"{said}; there are {', '.join(kind.__name__ for kind in get_args(faults))}")
+        problem = f"{short(name)} is not the kind of a fault" if "kind" in data else "it has no kind"
+        raise ConfigError(f"{problem}; there are {', '.join(kind.__name__ for kind in get_args(faults))}")
     return _read_object({key: value for key, value in data.items() if key != "kind"}, kind, place, problems)
 
 
 def _read_object(data: Any, cls: type, place: str, problems: list[str]) -> Any:
+    """Read an instance of an attrs class; return None if one of its fields has a problem."""
     _expect(data, dict, "an object")
     types = _types_of(cls)
-    before = len(problems)
+    n_problems_before = len(problems)
     values = {}
     for field in attrs.fields(cls):
-        inner = f"{place}.{field.name}".removeprefix(".")
+        field_place = f"{place}.{field.name}".removeprefix(".")
         if field.name in data:
-            values[field.name] = _read(data[field.name], types[field.name], inner, problems)
+            values[field.name] = _read(data[field.name], types[field.name], field_place, problems)
         elif field.default is attrs.NOTHING:
-            problems.append(f"{inner}: it is missing")
+            problems.append(f"{field_place}: it is missing")
     if unknown := sorted(data.keys() - types.keys()):
         raise ConfigError(f"there is no field {', '.join(unknown)}; there are {', '.join(types)}")
-    return cls(**values) if len(problems) == before else None
+    return cls(**values) if len(problems) == n_problems_before else None
 
 
 def _read_scalar(data: Any, kind: Any) -> Any:
+    """Read a literal, a truth value, a string or a number."""
     if get_origin(kind) is Literal:
         if data not in get_args(kind):
             raise ConfigError(f"{short(data)} is not one of {', '.join(get_args(kind))}")

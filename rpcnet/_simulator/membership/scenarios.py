@@ -1,6 +1,7 @@
-"""The scenarios that come with rpcnet, with their requirements: the guarantees of membership, as a table.
+"""The scenarios that come with rpcnet, which ``rpcnet sim`` runs. Their requirements are the guarantees of membership.
 
-Every number of nodes, loss and time is taken from a guarantee. All scenarios use the LAN profile with 1 ms latency.
+Every number of nodes, rate of loss and time limit here is taken from one of these guarantees. All scenarios use the LAN
+profile with a latency of 1 ms. ``figures.py`` explains names such as ``"all_know.p95"``.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from .scenario import (
 
 @attrs.frozen
 class Comparison:
-    """A requirement between two scenarios: a statistic of one is at most ``at_most`` times that of the other."""
+    """A requirement on the ratio of ``measure`` in ``scenario`` to the same measure in the scenario ``other``."""
 
     scenario: str
     other: str
@@ -34,6 +35,7 @@ class Comparison:
 
 
 _NOBODY_ELSE = Requirement("false_deaths.sum", at_most=0)
+"""No healthy node is declared failed."""
 
 
 def _upto(measure: str, bound: float) -> Requirement:
@@ -41,6 +43,7 @@ def _upto(measure: str, bound: float) -> Requirement:
 
 
 def _ends(name: str, title: str, nodes: int, fault: Fault, *required: Requirement, loss: float = 0.0) -> Scenario:
+    """Return a scenario in which one node ends."""
     return Scenario(
         name=name, title=title, nodes=nodes, loss=loss, seconds=30, faults=(fault,), required=(*required, _NOBODY_ELSE)
     )
@@ -58,6 +61,7 @@ def _pause(nodes: int) -> Scenario:
 
 
 def _spread(name: str, nodes: int, bound: float, loss: float = 0.0) -> Scenario:
+    """Return a scenario in which six nodes change their tags, and the news must spread within ``bound`` seconds."""
     changes = tuple(UpdateTags(at=5.0 + 4.0 * i, node=(7 * i + 1) % nodes) for i in range(6))
     return Scenario(
         name=name,

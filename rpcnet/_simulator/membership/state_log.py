@@ -1,9 +1,12 @@
-"""The states in which nodes see each other during a run, and queries on them.
+"""Records in which state each node of the membership simulator sees each other node, and answers queries about that.
+
+The node that sees is the *observer*, and the node that is seen is the *subject*. Both are identified by number.
+``world.py`` writes the log, and ``measures.py`` and ``plot.py`` read it after the run.
 
 The rules of this file:
 
-* Only changes are recorded, as numbers in arrays: a run of a thousand nodes has at most a few million.
-* A node that restarts has forgotten the others; so has the log.
+* Only changes are recorded. A run of a thousand nodes has up to a few million, so they are stored as numbers in arrays.
+* An observer that restarts has forgotten all subjects. A single special entry records that.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from rpcnet.events import NodeState
 
 UNKNOWN, ALIVE, SUSPECT, FAILED, LEFT = range(5)
 _FORGETS = 255
+"""The state in the special entry for a restart of the observer."""
 
 CODES = {NodeState.ALIVE: ALIVE, NodeState.SUSPECT: SUSPECT, NodeState.FAILED: FAILED, NodeState.LEFT: LEFT}
 
@@ -29,7 +33,9 @@ class Change:
     observer: int
     subject: int
     state: int
+    """One of ``UNKNOWN``, ``ALIVE``, ``SUSPECT``, ``FAILED`` and ``LEFT``, unless :attr:`forgets` is true."""
     boot_id: int
+    """The boot id with which the observer knows the subject."""
 
     @property
     def forgets(self) -> bool:
@@ -99,16 +105,19 @@ class StateLog:
         Args:
             wanted: returns whether a pair of observer and subject is relevant.
             holds: returns whether the condition holds for a pair after a change.
-            after: seconds.
+            after: the earliest time that may be returned.
             initially: whether the condition holds for all pairs at the start.
         """
         n = self.n_nodes
-        relevant = bytearray(o != s and wanted(o, s) for o in range(n) for s in range(n))
+        # Both arrays have one flag for each pair, at the index `observer * n + subject`.
+        relevant = bytearray(
+            observer != subject and wanted(observer, subject) for observer in range(n) for subject in range(n)
+        )
         holding = bytearray(relevant) if initially else bytearray(n * n)
-        missing = 0 if initially else sum(relevant)
+        missing = 0 if initially else sum(relevant)  # The relevant pairs for which the condition does not hold.
         for change in self.changes():
             if change.at > after and not missing:
-                return after
+                return after  # The condition already held at that time.
             if change.forgets:
                 missing += sum(holding[change.observer * n : (change.observer + 1) * n])
                 holding[change.observer * n : (change.observer + 1) * n] = bytes(n)

@@ -1,20 +1,26 @@
-"""The simulated world: hosts with state machines, a network between them, and one heap of future events.
+"""The core of the membership simulator: a discrete-event simulation of many nodes, without tasks and sockets.
+
+A ``World`` has a ``Host`` for each node, with the node's real state machines (``machines.py``), and one heap of future
+events. ``run_to`` takes the earliest event, sets the clock to its time, and gives it to a state machine. ``perform``
+carries out the effects that the state machine returns, which adds new events to the heap. Nodes are identified by
+number, from 0.
 
 The rules of this file:
 
-* Everything happens in virtual time, one event after the other, and the same seed gives the same run. A running hash of
-  all events proves it.
-* The heap has one entry per datagram in flight and per armed timer. A timer gets a new entry only when it moves
-  forward; one that fires too early checks again.
-* A paused host keeps incoming datagrams, as many as a socket's buffer holds, and resumes in the worst order: first its
-  overdue timers, then the datagrams.
+* The same seed gives the same run. A running hash of all events, ``trace_hash``, lets tests verify that.
+* The heap has an entry for each datagram in flight, and for each host's next timer. Entries are never removed. If a
+  timer moves to an earlier time, it gets a new entry, and the old entry is ignored. If it moves to a later time, the
+  old entry fires too early, finds nothing due, and arms the timer again.
+* A paused host keeps as many incoming datagrams as a socket's buffer holds. It resumes in the worst order: its overdue
+  timers run before it reads the answers that would have satisfied them.
 
-``Streams`` simulates the exchanges of nodes over streams:
+Nodes also use QUIC streams: to join, for anti-entropy, and to fetch metadata. ``Streams`` simulates each such
+*exchange* as a series of requests and replies:
 
-* As in the membership task, a node has a limited number of open streams, one of a kind per peer, and abandons each
-  after a timeout. Effects up to that point remain.
-* A node that starts asks all its seeds at once. It first only listens, adopts the first answer, and then announces
-  itself. Seeds that do not answer are asked again.
+* As in a real node, the number of open streams is limited, there is at most one of each kind per peer, and a stream is
+  abandoned after a timeout. What the exchange has changed up to then remains.
+* A node that starts asks all its seeds concurrently for their members, without revealing itself. It adopts the first
+  complete answer, and then announces itself to that seed. Seeds that do not answer are asked again, with backoff.
 """
 
 from __future__ import annotations
@@ -53,25 +59,31 @@ from .network import DATAGRAM_OVERHEAD, Network
 from .processor import Processor
 from .scenario import Latency
 
-_BACKLOG = 256  # datagrams in a socket buffer of 208 KiB, Linux's default, which charges 832 bytes for each
+_BACKLOG = 256
+"""How many datagrams a paused host keeps. Linux's default socket buffer has 208 KiB, and charges 832 bytes for each."""
 _OVER_STREAMS = frozenset({OpenSync, FetchMetadata, AskOverStream})
+"""The effects that open a stream."""
 _HINDSIGHT = 30.0
+"""For this many seconds after a long pause or a partition, a declaration of death does not count as false."""
 _MAX_STREAMS = 8
 _TIMEOUT = 10.0
+"""The seconds after which an exchange is abandoned."""
 _FIRST_PAUSE = 0.1
 _LONGEST_PAUSE = 2.0
+"""The range of the backoff between two attempts to reach a seed, in seconds."""
 
 Take = Callable[[bytes, float], bytes | None]
-"""Handles an answer; returns the next request, or None when the exchange is complete."""
+"""Handles a reply, given the time. It returns the next request, or None if the exchange is complete."""
 
 
 def id_of(name: str) -> str:
+    """Return the id of the simulated node with this name."""
     return hashlib.blake2b(f"simulated/{name}".encode(), digest_size=16).hexdigest()
 
 
 @attrs.frozen
 class Note:
-    """An event of a node that is not about the state of one other node."""
+    """An event that a node has reported, other than a ``NodeEvent``. For example, it has detected a partition."""
 
     at: float
     observer: int
@@ -87,21 +99,26 @@ class Host:
     id: str
     machines: Machines
     order: Order
+    """Checks the order of the node's events."""
     gaps: ProbeGaps
+    """Checks that the node probes every other node often enough."""
     started_at: float
     armed: float = math.inf
+    """The time of the host's valid timer entry in the heap; infinity if there is none."""
     is_up: bool = True
     refuses: bool = False
     """Whether the host reports the port of the dead process as closed."""
     is_paused: bool = False
     stalled_at: float = 0.0
+    """The time at which the latest pause began."""
     ill_until: float = -math.inf
     """The time until which declaring this node dead is not a mistake."""
     backlog: list[Callable[[], None]] = attrs.field(factory=list)
+    """What has arrived during the pause, as actions to run when the node resumes."""
     streams: dict[Hashable, None] = attrs.field(factory=dict)
-    """The streams that it has open."""
+    """The keys of the exchanges that the node has open, each a kind and a peer."""
     is_joined: bool = False
-    """Whether a seed has answered it."""
+    """Whether a seed has answered the node."""
 
     @property
     def local(self) -> MemberRecord:
@@ -110,16 +127,17 @@ class Host:
 
 
 class World:
-    """Hosts on a network.
+    """The hosts of one run, their network, the clock, and the record of what the nodes have reported.
 
     Args:
         seed: determines everything that is random.
-        n_nodes: the number of node numbers.
+        n_nodes: the size of the cluster, including nodes that start later.
         config: the settings of all nodes.
         latency: the latency of datagrams.
         loss: the probability that a datagram is lost.
         duplication: the probability that a datagram is duplicated.
         zones: the number of values of the tag ``zone``; with 1 there is no such tag.
+        converged: whether all nodes run and know each other from the beginning. Otherwise call :meth:`start`.
     """
 
     def __init__(
@@ -143,19 +161,34 @@ class World:
         self.log = state_log.StateLog(n_nodes, converged=converged)
         self.notes: list[Note] = []
         self.updates: list[tuple[float, int, int, int]] = []
+        """Each ``NodeUpdated`` as (time, observer, subject, metadata version)."""
         self.suspicions: set[tuple[int, int, int]] = set()
+        """Each suspicion as (subject, boot id, incarnation), so it counts once however many nodes report it."""
         self.false_deaths: set[tuple[int, int, int]] = set()
+        """Each wrong declaration of death, in the same form."""
         self.tap: Callable[[int, ClusterEvent], None] | None = None
+        """If set, it is called with the number of a node and each event of that node. Tests use this."""
         self._zones = zones
         self._numbers = {id_of(self.name(i)): i for i in range(n_nodes)}
         self._by_address: dict[str, Host] = {}
         self._starts = [0] * n_nodes
+        """How often each node has started, which is its boot id."""
         self._known: dict[str, Position] = {}
+        """In a world that starts converged, the initial position of each node, for ``Order``."""
         self._heap: list[tuple[float, int, Host | None, object, object]] = []
+        """The future events. They are plain tuples for speed, and have three forms:
+
+        * an action: (time, sequence number, None, function, None)
+        * a timer: (time, sequence number, host, None, time)
+        * a datagram: (time, sequence number, receiving host, payload, sending host)
+        """
         self._count = 0
+        """The latest sequence number. Events with the same time happen in the order in which they were added."""
         self._trace = 0
         self._cut_until = -math.inf
+        """The time until which a partition explains every declaration of death."""
         self._processor: Processor[Host] | None = None
+        """Delays the work of all nodes; None unless the world is overloaded."""
         self._streams = Streams(self)
         if converged:
             self._start_all()
@@ -168,7 +201,7 @@ class World:
 
     @staticmethod
     def address(number: int) -> str:
-        """Return the address of a node, of the maximum length in IPv4, so that datagrams are not too small."""
+        """Return the address of a node. It is about as long as IPv4 allows, so that datagrams are not too small."""
         return f"10.{100 + number // 10000}.{100 + number // 100 % 100}.{100 + number % 100}:17946"
 
     def number(self, node_id: str) -> int:
@@ -187,6 +220,7 @@ class World:
     # --- starting
 
     def _record(self, number: int) -> MemberRecord:
+        """Return the record with which a node starts."""
         tags = {"zone": f"zone-{number * self._zones // self.n_nodes}"} if self._zones > 1 else {}
         name = self.name(number)
         return MemberRecord(
@@ -210,7 +244,7 @@ class World:
             self._add(number, records[number], seeds, records, nodes, hashes=hashes)
 
     def seeds_of(self, number: int) -> Iterable[int]:
-        """Return the usual seeds of a node: the first three others."""
+        """Return the usual seeds of a node: the first three nodes, except the node itself."""
         return [seed for seed in range(min(3, self.n_nodes)) if seed != number]
 
     def start(self, number: int, *, seeds: Iterable[int] = ()) -> Host:
@@ -232,6 +266,7 @@ class World:
         *,
         hashes: BucketHashes | None = None,
     ) -> Host:
+        """Create the host and the state machines of a node. The arguments are those of ``Machines``."""
         machines = Machines(
             local=local,
             config=self.config,
@@ -259,12 +294,13 @@ class World:
         return host
 
     def _owner(self, node_id: str) -> MemberRecord:
+        """Return a node's own record."""
         return self.hosts[self._numbers[node_id]].machines.swim.local
 
     # --- faults of nodes
 
     def crash(self, number: int) -> None:
-        """Remove a host and its node."""
+        """End a node together with its host, so that datagrams for the node get no answer at all."""
         self._end(self.hosts[number])
 
     def _end(self, host: Host) -> None:
@@ -288,7 +324,7 @@ class World:
         self.at(self.now + seconds, lambda: self._resume(host, handler))
 
     def when_running(self, host: Host, action: Callable[[], None]) -> None:
-        """Run an action on a process: later if it is paused, never if it has ended."""
+        """Let a node run an action: now, or later if the node is paused or overloaded, or never if it has ended."""
         if not host.is_up:
             return
         if host.is_paused:
@@ -299,7 +335,7 @@ class World:
             action()
 
     def overload(self, shares: Sequence[float]) -> None:
-        """Give each node only this share of a processor, until :meth:`end_overload`."""
+        """Give each node only a share of a processor, by the node's number, until :meth:`end_overload`."""
         self._processor = Processor(
             shares,
             random.Random(self.rng.random()),
@@ -336,6 +372,7 @@ class World:
         self.network.block(source, destination)
 
     def repair(self) -> None:
+        """End the partition and all blocks."""
         self.network.repair()
         self.unite()
 
@@ -385,7 +422,7 @@ class World:
         heap = self._heap
         pop = heapq.heappop
         while heap and heap[0][0] <= end:
-            self.now, _, host, what, detail = pop(heap)
+            self.now, _, host, what, detail = pop(heap)  # `_heap` documents the three forms.
             if host is None:
                 what()  # type: ignore[operator]
             elif what is None:
@@ -398,7 +435,7 @@ class World:
         """Advance time until ``condition`` holds; return how long that took.
 
         Raises:
-            AssertionError: it does not hold within that many seconds.
+            AssertionError: the condition does not hold within that many seconds.
         """
         start = self.now
         while not condition():
@@ -408,6 +445,7 @@ class World:
         return self.now - start
 
     def _arm(self, host: Host) -> None:
+        """Add a timer entry for a host, unless its present entry fires early enough."""
         due = host.machines.next_timer()
         if due < host.armed:
             due = max(due, self.now)
@@ -416,6 +454,7 @@ class World:
             heapq.heappush(self._heap, (due, self._count, host, None, due))
 
     def _fire(self, host: Host, due: object) -> None:
+        """Handle a timer entry. It is stale if an earlier entry has replaced it."""
         if host.armed != due or host.is_paused or not host.is_up:
             return
         host.armed = math.inf
@@ -427,11 +466,12 @@ class World:
     def run_timers(self, host: Host) -> None:
         """Run the timers of a node that are due."""
         if self._processor is not None:
-            host.gaps.excuse(self.now)
+            host.gaps.excuse(self.now)  # An overloaded node cannot probe on time.
         self._trace = hash((self._trace, self.now, host.number))
         self.perform(host, host.machines.on_timer(self.now))
 
     def _resume(self, host: Host, handler: str | None) -> None:
+        """End a pause: run the overdue timers, report the stall, and then handle what has arrived meanwhile."""
         if not host.is_up:
             return
         host.is_paused = False
@@ -447,6 +487,7 @@ class World:
     # --- in flight
 
     def _send(self, host: Host, address: str, payload: bytes) -> None:
+        """Count a datagram, and schedule its arrival unless it is lost."""
         check_size(payload)
         network = self.network
         traffic = network.traffic
@@ -460,6 +501,7 @@ class World:
             heapq.heappush(self._heap, (self.now + delay, self._count, receiver, payload, host))
 
     def _arrive(self, host: Host, payload: bytes, sender: Host) -> None:
+        """Handle a datagram that reaches its host, which may have ended, restarted or paused since it was sent."""
         if not host.is_up:
             current = self.hosts[host.number]
             if current is not host:
@@ -476,6 +518,7 @@ class World:
             self._take(host, payload, sender)
 
     def _take(self, host: Host, payload: bytes, sender: Host) -> None:
+        """Give a datagram to the state machines of its receiver."""
         self._trace = hash((self._trace, self.now, host.number, crc32(payload)))
         self.perform(host, host.machines.receive(payload, sender.address, self.now))
 
@@ -492,7 +535,7 @@ class World:
             self.at(self.now + delay, lambda: self.when_running(sender, hear))
 
     def deliver(self, source: Host, destination: Host, delay: float, action: Callable[[], None]) -> None:
-        """Run an action at another host after a delay, unless the path is cut or its process has ended by then."""
+        """Run an action at another host after a delay, unless the path is cut now, or that host has ended by then."""
         if self.network.is_cut and not self.network.reaches(source.number, destination.number):
             return
         self.at(self.now + delay, lambda: self.when_running(destination, action))
@@ -511,8 +554,9 @@ class World:
         """Check that no live member is overdue for a probe from another one.
 
         Raises:
-            InvariantBroken: one is.
+            InvariantBroken: a member is overdue.
         """
+        # Nodes that started recently have had no time for a full round of probes.
         live = [host for host in self.live() if self.now - host.started_at > host.gaps.bound]
         for host in live:
             alive = {node.id for node in host.machines.swim.members() if node.state is NodeState.ALIVE}
@@ -523,7 +567,7 @@ class World:
     # --- running a host
 
     def perform(self, host: Host, outcomes: Iterable[Outcome]) -> None:
-        """Perform effects, and all effects that follow from them immediately."""
+        """Perform the effects of a node and route its events, including all outcomes that follow immediately."""
         todo = list(outcomes)
         now, machines = self.now, host.machines
         for outcome in todo:  # grows during the iteration
@@ -536,10 +580,11 @@ class World:
                 todo += machines.deliver(outcome.strings, outcome.source, now)  # type: ignore[union-attr]
             else:
                 event: ClusterEvent = outcome.event if kind is Emit else outcome  # type: ignore[union-attr,assignment]
+                # A signal stays between the state machines. Other events are those that an application would see.
                 if isinstance(event, Signal):
                     if kind is ProbeDue:
                         host.gaps.check(self._numbers[event.node_id], now)  # type: ignore[attr-defined]
-                    elif kind is PeerHeard:  # counts like an answer to a probe
+                    elif kind is PeerHeard:  # This counts like an answer to a probe.
                         host.gaps.met(self._numbers[event.node_id], now)  # type: ignore[attr-defined]
                 else:
                     self._note(host, event)
@@ -549,6 +594,7 @@ class World:
         self._arm(host)
 
     def _note(self, host: Host, event: ClusterEvent) -> None:
+        """Check an event that a node reports, and record it for the measurements."""
         if not isinstance(event, NodeEvent):
             self.notes.append(Note(self.now, host.number, event))
             return
@@ -580,14 +626,17 @@ class World:
 
 @attrs.define(eq=False)
 class _StreamExchange:
-    """One open stream."""
+    """One open stream, on which ``host`` sends requests and ``other`` replies."""
 
     host: Host
     other: Host
     key: Hashable
+    """The entry in ``host.streams``."""
     take: Take
     fail: Callable[[], None]
+    """Called if the exchange times out or is refused."""
     ends_at: float
+    """The time at which the exchange times out."""
     is_over: bool = False
 
 
@@ -634,6 +683,7 @@ class Streams:
                 self._run_exchange(host, address, ("ask", node_id), request, take=heard)
 
     def _sync(self, host: Host, address: str) -> None:
+        """Start an anti-entropy exchange with the node at an address."""
         swim = host.machines.swim
         exchange = swim.exchange()
         is_recognized = False
@@ -656,6 +706,7 @@ class Streams:
             self._listen(host, address, _FIRST_PAUSE)
 
     def _listen(self, host: Host, address: str, pause: float) -> None:
+        """Ask one seed for its members. If that fails, try again after about ``pause`` seconds."""
         if host.is_joined or not host.is_up:
             return
         world, swim = self._world, host.machines.swim
@@ -666,7 +717,7 @@ class Streams:
             request = listing.handle(reply, now)
             heard.extend(listing.records)
             if request is not None or host.is_joined:
-                return request
+                return request  # Either the list is not complete yet, or another seed was faster.
             host.is_joined = True
             world.perform(host, swim.joined(heard, address, now))
             shown = AskerExchange.show(EmptyView(), [host.local])
@@ -691,6 +742,7 @@ class Streams:
         take: Take,
         fail: Callable[[], None] = _nothing,
     ) -> bool:
+        """Open a stream and send its first request. Return False if no stream can be opened; ``fail`` is not called."""
         world = self._world
         other = world.host_at(address)
         if other is None or key in host.streams or len(host.streams) >= _MAX_STREAMS:

@@ -1,9 +1,10 @@
-"""The latency of datagrams: distributions as values, for every simulated network.
+"""Distributions of the latency of datagrams, for both simulators and for the methods of ``SimulatedCluster``.
 
 The rules of this file:
 
-* A distribution is a frozen value that draws from a given generator; the same generator gives the same times.
-* All times are seconds, one way. None exceeds an hour, however long the tail of a distribution is.
+* A distribution is a frozen value without randomness of its own. It draws from the generator that the caller passes, so
+  the same seed gives the same times.
+* All times are one-way latencies in seconds. No latency exceeds an hour, however long the tail of a distribution is.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class Latency:
         """Return the uniform distribution between two numbers of seconds.
 
         Raises:
-            ConfigError: they are negative, too large, or in the wrong order.
+            ConfigError: the numbers are negative, too large, or in the wrong order.
         """
         if not (is_between(low, 0.0, MAX_LATENCY) and is_between(high, low, MAX_LATENCY)):
             raise ConfigError(
@@ -56,19 +57,19 @@ class Latency:
 
     @property
     def fixed(self) -> float | None:
-        """The latency, if it is the same for all datagrams."""
+        """The latency if it is the same for all datagrams, and otherwise None."""
         return self.median if self.spread == 0.0 else None
 
     def check(self) -> None:
-        """Check the fields; scenarios make their own checks, which name the fields.
+        """Check the fields. The constructor does not, because a ``Scenario`` has its own limits and messages.
 
         Raises:
-            ConfigError: one is out of range.
+            ConfigError: a field is out of range.
         """
         if self.shape not in ("uniform", "lognormal"):
             raise ConfigError(f"Latency.shape = {self.shape!r}: must be 'uniform' or 'lognormal'")
-        most = 1.0 if self.shape == "uniform" else 10.0
-        for field, value, limit in (("median", self.median, MAX_LATENCY), ("spread", self.spread, most)):
+        max_spread = 1.0 if self.shape == "uniform" else 10.0
+        for field, value, limit in (("median", self.median, MAX_LATENCY), ("spread", self.spread, max_spread)):
             check_number(f"Latency.{field}", value, 0.0, limit)
 
 
@@ -102,7 +103,7 @@ class LatencyMixture:
 
     @property
     def fixed(self) -> float | None:
-        """The latency, if it is the same for all datagrams."""
+        """The latency if it is the same for all datagrams, and otherwise None."""
         part = self.parts[0]
         if len(self.parts) > 1:
             return None
@@ -112,7 +113,7 @@ class LatencyMixture:
         """Check the fields.
 
         Raises:
-            ConfigError: there are no parts, or one is out of range.
+            ConfigError: there are no parts, or a part or a weight is out of range.
         """
         if not self.parts:
             raise ConfigError("LatencyMixture.parts = (): must have one at least")
@@ -128,15 +129,15 @@ AnyLatency = Latency | LatencyMixture
 
 
 def as_latency(value: object, what: str, kinds: Any = AnyLatency) -> AnyLatency:
-    """Return a distribution, given as such or as a constant number of seconds.
+    """Validate an argument that is a distribution or a constant number of seconds, and return it as a distribution.
 
     Args:
-        value: the given value.
-        what: its name in error messages.
-        kinds: the accepted kinds of distributions.
+        value: the argument.
+        what: the name of the argument in error messages.
+        kinds: the accepted classes of distributions.
 
     Raises:
-        ConfigError: it is neither, or out of range.
+        ConfigError: the value is neither a distribution nor a number, or is out of range.
     """
     if isinstance(value, kinds):
         value.check()

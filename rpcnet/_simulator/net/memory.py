@@ -1,9 +1,11 @@
-"""The simulated environment: names, files, clocks, randomness and a replacement for threads, all from one seed.
+"""``SimulatedEnvironment``: what a node gets from its machine, replaced for a simulation.
 
-The rules of this file:
+A node reaches the outside only through its ``Environment``: ports, DNS, files, the wall clock, randomness and threads.
+This implementation takes ports and DNS from a ``MemoryNetwork``, keeps files in a dict, and draws everything random
+from one seed. So a run depends only on the seed and on the test. Each simulated host has its own copy of the
+environment; see :meth:`SimulatedEnvironment.host`.
 
-* Everything depends only on the seed and on the scenario.
-* A disk replaces files atomically. It outlives the processes of its host.
+The module also re-exports the public names of its neighbours in this directory.
 """
 
 from __future__ import annotations
@@ -18,7 +20,8 @@ from typing import Any, TypeVar
 import attrs
 import trio
 
-import rpcnet._net.quic.python_engine.endpoint  # noqa: F401 - the usual engine, which no simulation should wait for
+# Import the default QUIC engine now, so that no simulation has to wait for that.
+import rpcnet._net.quic.python_engine.endpoint  # noqa: F401
 from rpcnet._net.addresses import is_literal, is_loopback, is_wildcard, parse_address
 from rpcnet._net.environment import current_environment, environment_of_run
 from rpcnet._net.ports import ServiceRecord
@@ -54,7 +57,7 @@ STARTS_AT = 1893456000.0
 def thread_seconds() -> float | None:
     """Return the delay of a function that would run in a thread; None if the current task is not in a simulation.
 
-    A task of a simulation may use an environment of its own, which does not affect this.
+    If the task has installed an environment of its own, the simulated environment of the run still decides.
     """
     environment = current_environment()
     if not isinstance(environment, SimulatedEnvironment):
@@ -64,7 +67,7 @@ def thread_seconds() -> float | None:
 
 @attrs.define(eq=False)
 class SimulatedDisk:
-    """The disk of a simulated host."""
+    """The disk of a simulated host. It replaces files atomically, and outlives the processes of its host."""
 
     files: dict[str, bytes] = attrs.field(factory=dict)
     """The content of each file, by path."""
@@ -77,7 +80,7 @@ class SimulatedDisk:
         """Raise an error if the disk cannot be read.
 
         Raises:
-            OSError: it is broken.
+            OSError: the disk is broken.
         """
         if self.is_broken:
             raise OSError(errno.EIO, os.strerror(errno.EIO), path)
@@ -136,10 +139,10 @@ class SimulatedEnvironment:
         """The latest process of the host, in a simulated cluster."""
 
     def host(self) -> SimulatedEnvironment:
-        """Return the environment of another host: the same network and seed, a new disk and clock."""
-        made = copy.copy(self)
-        made.disk = SimulatedDisk()
-        return made
+        """Return the environment of a new host. It shares the network and the generator, and has an empty disk."""
+        environment = copy.copy(self)
+        environment.disk = SimulatedDisk()
+        return environment
 
     @property
     def files(self) -> dict[str, bytes]:
@@ -191,7 +194,7 @@ class SimulatedEnvironment:
         """Return the first ``limit`` bytes of a real file, read without a thread. A checkpoint.
 
         Raises:
-            OSError: it cannot be read, or is a pipe or a device.
+            OSError: the file cannot be read, or is a pipe or a device.
         """
         await trio.lowlevel.checkpoint()
         self.disk.check_readable(path)
@@ -242,16 +245,16 @@ class SimulatedEnvironment:
     async def run_in_thread(
         self, function: Callable[..., T], *args: Any, limiter: trio.CapacityLimiter | None = None
     ) -> T:
-        """Run a synchronous function in turns, after a delay that depends on the seed; return its result.
+        """Run a synchronous function in a simulated thread, after a seeded delay, and return its result.
 
-        A checkpoint. Cancelling waits until the function has returned.
+        A checkpoint. Cancelling waits until the function has returned. ``memory_threads.py`` explains the threads.
         """
         return await run_plain(function, *args, seconds=self.draw_thread_time(), limiter=limiter)
 
     async def run_with_portal(
         self, function: Callable[[Portal], T], *, limiter: trio.CapacityLimiter | None = None
     ) -> T:
-        """Run a synchronous function that exchanges values with Trio, with a delay for each. A checkpoint."""
+        """Run a function in a simulated thread, from which it can call Trio, with a delay each time. A checkpoint."""
         return await run_in_turns(function, seconds=self.draw_thread_time, limiter=limiter)
 
     def draw_thread_time(self) -> float:

@@ -1,10 +1,13 @@
-"""The links of a simulated network, with their settings and statistics.
+"""The links of the simulated network, with their settings and statistics.
+
+A *link* leads from one host to another, in one direction. Its settings, such as latency and loss, are how a test
+injects faults. ``memory_network.py`` looks up the link of each datagram in a ``LinkTable``, and applies the settings.
 
 The rules of this file:
 
-* A link leads from one host to another, in one direction. It is created by the first datagram or setting.
-* A setting for one host, or for all, also applies to links created later. If several settings apply, the latest one
-  wins.
+* A link is created on demand, by its first datagram or setting.
+* A change may name None as its source or destination, which means every host. Such a change is kept as a *rule*, so
+  that it also applies to links that are created later. If several changes apply to a link, the latest one wins.
 * Invalid settings are rejected before anything changes.
 """
 
@@ -25,12 +28,18 @@ from .latency import MAX_LATENCY, AnyLatency, Latency
 
 T = TypeVar("T")
 DatagramKind = Literal["sent", "held", "delivered", "lost", "blocked", "refused"]
-"""The fate of a datagram: accepted from its sender; held at a link; added to the queue of its receiver; lost on its
-way; lost to a partition; refused to its sender, or sent to a closed port.
+"""What happens to a datagram:
+
+* ``sent``: the network has accepted it from its sender.
+* ``held``: a link holds it back.
+* ``delivered``: it was added to the queue of its receiver.
+* ``lost``: it was lost on its way.
+* ``blocked``: it was lost to a partition.
+* ``refused``: its sender could not send it, or it reached a closed port.
 """
 DatagramObserver = Callable[[DatagramKind, float, Address, Address, bytes, str, int], None]
-"""Called for each step with kind, virtual time, source, destination, payload, the reason if it is lost or refused, and
-a number that identifies the datagram (0 if it was never accepted).
+"""Called for each step of a datagram. The arguments are the kind, the virtual time, the source, the destination, the
+payload, the reason if the datagram is lost or refused, and a number that identifies it (0 if it was never accepted).
 """
 
 _MAX_BYTES = 65_535
@@ -43,15 +52,16 @@ class Bottleneck:
 
     bits_per_second: float
     queue: float
-    """The seconds for which a datagram may wait."""
+    """The seconds for which a datagram may wait for the line."""
     _free_at: float = attrs.field(default=0.0, init=False, repr=False)
+    """The time at which the line has sent everything that is queued."""
 
     def __attrs_post_init__(self) -> None:
         check_number("bits_per_second", self.bits_per_second, 1.0, 1e15)
         check_number("queue", self.queue, 0.0, MAX_LATENCY)
 
     def enqueue(self, size: int, now: float) -> float | None:
-        """Return the seconds until a payload of this size has passed; None if the queue is full."""
+        """Queue a payload of this size, and return the seconds until it is sent; None if the queue is full."""
         if self._free_at - now > self.queue:
             return None
         self._free_at = max(self._free_at, now) + 8 * (size + _HEADER_BYTES) / self.bits_per_second
@@ -125,13 +135,13 @@ class Link:
 
 @attrs.define(eq=False)
 class LinkState(Generic[T]):
-    """The mutable state of a link."""
+    """The mutable state of a link. The counters are those of :class:`Link`."""
 
     settings: LinkSettings
     fixed: float | None = None
-    """The latency, if it is the same for all datagrams."""
+    """The latency if it is the same for all datagrams, and otherwise None."""
     is_plain: bool = True
-    """Whether every datagram arrives exactly once, after the latency."""
+    """Whether the link has no fault that drops, holds, reorders or duplicates datagrams. This selects a fast path."""
     waiting: deque[T] = attrs.field(factory=deque)
     """The datagrams held back."""
     sent: int = 0
@@ -143,6 +153,7 @@ class LinkState(Generic[T]):
     flying: int = 0
 
     def set(self, settings: LinkSettings) -> None:
+        """Replace the settings, and update the fields that are derived from them."""
         self.settings = settings
         self.fixed = settings.latency.fixed
         self.is_plain = (
@@ -154,8 +165,8 @@ class LinkState(Generic[T]):
     def view(self, source: str, destination: str) -> Link:
         """Return a snapshot for users."""
         counters = ("sent", "delivered", "lost", "blocked", "duplicated", "reordered", "flying")
-        seen: dict[str, Any] = {name: getattr(self, name) for name in counters}
-        return Link(source, destination, self.settings, waiting=len(self.waiting), **seen)
+        counts: dict[str, Any] = {name: getattr(self, name) for name in counters}
+        return Link(source, destination, self.settings, waiting=len(self.waiting), **counts)
 
 
 class LinkTable(Generic[T]):
@@ -168,10 +179,11 @@ class LinkTable(Generic[T]):
     def __init__(self, default: LinkSettings) -> None:
         self._default = default
         self._rules: dict[tuple[str | None, str | None, tuple[str, ...]], dict[str, Any]] = {}
+        """The changes for every host, oldest first, by (source, destination, names of the changed fields)."""
         self._links: dict[tuple[str, str], LinkState[T]] = {}
 
     def find(self, source: str, destination: str) -> LinkState[T]:
-        """Return the link from one host to another."""
+        """Return the link from one host to another, and create it if it does not exist yet."""
         link = self._links.get((source, destination))
         if link is None:
             link = self._links[source, destination] = LinkState(self._default)
@@ -189,12 +201,12 @@ class LinkTable(Generic[T]):
         Raises:
             ConfigError: a value is out of range; nothing has changed.
         """
-        attrs.evolve(self._default, **changes)
+        attrs.evolve(self._default, **changes)  # This validates the values.
         if source is not None and destination is not None:
             links = [self.find(source, destination)]
         else:
             key = (source, destination, tuple(changes))
-            self._rules.pop(key, None)
+            self._rules.pop(key, None)  # The new rule must come last, instead of taking the place of the old rule.
             self._rules[key] = changes
             links = [
                 link
@@ -217,9 +229,13 @@ class LinkTable(Generic[T]):
     def views(
         self, hosts: Iterable[str], is_complete: Callable[[str], bool], name_of: Callable[[str], str]
     ) -> tuple[Link, ...]:
-        """Return snapshots of the links between these hosts, in their order.
+        """Return snapshots of the links between hosts, sorted in the order of the hosts.
 
-        Between complete hosts, all links are included; for the others, only those that exist.
+        Args:
+            hosts: the IP addresses of the hosts.
+            is_complete: returns whether the links of a host are wanted even if they were never used. Such a link is
+                included if this is true for both of its ends.
+            name_of: returns the name of a host for the snapshot.
         """
         names = {host: name_of(host) for host in hosts}
         places = {host: place for place, host in enumerate(names)}
@@ -233,6 +249,7 @@ class LinkTable(Generic[T]):
         )
 
     def _settings_of(self, source: str, destination: str) -> LinkSettings:
+        """Return the settings of a new link: the default, changed by every rule that matches."""
         settings = self._default
         for (start, end, _), changes in self._rules.items():
             if start in (None, source) and end in (None, destination):

@@ -1,14 +1,18 @@
-"""Let a simulated thread end its turn while it waits for a lock.
+"""Keeps a simulation from deadlocking when a simulated thread waits for a lock.
 
+Simulated threads take *turns* (``memory_threads.py``): only one thread runs at a time, until it sleeps or needs Trio.
 A thread that sleeps inside ``with lock:`` ends its turn, and keeps the lock. If the next thread really waited for that
-lock, the whole simulation would stand still. So it tries the lock, sleeps in virtual time, and tries again.
+lock, its turn would never end, and the whole simulation would stand still. So that thread polls instead: it tries the
+lock, sleeps in virtual time so that the holder can continue, and tries again.
 
 The rules of this file:
 
-* Many locks are older than the run, so replacing ``threading.Lock`` is not enough. The methods of the built-in types
-  are replaced, through the C API because Python has no other way. Semaphores, conditions and queues use these too.
-* A thread really waits if no other simulated thread can hold the lock.
-* ``acquire`` may also wait for a real thread, as in ``Future.result``. So each try takes a moment of real time.
+* Many locks were created before the run, so replacing the class ``threading.Lock`` is not enough. The methods of the
+  built-in lock types are replaced, through the C API because Python has no other way. Semaphores, conditions and queues
+  are built on these locks, so they are covered too.
+* If no other simulated thread can hold the lock, the thread really waits.
+* An explicit ``acquire()`` may also be waiting for a real thread, as in ``Future.result``. So each of its tries waits
+  for a moment of real time. ``with lock:`` does not.
 """
 
 from __future__ import annotations
@@ -22,6 +26,7 @@ from typing import Any
 
 _FIRST_PAUSE = 0.001
 _LONGEST_PAUSE = 0.05
+"""The range of the virtual pause between two tries, in seconds. The pause doubles after each try."""
 _REAL_SHARE = 0.1
 """The real time that ``acquire`` waits, relative to the virtual pause that follows."""
 
@@ -31,7 +36,8 @@ def locks_take_turns(give_way: Callable[[float], bool]) -> Iterator[None]:
     """Change how locks are acquired inside the block.
 
     Args:
-        give_way: lets other threads run for some seconds; returns False if the caller should really wait.
+        give_way: lets the other simulated threads run for some seconds. It returns False if none of them can hold the
+            lock, so that the caller should really wait.
     """
     with ExitStack() as stack:
         for kind in (type(threading.Lock()), type(threading.RLock())):

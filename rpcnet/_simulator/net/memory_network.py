@@ -1,16 +1,21 @@
-"""The simulated network: datagrams in virtual time, with latency, loss, partitions and crashed hosts.
+"""The network below the nodes of ``rpcnet.testing.run``: datagrams in memory, with latency, loss and partitions.
+
+A port (``memory_port.py``) passes each datagram to :meth:`MemoryNetwork.carry`. That looks up the *link* from the
+sender's host to the receiver's host (``memory_links.py``), applies the link's faults, and puts the datagram into a heap
+by its time of arrival. One task, :meth:`MemoryNetwork.run`, delivers the datagrams from that heap.
 
 The rules of this file:
 
 * Everything depends only on the generator and the clock, so the same seed gives the same run.
 * The fate of a datagram is decided when it is sent: it arrives despite a later partition or a crash of the sender. The
   receiver is checked on arrival: a crashed host receives nothing.
-* A host is up from the first time that a port is bound on it until it crashes. A host that is up refuses datagrams for
-  closed ports; the refusal travels, and can be lost, like a datagram. A host that is down does not answer.
+* A host is up from the first time that a port is bound on it until it crashes. A host that is up answers a datagram for
+  a closed port with a *refusal*, which stands for ICMP "port unreachable". The refusal travels, and can be lost, like a
+  datagram. A host that is down does not answer.
 * Datagrams that are due at the same moment arrive in the order in which they were sent.
 * A link carries a limited number of datagrams at a time, and drops the rest.
-* Held datagrams wait at the link, up to a limit. When released, they are all sent at once and arrive in order, after
-  the latency of a single datagram, unless a partition has begun in the meantime.
+* A test can make a link *hold* its datagrams, up to a limit. When they are released, they are all sent at once and
+  arrive in order, after the latency of a single datagram, unless a partition has begun in the meantime.
 * A datagram that is too large for a link is dropped silently, as by a router whose ICMP messages are filtered, which is
   the worst case in real networks. A link can also act as the first hop, whose limit the sender's kernel knows: then the
   datagram is refused, like EMSGSIZE.
@@ -39,6 +44,7 @@ from .memory_port import MemoryPort
 T = TypeVar("T")
 _MAX_HELD = 4096
 _MAX_IN_FLIGHT = 65_536
+"""How many datagrams one link can hold back, and how many it can have on their way."""
 _DEFAULT_PORT = 7946
 _FOREVER = float("inf")
 
@@ -63,11 +69,14 @@ class NetworkStatistics:
 
 @attrs.define(eq=False)
 class _Flight:
+    """A datagram or a refusal on its way."""
+
     data: bytes | None
     """None for a refusal."""
     source: Address
     destination: Address
     number: int
+    """Identifies the datagram for the observer; 0 for a refusal."""
     link: LinkState[Any]
 
 
@@ -85,17 +94,21 @@ class MemoryNetwork:
         self._links: LinkTable[_Flight] = LinkTable(LinkSettings(latency=Latency.between(*latency), loss=loss))
         self._ports: dict[Address, MemoryPort] = {}
         self._hosts: dict[str, None] = {}
+        """The IP addresses of all hosts that have ever had a port."""
         self._hosts_up: dict[str, None] = {}
         self._made = 0
         self._flying: list[tuple[float, int, _Flight]] = []
+        """A heap of (time of arrival, sequence number, flight)."""
         self._names: dict[str, list[str]] = {}
         self._services: dict[str, list[ServiceRecord]] = {}
         self._count = 0
+        """The latest sequence number."""
         self.clock: Callable[[], float] = trio.current_time
         """The current time, which is the same for all hosts, whatever their clocks show."""
         self.observer: DatagramObserver | None = None
         """Called with the fate of each datagram, if set."""
         self._sleeping: trio.CancelScope | None = None
+        """The scope in which :meth:`run` sleeps. A datagram that is due earlier moves its deadline."""
         self._sent = self._delivered = self._lost = self._blocked = self._unreachable = self._refusals = 0
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -135,9 +148,10 @@ class MemoryNetwork:
     # --- links
 
     def links(self, name_of: Callable[[str], str] = str) -> tuple[Link, ...]:
-        """Return a snapshot of every link between hosts with open ports or with a name.
+        """Return a snapshot of every link between hosts that have an open port or a name.
 
-        For other hosts, only links that carried something, or that have settings, are included.
+        For other hosts, only the links that have carried something, or that have settings, are included. ``name_of``
+        returns the name for an IP address, or the address itself if the host has no name.
         """
         bound = {address[0]: None for address in self._ports}
         return self._links.views(self._hosts, lambda host: host in bound or name_of(host) != host, name_of)
@@ -149,7 +163,7 @@ class MemoryNetwork:
     def change(self, source: str | None, destination: str | None, **changes: Any) -> None:
         """Change settings of the links from one host to another, in one direction.
 
-        Datagrams that a link no longer holds are released, in order.
+        If the change ends the holding of datagrams, the held datagrams are released, in order.
 
         Args:
             source: the sending host; None for every host, including future ones.
@@ -190,11 +204,11 @@ class MemoryNetwork:
     # --- names
 
     def set_name(self, name: str, ips: Sequence[str]) -> None:
-        """Set the IP addresses of a name; with none, the name is unknown again."""
+        """Set the IP addresses of a name. With no addresses, the name is unknown again."""
         self._names[_dns(name)] = list(ips)
 
     def set_service(self, name: str, records: Sequence[ServiceRecord]) -> None:
-        """Set the SRV records of a name; with none, the name is unknown again."""
+        """Set the SRV records of a name. With no records, the name is unknown again."""
         self._services[_dns(name)] = list(records)
 
     def ips(self, name: str) -> list[str]:
@@ -228,14 +242,14 @@ class MemoryNetwork:
     # --- carrying
 
     def carry(self, port: MemoryPort, data: bytes, destination: Address) -> bool:
-        """Send a datagram from a port; return whether it was accepted: a link may refuse one that is too large."""
+        """Send a datagram from a port. Return False if the link refuses it to the sender because it is too large."""
         source = port.address
         link = self._links.find(source[0], destination[0])
         if len(data) > link.settings.mtu and link.settings.refuses_larger:
             self.note_refused(port, data, destination, "too large")
             return False
         self._sent += 1
-        if self._ports.get(source) is not port:
+        if self._ports.get(source) is not port:  # The process was killed, but its code has taken one more step.
             self._unreachable += 1
             self.note_refused(port, data, destination, "the sender is gone")
             return True
@@ -247,7 +261,7 @@ class MemoryNetwork:
         return True
 
     def note_refused(self, port: MemoryPort, data: bytes, destination: Address, reason: str) -> None:
-        """Report that a datagram of a port is refused."""
+        """Tell the observer that a port could not send a datagram."""
         if self.observer is not None:
             self.observer("refused", self.clock(), port.address, destination, data, reason, 0)
 
@@ -272,6 +286,7 @@ class MemoryNetwork:
             self._lose(flight, "too many are held")
 
     def _transmit_with_faults(self, flight: _Flight, settings: LinkSettings) -> None:
+        """Transmit a datagram that is not lost, but may be reordered or duplicated."""
         link = flight.link
         rng = self._rng
         late = 0.0
@@ -294,9 +309,11 @@ class MemoryNetwork:
                 self._transmit(flight, seconds)
 
     def _seconds(self, link: LinkState[_Flight]) -> float:
+        """Return the latency for the next datagram on a link."""
         return link.settings.latency.draw(self._rng) if link.fixed is None else link.fixed
 
     def _transmit(self, flight: _Flight, seconds: float) -> None:
+        """Schedule the arrival after this latency, plus the wait for a limited bandwidth, unless the link is full."""
         if flight.link.flying >= _MAX_IN_FLIGHT:
             self._lose(flight, "too many are on their way")
             return
@@ -313,7 +330,7 @@ class MemoryNetwork:
             self._sleeping.deadline = at
 
     def _lose(self, flight: _Flight, reason: str) -> None:
-        if flight.data is not None:
+        if flight.data is not None:  # Refusals are not counted.
             self._lost += 1
             flight.link.lost += 1
             self._tell("lost", flight, reason)
@@ -362,6 +379,7 @@ class MemoryNetwork:
             self._refusals += 1
 
     def _tell(self, kind: DatagramKind, flight: _Flight, reason: str = "") -> None:
+        """Report a step of a datagram to the observer, if there is one. Refusals are not reported."""
         data = flight.data
         if self.observer is not None and data is not None:
             now = self.clock()

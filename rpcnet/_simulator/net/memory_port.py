@@ -1,10 +1,15 @@
-"""A port on the simulated network: a bounded queue of received datagrams.
+"""``MemoryPort``, which replaces the UDP socket of a node in a simulation. It implements ``DatagramPort``.
+
+The port has a bounded queue of received datagrams, and passes the datagrams that it sends to its ``MemoryNetwork``.
 
 The rules of this file:
 
-* A datagram that is larger than every path carries is refused, like EMSGSIZE from the kernel, and so is one that the
-  network refuses. If the receive queue is full, the newest datagram is dropped.
-* An arrival wakes the reader once; it must read until the queue is empty.
+* The port does not send a datagram that is larger than every real path carries (1200 bytes), like a kernel that reports
+  EMSGSIZE. A link of the network may have a smaller limit.
+* If the receive queue is full, the newest datagram is dropped.
+* If the port has sent a datagram to a closed port, the network may answer with a *refusal*, which stands for ICMP "port
+  unreachable". :meth:`MemoryPort.refused` returns the addresses that have refused.
+* An arrival wakes the reader once. The reader must then read until the queue is empty.
 """
 
 from __future__ import annotations
@@ -20,6 +25,7 @@ from rpcnet._net.ports import SAFE_DATAGRAM_BYTES, PortStatistics
 
 _QUEUE_DATAGRAMS = 4096
 _MAX_REFUSED = 256
+"""How many addresses of closed ports are kept until the node asks for them."""
 
 
 class Carrier(Protocol):
@@ -50,7 +56,9 @@ class MemoryPort:
         self._received = self._received_bytes = self._sent = self._sent_bytes = 0
         self._refused = self._overflowed = self._refusals = 0
         self._refused_at: dict[Address, None] = {}
-        self._has_errors = False  # like a socket's error queue: wakes the reader until it has checked
+        """The addresses from which refusals have arrived since the last call of :meth:`refused`."""
+        self._has_errors = False
+        """Whether a refusal has arrived. Like a socket's error queue, it keeps the port readable until it is read."""
 
     @property
     def local_address(self) -> str:
@@ -80,7 +88,7 @@ class MemoryPort:
             raise trio.ClosedResourceError("the simulated port is closed")
 
     def send(self, datagrams: Sequence[tuple[bytes, Address]]) -> int:
-        """Send datagrams and return how many were accepted. Those above the MTU, or from a closed port, are dropped."""
+        """Send datagrams, and return how many were accepted. Oversized ones are dropped; a closed port drops all."""
         taken = 0
         network = self._network
         for data, destination in datagrams:
@@ -133,7 +141,7 @@ class MemoryPort:
         self._refused_at.clear()
 
     def deliver(self, data: bytes, source: Address) -> bool:
-        """Add a datagram to the queue; return False if it is full. Called by the network."""
+        """Add a datagram to the queue; return False if the queue is full. Called by the network."""
         if len(self._queue) >= _QUEUE_DATAGRAMS:
             self._overflowed += 1
             return False

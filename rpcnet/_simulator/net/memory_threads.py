@@ -1,17 +1,30 @@
-"""Synchronous functions in a simulation: their threads take turns with the event loop, in virtual time.
+"""Runs synchronous functions in a simulation, in threads that take turns with the event loop.
+
+A plain ``def`` handler runs in a thread. A free-running thread would make the run depend on real time. So a simulated
+thread is a real thread that only runs while the event loop waits for it. Each such period is a *turn*. For example::
+
+    event loop                                   thread
+    waits for a seeded delay, in virtual time
+    gives a turn, and blocks                     runs until `time.sleep(2)`, and blocks
+    runs other tasks for 2 virtual seconds
+    gives a turn, and blocks                     runs until the function returns
+    returns the result to the calling task
+
+``_Turns`` implements both sides. It is also the function's *portal*, through which the function calls into Trio.
 
 The rules of this file:
 
-* A thread only runs while the event loop waits for it, so real time does not affect the order of anything. It may
-  therefore use the run, for example to read ``trio.current_time()``.
+* Because the event loop stands still during a turn, the thread may use the Trio run, for example to read
+  ``trio.current_time()``.
 * A turn ends at ``time.sleep``, at a lock that is taken (``memory_locks.py``), and whenever the thread needs Trio, as
   for a call or a value of a stream. A seeded delay comes before the first turn, and after each use of Trio.
-* A thread cannot be interrupted, and neither can its delays: a cancelled caller waits for their end, and
+* A thread cannot be interrupted, and neither can its delays. A cancelled caller waits until the function returns, and
   ``trio.from_thread.check_cancelled()`` raises in the function.
-* A thread belongs to the calling task: its delays are measured by the clock of that node, and it pauses and dies with
-  the node. An abandoned function still runs, and the nursery of the task waits for it.
-* Outside of programs, functions for ``trio.to_thread`` get no thread. They run inline after their delay, as released
-  tests expect, and ``trio.from_thread.run`` raises RuntimeError in them.
+* A thread belongs to the calling task. So its delays are measured by the clock of that task's node, and it pauses and
+  dies with the node. If the caller abandons the function, it still runs, and the nursery of the task waits for it.
+* A function that is passed to ``trio.to_thread`` gets such a thread only in a program from ``spawn``, or with
+  ``strict=True``. Otherwise it runs inline after its delay, because tests written for earlier releases expect that.
+  ``trio.from_thread.run`` raises RuntimeError in such a function.
 """
 
 from __future__ import annotations
@@ -43,11 +56,11 @@ _WHY = (
 
 
 class SimulatedThreads:
-    """The threads of one run."""
+    """The simulated threads of one run."""
 
     def __init__(self) -> None:
         self.running: int | None = None
-        """The id of the thread whose turn it is."""
+        """The id of the thread whose turn it is; None while the event loop runs."""
         self.unfinished: dict[_Turns, None] = {}
         """The functions that have had a turn, and may hold locks."""
         self._loop = threading.get_ident()
@@ -56,7 +69,7 @@ class SimulatedThreads:
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Let sleeps, locks and ``trio.from_thread`` end turns inside the block."""
+        """Inside the block, let sleeps, locks and ``trio.from_thread`` end the turn of a simulated thread."""
         with (
             self._patches,
             replaced(time, "sleep", current_turn, lambda turn, seconds: turn.sleep(seconds)),
@@ -75,15 +88,19 @@ class SimulatedThreads:
             self._is_starting = False
 
     def suspend(self, turns: _Turns) -> None:
-        """Note that a function waits for its next turn. Until the first one does, no lock needs watching."""
+        """Note that a function waits for its next turn. Only from then on can a lock be held between turns."""
         self.unfinished[turns] = None
         if not self._watches_locks:
             self._watches_locks = True
             self._patches.enter_context(locks_take_turns(self._give_way))
 
     def _give_way(self, seconds: float) -> bool:
-        """Let the threads run that may hold a lock; return False if there are none."""
+        """Let the simulated threads run, because the caller waits for a lock that one of them may hold.
+
+        Return False if none of them can hold the lock, so that the caller should really wait.
+        """
         if (turn := current_turn()) is not None:
+            # The caller is a simulated thread. Sleeping only helps if another thread or the loop may release the lock.
             if all(other is turn and not other.waits_for_loop for other in self.unfinished):
                 return False
             turn.sleep(seconds)
@@ -98,7 +115,10 @@ threads_of_run: trio.lowlevel.RunVar[SimulatedThreads | None] = trio.lowlevel.Ru
 
 
 def let_thread_wait() -> None:
-    """Let locks end the turns of the current thread, because it has given work to a loop that may release one."""
+    """Note that the current thread has given work to an asyncio loop, and may now wait on a lock for its result.
+
+    Such a wait must end the thread's turn, even if there is no other thread, because otherwise the loop cannot run.
+    """
     if isinstance(turn := current_turn(), _Turns) and (threads := threads_of_run.get()) is not None:
         turn.waits_for_loop = True
         threads.suspend(turn)
@@ -120,7 +140,7 @@ def _run_sync_from_thread(turn: Portal, function: Callable[..., T], *args: Any, 
 
 @contextmanager
 def no_threads(seconds: Callable[[], float | None], takes_turns: Callable[[], bool] = bool) -> Iterator[None]:
-    """Simulate the threads of ``trio.to_thread`` inside the block.
+    """Inside the block, replace the way in which ``trio.to_thread`` starts its threads.
 
     Args:
         seconds: returns the delay in virtual time if the current task is in a simulation. Otherwise it returns None,
@@ -148,7 +168,7 @@ async def _run_later(seconds: float, function: Callable[[], T], deliver: Callabl
     try:
         with trio.CancelScope(shield=True):
             await trio.sleep(seconds)
-    except trio.Cancelled as killed:
+    except trio.Cancelled as killed:  # The shield was removed, because the process is dead and the run is ending.
         deliver(Error(killed))
         raise
     result = capture(function)
@@ -163,7 +183,7 @@ async def _run_later(seconds: float, function: Callable[[], T], deliver: Callabl
 async def run_plain(
     function: Callable[..., T], *args: Any, seconds: float, limiter: trio.CapacityLimiter | None = None
 ) -> T:
-    """Run a function that needs no portal, with a constant delay; see :func:`run_in_turns`."""
+    """Run a function that does not call into Trio, with a constant delay; see :func:`run_in_turns`."""
     result = await run_in_turns(lambda _: function(*args), seconds=lambda: seconds, limiter=limiter)
     if inspect.iscoroutine(result):
         result.close()
@@ -202,42 +222,56 @@ class _NoToken:
 
 
 class _Turns:
-    """A function in a thread that takes turns with the event loop, and its portal; see ``Turn``.
+    """One function in a simulated thread. It implements the protocol ``Turn``, and is the function's portal.
+
+    The two sides talk through two queues. The thread ends its turn by putting a *request* into one queue, and the event
+    loop begins the next turn by putting the *answer* into the other.
 
     Args:
         function: the function.
-        sets_state: whether ``trio.from_thread.check_cancelled`` has to be set up; ``trio.to_thread`` does it itself.
+        sets_state: whether this class must set up the thread-local state that ``trio.from_thread.check_cancelled``
+            needs. ``trio.to_thread`` does that itself.
     """
 
     def __init__(self, function: Callable[[], object], *, sets_state: bool) -> None:
         self.task = trio.lowlevel.current_task()
         self.waits_for_loop = False
+        """Whether the thread has given work to an asyncio loop; see :func:`let_thread_wait`."""
         self._unstarted = [function]
+        """Holds the function until the thread takes it."""
         self._sets_state = sets_state
         self._threads = threads_of_run.get()
         self._requests: SimpleQueue[Any] = SimpleQueue()
         self._answers: SimpleQueue[Outcome[Any]] = SimpleQueue()
         self._request: Any = None
-        """What ended the last turn: an async function to run, seconds to sleep, or the outcome."""
+        """What ended the last turn: an async function to run, seconds to sleep, or the function's final ``Outcome``.
+        None before the first turn.
+        """
         self._state: dict[str, Any] = {}
+        """The thread-local state of Trio for the next turn."""
         self._sleep: trio.CancelScope | None = None
+        """The scope in which the event loop waits out a sleep of the thread; None at other times."""
 
     # --- in the event loop
 
     async def finish(self, seconds: Callable[[], float]) -> Any:
-        """Give the thread its turns, and return its result."""
+        """Give the thread turns until its function ends, and return the result. ``seconds`` draws each delay."""
         try:
             while not isinstance(self._request, Outcome):
+                # Do what the thread has asked for.
                 is_sleep = isinstance(self._request, float)
                 answer = await acapture(self._request) if callable(self._request) else Value(None)
+
+                # Let virtual time pass: the requested sleep, or else the seeded delay.
                 try:
                     with trio.CancelScope(shield=True) as scope:
                         self._sleep = scope if is_sleep else None
                         await trio.sleep(self._request if is_sleep else seconds())
-                except trio.Cancelled as killed:  # its process is dead, and the run is ending
+                except trio.Cancelled as killed:  # The process is dead, and the run is ending.
                     answer = Error(killed)
                 self._sleep = None
-                if not scope.cancel_called:
+
+                if not scope.cancel_called:  # Otherwise `wake` has already given the thread its turn.
                     self._state = thread_state(await _cancellation_check(), _NoToken())
                     self._give_turn(answer)
             return self._request.unwrap()
@@ -245,7 +279,8 @@ class _Turns:
             self._request = None
 
     def wake(self) -> bool:
-        """Give the thread a turn now if it sleeps, and its process is alive; return whether it had one."""
+        """Give the thread a turn now, if it is sleeping and its process is alive. Return whether it had a turn."""
+        # The shield of the sleep is removed when the process is killed.
         if self._sleep is None or not self._sleep.shield or not isinstance(self._request, float):
             return False
         self._sleep.cancel()
@@ -253,11 +288,12 @@ class _Turns:
         return True
 
     def _give_turn(self, answer: Outcome[Any]) -> None:
+        """Let the thread run, and block until it makes its next request. The first turn starts the thread."""
         if self._unstarted:
             with nullcontext() if self._threads is None else self._threads.starting():
                 trio.lowlevel.start_thread_soon(partial(lend_run(), self._begin), self._requests.put)
         self._answers.put(answer)
-        self._request = self._requests.get()  # meanwhile, the event loop stands still
+        self._request = self._requests.get()  # Meanwhile, the event loop stands still.
         if self._threads is not None:
             self._threads.running = None
             if isinstance(self._request, Outcome):
@@ -268,6 +304,7 @@ class _Turns:
     # --- in the thread
 
     def _begin(self) -> object:
+        """Be the main function of the thread. Trio puts its outcome into the queue of requests."""
         function = self._unstarted.pop()
         set_turn(self)
         try:
@@ -292,6 +329,7 @@ class _Turns:
         self._wait()
 
     def _wait(self) -> Any:
+        """Block until the next turn, and return the answer to the last request, or raise its error."""
         answer = self._answers.get()
         if self._threads is not None:
             self._threads.running = threading.get_ident()
@@ -301,7 +339,10 @@ class _Turns:
 
 
 async def _cancellation_check() -> Callable[[], None]:
-    """Return a function that raises what a checkpoint would raise now; the next checkpoint raises it again."""
+    """Return a function that raises ``Cancelled`` if the current task is cancelled now.
+
+    Catching the exception here loses nothing, because the task's next checkpoint raises it again.
+    """
     pending = None
     try:
         await trio.lowlevel.checkpoint_if_cancelled()

@@ -1,4 +1,8 @@
-"""Replace a function of another library for the code inside a simulation, and leave it real elsewhere."""
+"""Temporarily replaces a function of another library, such as ``time.sleep``, but only for simulated callers.
+
+The replacement is global, and other threads of the test process may call it too. So it decides at each call whether the
+caller belongs to the simulation, and otherwise calls the real function.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,11 @@ from typing import Any
 
 
 class _Switch:
-    """A class, because a function would become a method in a class that stores it, unlike a built-in one."""
+    """Calls either the real function or the fake; see :func:`replaced`.
+
+    This is a class, and not a closure, so that it behaves like a built-in function. If user code stores it as a class
+    attribute, as in ``clock = time.monotonic``, a Python function would become a method and be passed ``self``.
+    """
 
     def __init__(self, real: Callable[..., Any], find: Callable[[], object], fake: Callable[..., Any]) -> None:
         update_wrapper(self, real)
@@ -18,8 +26,8 @@ class _Switch:
         self._fake = fake
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        found = self._find()
-        return self._real(*args, **kwargs) if found is None else self._fake(found, *args, **kwargs)
+        simulated = self._find()
+        return self._real(*args, **kwargs) if simulated is None else self._fake(simulated, *args, **kwargs)
 
 
 @contextmanager
@@ -35,13 +43,13 @@ def assigned(owner: object, name: str, value: object) -> Iterator[None]:
 
 @contextmanager
 def replaced(owner: object, name: str, find: Callable[[], object], fake: Callable[..., Any]) -> Iterator[None]:
-    """Replace a function inside the block. A module that imports the replacement can keep using it afterwards.
+    """Replace a function inside the block. The replacement still works afterwards, in case a module has imported it.
 
     Args:
-        owner: its module or class.
-        name: its name.
-        find: returns the simulated thing that the caller belongs to, or None for the real function.
-        fake: takes that thing, and the arguments.
+        owner: the module or class of the function.
+        name: the name of the function.
+        find: returns the simulated process or thread that the caller belongs to; None to call the real function.
+        fake: called with the result of ``find``, followed by the caller's arguments.
     """
     with assigned(owner, name, _Switch(getattr(owner, name), find, fake)):
         yield

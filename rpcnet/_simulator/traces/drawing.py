@@ -1,9 +1,9 @@
-"""Generate SVG: the elements shared by all pictures of runs.
+"""Small helpers that generate SVG, for the pictures of simulated runs (``timeline_drawing.py`` and ``plot.py``).
 
-The rules of this file:
+Each helper returns one SVG element as a string, and :func:`document` joins the elements to a picture. Positions are
+pixels from the top left corner, and time runs to the right.
 
-* An element is a line of text. All text is escaped here, and characters that XML does not allow are replaced.
-* Time runs to the right.
+Texts may come from a user's trace, so all text is escaped here, and characters that XML does not allow are replaced.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ _STEPS = (
     *(0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5),
     *(1, 2, 5, 10, 20, 60, 120, 300, 600, 1800, 3600, 36000, 1e9),
 )
+"""The possible distances between two ticks of the time axis, in seconds."""
 
 
 @attrs.frozen
@@ -49,13 +50,13 @@ class Scale:
 
 
 def element(kind: str, content: str = "", *, title: str = "", **attributes: Any) -> str:
-    """Return an element.
+    """Return an SVG element.
 
     Args:
-        kind: its name.
-        content: its text.
-        title: its tooltip.
-        **attributes: its attributes; ``_`` in a name stands for ``-``, and numbers are rounded.
+        kind: the name of the tag.
+        content: the text inside the element.
+        title: the tooltip.
+        **attributes: the attributes; ``_`` in a name stands for ``-``, and numbers are rounded.
     """
     written = "".join(f' {name.replace("_", "-")}="{_written(value)}"' for name, value in attributes.items())
     inner = (f"<title>{_escaped(title)}</title>" if title else "") + _escaped(content)
@@ -97,6 +98,7 @@ def rectangle(x: float, y: float, width: float, height: float, fill: str) -> str
 def axis(scale: Scale, y: float) -> Iterable[str]:
     """Yield the time axis: ticks with labels, and the unit."""
     span = scale.end - scale.start
+    # Choose the smallest round step that does not give too many ticks.
     step = next((step for step in _STEPS if span / step <= _MAX_TICKS), span / _MAX_TICKS)
     first = math.ceil(scale.start / step)
     for tick in range(first, first + _MAX_TICKS + 1):

@@ -1,16 +1,25 @@
-"""Record the trace of a run.
+"""Collects what happens during a run of ``rpcnet.testing.run``, and turns it into a ``Trace``.
+
+The recorder keeps three separate queues:
+
+* *notes*: membership events of nodes, and the faults that the test injects;
+* *messages*: each step of each datagram, if they are wanted;
+* *details*: the steps of calls, and the application's log.
+
+Every record has a sequence number, by which the queues are merged when a trace is requested.
 
 The rules of this file:
 
-* Entries are recorded as tuples, and converted to objects when the trace is requested.
-* The latest events and faults are kept up to a limit, and messages up to the same limit, so that messages never
-  displace events. Where older entries are missing, the trace has an entry of the kind ``"gap"``.
-* Calls and the log have that limit too. They are always in the complete trace, but otherwise only if they come from a
-  strict process: the values of others need not depend on the seed alone.
-* Discarded entries still count when two recordings are compared. The log and hidden calls do not count.
-* Only the size of a datagram is kept, and its kind, which the first byte shows. The other bits are as random as
-  encryption keys.
-* Addresses are converted to node names when the trace is created: a datagram may arrive before its node is known.
+* Records are plain tuples, because there are many and most traces are never read.
+* Each queue keeps only its latest records, up to the same limit. So a flood of datagrams never displaces events. Where
+  older records are missing, the trace has an entry of the kind ``"gap"``.
+* Details are always in the complete trace, which is saved after a failure. The trace that the test sees only has the
+  details of *strict* processes, whose clocks and randomness are simulated. The others are *hidden*, because their
+  values may differ between two runs with one seed.
+* When two recordings are compared, discarded records still count, through a hash. The log and hidden calls do not.
+* Of the content of a datagram, only its size and its purpose are kept. The rest is encrypted with random keys.
+* Addresses are converted to node names only when the trace is created, because a datagram may be recorded before its
+  node is known.
 """
 
 from __future__ import annotations
@@ -29,9 +38,12 @@ MAX_ENTRIES = 100_000
 """The default limit on events and faults in a trace, and on messages."""
 _MAX_SCHEDULES = 6
 _DETAILS = "calls and lines of the log"
+"""The name of the details in the text of a gap."""
 
 _Noted = tuple[int, float, str, str, EntryKind, int]
+"""A note or a detail: its sequence number, followed by the first fields of ``TraceEntry``."""
 _Carried = tuple[int, float, str, Address, Address, int, str, str, int]
+"""A message: sequence number, time, fate, source, destination, size, purpose, reason, and number of the datagram."""
 
 
 def _sort(first: int) -> str:
@@ -65,16 +77,20 @@ class Recorder:
         self.ended_at: float | None = None
         """The virtual time at which the scenario ended; None if it has not."""
         self._shows_after = math.inf
+        """The trace that the test sees includes the messages after this sequence number."""
         self._count = 0
+        """The latest sequence number."""
         self._noted: deque[_Noted] = deque()
         self._carried: deque[_Carried] = deque()
         self._details: deque[tuple[_Noted, bool]] = deque()
+        """Each detail, and whether it is shown to the test."""
         self._shown_calls = 0
-        """A hash of all calls that are shown."""
+        """A hash of all steps of calls that are shown."""
         self.schedules: deque[object] = deque(maxlen=_MAX_SCHEDULES)
         """The latest faults of schedules, for the report of a failure."""
         self._gaps: dict[str, tuple[int, int, float]] = {}
         self._fingerprint = 0
+        """A hash of all discarded notes and messages."""
         self._nodes: dict[str, None] = {}
         self._names: dict[Address, str] = {}
         self._made: tuple[int, Trace] | None = None
@@ -100,7 +116,11 @@ class Recorder:
             self._drop("events and faults", self._noted)
 
     def detail(self, at: float, node: str, what: str, kind: EntryKind, cause: int, *, is_shown: bool) -> None:
-        """Record a step of a call or a line of the log. It shares the place of the entry before it."""
+        """Record a step of a call or a line of the log.
+
+        A detail gets no sequence number of its own, but shares that of the record before it. So details that differ
+        between two runs do not shift the numbers of the records that are compared.
+        """
         self._details.append(((self._count, at, node, what, kind, cause), is_shown))
         if is_shown:
             self._made = None
@@ -128,7 +148,10 @@ class Recorder:
     # --- reading
 
     def is_like(self, other: Recorder) -> bool:
-        """Return whether another recorder has recorded the same, including discarded entries; within one process."""
+        """Return whether another recorder has recorded the same, including discarded records.
+
+        Both recorders must come from the same interpreter, because the hashes of strings differ between interpreters.
+        """
         return (
             self._fingerprint == other._fingerprint
             and self._shown_calls == other._shown_calls
@@ -153,7 +176,7 @@ class Recorder:
 
     @property
     def compared(self) -> list[TraceEntry]:
-        """The entries that are equal in two runs with one seed."""
+        """The entries that must be equal in two runs with one seed."""
         return [entry for entry in self._trace(0) if entry.kind != "log"]
 
     @property

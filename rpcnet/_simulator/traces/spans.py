@@ -1,4 +1,12 @@
-"""Find the things in a trace that last for a while: attempts, handlers and partitions."""
+"""Reconstructs periods from the entries of a trace, which are only moments. ``timeline_drawing.py`` draws them as bars.
+
+The periods are the attempts of calls, the runs of handlers, and partitions. They are recognized by the first word of an
+entry's text, which ``rpcnet.testing`` writes. All entries of one call have the same number in ``cause``:
+
+* An *attempt*, at the caller, begins with "calls", and ends with "gets" or "fails".
+* A *handler*, at the server, begins with "serves" or "runs", and ends with "returns", "answers" or "cancels".
+* A partition begins with the fault "partition", and ends with "repair".
+"""
 
 from __future__ import annotations
 
@@ -12,8 +20,11 @@ import attrs
 from .trace import TraceEntry
 
 _NAME = re.compile(r"[^\s,'\[\]]+")
+"""The name of a node in a list such as ``['n0', 'n1']`` or ``n0, n1``."""
 _SIDES = re.compile(r" (\||<->|->) ")
+"""The sign between the two sides of a partition. Only ``->`` means a single direction."""
 _OUTCOMES = {"gets": "result", "returns": "result", "fails": "error", "answers": "error", "cancels": "error"}
+"""The outcome of a span, by the first word of the entry that ends it."""
 
 
 @attrs.define(eq=False)
@@ -21,9 +32,9 @@ class CallSpan:
     """An attempt at its caller, or a handler at its server."""
 
     entries: list[TraceEntry]
-    """Its beginning and, if known, its end."""
+    """The entry with which the span begins and, if it is known, the entry with which the span ends."""
     caller: TraceEntry | None = None
-    """For a handler, the beginning of its attempt."""
+    """For a handler, the entry with which the latest attempt of its call began."""
     is_repeated: bool = False
     """Whether another handler has run for the same call."""
 
@@ -38,11 +49,12 @@ class CallSpan:
 
     @property
     def end(self) -> float:
+        """The time at which the span ends; infinity if the trace does not show its end."""
         return self.entries[-1].at if len(self.entries) > 1 else math.inf
 
 
 def call_spans(entries: Iterable[TraceEntry]) -> list[CallSpan]:
-    """Return the attempts and handlers, in the order of their beginning. A crash ends those of its node."""
+    """Return the attempts and handlers, in the order in which they begin. A crash ends all spans of its node."""
     spans: list[CallSpan] = []
     running: dict[str, dict[tuple[int, bool], list[CallSpan]]] = {}
     attempts: dict[int, TraceEntry] = {}

@@ -1,12 +1,15 @@
-"""Choose the few entries of a trace that are most likely to explain a failure.
+"""Chooses the few entries of a trace that are most likely to explain why a test has failed.
 
-The rules of this file:
+A trace has thousands of entries. ``rpcnet.testing.run`` adds about two dozen of them to the error, under "What
+happened". The main clue is the message of the error: if an assertion mentions ``order-17``, the calls with that
+argument matter. Such a word is called an *identifier* here.
 
-* Entries are taken by priority, and shown in the order of time. The entries of one call are taken together.
-* First come exceptions and faults, then whatever shares a rare word with the message of the failure, such as an id.
-* A late request with a word of that message comes with the calls that overtook it and have the same word.
-* Then come unusual calls: served twice, never finished, or failed. Membership events, the log around the faults and
-  the end of the run fill the rest. Each of these has a quota, so that a flood of one kind does not hide the others.
+Entries are chosen by priority, and then shown in the order of time. ``_candidates`` lists the priorities. Each priority
+has a quota of lines, so that a flood of one kind does not hide the others. The entries of one call are chosen together.
+
+Most functions refer to an entry by its index in the list ``entries``. An entry of a call is recognized by its first
+word: the caller "calls", and then "gets" a result or "fails"; the server "serves", and then "returns" a result or
+"answers" with an error.
 """
 
 from __future__ import annotations
@@ -21,16 +24,21 @@ from .trace import TraceEntry
 MAX_LINES = 24
 _MAX_WIDTH = 140
 _MAX_MENTIONS = 16
-"""A word in more entries than this identifies nothing."""
+"""An identifier that occurs in more entries than this is too common to be a clue."""
 _MAX_OF_CALL = 8
+"""The maximum number of entries that are chosen along with an entry of the same call."""
 _WORD = re.compile(r"\w+(?:[-/]\w+)*")
 _NOISE = re.compile(r" boot=\d+ inc=\d+ \w+")
+"""The part of a membership event that the summary leaves out."""
 _TELLING_EVENTS = ("NodeFailed", "NodeLeft", "NodeReplaced", "NodeRecovered", "PartitionDetected")
 
 
 def summary(trace: Iterable[TraceEntry], message: str) -> list[str]:
-    """Return a heading and at most ``MAX_LINES`` entries, given the message of the failure; nothing for no entries."""
-    entries = [entry for entry in trace if entry.message is None]
+    """Return a heading and at most ``MAX_LINES`` entries as lines, given the message of the failure.
+
+    The result is empty if no entry is worth showing.
+    """
+    entries = [entry for entry in trace if entry.message is None]  # Datagrams are never shown.
     chosen: set[int] = set()
     for quota, groups in _candidates(entries, message):
         most = min(len(chosen) + quota, MAX_LINES)
@@ -104,7 +112,7 @@ def _mentioned(entries: Sequence[TraceEntry], places: Sequence[int], message: st
 
 
 def _strangeness(call: Sequence[TraceEntry]) -> int:
-    """Return how unusual a call is; 0 if it simply succeeded."""
+    """Return how unusual a call is, given its entries; 0 if it simply succeeded."""
     words = Counter(entry.word for entry in call)
     started = words["serves"] + words["runs"]
     if started > 1:

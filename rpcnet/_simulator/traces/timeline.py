@@ -1,10 +1,15 @@
-"""Select a part of a trace, and reconstruct the path of its messages.
+"""Prepares a trace for drawing: selects the wanted entries, and reconstructs the path of each datagram.
+
+``rpcnet sim replay`` feeds the entries of a trace file into a ``Timeline``, and ``timeline_drawing.py`` draws it. A
+*message* is a datagram. It has several entries, such as "sent" and "delivered", which share its number in ``cause``.
+These entries are combined into a ``Flight``.
 
 The rules of this file:
 
-* A selection determines the shown entries; a ``"gap"`` of discarded entries is shown unless other kinds are selected.
-* All entries of one message have its number, which connects them. If there are more messages than the limit, every
-  second one is discarded, then every second of the rest, by their numbers; lost messages are kept.
+* A ``Selection`` determines which entries are shown. An entry of the kind ``"gap"``, which says that entries were
+  discarded, belongs to no node. So it is shown whichever nodes are selected.
+* A trace may have millions of messages. Above a limit, only every second message is kept, then only every fourth, and
+  so on. This goes by their numbers, so that a message keeps all its entries or none. Lost messages are always kept.
 """
 
 from __future__ import annotations
@@ -34,7 +39,7 @@ class Selection:
     end: float = math.inf
     """The last virtual second to include."""
     kinds: frozenset[str] = frozenset()
-    """Only these kinds, first words or sorts of messages, all in lower case; empty for all."""
+    """Only the entries whose kind, first word or ``Message.sort`` is among these lower-case names; empty for all."""
     has_messages: bool = True
     """Whether datagrams are included if no kinds are named."""
 
@@ -64,13 +69,13 @@ class Flight:
     message: Message
     number: int
     sent: float | None
-    """The time at which it was sent; None if unknown."""
+    """The time at which the message was sent; None if unknown."""
     ended: float | None
-    """The time at which it arrived or was lost; None if unknown."""
+    """The time at which the message arrived or was lost; None if unknown."""
     fate: str
-    """Its fate; empty if unknown."""
+    """``ARRIVED`` or one of ``LOST_WORDS``; empty if unknown."""
     is_held: bool
-    """Whether it was held at a link."""
+    """Whether a link has held the message back."""
 
     @property
     def is_lost(self) -> bool:
@@ -112,18 +117,20 @@ class Timeline:
         self.end = 0.0
         """The time of the last selected entry."""
         self.notes: list[TraceEntry] = []
-        """The entries that are not messages, in order."""
+        """The selected entries that are not messages, in order."""
         self.messages = 0
-        """The number of messages, kept or not."""
+        """The number of selected messages, kept or not."""
         self.kept_share = 1
-        """One in this many messages was kept, besides the lost ones."""
+        """One in this many messages was kept, besides the lost messages."""
         self._carried: list[TraceEntry] = []
+        """The kept entries of messages, except the entries that report a loss."""
         self._lost: list[TraceEntry] = []
         self._max = max_kept
         for entry in entries:
             self.add(entry)
 
     def add(self, entry: TraceEntry) -> None:
+        """Add the next entry of the trace."""
         if entry.kind == "fault":
             self.faults.append(entry)
         if not self.selection.takes(entry):
@@ -139,7 +146,7 @@ class Timeline:
             self._carried.append(entry)
             if len(self._carried) > self._max:
                 self.kept_share *= 2
-                self._carried = [each for each in self._carried if each.cause % self.kept_share == 0]
+                self._carried = [kept for kept in self._carried if kept.cause % self.kept_share == 0]
 
     def flights(self) -> list[Flight]:
         """Return the path of each message that was kept, ordered by earliest known time."""
@@ -152,7 +159,7 @@ class Timeline:
 
 
 def _flights(entries: list[TraceEntry]) -> Iterator[Flight]:
-    """Yield the path of one message, or several if the network duplicated it."""
+    """Yield the path of one message, given its entries. If the network has duplicated it, there are several paths."""
     sent = next((entry.at for entry in entries if entry.what == "sent"), None)
     is_held = any(entry.what == "held" for entry in entries)
     ends = [entry for entry in entries if entry.what == ARRIVED or entry.what in LOST_WORDS]
@@ -160,5 +167,5 @@ def _flights(entries: list[TraceEntry]) -> Iterator[Flight]:
         if end.message is not None:
             yield Flight(end.message, end.cause, sent, end.at, end.what, is_held)
     message = entries[0].message
-    if not ends and message is not None:
+    if not ends and message is not None:  # The message is still on its way when the selection ends.
         yield Flight(message, entries[0].cause, entries[0].at if sent is None else sent, None, "", is_held)

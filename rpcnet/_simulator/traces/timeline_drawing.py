@@ -1,15 +1,19 @@
-"""Draw a trace: a line per node, calls as bars, messages as arrows, faults and events as marks.
+"""Draws the trace of a simulated cluster as an SVG picture, for ``rpcnet sim replay``.
 
-The rules of this file:
+The input is a ``Timeline``. Its *flights* are the datagrams, here also called messages, and its *notes* are all other
+entries. A *span* is an attempt of a call, or a run of a handler (``spans.py``). ``draw_timeline`` lays out the picture,
+and each of the other drawing functions yields the SVG elements of one layer. Unnamed numbers in them are pixels.
 
-* Time runs to the right, with a row per node. A row is a solid line while the node runs, dotted while it is down, and
-  thick while it is paused.
-* A message is an arrow from the row of its sender to the row of its receiver; a lost one ends near its sender, crossed
-  out. Differences in colour are also differences in shape.
-* An attempt is a bar above the row of its caller, and a handler one below the row of its server. Those that failed,
-  crashed or ran twice have a label. A band behind a row shows that the node is down, or cut off from others.
-* Every mark has a title with the whole entry, which a browser shows as a tooltip.
-* Faults of nodes and of the network are numbered at the top and listed below.
+What the picture shows:
+
+* Time runs to the right, with a row for each node. The *lifeline* of a row is solid while the node runs, dotted while
+  it is down, and thick while it is paused. A *band* behind a row shows that the node is down, paused or cut off.
+* A message is an arrow from the row of its sender to the row of its receiver. A lost message is a *stub*: a short line
+  that ends near its sender, crossed out. Whatever differs in colour also differs in shape.
+* An attempt is a bar above the lifeline of its caller, and a handler is a bar below the lifeline of its server. A bar
+  has a label if its call has failed, was ended by a crash, or was served twice.
+* Membership events are small *marks* on the lifeline. Faults are numbered vertical lines, and are listed at the bottom.
+* Every element has a title with its whole entry, which a browser shows as a tooltip.
 * If the picture would be too full, parts are left out, and the heading says so: nodes without faults, messages that
   overlap or are too many, and faults beyond a limit.
 """
@@ -30,20 +34,25 @@ from .trace import TraceEntry
 T = TypeVar("T")
 _Point = tuple[float, float]
 
+# The width of the picture and its margins, in pixels.
 _WIDTH = 1100
 _LEFT = 110
 _TOP = 96
 _BOTTOM = 56
+
 _MAX_ROWS = 60
 _MAX_ARROWS = 2500
+"""The limit on arrows of messages that arrive. It also applies to lost messages, and to the bars of calls."""
 _MAX_TOLD = 40
+"""The maximum number of lines in the list of faults."""
 _MAX_TITLE = 8
+"""The maximum number of entries in one tooltip."""
 _COLUMN = 2.0
 """The distance in pixels within which messages between the same nodes become one arrow, and events of one kind one
 mark.
 """
 _NARROW = 1e-6
-"""The time span of a picture of a single moment, relative to that moment; at least one second."""
+"""If all entries have the same time, the picture spans this fraction of that time, but at least one second."""
 _STUB = 0.4
 """The length of the line for a lost message, relative to the height of a row."""
 _NO_NODES = ("network", "cluster", "trace")
@@ -60,7 +69,7 @@ _LIFELINES: dict[str, dict[str, Any]] = {
 """The look of a node's row, by its state."""
 _CHANGES = {
     **dict.fromkeys(("crashes", "is killed", "leaves", "exits"), "down"),
-    **dict.fromkeys(("is paused", "stands still"), "paused"),  # the latter in older files, as "goes on"
+    **dict.fromkeys(("is paused", "stands still"), "paused"),  # Older files say "stands still" and "goes on".
     **dict.fromkeys(("starts", "resumes", "goes on"), "running"),
 }
 """The state that follows a fault, by its first words."""
@@ -73,7 +82,7 @@ _BARS: dict[str, dict[str, Any]] = {
 _DOWN = "#e4e6e9"
 _CUT = "#fbe9c6"
 _LETTER = 5.8
-"""The width of a letter in a label."""
+"""The estimated width of a letter in a label."""
 _CIRCLE = "M-5 0a5 5 0 1 0 10 0a5 5 0 1 0 -10 0z"
 _MARKS: dict[str, dict[str, Any]] = {
     "NodeJoined": {"d": _CIRCLE, "fill": "#8fc49b", "stroke": INK},
@@ -88,6 +97,8 @@ _MARKS: dict[str, dict[str, Any]] = {
 
 @attrs.frozen
 class _Picture:
+    """The layout of a picture."""
+
     timeline: Timeline
     rows: dict[str, float]
     """The vertical position of each node's row."""
@@ -126,6 +137,7 @@ def draw_timeline(timeline: Timeline, *, nodes: Sequence[str] = (), title: str =
         '<defs><marker id="arrow" viewBox="0 0 8 8" refX="8" refY="4" markerWidth="7" markerHeight="7" orient="auto">'
         f'<path d="M0 0L8 4L0 8z" fill="{_ARRIVES}"/></marker></defs>'
     )
+    # Later elements are drawn on top of earlier elements.
     parts = [
         arrow_head,
         text(20, 22, title, size=15),
@@ -165,21 +177,22 @@ def _named(nodes: Iterable[str], timeline: Timeline, flights: Iterable[Flight]) 
 
 
 def _chosen(nodes: Sequence[str], notes: Iterable[TraceEntry]) -> list[str]:
-    """Return the nodes that get a row: all, or those with the most faults and events."""
+    """Return the nodes that get a row: all nodes, or if they are too many, the nodes with most faults and events."""
     if len(nodes) <= _MAX_ROWS:
         return list(nodes)
     weights = dict.fromkeys(nodes, 0)
     for note in notes:
         if note.node in weights:
-            weights[note.node] += 1000 if note.kind == "fault" else 1
+            weights[note.node] += 1000 if note.kind == "fault" else 1  # A fault outweighs many events.
     busiest = set(sorted(nodes, key=lambda node: -weights[node])[:_MAX_ROWS])
     return [node for node in nodes if node in busiest]
 
 
 def _bundled(flights: Iterable[Flight], scale: Scale) -> tuple[list[list[Flight]], tuple[int, int]]:
-    """Group messages by arrow, and thin out the arrows.
+    """Group the messages whose arrows would coincide into *bundles*, and thin the bundles out if they are too many.
 
-    Also return n, where every nth arrow is drawn, for messages that arrive and for lost ones.
+    Return the bundles to draw, and two strides: for the messages that arrive, and for the lost messages. A stride of 3
+    means that every third bundle is drawn.
     """
 
     def place(flight: Flight) -> Hashable:
@@ -210,6 +223,7 @@ def _about_messages(timeline: Timeline, drawn: Sequence[Flight], arrows: int, sh
 
 
 def _legend(picture: _Picture, *, has_arrows: bool) -> Iterator[str]:
+    """Yield the legend at the top, for those marks and arrows that occur in the picture."""
     x = 24.0
     shown = {_mark_of(note) for note in picture.timeline.notes if note.kind == "event" and note.node in picture.rows}
     for name in _MARKS:
@@ -226,12 +240,13 @@ def _legend(picture: _Picture, *, has_arrows: bool) -> Iterator[str]:
 
 def _legend_of_calls(y: float) -> Iterator[str]:
     yield text(20, y, "Attempts are above a line, handlers below:", fill=PALE)
-    for place, (outcome, look) in enumerate(_BARS.items()):
-        yield element("rect", x=300 + 80 * place, y=y - 7, width=16, height=5, **look)
-        yield text(322 + 80 * place, y, outcome, fill=PALE)
+    for index, (outcome, look) in enumerate(_BARS.items()):
+        yield element("rect", x=300 + 80 * index, y=y - 7, width=16, height=5, **look)
+        yield text(322 + 80 * index, y, outcome, fill=PALE)
 
 
 def _bands(picture: _Picture) -> Iterator[str]:
+    """Yield a background for each period in which a node is cut off, down or paused, with a label if that fits."""
     scale = picture.scale
     nodes = list(picture.rows)
     bands = [
@@ -255,8 +270,9 @@ def _bands(picture: _Picture) -> Iterator[str]:
 
 
 def _draw_calls(spans: Sequence[CallSpan], picture: _Picture) -> Iterator[str]:
+    """Yield a bar for each attempt and handler, and a line from each attempt to its handler."""
     scale = picture.scale
-    labels: dict[float, list[tuple[float, float]]] = {}
+    labels: dict[float, list[tuple[float, float]]] = {}  # The left and right ends of the labels, by the y of the bar.
     bars: list[str] = []
     for span in sorted(spans, key=lambda span: (not span.is_repeated, span.outcome == "result"))[:_MAX_ARROWS]:
         first = span.entries[0]
@@ -275,10 +291,11 @@ def _draw_calls(spans: Sequence[CallSpan], picture: _Picture) -> Iterator[str]:
         if is_unusual and all(right < start or end < left for start, end in taken):
             taken.append((left, right))
             bars.append(text(left, y + (17 if span.is_handler else -4), words, size=10, fill=_LOST))
-    yield from reversed(bars)  # the unusual ones on top
+    yield from reversed(bars)  # This puts the unusual bars on top.
 
 
 def _lifelines(picture: _Picture) -> Iterator[str]:
+    """Yield the name and the lifeline of each node."""
     for node, y in picture.rows.items():
         shown = node if len(node) <= 14 else f"{node[:13]}…"
         yield text(_LEFT - 10, y + 4, shown, anchor="end", title=node if shown != node else "")
@@ -287,7 +304,7 @@ def _lifelines(picture: _Picture) -> Iterator[str]:
 
 
 def _states(node: str, picture: _Picture) -> Iterator[tuple[float, float, str]]:
-    """Yield the periods in which a node was running, down or paused."""
+    """Yield the periods in which a node was running, down or paused, as (start, end, state)."""
     state = "running"
     since = picture.scale.start
     for note in picture.timeline.faults:
@@ -300,7 +317,7 @@ def _states(node: str, picture: _Picture) -> Iterator[tuple[float, float, str]]:
 
 
 def _draw_messages(bundle: Sequence[Flight], picture: _Picture) -> Iterator[str]:
-    """Draw messages that share an arrow."""
+    """Draw one arrow or stub for a bundle of messages. A node without a row is placed at the bottom."""
     flight = bundle[0]
     title = _title(bundle)
     start = picture.scale(flight.first), picture.rows.get(flight.message.source, picture.bottom)
@@ -317,6 +334,7 @@ def _arrow(start: _Point, end: _Point, title: str = "") -> str:
 
 
 def _stub(start: _Point, length: float, *, is_lost: bool, title: str = "") -> Iterator[str]:
+    """Yield a short vertical line for a message that does not arrive, and a cross if the message is lost."""
     x = start[0]
     y = start[1] + length
     yield line(start, (x, y), stroke=_LOST if is_lost else _ARRIVES, stroke_dasharray="4 2", title=title)
@@ -328,10 +346,11 @@ def _stub(start: _Point, length: float, *, is_lost: bool, title: str = "") -> It
 def _title(what: Sequence[Flight | TraceEntry]) -> str:
     """Return a tooltip with a line for each entry, up to a limit."""
     more = [f"and {len(what) - _MAX_TITLE} more"] if len(what) > _MAX_TITLE else []
-    return "\n".join([*(str(each).strip() for each in what[:_MAX_TITLE]), *more])
+    return "\n".join([*(str(entry).strip() for entry in what[:_MAX_TITLE]), *more])
 
 
 def _mark_of(note: TraceEntry) -> str:
+    """Return the key of an event in ``_MARKS``."""
     return note.word if note.word in _MARKS else "other events"
 
 
@@ -340,6 +359,7 @@ def _draw_mark(name: str, place: _Point, title: str = "") -> str:
 
 
 def _draw_events(picture: _Picture) -> Iterator[str]:
+    """Yield the marks of membership events. Equal marks at the same position are drawn once."""
     events = (note for note in picture.timeline.notes if note.kind == "event" and note.node in picture.rows)
     for notes in _together(events, lambda note: (note.node, _mark_of(note), picture.scale(note.at) // _COLUMN)):
         place = picture.scale(notes[0].at), picture.rows[notes[0].node]
@@ -347,24 +367,28 @@ def _draw_events(picture: _Picture) -> Iterator[str]:
 
 
 def _draw_faults(faults: Sequence[Sequence[TraceEntry]], picture: _Picture) -> Iterator[str]:
-    """Draw a numbered line at each moment with faults, and a mark at the row of each node that has one."""
+    """Draw a numbered line at each moment with faults, and a triangle at the row of each node that has a fault.
+
+    ``faults`` has a group of entries for each moment. Moments that are too close for separate lines share a line.
+    """
     numbered = [(number, note) for number, notes in enumerate(faults, 1) for note in notes]
-    free_from = 0.0
-    for found in _together(numbered, lambda pair: picture.scale(pair[1].at) // _COLUMN):
-        number, first = found[0]
-        notes = [note for _, note in found]
+    free_from = 0.0  # A number further left than this would overlap the previous number.
+    for column in _together(numbered, lambda pair: picture.scale(pair[1].at) // _COLUMN):
+        number, first = column[0]
+        notes = [note for _, note in column]
         x = picture.scale(first.at)
         title = _title(notes)
         yield line((x, _TOP - 8), (x, picture.bottom), stroke_dasharray="3 3", title=title)
         if x >= free_from:
             yield text(x, _TOP - 12, str(number), anchor="middle", title=title)
             free_from = x + 8 + 7 * len(str(number))
-        for mine in _together((note for note in notes if note.node in picture.rows), lambda note: note.node):
-            triangle = f"M{x - 4:.1f} {picture.rows[mine[0].node] - 9:.1f}h8l-4 8z"
-            yield element("path", d=triangle, fill=INK, title=_title(mine))
+        for of_node in _together((note for note in notes if note.node in picture.rows), lambda note: note.node):
+            triangle = f"M{x - 4:.1f} {picture.rows[of_node[0].node] - 9:.1f}h8l-4 8z"
+            yield element("path", d=triangle, fill=INK, title=_title(of_node))
 
 
 def _list_faults(faults: Sequence[Sequence[TraceEntry]], top: float) -> Iterator[str]:
+    """Yield the list below the picture, with a line for each numbered moment."""
     for number, notes in enumerate(faults[:_MAX_TOLD], 1):
         words = "; ".join(f"{note.node} {note.what}" for note in notes[:_MAX_TITLE])
         words += f"; and {len(notes) - _MAX_TITLE} more" if len(notes) > _MAX_TITLE else ""

@@ -1,11 +1,18 @@
-"""The trace of a run, as a value and as a file.
+"""``Trace``, the record of a simulated run that ``rpcnet.testing.run`` returns, and its file format.
+
+A trace is an immutable sequence of entries, ordered by time. Two traces are equal if they have the same entries.
+``recorder.py`` creates traces, and ``rpcnet sim replay`` shows the saved ones.
+
+A file has one JSON object per line: first a header that identifies the format, and then one object for each entry.
+Empty fields are omitted. For example, an entry is::
+
+    {"at": 2.0, "node": "n1", "kind": "fault", "what": "crashes"}
 
 The rules of this file:
 
-* A trace is immutable and ordered by time. Two traces are equal if they have the same entries.
-* A file has one JSON object per line: a header that identifies the format, then one per entry. Empty fields are
-  omitted. Files are written and read line by line, so memory is bounded by the number of entries, which is limited.
-* An invalid file is rejected with its name, the line and the rule.
+* Files are written and read line by line. The length of a line and the number of entries are limited, so a damaged file
+  cannot exhaust the memory.
+* An invalid file is rejected with an error that names the file, the line and the rule.
 """
 
 from __future__ import annotations
@@ -38,15 +45,15 @@ class Message:
     """A datagram in a trace, without its content."""
 
     source: str
-    """The node that sent it, or an address."""
+    """The name of the sending node, or an address."""
     destination: str
-    """The node to which it was sent, or an address."""
+    """The name of the receiving node, or an address."""
     size: int
-    """The size of its payload in bytes."""
+    """The size of the payload in bytes."""
     reason: str = ""
-    """The reason if it did not arrive."""
+    """The reason if the datagram did not arrive."""
     sort: str = ""
-    """Its purpose: ``"membership"`` (probes, answers, gossip), ``"handshake"`` of a QUIC connection, or
+    """The purpose: ``"membership"`` (probes, answers, gossip), ``"handshake"`` of a QUIC connection, or
     ``"connection"`` (calls, exchanges of whole tables, and keep-alives). Empty if it is none of these.
     """
 
@@ -69,8 +76,8 @@ class TraceEntry:
     kind: EntryKind = "fault"
     """``"event"``, ``"fault"``, ``"call"``, ``"log"``, ``"message"``, or a ``"gap"`` of discarded entries."""
     cause: int = 0
-    """The cause. Events of one node with the same number come from the same datagram, timer or command; entries of one
-    message or call have its number. 0 if there is none.
+    """A number that connects related entries; 0 if there is none. All entries of one datagram, or of one call, have the
+    same number. Events of one node have the same number if the same datagram, timer or command has caused them.
     """
     message: Message | None = None
     """The datagram, for messages."""
@@ -90,14 +97,14 @@ class TraceHeader:
     """The header of a file."""
 
     rpcnet: str
-    """The version of rpcnet that wrote it."""
+    """The version of rpcnet that wrote the file."""
     seed: int | None
     """The seed of the run; None if unknown."""
     nodes: tuple[str, ...]
     """The nodes that were ever started, in order."""
 
 
-class Trace(tuple[TraceEntry, ...]):  # noqa: SLOT001 - a tuple has no place for slots
+class Trace(tuple[TraceEntry, ...]):  # noqa: SLOT001 - a subclass of tuple cannot have slots
     """The events, faults and messages of a run, in order: an immutable sequence that can be saved and printed.
 
     Args:
@@ -149,7 +156,7 @@ class Trace(tuple[TraceEntry, ...]):  # noqa: SLOT001 - a tuple has no place for
         """Write the trace to a file, for :meth:`load` and ``rpcnet sim replay``.
 
         Raises:
-            OSError: it cannot be written.
+            OSError: the file cannot be written.
         """
         header: dict[str, Any] = {"format": FORMAT, "version": VERSION, "rpcnet": __version__}
         header |= {"seed": self._seed, "nodes": self._nodes}
@@ -162,18 +169,20 @@ class Trace(tuple[TraceEntry, ...]):  # noqa: SLOT001 - a tuple has no place for
         """Read a trace from a file.
 
         Raises:
-            OSError: it cannot be read.
-            ConfigError: it is not a valid trace; the message names file, line and rule.
+            OSError: the file cannot be read.
+            ConfigError: the file is not a valid trace; the message names file, line and rule.
         """
         header, entries = read_trace(path)
         return cls(entries, seed=header.seed, nodes=header.nodes)
 
 
 def _remade(entries: tuple[TraceEntry, ...], seed: int | None, nodes: tuple[str, ...]) -> Trace:
+    """Create a trace from positional arguments, for ``Trace.__reduce__``."""
     return Trace(entries, seed=seed, nodes=nodes)
 
 
 def _as_data(entry: TraceEntry) -> dict[str, Any]:
+    """Return an entry as the object for its line in a file."""
     data: dict[str, Any] = {"at": entry.at, "node": entry.node, "kind": entry.kind, "what": entry.what}
     if entry.cause:
         data["cause"] = entry.cause
@@ -189,7 +198,8 @@ def _as_data(entry: TraceEntry) -> dict[str, Any]:
 
 _REPR = reprlib.Repr()
 _REPR.maxstring = _REPR.maxlong = _REPR.maxother = 80
-_shown = _REPR.repr  # limits text from a file to one short line
+_shown = _REPR.repr
+"""Limits a value from a file to one short line, for error messages."""
 
 
 class _WrongError(ValueError):
@@ -197,6 +207,7 @@ class _WrongError(ValueError):
 
 
 _MISSING: Any = object()
+"""The default of a field that is required."""
 _HEADER_KEYS = frozenset({"format", "version", "rpcnet", "seed", "nodes"})
 _ENTRY_KEYS = frozenset({"at", "node", "kind", "what", "cause"})
 _MESSAGE_KEYS = frozenset({"from", "to", "bytes", "reason", "sort"})
@@ -206,8 +217,9 @@ def read_trace(path: str | Path) -> tuple[TraceHeader, Iterator[TraceEntry]]:
     """Return the header and the entries of a file; entries are read on demand.
 
     Raises:
-        OSError: it cannot be read.
-        ConfigError: it is not a valid trace; the message names file, line and rule. Reading an entry may raise it, too.
+        OSError: the file cannot be read.
+        ConfigError: the file is not a valid trace; the message names file, line and rule. Reading an entry may raise
+            this error too.
     """
     lines = _read_lines(Path(path))
     try:
@@ -219,7 +231,7 @@ def read_trace(path: str | Path) -> tuple[TraceHeader, Iterator[TraceEntry]]:
 
 def _read_lines(path: Path) -> Iterator[bytes]:
     with path.open("rb") as file:
-        while line := file.readline(MAX_LINE_BYTES + 1):
+        while line := file.readline(MAX_LINE_BYTES + 1):  # The extra byte shows that a line is too long.
             yield line
 
 
@@ -258,7 +270,7 @@ def _header(line: bytes) -> TraceHeader:
     try:
         data = _object(line)
     except _WrongError:
-        data = {}
+        data = {}  # The next error says more clearly that this is not a trace.
     if data.get("format") != FORMAT:
         raise _WrongError(f'must be the header of a trace, which says "format": "{FORMAT}"')
     if data.get("version") != VERSION:
@@ -292,11 +304,12 @@ def _entry(data: Mapping[str, Any]) -> TraceEntry:
 def _check_keys(data: Mapping[str, Any], known: frozenset[str]) -> None:
     unknown = sorted(data.keys() - known)
     if unknown:
-        name = _shown(unknown[0])[1:-1]
+        name = _shown(unknown[0])[1:-1]  # This removes the quotes.
         raise _WrongError(f"{name}: there is no such field here; there are {', '.join(sorted(known))}")
 
 
 def _text(data: Mapping[str, Any], key: str, default: str = _MISSING) -> str:
+    """Return a field that must be a string."""
     value = data.get(key, default)
     if not isinstance(value, str):
         raise _WrongError(f"{key}: must be a string")
@@ -304,6 +317,7 @@ def _text(data: Mapping[str, Any], key: str, default: str = _MISSING) -> str:
 
 
 def _count(data: Mapping[str, Any], key: str, default: int = _MISSING) -> int:
+    """Return a field that must be a whole number, 0 or more."""
     value = data.get(key, default)
     if type(value) is not int or value < 0:
         raise _WrongError(f"{key}: must be a whole number, 0 or more")
