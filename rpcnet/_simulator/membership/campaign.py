@@ -93,12 +93,14 @@ def compare(reports: Sequence[Report], comparisons: Iterable[Comparison] = COMPA
     """Return a row for each requirement that compares two scenarios, if both scenarios were run."""
     by_name = {report.scenario.name: report for report in reports}
     rows = []
-    for one in comparisons:
-        if one.scenario in by_name and one.other in by_name:
-            value = by_name[one.other].value(one.measure)
-            ratio = by_name[one.scenario].value(one.measure) / value if value else math.nan
-            text = f"<= {one.at_most:g} x {one.other}"
-            rows.append(Row(one.scenario, one.measure, text, ratio, is_met=ratio <= one.at_most))
+    for comparison in comparisons:
+        if comparison.scenario not in by_name or comparison.other not in by_name:
+            continue
+        baseline = by_name[comparison.other].value(comparison.measure)
+        value = by_name[comparison.scenario].value(comparison.measure)
+        ratio = value / baseline if baseline else math.nan
+        required = f"<= {comparison.at_most:g} x {comparison.other}"
+        rows.append(Row(comparison.scenario, comparison.measure, required, ratio, is_met=ratio <= comparison.at_most))
     return rows
 
 
@@ -148,17 +150,21 @@ def _run_in_processes(
     *,
     records_first: bool,
 ) -> list[Report]:
-    found: dict[str, dict[int, SimulationResult | Breach]] = {scenario.name: {} for scenario in scenarios}
+    """Do the work of :func:`run_all` in a pool of processes."""
+    results: dict[str, dict[int, SimulationResult | Breach]] = {scenario.name: {} for scenario in scenarios}
     reports: dict[str, Report] = {}
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(jobs, mp_context=context) as pool:
         # Start the long runs first, so that no core is left alone with a long run at the end.
         largest_first = sorted(scenarios, key=lambda scenario: -scenario.nodes * scenario.seconds)
-        runs = [(scenario, seed) for scenario in largest_first for seed in seeds]
-        futures = {pool.submit(_run_one, *run, is_recorded=records_first and run[1] == seeds[0]): run for run in runs}
+        futures = {}
+        for scenario in largest_first:
+            for seed in seeds:
+                future = pool.submit(_run_one, scenario, seed, is_recorded=records_first and seed == seeds[0])
+                futures[future] = (scenario, seed)
         for future in as_completed(futures):
             scenario, seed = futures[future]
-            done = found[scenario.name]
+            done = results[scenario.name]
             done[seed] = future.result()
             if len(done) == len(seeds):
                 reports[scenario.name] = _report(scenario, seeds, [done[seed] for seed in seeds])

@@ -33,8 +33,21 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 
 MEASURES = (
-    *("all_know", "known", "false_deaths", "failed_leavers", "suspicions", "datagrams", "bytes", "stream_bytes"),
-    *("spread", "separate", "minority", "healed", "complete", "link_degraded", "degraded"),
+    "all_know",
+    "known",
+    "false_deaths",
+    "failed_leavers",
+    "suspicions",
+    "datagrams",
+    "bytes",
+    "stream_bytes",
+    "spread",
+    "separate",
+    "minority",
+    "healed",
+    "complete",
+    "link_degraded",
+    "degraded",
 )
 
 

@@ -50,6 +50,9 @@ _ROUNDING = 1.02
 _REFRESH_LIMIT = 6
 """How often one refresh may be sent."""
 _MAX_COUNTED = 4096
+"""For how many refreshes the count is kept."""
+_ID_BYTES = 16
+"""The length of the subject's id, which follows the age at the beginning of an encoded update."""
 
 
 class InvariantBroken(AssertionError):
@@ -95,14 +98,17 @@ def _watch_roster(roster: Roster, owner_of: Callable[[str], MemberRecord]) -> No
 
 
 def _watch_queue(queue: GossipQueue) -> None:
-    put, take = queue.put, queue.take
-    counts: dict[str, int] = {}
-    deaths: dict[str, bool] = {}
+    """Check how many updates are queued, and how often each is sent."""
+    put = queue.put
+    take = queue.take
+    counts: dict[str, int] = {}  # How often the current update about each subject was sent.
+    deaths: dict[str, bool] = {}  # Whether that update announces a death, which may be sent more often.
 
     def checked_put(
         subject: str, update: bytes, published_at: float, *, is_death: bool = False, is_arrival: bool = False
     ) -> None:
-        counts[subject], deaths[subject] = 0, is_death
+        counts[subject] = 0
+        deaths[subject] = is_death
         put(subject, update, published_at, is_death=is_death, is_arrival=is_arrival)
         if sum(map(len, queue._levels)) != len(queue):
             raise InvariantBroken(f"more than one update about {subject} is queued")
@@ -125,7 +131,9 @@ def _watch_queue(queue: GossipQueue) -> None:
 
 
 def _watch_refreshes(queue: RefreshQueue) -> None:
-    put, take = queue.put, queue.take
+    """Check how often each refresh is sent. Refreshes are gossip with a queue and a limit of their own."""
+    put = queue.put
+    take = queue.take
     counts: dict[bytes, int] = {}
 
     def checked_put(subject: str, refresh: bytes, published_at: float) -> None:
@@ -149,7 +157,8 @@ def _watch_refreshes(queue: RefreshQueue) -> None:
 
 
 def _count(taken: Sequence[bytes], counts: dict[str, int], deaths: dict[str, bool], limit: int) -> None:
-    subjects = [update[AGE_BYTES : AGE_BYTES + 16].hex() for update in taken]
+    """Count the updates of one datagram as sent, and check them against the transmit limit."""
+    subjects = [update[AGE_BYTES : AGE_BYTES + _ID_BYTES].hex() for update in taken]
     for subject in subjects:
         counts[subject] = counts.get(subject, 0) + 1
         most = limit * (DEATH_FACTOR if deaths.get(subject) else 1)
@@ -182,11 +191,13 @@ class Order:
         node = event.node
         before = self._latest[node.id] if node.id in self._latest else self._known.get(node.id)
         position = (node.boot_id, node.incarnation, node.meta_version)
-        if isinstance(event, NodeJoined):
-            is_right = before is None or position[:2] >= before[:2]
+        if before is None:
+            is_right = isinstance(event, NodeJoined)
         else:
-            is_right = before is not None and position[:2] >= before[:2]
-            is_right = is_right and (before is None or position[0] > before[0] or position[2] >= before[2])
+            boot_id, incarnation, meta_version = before
+            is_right = (node.boot_id, node.incarnation) >= (boot_id, incarnation)
+            if not isinstance(event, NodeJoined) and node.boot_id == boot_id:  # A restart resets the metadata version.
+                is_right = is_right and node.meta_version >= meta_version
         if isinstance(event, NodeReplaced):
             is_right = is_right and node.boot_id > event.previous.boot_id
         if isinstance(event, (NodeFailed, NodeLeft)):

@@ -101,7 +101,11 @@ class Machines:
         if nodes:
             self.partition.reset(nodes, now)
         self._routes: dict[type[ClusterEvent], tuple[Listener, ...]] = {}
-        self._tick_at = self._ticks_until = math.inf
+        """The receivers of each class of events; filled on demand."""
+        self._tick_at = math.inf
+        """The time of the next tick."""
+        self._ticks_until = math.inf
+        """The time after which no further tick is scheduled."""
         self._measures_ticks = False
         """Whether ticks report their lateness. Otherwise they count as punctual."""
         # The time at which each state machine wants its next timer, as `next_timer` has last found it.
@@ -110,9 +114,9 @@ class Machines:
             self._randomize_sync_phase(now)
 
     def _randomize_sync_phase(self, now: float) -> None:
-        """Move the next exchange to a random point of its period, as in a cluster that has run for a long time."""
-        swim, random = self.swim, self._rng.random
-        swim._syncs.at = now + (swim._syncs.at - now) * _sync_scale(swim) * random()  # noqa: SLF001
+        """Move the next anti-entropy exchange to a random point of its period, as in a long-running cluster."""
+        syncs = self.swim._syncs  # noqa: SLF001 - only a simulation starts in the middle of a period
+        syncs.at = now + (syncs.at - now) * _sync_scale(self.swim) * self._rng.random()
 
     # --- input
 
@@ -152,12 +156,12 @@ class Machines:
     def _listeners(self, event: ClusterEvent) -> list[Listener]:
         """Return the methods of the state machines that receive this class of events."""
         route = membership_routes(self.swim).get(type(event))
-        found: list[Listener] = [] if route is None else [route]
+        listeners: list[Listener] = [] if route is None else [route]
         if isinstance(event, DETECTOR_EVENTS):
-            found.append(self.detector.handle)
+            listeners.append(self.detector.handle)
         if isinstance(event, PARTITION_EVENTS):
-            found += [self.partition.handle, self._announce_halt]
-        return found
+            listeners += [self.partition.handle, self._announce_halt]
+        return listeners
 
     def _announce_halt(self, _event: ClusterEvent | None, now: float) -> Sequence[Outcome]:
         return announce_halt(self.swim, self.partition, self.partition.snapshot(), now)
@@ -165,15 +169,14 @@ class Machines:
     # --- time
 
     def next_timer(self) -> float:
-        """Return the time of the next call to :meth:`on_timer`."""
-        at = self.swim.next_timer()
-        self._swim_at = first = math.inf if at is None else at
-        at = self.detector.next_timer()
-        self._detector_at = at = math.inf if at is None else at
-        first = min(first, at)
-        at = self.partition.next_timer()
-        self._partition_at = at = math.inf if at is None else at
-        return min(first, at, self._tick_at)
+        """Return the time of the next call to :meth:`on_timer`; infinity if no timer is set."""
+        swim_at = self.swim.next_timer()
+        detector_at = self.detector.next_timer()
+        partition_at = self.partition.next_timer()
+        self._swim_at = math.inf if swim_at is None else swim_at
+        self._detector_at = math.inf if detector_at is None else detector_at
+        self._partition_at = math.inf if partition_at is None else partition_at
+        return min(self._swim_at, self._detector_at, self._partition_at, self._tick_at)
 
     def on_timer(self, now: float) -> list[Outcome]:
         """Do the work that is due according to the last :meth:`next_timer`, which is called after every event."""

@@ -8,7 +8,7 @@ the seconds from a fault until the nodes have reacted to it, and are infinite if
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 from rpcnet.events import (
     LinkDegraded,
@@ -26,7 +26,7 @@ from .world import World
 
 Samples = dict[str, list[float]]
 
-_OF_FEWER = (PartitionStatus.MINORITY, PartitionStatus.ISOLATED)
+_MINORITY_STATUSES = (PartitionStatus.MINORITY, PartitionStatus.ISOLATED)
 
 
 def measure(scenario: Scenario, world: World, versions: Mapping[int, int], start: Traffic) -> dict[str, list[float]]:
@@ -44,10 +44,10 @@ def measure(scenario: Scenario, world: World, versions: Mapping[int, int], start
     minutes = (scenario.seconds - scenario.settle) / 60
     samples["suspicions"].append(len(world.suspicions) / scenario.nodes / minutes)
     if scenario.start == "joining":
-        samples["complete"].append(_until_complete(world, 0.0, 0.0))
-    for place, fault in enumerate(scenario.faults):
-        _measure_fault(fault, world, versions.get(place, math.inf), samples)
-    return {name: found for name, found in samples.items() if found}
+        samples["complete"].append(_until_complete(world, 0.0))
+    for index, fault in enumerate(scenario.faults):
+        _measure_fault(fault, world, versions.get(index, math.inf), samples)
+    return {name: values for name, values in samples.items() if values}
 
 
 def _measure_traffic(scenario: Scenario, world: World, start: Traffic, samples: Samples) -> None:
@@ -69,8 +69,8 @@ def _measure_fault(fault: Fault, world: World, version: float, samples: Samples)
         case Partition():
             _measure_partition(fault, world, samples)
         case Restart():
-            last = fault.at + max(fault.within, fault.down)
-            samples["complete"].append(_until_complete(world, last, last))
+            last_start = fault.at + max(fault.within, fault.down)
+            samples["complete"].append(_until_complete(world, last_start))
         case Block():
             samples["link_degraded"].append(float(_is_link_reported(fault, world)))
         case BusyLoop():
@@ -86,8 +86,9 @@ def _witnesses(world: World, subject: int) -> list[int]:
 
 
 def _measure_end(fault: HostGone | ProcessKilled | Leave, world: World, samples: Samples) -> None:
-    ends = (state_log.LEFT,) if isinstance(fault, Leave) else (state_log.FAILED,)
-    since = world.log.since(fault.node, ends, after=fault.at)
+    """Add the samples for a node that has ended: how long each other node took to know it."""
+    final_state = state_log.LEFT if isinstance(fault, Leave) else state_log.FAILED
+    since = world.log.since(fault.node, (final_state,), after=fault.at)
     known = [since.get(number, math.inf) - fault.at for number in _witnesses(world, fault.node)]
     samples["known"] += known
     samples["all_know"].append(max(known, default=math.inf))
@@ -107,50 +108,58 @@ def _arrivals(fault: UpdateTags, version: float, world: World) -> list[float]:
     return [arrived_at.get(number, math.inf) - fault.at for number in _witnesses(world, fault.node)]
 
 
-def _since(moment: float | None, start: float) -> float:
+def _seconds_until(moment: float | None, start: float) -> float:
+    """Return the seconds from ``start`` to a moment; infinity for None, which means that the moment never came."""
     return math.inf if moment is None else moment - start
 
 
-def _until_complete(world: World, start: float, after: float) -> float:
+def _until_complete(world: World, start: float) -> float:
+    """Return the seconds from ``start`` until all running nodes see each other as alive, with their latest boot ids."""
     boots = [world.hosts[number].local.boot_id if number in world.hosts else 0 for number in range(world.n_nodes)]
     live = [number in world.hosts and world.hosts[number].is_up for number in range(world.n_nodes)]
 
     def holds(change: Change) -> bool:
         return change.state == state_log.ALIVE and change.boot_id == boots[change.subject]
 
-    moment = world.log.first_moment(lambda o, s: live[o] and live[s], holds, after=after, initially=False)
-    return _since(moment, start)
+    moment = world.log.first_moment(
+        lambda observer, subject: live[observer] and live[subject], holds, after=start, initially=False
+    )
+    return _seconds_until(moment, start)
 
 
 def _measure_partition(fault: Partition, world: World, samples: Samples) -> None:
-    side = [group for _, group in sorted((node, group) for group, nodes in enumerate(fault.sides) for node in nodes)]
+    """Add the samples ``separate``, ``healed`` and ``minority`` of one partition."""
+    side_of = {node: side for side, nodes in enumerate(fault.sides) for node in nodes}
     end = fault.at + fault.seconds
-    separate = world.log.first_moment(
-        lambda o, s: side[o] != side[s],
+    separated_at = world.log.first_moment(
+        lambda observer, subject: side_of[observer] != side_of[subject],
         lambda change: change.state == state_log.FAILED,
         after=fault.at,
         initially=False,
     )
-    samples["separate"].append(_since(separate if separate is None or separate <= end else None, fault.at))
-    healed = world.log.first_moment(
-        lambda o, s: world.hosts[o].is_up and world.hosts[s].is_up,
+    if separated_at is not None and separated_at > end:
+        separated_at = None  # The sides did not separate while the partition lasted.
+    samples["separate"].append(_seconds_until(separated_at, fault.at))
+    healed_at = world.log.first_moment(
+        lambda observer, subject: world.hosts[observer].is_up and world.hosts[subject].is_up,
         lambda change: change.state == state_log.ALIVE,
         after=end,
         initially=world.log.converged,
     )
-    samples["healed"].append(_since(healed, end))
-    samples["minority"].append(_until_minority(fault, side, world))
+    samples["healed"].append(_seconds_until(healed_at, end))
+    samples["minority"].append(_until_minority(fault, side_of, world))
 
 
-def _until_minority(fault: Partition, side: Sequence[int], world: World) -> float:
+def _until_minority(fault: Partition, side_of: Mapping[int, int], world: World) -> float:
+    """Return the seconds until every node outside the largest side has reported that it is in a minority."""
     largest = fault.groups.index(max(fault.groups))
-    said: dict[int, float] = {}
+    reported_at: dict[int, float] = {}
     for note in world.notes:
-        is_reported = isinstance(note.event, PartitionDetected) and note.event.status in _OF_FEWER
+        is_reported = isinstance(note.event, PartitionDetected) and note.event.status in _MINORITY_STATUSES
         if is_reported and fault.at <= note.at <= fault.at + fault.seconds:
-            said.setdefault(note.observer, note.at)
-    inside = [number for number, group in enumerate(side) if group != largest]
-    return max((said.get(number, math.inf) - fault.at for number in inside), default=math.nan)
+            reported_at.setdefault(note.observer, note.at)
+    minority = [number for number, side in side_of.items() if side != largest]
+    return max((reported_at.get(number, math.inf) - fault.at for number in minority), default=math.nan)
 
 
 def _is_link_reported(fault: Block, world: World) -> bool:

@@ -118,11 +118,12 @@ class Network:
     def arrivals(self) -> tuple[float, ...]:
         """Return the delays after which a datagram arrives: none if it is lost, two if it is duplicated."""
         random = self._rng.random
-        copies = 1 + (self.duplication > 0.0 and random() < self.duplication)
-        if copies == 1:
-            return () if self.loss and random() < self.loss else (self.delay(),)
-        late = (0.0, random())
-        return tuple(self.delay() + after for after in late if random() >= self.loss)
+        is_duplicated = self.duplication > 0.0 and random() < self.duplication
+        if not is_duplicated:
+            is_lost = self.loss and random() < self.loss
+            return () if is_lost else (self.delay(),)
+        extra_delays = (0.0, random())  # The copy is up to a second late, and each of the two may be lost.
+        return tuple(self.delay() + extra for extra in extra_delays if random() >= self.loss)
 
     # --- streams
 
@@ -140,12 +141,17 @@ class Network:
     def transfer(self, size: int) -> float:
         """Return how long ``size`` bytes take over an open stream, and count them."""
         packets = 1 + size // _PACKET_BYTES
-        self.traffic.stream_bytes += size + packets * _PACKET_OVERHEAD + (1 + packets // 2) * _ACKNOWLEDGEMENT_BYTES
+        acknowledgements = 1 + packets // 2
+        self.traffic.stream_bytes += size + packets * _PACKET_OVERHEAD + acknowledgements * _ACKNOWLEDGEMENT_BYTES
         return self._transfer(packets)
 
     def _transfer(self, packets: int) -> float:
-        rounds = 1 + 2 * max(0, math.ceil(math.log2(packets / _FIRST_WINDOW))) if packets > _FIRST_WINDOW else 1
-        seconds = rounds * self.delay()
+        """Return how long it takes until this many packets have all arrived."""
+        one_way_trips = 1
+        if packets > _FIRST_WINDOW:
+            # In slow start, each doubling of the congestion window takes a round trip.
+            one_way_trips += 2 * math.ceil(math.log2(packets / _FIRST_WINDOW))
+        seconds = one_way_trips * self.delay()
         if not self.loss:
             return seconds
         # Send the lost packets again, until none is lost.

@@ -56,34 +56,37 @@ Counts = tuple[int, ...]
 class _Row:
     """One row of the picture."""
 
-    subject: int
+    node: int
+    """The node whose name labels the row: a subject, or an observer in a picture of a single subject."""
     changes: list[tuple[float, Counts]] = attrs.field(factory=list)
     """The time of each change, and the counts from then on."""
 
 
 def _rows(log: StateLog) -> list[_Row]:
     """Replay a run: for each node, return how many others see it in each state, whenever that changes."""
-    n = log.n_nodes
-    first = state_log.ALIVE if log.converged else state_log.UNKNOWN
-    held = [bytearray([first]) * n for _ in range(n)]
-    counts = [[0] * 5 for _ in range(n)]
+    n_nodes = log.n_nodes
+    initial = state_log.ALIVE if log.converged else state_log.UNKNOWN
+    states = [bytearray([initial]) * n_nodes for _ in range(n_nodes)]  # Indexed by subject, then by observer.
+    counts = [[0] * len(_STATES) for _ in range(n_nodes)]  # Indexed by subject, then by state.
     rows = []
-    for subject in range(n):
-        counts[subject][first] = n - 1
+    for subject in range(n_nodes):
+        counts[subject][initial] = n_nodes - 1
         rows.append(_Row(subject, [(0.0, tuple(counts[subject]))]))
 
     def see(at: float, observer: int, subject: int, state: int) -> None:
-        counts[subject][held[subject][observer]] -= 1
+        old_state = states[subject][observer]
+        counts[subject][old_state] -= 1
         counts[subject][state] += 1
-        held[subject][observer] = state
+        states[subject][observer] = state
         rows[subject].changes.append((at, tuple(counts[subject])))
 
     for change in log.changes():
         if not change.forgets:
             see(change.at, change.observer, change.subject, change.state)
             continue
-        for subject in range(n):
-            if subject != change.observer and held[subject][change.observer] != state_log.UNKNOWN:
+        # The observer has restarted, so it no longer knows any subject.
+        for subject in range(n_nodes):
+            if subject != change.observer and states[subject][change.observer] != state_log.UNKNOWN:
                 see(change.at, change.observer, subject, state_log.UNKNOWN)
     return rows
 
@@ -95,28 +98,27 @@ def _sampled(row: _Row, seconds: float) -> list[tuple[float, float, Counts]]:
     """
     spans: list[tuple[float, float, Counts]] = []
     step = seconds / _COLUMNS
-    place = 0
-    current = row.changes[0][1]
+    next_change = 0
+    _, current = row.changes[0]
     for column in range(_COLUMNS):
         start = column * step
         end = (column + 1) * step
         worst = current
-        while place < len(row.changes) and row.changes[place][0] < end:
-            current = row.changes[place][1]
+        while next_change < len(row.changes) and row.changes[next_change][0] < end:
+            _, current = row.changes[next_change]
             worst = max(worst, current, key=lambda counts: (counts[state_log.FAILED], counts[state_log.SUSPECT]))
-            place += 1
+            next_change += 1
         if spans and spans[-1][2] == worst:
-            spans[-1] = (spans[-1][0], end, worst)
-        else:
-            spans.append((start, end, worst))
+            start, _, _ = spans.pop()  # Extend the previous span.
+        spans.append((start, end, worst))
     return spans
 
 
 def _chosen(rows: list[_Row]) -> list[_Row]:
     """Return the rows that have changes, or all rows if none has. Of too many rows, the busiest are kept."""
     changed = [row for row in rows if len(row.changes) > 1] or rows
-    busiest = sorted(changed, key=lambda row: (-len(row.changes), row.subject))[:_MAX_ROWS]
-    return sorted(busiest, key=lambda row: row.subject)
+    busiest = sorted(changed, key=lambda row: (-len(row.changes), row.node))[:_MAX_ROWS]
+    return sorted(busiest, key=lambda row: row.node)
 
 
 def _by_observer(log: StateLog, subject: int) -> list[_Row]:
@@ -127,11 +129,14 @@ def _by_observer(log: StateLog, subject: int) -> list[_Row]:
         if change.forgets or change.subject == subject:
             state = state_log.UNKNOWN if change.forgets else change.state
             rows[change.observer].changes.append((change.at, _only(state)))
-    return [row for row in rows if row.subject != subject]
+    return [row for row in rows if row.node != subject]
 
 
 def _only(state: int) -> Counts:
-    return tuple(int(state == each) for each in range(len(_STATES)))
+    """Return the counts for a single observer that sees this state."""
+    counts = [0] * len(_STATES)
+    counts[state] = 1
+    return tuple(counts)
 
 
 def plot(result: SimulationResult) -> str:
@@ -145,11 +150,16 @@ def plot(result: SimulationResult) -> str:
     log = result.beliefs
     rows = _chosen(_rows(log))
     n_quiet = log.n_nodes - len(rows)
-    about = f"how the others see each node{f' ({n_quiet} more: no change)' if n_quiet else ''}:"
+    left_out = f" ({n_quiet} more: no change)" if n_quiet else ""
+    about = f"how the others see each node{left_out}:"
     if len(rows) == 1 and 2 < log.n_nodes <= _MAX_ROWS:
-        about = f"how each node sees n{rows[0].subject}:"
-        rows = _by_observer(log, rows[0].subject)
-    row_height = max(5, min(120 if len(rows) <= 5 else 26, 900 // len(rows)))
+        subject = rows[0].node
+        about = f"how each node sees n{subject}:"
+        rows = _by_observer(log, subject)
+
+    # The rows share about 900 pixels, within limits for each row.
+    max_row_height = 120 if len(rows) <= 5 else 26
+    row_height = max(5, min(max_row_height, 900 // len(rows)))
     bottom = _TOP + row_height * len(rows)
     scale = Scale(0.0, result.scenario.seconds, _LEFT, _WIDTH - 20)
     parts = [*_heading(result, about)]
@@ -165,16 +175,19 @@ def _heading(result: SimulationResult, about: str) -> Iterable[str]:
     title = result.scenario.title or result.scenario.name
     yield text(_LEFT, 20, f"{title} (seed {result.seed})", size=15)
     yield text(_LEFT, 44, about)
-    for place, (state, colour) in enumerate(_STATES.values()):
-        x = _WIDTH - 20 - (5 - place) * 95
+    for index, (state, colour) in enumerate(_STATES.values()):
+        x = _WIDTH - 20 - (len(_STATES) - index) * 95
         yield rectangle(x, 34, 12, 12, colour)
         yield text(x + 17, 44, state)
 
 
 def _draw_row(row: _Row, y: float, height: float, scale: Scale) -> Iterable[str]:
-    if height >= 10 or row.subject % 10 == 0:
-        yield text(_LEFT - 8, y + min(height, 12) - 1, f"n{row.subject}", anchor="end")
-    bar = height - (2 if height >= 10 else 1)
+    """Yield the label of a row, and a stack of coloured rectangles for each of its spans."""
+    is_narrow = height < 10
+    if not is_narrow or row.node % 10 == 0:  # Narrow rows have room for only every tenth label.
+        yield text(_LEFT - 8, y + min(height, 12) - 1, f"n{row.node}", anchor="end")
+    gap = 1 if is_narrow else 2
+    bar = height - gap
     for start, end, counts in _sampled(row, scale.end):
         total = sum(counts)
         top = y
@@ -194,8 +207,10 @@ def _moments(scenario: Scenario, bottom: float, scale: Scale) -> Iterable[str]:
     moments = []
     for fault in scenario.faults:
         name = type(fault).__name__
+        moments.append((fault.at, name))
         length = getattr(fault, "seconds", None)
-        moments += [(fault.at, name)] + ([] if length is None else [(fault.at + length, f"end of {name}")])
+        if length is not None:
+            moments.append((fault.at + length, f"end of {name}"))
     for at, what in moments:
         yield line((scale(at), _TOP - 4), (scale(at), bottom + 4), stroke_dasharray="3 3", title=what)
     for at, what in moments[:_MAX_LABELS]:

@@ -101,13 +101,14 @@ def simulate(
         # Nothing that happens while the cluster settles is measured.
         world.run_to(scenario.settle)
         world.suspicions.clear()
-        start = attrs.evolve(world.network.traffic)
+        traffic_before = attrs.evolve(world.network.traffic)  # This makes a copy.
+
         versions: dict[int, int] = {}
         for index, fault in enumerate(scenario.faults):
             _plan(world, index, fault, versions)
         world.run_to(scenario.seconds)
         world.check_probes()
-        samples = measure(scenario, world, versions, start)
+        samples = measure(scenario, world, versions, traffic_before)
     return SimulationResult(
         scenario,
         seed,
@@ -140,8 +141,8 @@ def _start_joining(world: World) -> None:
 # --- faults
 
 
-def _plan(world: World, place: int, fault: Fault, versions: dict[int, int]) -> None:
-    """Schedule a fault and its end."""
+def _plan(world: World, index: int, fault: Fault, versions: dict[int, int]) -> None:
+    """Schedule a fault and its end. ``UpdateTags`` will store the new metadata version in ``versions[index]``."""
     match fault:
         case HostGone():
             world.at(fault.at, lambda: world.crash(fault.node))
@@ -160,14 +161,14 @@ def _plan(world: World, place: int, fault: Fault, versions: dict[int, int]) -> N
         case Restart():
             _plan_restart(world, fault)
         case Leave():
-            _order(world, fault, world.leave)
+            _plan_command(world, fault, world.leave)
         case UpdateTags():
-            _order(world, fault, lambda node: versions.update({place: world.update_tags(node)}))
+            _plan_command(world, fault, lambda node: versions.update({index: world.update_tags(node)}))
 
 
-def _order(world: World, fault: Leave | UpdateTags, do: Callable[[int], None]) -> None:
-    """Run an action on a process, if it is still running by then; a paused process does it when it resumes."""
-    world.at(fault.at, lambda: world.when_running(world.hosts[fault.node], lambda: do(fault.node)))
+def _plan_command(world: World, fault: Leave | UpdateTags, command: Callable[[int], None]) -> None:
+    """Schedule something that a node does itself. A paused node does it when it resumes, and a dead node never."""
+    world.at(fault.at, lambda: world.when_running(world.hosts[fault.node], lambda: command(fault.node)))
 
 
 def _plan_busy_loop(world: World, fault: BusyLoop) -> None:

@@ -17,7 +17,7 @@ The rules of this file:
 from __future__ import annotations
 
 import math
-from itertools import islice, pairwise
+from itertools import accumulate, islice, pairwise
 from typing import Any, Literal, get_args
 
 import attrs
@@ -180,8 +180,12 @@ class Requirement:
         """Return the limits, without the name of the measure."""
         if self.at_least == self.at_most:
             return f"= {self.at_most:g}"
-        bounds = [f">= {self.at_least:g}"] if self.at_least > -math.inf else []
-        return " and ".join([*bounds, *([f"<= {self.at_most:g}"] if self.at_most < math.inf else [])])
+        bounds = []
+        if self.at_least > -math.inf:
+            bounds.append(f">= {self.at_least:g}")
+        if self.at_most < math.inf:
+            bounds.append(f"<= {self.at_most:g}")
+        return " and ".join(bounds)
 
 
 _RANGES = {
@@ -301,24 +305,29 @@ def resized(scenario: Scenario, nodes: int) -> Scenario:
         ConfigError: the number is too small for the scenario, or too large.
     """
     check_number("nodes", nodes, 1, MAX_NODES)
-    faults = tuple(_moved(fault, scenario.nodes, nodes) for fault in scenario.faults)
+    faults = tuple(_scaled(fault, scenario.nodes, nodes) for fault in scenario.faults)
     return attrs.evolve(scenario, nodes=nodes, faults=faults, zones=min(scenario.zones, nodes))
 
 
-def _moved(fault: Fault, old: int, new: int) -> Fault:
+def _scaled(fault: Fault, old: int, new: int) -> Fault:
+    """Convert a fault for a cluster of ``old`` nodes to the same relative position in a cluster of ``new`` nodes."""
     if isinstance(fault, Partition):
         if new < len(fault.groups):
             raise ConfigError(f"{len(fault.groups)} groups need as many nodes, {new} are too few")
-        ends = [max(i + 1, round(sum(fault.groups[: i + 1]) * new / old)) for i in range(len(fault.groups))]
+        # Scale the boundaries between the groups instead of their sizes, so that the sizes add up despite rounding.
+        ends = [max(count, round(old_end * new / old)) for count, old_end in enumerate(accumulate(fault.groups), 1)]
+        groups = tuple(end - start for start, end in pairwise([0, *ends]))
         order = tuple(dict.fromkeys(node * new // old for node in fault.order))
-        return attrs.evolve(fault, order=order, groups=tuple(end - start for start, end in pairwise([0, *ends])))
+        return attrs.evolve(fault, order=order, groups=groups)
     if isinstance(fault, Block):
         source = fault.source * new // old
         destination = fault.destination * new // old
-        return attrs.evolve(
-            fault, source=source, destination=(source + 1) % new if source == destination else destination
-        )
-    return fault if isinstance(fault, Restart) else attrs.evolve(fault, node=fault.node * new // old)
+        if destination == source:
+            destination = (source + 1) % new
+        return attrs.evolve(fault, source=source, destination=destination)
+    if isinstance(fault, Restart):
+        return fault  # It affects all nodes.
+    return attrs.evolve(fault, node=fault.node * new // old)
 
 
 # Resolve the annotations for JSON now. Later, `rpcnet.testing` changes the `__module__` in which they are looked up.

@@ -80,17 +80,20 @@ class StateLog:
         return map(Change, self._at, self._observers, self._subjects, self._states, self._boots)
 
     def since(self, subject: int, states: tuple[int, ...], *, after: float) -> dict[int, float]:
-        """Return since when each observer has seen ``subject`` in one of ``states``, if it still does at the end."""
-        found: dict[int, float] = {}
+        """Return, by observer, since when it has seen ``subject`` in one of ``states`` without interruption.
+
+        Only changes from the time ``after`` on count. Observers that see another state at the end are left out.
+        """
+        since_by_observer: dict[int, float] = {}
         for change in self.changes():
             if change.forgets:
-                found.pop(change.observer, None)
+                since_by_observer.pop(change.observer, None)
             elif change.subject == subject and change.at >= after:
                 if change.state in states:
-                    found.setdefault(change.observer, change.at)
+                    since_by_observer.setdefault(change.observer, change.at)
                 else:
-                    found.pop(change.observer, None)
-        return found
+                    since_by_observer.pop(change.observer, None)
+        return since_by_observer
 
     def first_moment(
         self,
@@ -119,14 +122,19 @@ class StateLog:
             if change.at > after and not missing:
                 return after  # The condition already held at that time.
             if change.forgets:
-                missing += sum(holding[change.observer * n : (change.observer + 1) * n])
-                holding[change.observer * n : (change.observer + 1) * n] = bytes(n)
+                pairs_of_observer = slice(change.observer * n, (change.observer + 1) * n)
+                missing += sum(holding[pairs_of_observer])
+                holding[pairs_of_observer] = bytes(n)
                 continue
             pair = change.observer * n + change.subject
-            if relevant[pair]:
-                now_holds = holds(change)
-                missing += holding[pair] - now_holds
-                holding[pair] = now_holds
-                if not missing and change.at >= after:
-                    return change.at
-        return after if not missing else None
+            if not relevant[pair]:
+                continue
+            now_holds = holds(change)
+            if now_holds and not holding[pair]:
+                missing -= 1
+            elif holding[pair] and not now_holds:
+                missing += 1
+            holding[pair] = now_holds
+            if not missing and change.at >= after:
+                return change.at
+        return None if missing else after

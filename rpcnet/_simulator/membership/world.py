@@ -569,8 +569,9 @@ class World:
     def perform(self, host: Host, outcomes: Iterable[Outcome]) -> None:
         """Perform the effects of a node and route its events, including all outcomes that follow immediately."""
         todo = list(outcomes)
-        now, machines = self.now, host.machines
-        for outcome in todo:  # grows during the iteration
+        now = self.now
+        machines = host.machines
+        for outcome in todo:  # The list grows during the iteration.
             kind = type(outcome)
             if kind is SendDatagram:
                 self._send(host, outcome.address, outcome.payload)  # type: ignore[union-attr]
@@ -617,10 +618,13 @@ class World:
                 self.false_deaths.add((subject, node.boot_id, node.incarnation))
 
     def _is_false(self, observer: Host, subject: Host, node: NodeInfo) -> bool:
-        """Return whether a death is false: the node runs, was not paused for too long, and is not cut off."""
+        """Return whether it is a mistake that the observer has declared the subject dead, as the record ``node``."""
+        if node.boot_id != subject.local.boot_id:
+            return False  # That life of the subject has really ended.
         has_left = subject.local.state is NodeState.LEFT
-        if node.boot_id != subject.local.boot_id or not (subject.is_up or has_left):
-            return False
+        if not subject.is_up and not has_left:
+            return False  # The subject has really failed.
+        # A recent long pause of either node, or a recent partition, excuses the mistake.
         return max(subject.ill_until, observer.ill_until, self._cut_until) < self.now
 
 
@@ -653,8 +657,9 @@ class Streams:
     # --- requests of the membership protocol
 
     def open(self, host: Host, effect: OpenSync | FetchMetadata | AskOverStream) -> None:
-        """Perform a stream effect of a membership state machine, if it may open another stream."""
-        world, swim = self._world, host.machines.swim
+        """Open the stream that a membership state machine asks for, unless the node may not open another stream."""
+        world = self._world
+        swim = host.machines.swim
         match effect:
             case OpenSync(address=address):
                 self._sync(host, address)
@@ -664,7 +669,7 @@ class Streams:
                     world.perform(host, swim.fetched(fetch, reply, world.now))
 
                 request = encode_fetch(fetch.digests)
-                took = self._run_exchange(
+                is_open = self._run_exchange(
                     host,
                     address,
                     ("fetch", address),
@@ -672,7 +677,7 @@ class Streams:
                     take=lambda reply, _: fetched(reply),
                     fail=lambda: fetched(None),
                 )
-                if not took:
+                if not is_open:
                     fetched(None)
             case AskOverStream(node_id=node_id, address=address):
                 request = AskerExchange.show(swim, ()).start(world.now)
@@ -690,8 +695,10 @@ class Streams:
 
         def take(reply: bytes, now: float) -> bytes | None:
             nonlocal is_recognized
-            if not (is_recognized := is_recognized or swim.recognizes(address, reply)):
-                return None
+            if not is_recognized:
+                is_recognized = swim.recognizes(address, reply)
+                if not is_recognized:
+                    return None
             request = exchange.handle(reply, now)
             self._world.perform(host, swim.receive(exchange.records, now, address))
             return request
@@ -709,7 +716,8 @@ class Streams:
         """Ask one seed for its members. If that fails, try again after about ``pause`` seconds."""
         if host.is_joined or not host.is_up:
             return
-        world, swim = self._world, host.machines.swim
+        world = self._world
+        swim = host.machines.swim
         listing = AskerExchange.listen(EmptyView(), max_records=host.machines.config.gossip.max_members)
         heard: list[ReceivedRecord] = []
 
@@ -725,8 +733,9 @@ class Streams:
             return None
 
         def fail() -> None:
-            again = min(2 * pause, _LONGEST_PAUSE)
-            world.at(world.now + pause * (0.5 + world.rng.random() / 2), lambda: self._listen(host, address, again))
+            next_pause = min(2 * pause, _LONGEST_PAUSE)
+            jittered_pause = pause * (0.5 + world.rng.random() / 2)
+            world.at(world.now + jittered_pause, lambda: self._listen(host, address, next_pause))
 
         self._run_exchange(host, address, ("join", address), listing.start(world.now), take=take, fail=fail)
 
@@ -747,14 +756,17 @@ class Streams:
         other = world.host_at(address)
         if other is None or key in host.streams or len(host.streams) >= _MAX_STREAMS:
             return False
-        talk = _StreamExchange(host, other, key, take, fail, world.now + _TIMEOUT)
+        exchange = _StreamExchange(host, other, key, take, fail, world.now + _TIMEOUT)
         host.streams[key] = None
-        world.at(talk.ends_at, lambda: self._give_up(talk))
-        self._ask(talk, request, world.network.opening(host.number, other.number, world.now))
+        world.at(exchange.ends_at, lambda: self._give_up(exchange))
+        self._ask(exchange, request, world.network.opening(host.number, other.number, world.now))
         return True
 
-    def _ask(self, talk: _StreamExchange, request: bytes, opening: float) -> None:
-        world, host, other = self._world, talk.host, talk.other
+    def _ask(self, exchange: _StreamExchange, request: bytes, opening: float) -> None:
+        """Send one request, which is delayed by ``opening`` seconds, and continue the exchange with its reply."""
+        world = self._world
+        host = exchange.host
+        other = exchange.other
 
         def answer() -> None:
             world.mark(other.number, crc32(request))
@@ -763,26 +775,26 @@ class Streams:
             world.deliver(other, host, world.network.transfer(len(reply)), lambda: hear(reply))
 
         def hear(reply: bytes) -> None:
-            if talk.is_over:
+            if exchange.is_over:
                 return
             world.mark(host.number, crc32(reply))
-            following = talk.take(reply, world.now)
-            if following is None:
-                self._end(talk)
+            next_request = exchange.take(reply, world.now)
+            if next_request is None:
+                self._end(exchange)
             else:
-                self._ask(talk, following, 0.0)
+                self._ask(exchange, next_request, 0.0)
 
-        if other.refuses:
-            world.at(world.now + 2 * world.network.delay(), lambda: self._give_up(talk))
+        if other.refuses:  # The refusal takes one round trip.
+            world.at(world.now + 2 * world.network.delay(), lambda: self._give_up(exchange))
         else:
             world.deliver(host, other, opening + world.network.transfer(len(request)), answer)
 
-    def _end(self, talk: _StreamExchange) -> None:
-        talk.is_over = True
-        talk.host.streams.pop(talk.key, None)
+    def _end(self, exchange: _StreamExchange) -> None:
+        exchange.is_over = True
+        exchange.host.streams.pop(exchange.key, None)
 
-    def _give_up(self, talk: _StreamExchange) -> None:
-        if not talk.is_over:
-            self._end(talk)
-            if talk.host.is_up:
-                talk.fail()
+    def _give_up(self, exchange: _StreamExchange) -> None:
+        if not exchange.is_over:
+            self._end(exchange)
+            if exchange.host.is_up:
+                exchange.fail()

@@ -20,7 +20,7 @@ from rpcnet._util.checks import check_number, is_between
 from rpcnet.errors import ConfigError
 
 T = TypeVar("T")
-_MOST = 1e300
+_MAX_WEIGHT = 1e300
 MAX_LATENCY = 3600.0
 
 
@@ -148,4 +148,4 @@ def as_latency(value: object, what: str, kinds: Any = AnyLatency) -> AnyLatency:
 
 
 def _are_weights(weights: Sequence[float], count: int) -> bool:
-    return len(weights) == count and all(is_between(weight, 0.0, _MOST) for weight in weights) and any(weights)
+    return len(weights) == count and all(is_between(weight, 0.0, _MAX_WEIGHT) for weight in weights) and any(weights)

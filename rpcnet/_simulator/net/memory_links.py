@@ -218,9 +218,13 @@ class LinkTable(Generic[T]):
         return links
 
     def clear(self, **changes: Any) -> list[LinkState[T]]:
-        """Change settings of all links, discard earlier changes of the same settings, and return the links."""
-        for key in [key for key in self._rules if set(key[2]) & set(changes)]:
-            del self._rules[key]
+        """Change settings of all links, present and future, and return the existing links.
+
+        Rules for the same fields are discarded, because they would override the change in future links.
+        """
+        for source, destination, fields in list(self._rules):
+            if any(field in changes for field in fields):
+                del self._rules[source, destination, fields]
         self._default = attrs.evolve(self._default, **changes)
         for link in self._links.values():
             link.set(attrs.evolve(link.settings, **changes))
@@ -238,13 +242,15 @@ class LinkTable(Generic[T]):
             name_of: returns the name of a host for the snapshot.
         """
         names = {host: name_of(host) for host in hosts}
-        places = {host: place for place, host in enumerate(names)}
+        rank = {host: index for index, host in enumerate(names)}
         complete = [host for host in names if is_complete(host)]
         shown = {(source, destination): None for source in complete for destination in complete}
-        shown.update((ends, None) for ends in self._links if ends[0] in names and ends[1] in names)
+        for source, destination in self._links:
+            if source in names and destination in names:
+                shown[source, destination] = None
         return tuple(
             self.find(source, destination).view(names[source], names[destination])
-            for source, destination in sorted(shown, key=lambda ends: (places[ends[0]], places[ends[1]]))
+            for source, destination in sorted(shown, key=lambda ends: (rank[ends[0]], rank[ends[1]]))
             if source != destination
         )
 

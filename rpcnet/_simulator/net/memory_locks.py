@@ -40,31 +40,40 @@ def locks_take_turns(give_way: Callable[[float], bool]) -> Iterator[None]:
             lock, so that the caller should really wait.
     """
     with ExitStack() as stack:
-        for kind in (type(threading.Lock()), type(threading.RLock())):
-            shares = {"acquire": _REAL_SHARE, "__enter__": 0.0}
-            stack.callback(_set_methods, kind, {name: vars(kind)[name] for name in shares})
-            _set_methods(kind, {name: _trying(kind.acquire, give_way, share) for name, share in shares.items()})
+        for lock_type in (type(threading.Lock()), type(threading.RLock())):
+            polling_methods = {
+                "acquire": _polling(lock_type.acquire, give_way, _REAL_SHARE),
+                "__enter__": _polling(lock_type.acquire, give_way, 0.0),
+            }
+            original_methods = {name: vars(lock_type)[name] for name in polling_methods}
+            stack.callback(_set_methods, lock_type, original_methods)
+            _set_methods(lock_type, polling_methods)
         yield
 
 
-def _trying(real: Callable[..., bool], give_way: Callable[[float], bool], real_share: float) -> Callable[..., bool]:
+def _polling(real: Callable[..., bool], give_way: Callable[[float], bool], real_share: float) -> Callable[..., bool]:
+    """Return a replacement for the method ``real``, the original ``acquire``, that polls instead of blocking."""
+
     def acquire(lock: object, blocking: bool = True, timeout: float = -1) -> bool:  # noqa: FBT001, FBT002 - as Python's
         if not blocking:
             return real(lock, blocking, timeout)
         pause = _FIRST_PAUSE
-        left = math.inf if timeout < 0 else timeout
-        while not real(lock, blocking, min(pause, left) * real_share):
-            if left <= 0:
+        seconds_left = math.inf if timeout < 0 else timeout
+        while not real(lock, blocking, min(pause, seconds_left) * real_share):
+            if seconds_left <= 0:
                 return False
-            if not give_way(min(pause, left)):
-                return real(lock, blocking, -1 if timeout < 0 else left)
-            pause, left = min(2 * pause, _LONGEST_PAUSE), max(left - pause, 0.0)
+            if not give_way(min(pause, seconds_left)):
+                return real(lock, blocking, -1 if timeout < 0 else seconds_left)
+            seconds_left = max(seconds_left - pause, 0.0)
+            pause = min(2 * pause, _LONGEST_PAUSE)
         return True
 
     return acquire
 
 
-def _set_methods(kind: type, methods: Mapping[str, Any]) -> None:
+def _set_methods(builtin_type: type, methods: Mapping[str, Any]) -> None:
+    """Replace methods of a built-in type, for which ``setattr`` raises TypeError."""
     signature = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.py_object, ctypes.c_void_p)
-    signature(("PyObject_GenericGetDict", ctypes.pythonapi))(kind, None).update(methods)
-    ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
+    get_dict = signature(("PyObject_GenericGetDict", ctypes.pythonapi))
+    get_dict(builtin_type, None).update(methods)  # This is the real dict behind the read-only `__dict__`.
+    ctypes.pythonapi.PyType_Modified(ctypes.py_object(builtin_type))  # Invalidate the interpreter's method cache.

@@ -96,7 +96,8 @@ class MemoryNetwork:
         self._hosts: dict[str, None] = {}
         """The IP addresses of all hosts that have ever had a port."""
         self._hosts_up: dict[str, None] = {}
-        self._made = 0
+        self._n_addresses = 0
+        """How many addresses :meth:`next_host` has generated."""
         self._flying: list[tuple[float, int, _Flight]] = []
         """A heap of (time of arrival, sequence number, flight)."""
         self._names: dict[str, list[str]] = {}
@@ -116,7 +117,8 @@ class MemoryNetwork:
         task_status.started()
         while True:
             self._deliver_due(self.clock())
-            with trio.CancelScope(deadline=self._flying[0][0] if self._flying else _FOREVER) as self._sleeping:
+            next_arrival = self._flying[0][0] if self._flying else _FOREVER
+            with trio.CancelScope(deadline=next_arrival) as self._sleeping:
                 await trio.sleep_forever()
             self._sleeping = None
 
@@ -139,9 +141,11 @@ class MemoryNetwork:
     def next_host(self) -> Address:
         """Return an address on a new host, ``10.0.0.N:7946``."""
         while True:
-            self._made += 1
-            third, fourth = divmod(self._made, 250)
-            address = (f"10.{third // 250}.{third % 250}.{fourth + (third > 0)}", _DEFAULT_PORT)
+            self._n_addresses += 1
+            subnet, last_byte = divmod(self._n_addresses, 250)
+            if subnet > 0:
+                last_byte += 1  # No address ends in 0.
+            address = (f"10.{subnet // 250}.{subnet % 250}.{last_byte}", _DEFAULT_PORT)
             if not self.is_bound(address):
                 return address
 
@@ -267,7 +271,8 @@ class MemoryNetwork:
 
     def _send_off(self, flight: _Flight) -> None:
         """Send a datagram or a refusal, subject to the settings of its link."""
-        link, settings = flight.link, flight.link.settings
+        link = flight.link
+        settings = link.settings
         if link.is_plain:
             self._transmit(flight, self._seconds(link))
             return
@@ -354,7 +359,7 @@ class MemoryNetwork:
                 self._deliver_refusal(port, flight.source)
             elif port is None:
                 link.lost += 1
-                self._bounce(flight)
+                self._answer_closed_port(flight)
             elif port.deliver(flight.data, flight.source):
                 self._delivered += 1
                 link.delivered += 1
@@ -364,9 +369,12 @@ class MemoryNetwork:
                 link.lost += 1
                 self._tell("lost", flight, "the receive queue is full")
 
-    def _bounce(self, flight: _Flight) -> None:
+    def _answer_closed_port(self, flight: _Flight) -> None:
+        """Send a refusal back for a datagram that has found no port, if its destination host is up."""
         self._unreachable += 1
-        source, destination = flight.destination, flight.source
+        # The refusal travels in the opposite direction.
+        source = flight.destination
+        destination = flight.source
         if source[0] in self._hosts_up:
             self._tell("refused", flight, "nobody listens")
             self._send_off(_Flight(None, source, destination, 0, self._links.find(source[0], destination[0])))
@@ -387,10 +395,11 @@ class MemoryNetwork:
 
 
 def _known(table: dict[str, list[T]], name: str) -> list[T]:
-    found = table.get(_dns(name))
-    if not found:
+    """Look up a name in a table of the simulated DNS, and fail as ``getaddrinfo`` does if the name is unknown."""
+    records = table.get(_dns(name))
+    if not records:
         raise socket.gaierror(socket.EAI_NONAME, f"{name}: unknown in this simulation")
-    return list(found)
+    return list(records)
 
 
 def _dns(name: str) -> str:

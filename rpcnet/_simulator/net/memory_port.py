@@ -54,7 +54,12 @@ class MemoryPort:
         self._readers = trio.lowlevel.ParkingLot()
         self._closed = False
         self._received = self._received_bytes = self._sent = self._sent_bytes = 0
-        self._refused = self._overflowed = self._refusals = 0
+        self._refused = 0
+        """How many datagrams the port could not send."""
+        self._overflowed = 0
+        """How many datagrams were dropped because the receive queue was full."""
+        self._refusals = 0
+        """How many refusals have arrived."""
         self._refused_at: dict[Address, None] = {}
         """The addresses from which refusals have arrived since the last call of :meth:`refused`."""
         self._has_errors = False

@@ -62,10 +62,13 @@ class SimulatedThreads:
         self.running: int | None = None
         """The id of the thread whose turn it is; None while the event loop runs."""
         self.unfinished: dict[_Turns, None] = {}
-        """The functions that have had a turn, and may hold locks."""
-        self._loop = threading.get_ident()
+        """The functions that have had a turn but have not returned, and so may hold locks."""
+        self._loop_thread = threading.get_ident()
         self._patches = ExitStack()
-        self._watches_locks = self._is_starting = False
+        self._watches_locks = False
+        """Whether the methods of locks have been replaced."""
+        self._is_starting = False
+        """Whether the event loop is starting a thread."""
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -105,10 +108,12 @@ class SimulatedThreads:
                 return False
             turn.sleep(seconds)
             return True
-        if self._is_starting:
+        if self._is_starting or threading.get_ident() != self._loop_thread:
             return False
-        # A blocked event loop stops virtual time, so the holder would never wake up by itself.
-        return threading.get_ident() == self._loop and sum(each.wake() for each in list(self.unfinished)) > 0
+        # The caller is the event loop. While it blocks, virtual time stands still, so a sleeping holder of the lock
+        # would never wake up by itself. Wake all sleeping threads early.
+        were_woken = [turns.wake() for turns in list(self.unfinished)]
+        return any(were_woken)
 
 
 threads_of_run: trio.lowlevel.RunVar[SimulatedThreads | None] = trio.lowlevel.RunVar("rpcnet simulated threads", None)
@@ -149,22 +154,27 @@ def no_threads(seconds: Callable[[], float | None], takes_turns: Callable[[], bo
     """
 
     def start(function: Callable[[], T], deliver: Callable[[Outcome[T]], object], name: str | None = None) -> None:
-        needed = seconds()
+        delay = seconds()
         nursery = trio.lowlevel.current_task().parent_nursery
-        if needed is None or nursery is None:
+        if delay is None or nursery is None:
             trio.lowlevel.start_thread_soon(function, deliver, name)
         else:
-            nursery.start_soon(_run_for_trio if takes_turns() else _run_later, needed, function, deliver, name=name)
+            run = _run_in_simulated_thread if takes_turns() else _run_inline
+            nursery.start_soon(run, delay, function, deliver, name=name)
 
     with threads_started_by(start):
         yield
 
 
-async def _run_for_trio(seconds: float, function: Callable[[], T], deliver: Callable[[Outcome[T]], object]) -> None:
+async def _run_in_simulated_thread(
+    seconds: float, function: Callable[[], T], deliver: Callable[[Outcome[T]], object]
+) -> None:
+    """Run a function of ``trio.to_thread`` in turns, and deliver its outcome."""
     deliver(await acapture(_Turns(function, sets_state=False).finish, lambda: seconds))
 
 
-async def _run_later(seconds: float, function: Callable[[], T], deliver: Callable[[Outcome[T]], object]) -> None:
+async def _run_inline(seconds: float, function: Callable[[], T], deliver: Callable[[Outcome[T]], object]) -> None:
+    """Run a function of ``trio.to_thread`` on the event loop after a delay, and deliver its outcome."""
     try:
         with trio.CancelScope(shield=True):
             await trio.sleep(seconds)
@@ -203,15 +213,15 @@ async def run_in_turns(
     """
     await trio.lowlevel.checkpoint_if_cancelled()
     limiter = limiter or trio.to_thread.current_default_thread_limiter()
-    place = object()
+    borrower = object()
     context = contextvars.copy_context()
-    await limiter.acquire_on_behalf_of(place)
+    await limiter.acquire_on_behalf_of(borrower)
     try:
         turns: _Turns = _Turns(lambda: context.run(function, turns), sets_state=True)
         result: T = await turns.finish(seconds)
         return result
     finally:
-        limiter.release_on_behalf_of(place)
+        limiter.release_on_behalf_of(borrower)
 
 
 class _NoToken:

@@ -59,7 +59,8 @@ def element(kind: str, content: str = "", *, title: str = "", **attributes: Any)
         **attributes: the attributes; ``_`` in a name stands for ``-``, and numbers are rounded.
     """
     written = "".join(f' {name.replace("_", "-")}="{_written(value)}"' for name, value in attributes.items())
-    inner = (f"<title>{_escaped(title)}</title>" if title else "") + _escaped(content)
+    tooltip = f"<title>{_escaped(title)}</title>" if title else ""
+    inner = tooltip + _escaped(content)
     return f"<{kind}{written}>{inner}</{kind}>" if inner else f"<{kind}{written}/>"
 
 
@@ -87,7 +88,8 @@ def text(
 
 def line(start: tuple[float, float], end: tuple[float, float], *, title: str = "", **attributes: Any) -> str:
     """Return a line between two points."""
-    (x1, y1), (x2, y2) = start, end
+    x1, y1 = start
+    x2, y2 = end
     return element("line", title=title, x1=x1, y1=y1, x2=x2, y2=y2, **{"stroke": INK, **attributes})
 
 

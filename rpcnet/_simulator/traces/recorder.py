@@ -28,6 +28,7 @@ import math
 from collections import deque
 from collections.abc import Iterator
 from heapq import merge
+from typing import NamedTuple
 
 from rpcnet._net.addresses import Address, format_address
 from rpcnet._net.security.sealing import SEALED_TYPES
@@ -46,16 +47,28 @@ _Carried = tuple[int, float, str, Address, Address, int, str, str, int]
 """A message: sequence number, time, fate, source, destination, size, purpose, reason, and number of the datagram."""
 
 
-def _sort(first: int) -> str:
-    """Return the purpose of a datagram from its first byte (RFC 9000, 17; RFC 9443, 2)."""
-    if first in SEALED_TYPES:
+class _Gap(NamedTuple):
+    """The records that were discarded from one queue."""
+
+    sequence: int
+    """The sequence number of the latest discarded record."""
+    at: float
+    """The time of that record."""
+    n_discarded: int
+
+
+def _purpose(first_byte: int) -> str:
+    """Return the purpose of a datagram, for ``Message.sort``, from its first byte (RFC 9000, 17; RFC 9443, 2)."""
+    if first_byte in SEALED_TYPES:
         return "membership"
-    if first & 0x40:
-        return "handshake" if first & 0x80 else "connection"
+    is_quic = first_byte & 0x40
+    has_long_header = first_byte & 0x80
+    if is_quic:
+        return "handshake" if has_long_header else "connection"
     return ""
 
 
-_SORTS = tuple(map(_sort, range(256)))
+_PURPOSES = tuple(map(_purpose, range(256)))
 
 
 class Recorder:
@@ -88,12 +101,15 @@ class Recorder:
         """A hash of all steps of calls that are shown."""
         self.schedules: deque[object] = deque(maxlen=_MAX_SCHEDULES)
         """The latest faults of schedules, for the report of a failure."""
-        self._gaps: dict[str, tuple[int, int, float]] = {}
+        self._gaps: dict[str, _Gap] = {}
+        """The discarded records, by the name of their queue."""
         self._fingerprint = 0
         """A hash of all discarded notes and messages."""
         self._nodes: dict[str, None] = {}
         self._names: dict[Address, str] = {}
-        self._made: tuple[int, Trace] | None = None
+        self._cached_trace: Trace | None = None
+        self._cached_count = 0
+        """The latest sequence number in the cached trace."""
 
     # --- recording
 
@@ -101,7 +117,7 @@ class Recorder:
         """Store the name and address of a node."""
         self._nodes[node] = None
         self._names[address] = node
-        self._made = None
+        self._cached_trace = None
 
     def show_messages(self) -> None:
         """Include messages in the trace from now on."""
@@ -123,27 +139,33 @@ class Recorder:
         """
         self._details.append(((self._count, at, node, what, kind, cause), is_shown))
         if is_shown:
-            self._made = None
+            self._cached_trace = None
             if kind == "call":
                 self._shown_calls = hash((self._shown_calls, at, node, what))
         if len(self._details) > self._max:
-            (place, then, *_), _ = self._details.popleft()
-            self._gaps[_DETAILS] = (place, self._gaps.get(_DETAILS, (0, 0, 0.0))[1] + 1, then)
+            oldest, _ = self._details.popleft()
+            self._widen_gap(_DETAILS, oldest)
 
     def carry(  # noqa: PLR0917 - the signature of a network observer
         self, fate: str, at: float, source: Address, destination: Address, data: bytes, reason: str, number: int
     ) -> None:
         """Record the fate of a datagram; use it as the observer of a network."""
         self._count += 1
-        sort = _SORTS[data[0]] if data else ""
-        self._carried.append((self._count, at, fate, source, destination, len(data), sort, reason, number))
+        purpose = _PURPOSES[data[0]] if data else ""
+        self._carried.append((self._count, at, fate, source, destination, len(data), purpose, reason, number))
         if len(self._carried) > self._max:
             self._drop("messages", self._carried)
 
-    def _drop(self, what: str, kept: deque[_Noted] | deque[_Carried]) -> None:
-        oldest = kept.popleft()
+    def _drop(self, queue_name: str, queue: deque[_Noted] | deque[_Carried]) -> None:
+        """Discard the oldest note or message."""
+        oldest = queue.popleft()
         self._fingerprint = hash((self._fingerprint, oldest))
-        self._gaps[what] = (oldest[0], self._gaps.get(what, (0, 0, 0.0))[1] + 1, oldest[1])
+        self._widen_gap(queue_name, oldest)
+
+    def _widen_gap(self, queue_name: str, discarded: _Noted | _Carried) -> None:
+        gap = self._gaps.get(queue_name)
+        n_discarded = 1 if gap is None else gap.n_discarded + 1
+        self._gaps[queue_name] = _Gap(sequence=discarded[0], at=discarded[1], n_discarded=n_discarded)
 
     # --- reading
 
@@ -163,11 +185,11 @@ class Recorder:
 
     @property
     def trace(self) -> Trace:
-        """The trace so far, as shown to users."""
-        made = self._made
-        if made is None or made[0] != self._count:
-            made = self._made = (self._count, self._trace(self._shows_after))
-        return made[1]
+        """The trace so far, as the test sees it."""
+        if self._cached_trace is None or self._cached_count != self._count:
+            self._cached_trace = self._trace(self._shows_after)
+            self._cached_count = self._count
+        return self._cached_trace
 
     @property
     def complete(self) -> Trace:
@@ -185,24 +207,34 @@ class Recorder:
         return self._trace(math.inf, has_hidden=True)
 
     def _trace(self, shows_after: float, *, has_hidden: bool = False) -> Trace:
-        shown = (_carried(one, self._names) for one in self._carried if one[0] > shows_after)
-        details = [_noted(one) for one, is_shown in self._details if is_shown or has_hidden]
-        parts = (map(_noted, self._noted), shown, self._told_gaps(shows_after, has_details=bool(details)), details)
-        entries = (entry for _, entry in merge(*parts, key=lambda pair: pair[0]))
-        return Trace(entries, seed=self._seed, nodes=self._nodes)
+        """Merge the queues into a trace, with the messages after a sequence number, and optionally hidden details."""
+        # Each of these is sorted, and has pairs of a sequence number and an entry.
+        notes = map(_entry_of_note, self._noted)
+        messages = (_entry_of_message(record, self._names) for record in self._carried if record[0] > shows_after)
+        details = [_entry_of_note(record) for record, is_shown in self._details if is_shown or has_hidden]
+        gaps = self._entries_of_gaps(shows_after, has_details=bool(details))
+        merged = merge(notes, messages, gaps, details, key=lambda pair: pair[0])
+        return Trace((entry for _, entry in merged), seed=self._seed, nodes=self._nodes)
 
-    def _told_gaps(self, shows_after: float, *, has_details: bool) -> Iterator[tuple[int, TraceEntry]]:
-        for what, (place, count, at) in sorted(self._gaps.items(), key=lambda item: item[1][::2]):
-            if {"messages": place > shows_after, _DETAILS: has_details}.get(what, True):
-                yield place, TraceEntry(at, "trace", f"{count} {what} up to here are not kept", "gap")
+    def _entries_of_gaps(self, shows_after: float, *, has_details: bool) -> Iterator[tuple[int, TraceEntry]]:
+        """Yield an entry for each queue that has discarded records which this trace would have shown."""
+        for queue_name, gap in sorted(self._gaps.items(), key=lambda item: (item[1].sequence, item[1].at)):
+            if queue_name == "messages" and gap.sequence <= shows_after:
+                continue
+            if queue_name == _DETAILS and not has_details:
+                continue
+            what = f"{gap.n_discarded} {queue_name} up to here are not kept"
+            yield gap.sequence, TraceEntry(gap.at, "trace", what, "gap")
 
 
-def _noted(noted: _Noted) -> tuple[int, TraceEntry]:
-    return noted[0], TraceEntry(*noted[1:])
+def _entry_of_note(record: _Noted) -> tuple[int, TraceEntry]:
+    sequence, at, node, what, kind, cause = record
+    return sequence, TraceEntry(at, node, what, kind, cause)
 
 
-def _carried(carried: _Carried, names: dict[Address, str]) -> tuple[int, TraceEntry]:
-    place, at, fate, source, destination, size, sort, reason, number = carried
-    ends = names.get(source) or format_address(source), names.get(destination) or format_address(destination)
-    node = ends[1] if fate == "delivered" else ends[0]
-    return place, TraceEntry(at, node, fate, "message", number, Message(*ends, size, reason, sort))
+def _entry_of_message(record: _Carried, names: dict[Address, str]) -> tuple[int, TraceEntry]:
+    sequence, at, fate, source, destination, size, purpose, reason, number = record
+    sender = names.get(source) or format_address(source)
+    receiver = names.get(destination) or format_address(destination)
+    node = receiver if fate == "delivered" else sender
+    return sequence, TraceEntry(at, node, fate, "message", number, Message(sender, receiver, size, reason, purpose))

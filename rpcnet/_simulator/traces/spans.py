@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterable, Iterator
-from itertools import product
+from itertools import chain, product
 
 import attrs
 
@@ -56,45 +56,73 @@ class CallSpan:
 def call_spans(entries: Iterable[TraceEntry]) -> list[CallSpan]:
     """Return the attempts and handlers, in the order in which they begin. A crash ends all spans of its node."""
     spans: list[CallSpan] = []
-    running: dict[str, dict[tuple[int, bool], list[CallSpan]]] = {}
-    attempts: dict[int, TraceEntry] = {}
-    handlers: dict[int, CallSpan] = {}
+    # The spans that have not ended: by node, and then by the number of the call and whether they are attempts.
+    open_spans: dict[str, dict[tuple[int, bool], list[CallSpan]]] = {}
+    latest_attempts: dict[int, TraceEntry] = {}
+    first_handlers: dict[int, CallSpan] = {}
     for entry in entries:
-        here = running.setdefault(entry.node, {})
-        key = (entry.cause, entry.word in ("calls", "gets", "fails"))
+        open_here = open_spans.setdefault(entry.node, {})
+        is_of_attempt = entry.word in ("calls", "gets", "fails")
+        key = (entry.cause, is_of_attempt)
         if entry.kind == "fault" and entry.what in ("crashes", "is killed"):
-            for span in (span for each in running.pop(entry.node).values() for span in each):
+            for span in chain.from_iterable(open_spans.pop(entry.node).values()):
                 span.entries.append(entry)
         elif entry.kind == "call" and entry.word in ("calls", "serves", "runs"):
-            spans.append(span := CallSpan([entry]))
-            here.setdefault(key, []).append(span)
+            span = CallSpan([entry])
+            spans.append(span)
+            open_here.setdefault(key, []).append(span)
             if span.is_handler:
-                first = handlers.setdefault(entry.cause, span)
-                span.caller = attempts.get(entry.cause)
-                first.is_repeated = span.is_repeated = first is not span
+                span.caller = latest_attempts.get(entry.cause)
+                first = first_handlers.setdefault(entry.cause, span)
+                if first is not span:
+                    first.is_repeated = span.is_repeated = True
             else:
-                attempts[entry.cause] = entry
-        elif entry.kind == "call" and entry.word in _OUTCOMES and here.get(key):
-            here[key].pop(0).entries.append(entry)
+                latest_attempts[entry.cause] = entry
+        elif entry.kind == "call" and entry.word in _OUTCOMES and open_here.get(key):
+            oldest = open_here[key].pop(0)
+            oldest.entries.append(entry)
     return spans
 
 
 def cuts(faults: Iterable[TraceEntry], nodes: list[str]) -> Iterator[tuple[float, float, str, list[str]]]:
-    """Yield the beginning and the end of each period in which a node cannot reach some others, with the names."""
-    blocked: set[tuple[str, ...]] = set()
-    since = 0.0
-    for fault in (*faults, TraceEntry(math.inf, "network", "repair")):
+    """Yield each period in which a node cannot reach some other nodes, as (start, end, node, the other nodes)."""
+    blocked: set[tuple[str, str]] = set()
+    since = 0.0  # The time of the latest change of `blocked`.
+    final_repair = TraceEntry(math.inf, "network", "repair")  # This ends the partitions that were never repaired.
+    for fault in (*faults, final_repair):
         if fault.node != "network" or fault.word not in ("partition", "repair"):
             continue
-        for node in nodes if fault.at > since else ():
-            if others := [other for other in nodes if other != node and (node, other) in blocked]:
-                yield since, fault.at, node, others
-        links = _links(fault.what.partition(" ")[2], nodes)
+        if fault.at > since:
+            for node in nodes:
+                unreachable = [other for other in nodes if other != node and (node, other) in blocked]
+                if unreachable:
+                    yield since, fault.at, node, unreachable
         since = fault.at
-        blocked = blocked | links if fault.word == "partition" else blocked - links
+        links = _links(fault.what.partition(" ")[2], nodes)
+        if fault.word == "partition":
+            blocked |= links
+        else:
+            blocked -= links
 
 
-def _links(text: str, nodes: list[str]) -> set[tuple[str, ...]]:
-    one, sign, other, *_ = *_SIDES.split(text), "|", ""
-    ends = [nodes if not (names := _NAME.findall(side)) or "all" in names else names for side in (one, other)]
-    return {*product(*ends), *(() if sign == "->" else product(*reversed(ends)))}
+def _links(text: str, nodes: list[str]) -> set[tuple[str, str]]:
+    """Return the links that a partition or a repair affects, as pairs of source and destination.
+
+    The text is like ``['n0'] | ['n1', 'n2']`` or ``n0 -> all``. It is empty for a repair of all links.
+    """
+    parts = _SIDES.split(text)
+    if len(parts) == 1:
+        parts += ["|", ""]
+    left, sign, right = parts[:3]
+    sources = _names_in(left, nodes)
+    destinations = _names_in(right, nodes)
+    links = set(product(sources, destinations))
+    if sign != "->":
+        links.update(product(destinations, sources))
+    return links
+
+
+def _names_in(side: str, all_nodes: list[str]) -> list[str]:
+    """Return the nodes on one side of a partition. An empty side, or the word "all", means all nodes."""
+    names = _NAME.findall(side)
+    return all_nodes if not names or "all" in names else names

@@ -41,82 +41,127 @@ def summary(trace: Iterable[TraceEntry], message: str) -> list[str]:
     entries = [entry for entry in trace if entry.message is None]  # Datagrams are never shown.
     chosen: set[int] = set()
     for quota, groups in _candidates(entries, message):
-        most = min(len(chosen) + quota, MAX_LINES)
+        limit = min(len(chosen) + quota, MAX_LINES)
         for group in groups:
-            if len(more := chosen.union(group)) <= most:
-                chosen = more
-    lines = [_NOISE.sub("", str(entries[place])) for place in sorted(chosen)]
+            with_group = chosen.union(group)
+            if len(with_group) <= limit:  # A group is taken completely or not at all.
+                chosen = with_group
+    if not chosen:
+        return []
+    lines = [_NOISE.sub("", str(entries[index])) for index in sorted(chosen)]
     heading = f"{len(chosen)} of the {len(entries)} entries of the trace:"
-    return [heading, *(line if len(line) <= _MAX_WIDTH else f"{line[:_MAX_WIDTH]}..." for line in lines)] * bool(lines)
+    return [heading, *(line if len(line) <= _MAX_WIDTH else f"{line[:_MAX_WIDTH]}..." for line in lines)]
 
 
 def _candidates(entries: Sequence[TraceEntry], message: str) -> Iterator[tuple[int, Iterable[list[int]]]]:
-    """Yield quotas of lines, each with groups of places in the trace; the most important first."""
-    calls: dict[int, list[int]] = {}
-    kinds: dict[str, list[int]] = {"call": [], "log": [], "fault": [], "event": [], "gap": []}
-    for place, entry in enumerate(entries):
-        kinds[entry.kind].append(place)
+    """Yield the priorities, the highest first. Each is a quota of lines, and groups of entries to fill it with."""
+    calls: dict[int, list[int]] = {}  # The entries of each call, by the number of the call.
+    by_kind: dict[str, list[int]] = {"call": [], "log": [], "fault": [], "event": [], "gap": []}
+    for index, entry in enumerate(entries):
+        by_kind[entry.kind].append(index)
         if entry.kind == "call":
-            calls.setdefault(entry.cause, []).append(place)
+            calls.setdefault(entry.cause, []).append(index)
+    calls_and_log = sorted(by_kind["call"] + by_kind["log"])
+    fault_times = [entries[index].at for index in by_kind["fault"][-MAX_LINES:]]
 
-    def whole(places: Iterable[int]) -> Iterator[list[int]]:
-        for place in places:
-            yield [place, *calls[entries[place].cause][:_MAX_OF_CALL]] if entries[place].kind == "call" else [place]
+    def grouped(indices: Iterable[int]) -> Iterator[list[int]]:
+        """Yield a group for each entry: the entry alone, or together with the other entries of its call."""
+        for index in indices:
+            if entries[index].kind == "call":
+                yield [index, *calls[entries[index].cause][:_MAX_OF_CALL]]
+            else:
+                yield [index]
 
-    details = sorted(kinds["call"] + kinds["log"])
-    faults = [entries[place].at for place in kinds["fault"][-MAX_LINES:]]
-    yield 9, whole([place for place in details if entries[place].word == "raises"][-1:])
-    yield 8, whole(reversed(kinds["fault"]))
+    # The last exception, and the faults, the latest first.
+    exceptions = [index for index in calls_and_log if entries[index].word == "raises"]
+    yield 9, grouped(exceptions[-1:])
+    yield 8, grouped(reversed(by_kind["fault"]))
+
+    # Entries with an identifier from the message, and among them first the calls that were served out of order.
     yield 12, _races(entries, calls.values(), message)
-    yield 10, whole(_mentioned(entries, details, message))
-    ranks = {places[0]: _strangeness([entries[place] for place in places]) for places in calls.values()}
-    yield 8, whole(sorted(filter(ranks.get, ranks), key=lambda place: -ranks[place]))
-    events = {entries[place].what: place for place in reversed(kinds["event"])}  # the first node that saw each
-    yield 3, whole(place for place in sorted(events.values()) if entries[place].word in _TELLING_EVENTS)
-    near = sorted(kinds["log"], key=lambda at: min((abs(entries[at].at - t) for t in faults), default=-at))
-    yield 6, whole(near)
-    yield 4 if faults else MAX_LINES, whole(reversed(details[-MAX_LINES:]))
+    yield 10, grouped(_mentioned(entries, calls_and_log, message))
+
+    # Unusual calls, the strangest first. Each call is represented by its first entry.
+    strangeness = {steps[0]: _strangeness([entries[index] for index in steps]) for steps in calls.values()}
+    unusual = [index for index, rank in strangeness.items() if rank > 0]
+    yield 8, grouped(sorted(unusual, key=lambda index: -strangeness[index]))
+
+    # Membership events. Many nodes report the same event, and only the first report is kept.
+    first_reports = {entries[index].what: index for index in reversed(by_kind["event"])}
+    yield 3, grouped(index for index in sorted(first_reports.values()) if entries[index].word in _TELLING_EVENTS)
+
+    def distance_to_fault(index: int) -> float:
+        """Return the seconds between an entry and the nearest fault. Without faults, later entries count as nearer."""
+        return min((abs(entries[index].at - at) for at in fault_times), default=-index)
+
+    # The log around the faults, and finally the end of the run.
+    yield 6, grouped(sorted(by_kind["log"], key=distance_to_fault))
+    quota = 4 if fault_times else MAX_LINES
+    yield quota, grouped(reversed(calls_and_log[-MAX_LINES:]))
 
 
 def _identifiers(message: str) -> list[str]:
-    return [word for word in _WORD.findall(message.partition("\n")[0]) if not word.isalpha() or f"'{word}'" in message]
+    """Return the words in the first line of a message that look like data: they are quoted, or not only letters."""
+    first_line = message.partition("\n")[0]
+    return [word for word in _WORD.findall(first_line) if not word.isalpha() or f"'{word}'" in message]
 
 
 def _races(entries: Sequence[TraceEntry], calls: Iterable[list[int]], message: str) -> list[list[int]]:
-    """Return each request with the calls that overtook it; first those that share the most words with a message."""
-    wanted = set(_identifiers(message))
-    served = []
-    for places in calls:
-        steps = [place for place in places if entries[place].word in ("calls", "fails", "serves")]
-        served += [(place, sorted({*steps[:2], place})) for place in steps if entries[place].word == "serves"]
-    latest: dict[str, dict[str, list[int]]] = {word: {} for word in wanted}  # the steps of a call, by word and method
+    """Find requests that were overtaken by a later call with the same identifier among its arguments.
+
+    For example, ``put('k1', 1)`` is delayed, and is served after the later ``put('k1', 2)``. Each returned group has
+    the steps of the late request and of up to two calls that overtook it. The groups whose late request has the most
+    identifiers of the message come first.
+    """
+    identifiers = set(_identifiers(message))
+
+    # For each start of a handler, collect the steps to show: the first two steps of its call, and the start itself.
+    handler_starts = []
+    for call in calls:
+        steps = [index for index in call if entries[index].word in ("calls", "fails", "serves")]
+        starts = [index for index in steps if entries[index].word == "serves"]
+        handler_starts += [(start, sorted({*steps[:2], start})) for start in starts]
+
+    # Go through the handlers in the order in which they started. `newest` has the steps of the most recently sent call
+    # that was served so far, by identifier and then by method.
+    newest: dict[str, dict[str, list[int]]] = {identifier: {} for identifier in identifiers}
     races = []
-    for place, steps in sorted(served):
-        method, _, arguments = entries[place].what.partition("(")
+    for index, steps in sorted(handler_starts):
+        method, _, arguments = entries[index].what.partition("(")
         words = _WORD.findall(arguments)
-        names = [word for word in words if not word.isdigit() and word in wanted]  # numbers often agree by chance
-        for word in names or wanted.intersection(words[:1]):
-            if rivals := [other for other in latest[word].values() if other[0] > steps[0]]:
-                races.append((-len(wanted.intersection(words)), [*steps, *chain(*rivals[:2])]))
-            latest[word][method] = max(steps, latest[word].get(method, steps))
-    return [places for _, places in sorted(races)]
+        keys = [word for word in words if word in identifiers and not word.isdigit()]
+        if not keys and words and words[0] in identifiers:
+            keys = words[:1]  # Numbers often agree by chance, so a number only counts as the first argument.
+        for key in keys:
+            sent_later = [other_steps for other_steps in newest[key].values() if other_steps[0] > steps[0]]
+            if sent_later:
+                n_shared = len(identifiers.intersection(words))
+                races.append((-n_shared, [*steps, *chain(*sent_later[:2])]))
+            newest[key][method] = max(steps, newest[key].get(method, steps))
+    return [group for _, group in sorted(races)]
 
 
-def _mentioned(entries: Sequence[TraceEntry], places: Sequence[int], message: str) -> Iterable[int]:
-    """Return the entries that share a rare word with the first line of a message, in the order of its words."""
-    found: dict[str, list[int]] = {word: [] for word in _identifiers(message)}
-    for place in places:
-        for word in found.keys() & _WORD.findall(entries[place].what):
-            found[word].append(place)
-    return chain.from_iterable(each for each in found.values() if len(each) <= _MAX_MENTIONS)
+def _mentioned(entries: Sequence[TraceEntry], indices: Sequence[int], message: str) -> Iterable[int]:
+    """Return the entries among ``indices`` that contain a rare identifier of a message, identifier by identifier."""
+    mentions: dict[str, list[int]] = {identifier: [] for identifier in _identifiers(message)}
+    for index in indices:
+        for identifier in mentions.keys() & _WORD.findall(entries[index].what):
+            mentions[identifier].append(index)
+    return chain.from_iterable(group for group in mentions.values() if len(group) <= _MAX_MENTIONS)
 
 
 def _strangeness(call: Sequence[TraceEntry]) -> int:
     """Return how unusual a call is, given its entries; 0 if it simply succeeded."""
     words = Counter(entry.word for entry in call)
-    started = words["serves"] + words["runs"]
-    if started > 1:
-        return 4
-    if started > words["returns"] + words["answers"]:
+    handlers_started = words["serves"] + words["runs"]
+    handlers_finished = words["returns"] + words["answers"]
+    has_failed = words["fails"] > 0 or words["finds"] > 0  # The latter is "finds no free worker".
+    if handlers_started > 1:
+        return 4  # The call was served twice.
+    if handlers_started > handlers_finished:
         return 3
-    return 1 + bool(words["returns"]) if words["fails"] or words["finds"] else 0
+    if has_failed and words["returns"]:
+        return 2  # The caller saw a failure, but a handler has succeeded.
+    if has_failed:
+        return 1
+    return 0

@@ -49,8 +49,10 @@ class Selection:
             return False
         if entry.message is not None and not (self.kinds or self.has_messages):
             return False
-        if self.kinds and not self.kinds & {entry.kind, entry.word.casefold(), entry.message and entry.message.sort}:
-            return False
+        if self.kinds:
+            sort = None if entry.message is None else entry.message.sort
+            if self.kinds.isdisjoint((entry.kind, entry.word.casefold(), sort)):
+                return False
         return not self.nodes or entry.kind == "gap" or not self.nodes.isdisjoint(_nodes_of(entry))
 
 
@@ -139,7 +141,9 @@ class Timeline:
         if entry.message is None:
             self.notes.append(entry)
             return
-        self.messages += entry.what == "sent" or not entry.cause
+        # Count each message once. A message without a number was never sent, and has only this entry.
+        if entry.what == "sent" or not entry.cause:
+            self.messages += 1
         if entry.what in LOST_WORDS:
             self._lost.append(entry)
         elif entry.cause % self.kept_share == 0:
@@ -151,10 +155,13 @@ class Timeline:
     def flights(self) -> list[Flight]:
         """Return the path of each message that was kept, ordered by earliest known time."""
         numbered: dict[int, list[TraceEntry]] = {}
-        alone: list[TraceEntry] = []
+        unnumbered: list[list[TraceEntry]] = []
         for entry in (*self._carried, *self._lost):
-            (numbered.setdefault(entry.cause, []) if entry.cause else alone).append(entry)
-        groups = [*numbered.values(), *([entry] for entry in alone)]
+            if entry.cause:
+                numbered.setdefault(entry.cause, []).append(entry)
+            else:
+                unnumbered.append([entry])
+        groups = [*numbered.values(), *unnumbered]
         return sorted((flight for group in groups for flight in _flights(group)), key=lambda flight: flight.first)
 
 

@@ -118,19 +118,16 @@ def draw_timeline(timeline: Timeline, *, nodes: Sequence[str] = (), title: str =
         title: the title of the picture.
     """
     flights = timeline.flights()
-    named = _named(nodes, timeline, flights)
-    start = timeline.selection.start
-    end = min(timeline.selection.end, timeline.end)
-    span = start, end if end > start else start + max(1.0, start * _NARROW)
-    chosen = _chosen(named, timeline.notes)
-    spans = [each for each in call_spans(timeline.notes) if each.entries[0].node in chosen]
-    height = max(16.0, min(84.0 if spans else 56.0, 900 / max(1, len(chosen))))
-    rows = {node: _TOP + height * (place + 0.5) for place, node in enumerate(chosen)}
-    picture = _Picture(timeline, rows, height, Scale(*span, _LEFT, _WIDTH - 20), _TOP + height * len(chosen))
-    drawn = [flight for flight in flights if {flight.message.source, flight.message.destination} & rows.keys()]
-    arrows, shares = _bundled(drawn, picture.scale)
+    all_nodes = _all_nodes(nodes, timeline, flights)
+    chosen = _chosen(all_nodes, timeline.notes)
+    spans = [span for span in call_spans(timeline.notes) if span.entries[0].node in chosen]
+    picture = _lay_out(timeline, chosen, has_calls=bool(spans))
+
+    drawn = [flight for flight in flights if {flight.message.source, flight.message.destination} & picture.rows.keys()]
+    arrows, strides = _bundled(drawn, picture.scale)
     faults = _together((note for note in timeline.notes if note.kind == "fault"), lambda note: note.at)
-    about = f"{len(chosen)} nodes" if chosen == named else f"the busiest {len(chosen)} of {len(named)} nodes"
+
+    about = f"{len(chosen)} nodes" if chosen == all_nodes else f"the busiest {len(chosen)} of {len(all_nodes)} nodes"
     if len(spans) > _MAX_ARROWS:
         about += f"; {_MAX_ARROWS} of {len(spans)} attempts and handlers, the unusual ones first"
     arrow_head = (
@@ -141,7 +138,7 @@ def draw_timeline(timeline: Timeline, *, nodes: Sequence[str] = (), title: str =
     parts = [
         arrow_head,
         text(20, 22, title, size=15),
-        text(20, 43, "; ".join([about, *_about_messages(timeline, drawn, len(arrows), shares)]), fill=PALE),
+        text(20, 43, "; ".join([about, *_about_messages(timeline, drawn, len(arrows), strides)]), fill=PALE),
         *_legend(picture, has_arrows=bool(arrows)),
         *(_legend_of_calls(picture.bottom + 37) if spans else ()),
         *_bands(picture),
@@ -153,7 +150,21 @@ def draw_timeline(timeline: Timeline, *, nodes: Sequence[str] = (), title: str =
         *axis(picture.scale, picture.bottom),
         *_list_faults(faults, picture.bottom + _BOTTOM),
     ]
-    return document(_WIDTH, picture.bottom + _BOTTOM + 16 * min(len(faults), _MAX_TOLD + 1) + 10, parts)
+    n_fault_lines = min(len(faults), _MAX_TOLD + 1)
+    return document(_WIDTH, picture.bottom + _BOTTOM + 16 * n_fault_lines + 10, parts)
+
+
+def _lay_out(timeline: Timeline, nodes: Sequence[str], *, has_calls: bool) -> _Picture:
+    """Choose the scale of time, and the position of each node's row."""
+    start = timeline.selection.start
+    end = min(timeline.selection.end, timeline.end)
+    if not end > start:
+        end = start + max(1.0, start * _NARROW)
+    # The rows share about 900 pixels, within limits for each row. The bars of calls need more room.
+    max_height = 84.0 if has_calls else 56.0
+    height = max(16.0, min(max_height, 900 / max(1, len(nodes))))
+    rows = {node: _TOP + height * (index + 0.5) for index, node in enumerate(nodes)}
+    return _Picture(timeline, rows, height, Scale(start, end, _LEFT, _WIDTH - 20), _TOP + height * len(nodes))
 
 
 def _together(items: Iterable[T], key: Callable[[T], Hashable]) -> list[list[T]]:
@@ -167,13 +178,14 @@ def _together(items: Iterable[T], key: Callable[[T], Hashable]) -> list[list[T]]
 # --- selecting
 
 
-def _named(nodes: Iterable[str], timeline: Timeline, flights: Iterable[Flight]) -> list[str]:
+def _all_nodes(nodes: Iterable[str], timeline: Timeline, flights: Iterable[Flight]) -> list[str]:
+    """Return every name that could have a row: the selected ``nodes``, and then any others that the entries mention."""
     wanted = timeline.selection.nodes
-    found = {node: None for node in nodes if not wanted or node in wanted}
-    found |= {note.node: None for note in timeline.notes if note.node not in _NO_NODES}
+    names = {node: None for node in nodes if not wanted or node in wanted}
+    names |= {note.node: None for note in timeline.notes if note.node not in _NO_NODES}
     for flight in flights:
-        found |= {flight.message.source: None, flight.message.destination: None}
-    return list(found)
+        names |= {flight.message.source: None, flight.message.destination: None}
+    return list(names)
 
 
 def _chosen(nodes: Sequence[str], notes: Iterable[TraceEntry]) -> list[str]:
@@ -195,28 +207,34 @@ def _bundled(flights: Iterable[Flight], scale: Scale) -> tuple[list[list[Flight]
     means that every third bundle is drawn.
     """
 
-    def place(flight: Flight) -> Hashable:
-        ends = [None if at is None else scale(at) // _COLUMN for at in (flight.sent, flight.ended)]
-        return (*ends, flight.message.source, flight.message.destination, flight.fate)
+    def arrow_of(flight: Flight) -> Hashable:
+        columns = [None if at is None else scale(at) // _COLUMN for at in (flight.sent, flight.ended)]
+        return (*columns, flight.message.source, flight.message.destination, flight.fate)
 
-    bundles = _together(flights, place)
+    bundles = _together(flights, arrow_of)
     lost = [bundle for bundle in bundles if bundle[0].is_lost]
-    others = [bundle for bundle in bundles if not bundle[0].is_lost]
-    shares = 1 + len(others) // _MAX_ARROWS, 1 + len(lost) // _MAX_ARROWS
-    return others[:: shares[0]] + lost[:: shares[1]], shares
+    arriving = [bundle for bundle in bundles if not bundle[0].is_lost]
+    arriving_stride = 1 + len(arriving) // _MAX_ARROWS
+    lost_stride = 1 + len(lost) // _MAX_ARROWS
+    return arriving[::arriving_stride] + lost[::lost_stride], (arriving_stride, lost_stride)
 
 
-def _about_messages(timeline: Timeline, drawn: Sequence[Flight], arrows: int, shares: tuple[int, int]) -> Iterator[str]:
+def _about_messages(
+    timeline: Timeline, drawn: Sequence[Flight], arrows: int, strides: tuple[int, int]
+) -> Iterator[str]:
+    """Yield the parts of the heading that count the messages, and say how many of them are left out."""
     if not timeline.messages and not drawn:
         return
     lost = sum(flight.is_lost for flight in drawn)
     yield f"{timeline.messages} messages" + (f", {lost} of them lost" if lost else "")
     if arrows < len(drawn):
         yield f"{arrows} arrows, since some lie on top of each other"
-    if shares[0] * timeline.kept_share > 1:
-        yield f"one in {shares[0] * timeline.kept_share} of those that arrive is drawn"
-    if shares[1] > 1:
-        yield f"one in {shares[1]} of those that are lost"
+    arriving_stride, lost_stride = strides
+    arriving_stride *= timeline.kept_share  # The timeline may have thinned these messages out already.
+    if arriving_stride > 1:
+        yield f"one in {arriving_stride} of those that arrive is drawn"
+    if lost_stride > 1:
+        yield f"one in {lost_stride} of those that are lost"
 
 
 # --- drawing
@@ -274,7 +292,9 @@ def _draw_calls(spans: Sequence[CallSpan], picture: _Picture) -> Iterator[str]:
     scale = picture.scale
     labels: dict[float, list[tuple[float, float]]] = {}  # The left and right ends of the labels, by the y of the bar.
     bars: list[str] = []
-    for span in sorted(spans, key=lambda span: (not span.is_repeated, span.outcome == "result"))[:_MAX_ARROWS]:
+    # Repeated and failed calls come first, so that they are within the limit and get the room for labels.
+    by_importance = sorted(spans, key=lambda span: (not span.is_repeated, span.outcome == "result"))
+    for span in by_importance[:_MAX_ARROWS]:
         first = span.entries[0]
         is_unusual = span.is_repeated or (span.outcome != "result" and span.end < math.inf)
         x = scale(first.at)
@@ -284,11 +304,17 @@ def _draw_calls(spans: Sequence[CallSpan], picture: _Picture) -> Iterator[str]:
             yield line(origin, (x, y), stroke=_ARRIVES, stroke_opacity=0.9 if is_unusual else 0.2)
         width = max(scale(min(span.end, scale.end)) - x, 3.0)
         bars.append(element("rect", x=x, y=y, width=width, height=5, title=_title(span.entries), **_BARS[span.outcome]))
-        words = first.what.partition(" ")[2][:50] + (", served more than once" if span.is_repeated else "")
+        if not is_unusual:
+            continue
+
+        # Label the bar with its method and arguments, unless that would overlap another label.
+        words = first.what.partition(" ")[2][:50]
+        if span.is_repeated:
+            words += ", served more than once"
         right = min(x + 3 + _LETTER * len(words), _WIDTH)
         left = right - _LETTER * len(words)
         taken = labels.setdefault(y, [])
-        if is_unusual and all(right < start or end < left for start, end in taken):
+        if all(right < start or end < left for start, end in taken):
             taken.append((left, right))
             bars.append(text(left, y + (17 if span.is_handler else -4), words, size=10, fill=_LOST))
     yield from reversed(bars)  # This puts the unusual bars on top.
@@ -308,11 +334,12 @@ def _states(node: str, picture: _Picture) -> Iterator[tuple[float, float, str]]:
     state = "running"
     since = picture.scale.start
     for note in picture.timeline.faults:
-        after = next((after for words, after in _CHANGES.items() if note.what.startswith(words)), None)
-        if after is not None and note.node == node and note.at <= picture.scale.end:
-            if note.at > since:
+        new_state = next((after for words, after in _CHANGES.items() if note.what.startswith(words)), None)
+        if new_state is not None and note.node == node and note.at <= picture.scale.end:
+            if note.at > since:  # A fault before the left edge only determines the first state.
                 yield since, note.at, state
-            state, since = after, max(since, note.at)
+                since = note.at
+            state = new_state
     yield since, picture.scale.end, state
 
 
@@ -391,7 +418,8 @@ def _list_faults(faults: Sequence[Sequence[TraceEntry]], top: float) -> Iterator
     """Yield the list below the picture, with a line for each numbered moment."""
     for number, notes in enumerate(faults[:_MAX_TOLD], 1):
         words = "; ".join(f"{note.node} {note.what}" for note in notes[:_MAX_TITLE])
-        words += f"; and {len(notes) - _MAX_TITLE} more" if len(notes) > _MAX_TITLE else ""
+        if len(notes) > _MAX_TITLE:
+            words += f"; and {len(notes) - _MAX_TITLE} more"
         shown = words if len(words) <= 150 else f"{words[:149]}…"
         at = f"{number}. {notes[0].at:.3f}  "
         yield text(20, top + 16 * (number - 1), at + shown, title=words if shown != words else "")

@@ -118,9 +118,10 @@ class Trace(tuple[TraceEntry, ...]):  # noqa: SLOT001 - a subclass of tuple cann
 
     def __new__(cls, entries: Iterable[TraceEntry] = (), *, seed: int | None = None, nodes: Iterable[str] = ()) -> Self:
         """Create a trace from entries."""
-        made = super().__new__(cls, entries)
-        made._seed, made._nodes = seed, tuple(nodes)
-        return made
+        trace = super().__new__(cls, entries)
+        trace._seed = seed
+        trace._nodes = tuple(nodes)
+        return trace
 
     @property
     def seed(self) -> int | None:
@@ -236,21 +237,23 @@ def _read_lines(path: Path) -> Iterator[bytes]:
 
 
 def _entries(path: str, lines: Iterator[bytes]) -> Iterator[TraceEntry]:
-    before = 0.0
-    for number, line in enumerate(lines, 2):
+    """Parse the lines after the header."""
+    previous_at = 0.0
+    for line_number, line in enumerate(lines, 2):
         try:
             entry = _entry(_object(line))
-            _check_place(entry, before, number - 1)
+            _check_position(entry, previous_at, n_entries=line_number - 1)
         except _WrongError as error:
-            raise ConfigError(f"{path}:{number}: {error}") from None
-        before = entry.at
+            raise ConfigError(f"{path}:{line_number}: {error}") from None
+        previous_at = entry.at
         yield entry
 
 
-def _check_place(entry: TraceEntry, before: float, number: int) -> None:
-    if entry.at < before:
-        raise _WrongError(f"at = {entry.at!r}: must not be before the entry above, which is at {before!r}")
-    if number > MAX_LOADED:
+def _check_position(entry: TraceEntry, previous_at: float, *, n_entries: int) -> None:
+    """Check that an entry is in the order of time, and that it is not beyond the limit on entries."""
+    if entry.at < previous_at:
+        raise _WrongError(f"at = {entry.at!r}: must not be before the entry above, which is at {previous_at!r}")
+    if n_entries > MAX_LOADED:
         raise _WrongError(f"a trace must have {MAX_LOADED} entries at most")
 
 
